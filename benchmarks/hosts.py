@@ -46,7 +46,7 @@ from decent_opt.theory.time import CPU_COPIES, Job, Link, Processor, seconds_per
 RESULTS = jsonl.RESULTS / "hosts.jsonl"
 PERIOD = 8
 QUIET = 0.2  # of the cores' time that others may take
-COMMON = {**DEFAULT_EXCHANGE_WITH_ADAM, "averaged_moment": False}
+COMMON = {**DEFAULT_EXCHANGE_WITH_ADAM, "averaged_moment": False, "momentum_pull": 0.0}
 
 # What is measured, and the planner's name for it.
 PLANNED = {

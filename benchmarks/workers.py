@@ -51,7 +51,7 @@ class Case(NamedTuple):
     seed: int
     optimizer: str
     lr: float
-    clip: float  # at this norm of a worker's gradient, with DDP of the mean; 0: not at all
+    clip: float  # the norm of the mean gradient at which it is clipped, for rivals of a worker's own; 0: not at all
 
 
 class Block(nn.Module):
@@ -104,12 +104,6 @@ def setup(case: Case, words: int) -> tuple[Model, torch.optim.Optimizer, torch.o
     return model, optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate(step, case.steps))
 
 
-def clip(model: Model, case: Case) -> None:
-    """As training loops do."""
-    if case.clip:
-        nn.utils.clip_grad_norm_(model.parameters(), case.clip)
-
-
 def ddp(case: Case, corpus: Corpus) -> dict[str, float]:
     """Train one model on the mean of all workers' gradients."""
     model, optimizer, schedule = setup(case, len(corpus.tokenizer))
@@ -118,7 +112,8 @@ def ddp(case: Case, corpus: Corpus) -> dict[str, float]:
         windows = [batch(shard, case.seed, rank, step, WINDOWS, CONTEXT) for rank, shard in enumerate(shards)]
         for some in torch.cat(windows).split(4 * WINDOWS):  # as many as the processor's cache holds
             (model(some) * len(some) / (case.workers * WINDOWS)).backward()
-        clip(model, case)
+        if case.clip:
+            nn.utils.clip_grad_norm_(model.parameters(), case.clip)
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
@@ -137,7 +132,10 @@ def work(rank: int, case: Case, corpus: Corpus) -> dict[str, float]:
     shard = corpus.shard(rank, case.workers)
     for step in range(case.steps):
         model(batch(shard, case.seed, rank, step, WINDOWS, CONTEXT)).backward()
-        clip(model, case)
+        if isinstance(trainer, Decentralized) and case.clip:
+            trainer.clip_grad_norm_(model.parameters(), case.clip)
+        elif case.clip:
+            nn.utils.clip_grad_norm_(model.parameters(), case.clip)
         trainer.step()
         optimizer.zero_grad()
         schedule.step()

@@ -25,6 +25,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.inside.hugging_face.accelerate_fsdp import prepare_sharded
 from decent_opt.integrations.inside.hugging_face.accelerator_checks import check_accelerator
+from decent_opt.integrations.inside.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations.inside.hugging_face.found_alike import agree_before_loading
 from decent_opt.integrations.inside.hugging_face.rank_parts import RankParts, meet
 from decent_opt.integrations.inside.hugging_face.round_metrics import RoundMetrics
@@ -66,11 +67,13 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
         return prepared
     if accelerator.distributed_type == DistributedType.FSDP:
         result, sharded, inner = prepare_sharded(accelerator, objects, config)
+        clip_for_mean(accelerator, inner)
         _SavedState(accelerator, sharded, inner, _report(accelerator, inner))
         return result
     # On its device, and under DDP, before the workers compare it and start from rank 0's.
     model = accelerator.prepare_model(models[0])
     optimizer = decentralize(model, optimizers[0], config=config)
+    clip_for_mean(accelerator, optimizer)
     given: dict[int, Any] = {id(models[0]): model, id(optimizers[0]): optimizer}
     others = [given.get(id(item), item) for item in objects if item is not models[0]]
     prepared = accelerator.prepare(*others)

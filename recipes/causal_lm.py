@@ -79,7 +79,7 @@ class Settings:
     momentum: float = flag(0.9, "sgd: its momentum")
     lr: float = flag(0.0, "peak learning rate; 0: what suits the optimizer and the model")
     weight_decay: float = flag(0.0, "weight decay")
-    clip: float = flag(1.0, "largest norm of a worker's gradient; 0: no clipping")
+    clip: float = flag(1.0, "largest norm of the gradient; 0: no clipping")
     ramp: float = flag(0.2, "share of the steps in which the learning rate rises; a cosine to 0 follows")
     steps: int = flag(240, "optimizer steps")
     batch: int = flag(8, "windows of text per worker and step")
@@ -183,6 +183,8 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
         result.curve.append((step, loss, monitor.bytes_sent))
         bar.set_postfix_str(f"validation loss {loss:.3f}")
 
+    # A norm is meant for the mean of all workers' gradients.
+    clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
     if settings.eval_every:
         note(0)
     for step in range(1, settings.steps + 1):
@@ -190,7 +192,7 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
         ids = batch(shard, settings.seed, rank, step, settings.batch, settings.context).to(device)
         replica(input_ids=ids, labels=ids, use_cache=False).loss.backward()
         if settings.clip:
-            nn.utils.clip_grad_norm_(model.parameters(), settings.clip)
+            clip_grad_norm_(model.parameters(), settings.clip)
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()

@@ -48,7 +48,7 @@ class Settings:
     warmup: float = flag(0.3, "share of the steps in which gradients are averaged as in DDP: AdamW needs some")
     lr: float = flag(1e-3, "peak learning rate")
     weight_decay: float = flag(0.01, "weight decay")
-    clip: float = flag(1.0, "largest norm of a worker's gradient; 0: no clipping")
+    clip: float = flag(1.0, "largest norm of the gradient; 0: no clipping")
     steps: int = flag(2400, "optimizer steps")
     batch: int = flag(32, "images per worker and step")
     patch: int = flag(0, "side of a patch, pixels; 0: a quarter of the image's")

@@ -48,7 +48,7 @@ class Settings:
     warmup: float = flag(0.2, "share of the steps in which gradients are averaged as in DDP: AdamW needs some")
     lr: float = flag(2e-4, "peak learning rate")
     weight_decay: float = flag(0.01, "weight decay")
-    clip: float = flag(1.0, "largest norm of a worker's gradient; 0: no clipping")
+    clip: float = flag(1.0, "largest norm of the gradient; 0: no clipping")
     steps: int = flag(240, "optimizer steps")
     batch: int = flag(8, "texts per worker and step")
     length: int = flag(32, "tokens of a text that are read")
@@ -95,6 +95,8 @@ def train(settings: Settings, progress: bool = True) -> Run:
         tokens = tokenizer(part.inputs, padding=True, truncation=True, max_length=settings.length, return_tensors="pt")
         return {name: tensor.to(device) for name, tensor in {**tokens, "labels": part.labels}.items()}
 
+    # A norm is meant for the mean of all workers' gradients.
+    clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
     bar = tqdm(range(settings.steps), desc=run.name, disable=not progress or rank > 0)
     for step in bar:
         if settings.eval_every and step % settings.eval_every == 0:
@@ -105,7 +107,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
         began = time.perf_counter()
         replica(**encoded(batch(shard, settings.seed, rank, step, settings.batch))).loss.backward()
         if settings.clip:
-            nn.utils.clip_grad_norm_(model.parameters(), settings.clip)
+            clip_grad_norm_(model.parameters(), settings.clip)
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()

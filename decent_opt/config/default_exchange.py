@@ -48,8 +48,10 @@ DEFAULT_EXCHANGE_WITH_ADAM: Mapping[str, Any] = {
     "period": 1,
     "topology": "common",
     "averaged_moment": True,
+    "momentum_pull": 0.4,
 }
-"""The same with one common model, and one second moment for all workers."""
+"""The same with one common model, one second moment for all workers, and first moments that stay near their mean. Pulls
+from 0.3 to 0.6 ended alike; with 0.9, which comes a round late, the moments swing."""
 
 
 def has_exchange_options(config: DecentConfig) -> bool:

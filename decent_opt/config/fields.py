@@ -45,6 +45,7 @@ ALLOWED = {
     "outer_momentum": "a number >= 0 and < 1",
     "momentum_sync": '"local" or "average"',
     "averaged_moment": "True or False",
+    "momentum_pull": "a number from 0 to 0.6",
     "algorithm": '"pd" or "cpd"',
     "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor, and algorithm="cpd"',
     "order": '"paper" or "fresh"',
@@ -101,6 +102,10 @@ class DecentConfig(BaseModel):
 
     averaged_moment: bool = False
     """Adam, AdamW: local steps keep the second moment that the workers' mean gradient would have, as under DDP."""
+
+    momentum_pull: float = Field(default=0.0, ge=0, le=0.6)
+    """torch's Adam and AdamW with a common model and `averaged_moment`: in a round the first moment goes this share of
+    the way to the workers' mean. Nothing is sent for it."""
 
     algorithm: Literal["pd", "cpd"] = "pd"
     """"pd" sends parameters (PD-SGDM); "cpd" sends compressed differences to public copies (CPD-SGDM)."""

@@ -26,9 +26,12 @@ from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.compressed import CompressedGossip
 from decent_opt.gossip.exchange import Mixing
 from decent_opt.gossip.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
-from decent_opt.gossip.message import address
+from decent_opt.gossip.message import address, flag_idle
+from decent_opt.gossip.momentum_pull import FirstMoments, pull_
 from decent_opt.gossip.owners import BucketOwners
+from decent_opt.gossip.passes import SignPasses
 from decent_opt.monitoring.ranges import phase
+from decent_opt.native.calls import Moments
 from decent_opt.topology import Peers
 
 
@@ -60,6 +63,7 @@ class CommonGossip(CompressedGossip):
     """Arguments are those of `CompressedGossip`; of the topology only the size counts.
 
     Attributes:
+        first_moments: Adam's, which are pulled to their mean; None: they are left alone.
         second_moments: Adam's, which are to be the same on all workers; None: there are none.
         parts: the number of rounds in which all of the model is exchanged once.
         late: late_k of the last round, as the messages that it consists of, by bucket. If other parameters are mixed
@@ -67,6 +71,7 @@ class CommonGossip(CompressedGossip):
         received_moments: (bucket, v) from the owners in the last round; the caller passes them to `second_moments`.
     """
 
+    first_moments: FirstMoments | None = None
     second_moments: SecondMoments | None = None
     parts = 1
     moves_copies = False
@@ -81,6 +86,7 @@ class CommonGossip(CompressedGossip):
         self.late = dict[object, list[Term]]()
         self.received_moments = list[tuple[BucketState, Tensor]]()
         self._asked = -1  # the round for which the optimizer was asked
+        self._idle = set[int]()  # places of the buckets in which this worker has left out a parameter
 
     @property
     def _pass(self) -> int:
@@ -96,6 +102,7 @@ class CommonGossip(CompressedGossip):
         self.late = {}
         self.owners.residuals.clear()
         self.owners.moments.clear()
+        self.owners.idle.clear()
         self.received_moments.clear()
         self._asked = -1
 
@@ -112,8 +119,10 @@ class CommonGossip(CompressedGossip):
         return super().send(states, round)
 
     def _ask_optimizer(self, states: Sequence[BucketState], round: int) -> None:
-        """Note what second moments need for the buckets that this worker owns."""
+        """Note where this worker was idle, and what second moments need for the buckets that it owns."""
         self._asked = round
+        if self.first_moments is not None:
+            self._idle = {state.place for state in states if self.first_moments.is_idle(state)}
         if (moments := self.second_moments) is None:
             return
         for state in self.owners.own(states):
@@ -122,15 +131,34 @@ class CommonGossip(CompressedGossip):
             if owned is None or owned.rows.shape[1] != numel:
                 self.owners.moments[state.place] = common_moment.OwnedMoment(numel, state.bucket.device)
 
+    def mix_parameters(self, states: Sequence[BucketState]) -> None:
+        """x_k <- x_k + late_k alone, for an exact average that may be undone."""
+        self._scratch.reserve(states)
+        for state in states:
+            self._mix_late(state, 1.0, [])
+
     def _mix(self, state: BucketState, gamma: float) -> bool:
-        """x_k <- x_k + late_k"""
+        if self.first_moments is None or state.place in self.owners.idle:
+            return self._mix_late(state, gamma, [])
+        return self._mix_late(state, gamma, self.first_moments.of(state))
+
+    def _mix_late(self, state: BucketState, gamma: float, moments: list[Moments | None]) -> bool:
+        """x_k <- x_k + late_k, and pull these first moments by it."""
         if state.passes is not None and not state.pulls:
             terms = self.late.get(_identity(state), [])
             messages, weights = [term.message for term in terms], [term.weight for term in terms]
+            if isinstance(state.passes, SignPasses):
+                return state.passes.mix_late(state.bucket.pieces, messages, weights, state.copies, moments)
+            if any(moments):
+                late = state.bucket.split(self._scratch.of(state).zero_())
+                self.add_late(state, late)
+                pull_(moments, late)
             return state.passes.mix_late(state.bucket.pieces, messages, weights, state.copies)
         if not state.pulls:
             state.pulls = [torch.zeros_like(copy) for copy in state.copies]
             self.add_late(state, state.pulls)
+        if any(moments):
+            pull_(moments, state.pulls)
         finite, state.pulls = super()._mix(state, gamma), []
         return finite
 
@@ -189,6 +217,8 @@ class CommonGossip(CompressedGossip):
             messages.append(copied.read())
             if state.bucket.device.type != "cpu":
                 address(messages[-1], self._round, self.transport.rank)
+            if state.place in self._idle:
+                flag_idle(messages[-1])
         with phase("wait"):
             means, traffic = self.owners.exchange(states, messages, self._round)
         self._mixing.count(traffic)

@@ -25,6 +25,7 @@ from torch import Tensor
 
 EVERY = 32  # turns
 STEPS = 8  # codes for a factor of 2
+LEAST_RATE = 1e-30  # a learning rate below counts as 0: an exponential decay comes to some whose inverse is no float32
 _HEAD = 8  # bytes for the largest value
 
 
@@ -105,7 +106,7 @@ class OwnedMoment:
         """Add (1/n) sum_k q_k."""
         sizes = [numel for numel, _ in info.rates]
         for (_, rate), moved, move in zip(info.rates, self.rows[0].split(sizes), mean.split(sizes), strict=True):
-            if rate:
+            if rate > LEAST_RATE:
                 moved.add_(move, alpha=1 / rate)
 
     def update(self, squares: Tensor, info: OptimizerInfo, workers: int) -> Tensor:

@@ -7,6 +7,8 @@ a receive buffer that is longer than the message in part, without an error. The 
     _EMPTY       the same, but the sender had values that are not finite. It sends zeros, and the receivers ignore them
     _COMPARES    a header without payload: the sender is about to compare what is mixed (`all_compare`)
 
+With a common model the bit _IDLE is added if a worker had no gradient for a parameter of the bucket.
+
 The checksum, on the CPU, is the sum of the payload's 8-byte words modulo 2^64. It finds every flipped bit, and costs
 less than a copy.
 """
@@ -25,6 +27,7 @@ HEADER_BYTES = 40
 _MAGIC = 0x4445434E54_03  # "DECNT", version 3 of what is sent
 _EMPTY = _MAGIC + (1 << 48)
 _COMPARES = _MAGIC + (2 << 48)
+_IDLE = 4 << 48
 
 
 def payload(message: Tensor) -> Tensor:
@@ -81,7 +84,17 @@ def flagged_empty(message: Tensor) -> Tensor:
 
 def is_empty(message: Tensor) -> bool:
     """Is this an empty update? On an accelerator the answer is no, and the zeros are decoded."""
-    return message.device.type == "cpu" and int(message[:8].view(torch.int64)) == _EMPTY
+    return message.device.type == "cpu" and int(message[:8].view(torch.int64)) & ~_IDLE == _EMPTY
+
+
+def flag_idle(message: Tensor) -> None:
+    """Mark a stamped message in host memory: not all parameters of its bucket were stepped."""
+    message[:8].view(torch.int64).bitwise_or_(_IDLE)
+
+
+def is_idle(message: Tensor) -> bool:
+    """Has a message in host memory this mark?"""
+    return bool(int(message[:8].view(torch.int64)) & _IDLE)
 
 
 def say_the_same(message: Tensor, other: Tensor) -> Tensor:
@@ -106,7 +119,7 @@ def check(message: Tensor, round: int, sender: int, transport: Transport) -> Non
             f"parameters: rank {peer} trains others than before round {got_round}, or some of another shape, "
             f"and rank {me} does not; change them before the same step on all ranks"
         )
-    if magic not in (_MAGIC, _EMPTY):
+    if magic & ~_IDLE not in (_MAGIC, _EMPTY):
         problem = "is not a decent-opt message of this version"
     elif got_round != round:
         problem = f"belongs to round {got_round}: the ranks are out of step"

@@ -24,7 +24,7 @@ from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.common_moment import OptimizerInfo, OwnedMoment
 from decent_opt.gossip.host_copy import copying
-from decent_opt.gossip.message import check, is_empty, say_the_same, seal, stamp
+from decent_opt.gossip.message import check, flag_idle, is_empty, is_idle, say_the_same, seal, stamp
 from decent_opt.gossip.passes import SignPasses
 from decent_opt.native import calls as native
 
@@ -43,12 +43,14 @@ class BucketOwners:
             are set before a round that is to send second moments.
         sent_moments: place of an owned bucket -> the second moments that were sent in the last round.
         empty_from: workers whose values in this worker's buckets were not finite in the last round.
+        idle: places of all buckets in which a worker had not stepped every parameter before the last round.
     """
 
     def __init__(self, transport: Transport, key: Callable[[int, BucketState], Key]) -> None:
         self._transport, self._key, self.empty_from, self._equal = transport, key, list[int](), list[bool]()
         self.residuals, self.moments = dict[int, Tensor](), dict[int, OwnedMoment]()
         self.gain = 1.0
+        self.idle = set[int]()
         self.infos, self.sent_moments = dict[int, OptimizerInfo](), dict[int, Tensor]()
         # (number of the bucket, sender) -> message. Kept from round to round, since new memory costs page faults.
         self._buffers: dict[tuple[int, int], Tensor] = {}
@@ -105,6 +107,7 @@ class BucketOwners:
         for pending in to_all:
             traffic.include(pending.wait())
         means = [self._buffer(message, i, n) for i, message in enumerate(messages)]
+        self.idle = {state.place for state, answer in zip(states, means, strict=True) if is_idle(answer)}
         if self.in_pair:
             means[me::n] = [self._buffer(messages[i], i, 1 - me) for i in range(me, len(messages), n)]
         for i, message in enumerate(means):
@@ -140,6 +143,8 @@ class BucketOwners:
                 common_moment.encode(v, there[-length:])
             answer.copy_(there)
         stamp(answer, round, me)
+        if any(map(is_idle, received.values())):
+            flag_idle(answer)
         seal(answer)
 
     def _mean(self, state: BucketState, messages: dict[int, Tensor]) -> Tensor:

@@ -58,11 +58,16 @@ class SignPasses:
         return isfinite(native.mix_(x, pulls, gamma, copies, FEW, reach))
 
     def mix_late(
-        self, x: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float], copies: Sequence[Tensor]
+        self,
+        x: Sequence[Tensor],
+        messages: Sequence[Tensor],
+        weights: Sequence[float],
+        copies: Sequence[Tensor],
+        moments: Sequence[native.Moments | None] = (),
     ) -> bool:
-        """`mix` with z = sum_j w_j q_j, which is not stored."""
+        """`mix` with z = sum_j w_j q_j, which is not stored; and pull these moments by z (`momentum_pull.py`)."""
         cuts = [self._cut(message) for message in messages]
-        return bool(native.signs_add_(self._stretches, x, cuts, weights, copies, FEW).isfinite())
+        return bool(native.signs_add_(self._stretches, x, cuts, weights, copies, FEW, moments).isfinite())
 
     def send(
         self, x: Sequence[Tensor], pulls: Sequence[Tensor], gamma: float, copies: Sequence[Tensor], message: Tensor,

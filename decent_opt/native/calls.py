@@ -10,13 +10,26 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Callable, Sequence
 from ctypes import byref, c_double, c_float, c_int, c_int64, c_uint32, c_uint64, c_void_p
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from decent_opt.errors import DecentError
 from decent_opt.native.build import library
+
+
+class Moments(NamedTuple):
+    """Adam's moments of one piece, which z pulls: m <- m - sqrt(v) clamp(rate z, -bound, bound)."""
+
+    m: Tensor
+    v: Tensor
+    rate: float
+    bound: float
+
+
+class _Moments(ctypes.Structure):
+    _fields_ = (("m", c_void_p), ("v", c_void_p), ("rate", c_float), ("bound", c_float))
 
 
 def available() -> bool:
@@ -125,22 +138,29 @@ def signs_add_(
     weights: Sequence[float],
     copies: Sequence[Tensor] | None = None,
     few: float = 0.0,
+    moments: Sequence[Moments | None] = (),
 ) -> Tensor:
     """total <- total + sum_j w_j q_j, for messages (scales, bits); return the new ||total||.
 
     Args:
         copies: then total is x, whose elements that are to stay 0 do.
         few: FEW of `gossip.passes`.
+        moments: with copies, those of each piece, which the sum pulls.
     """
     _check_lengths(total, *([] if copies is None else [copies]))
     square = _function("signs_add", c_double)(
         *_table(stretches), *_vector(total)[1:], _pointers(total), c_int64(len(messages)),
         _pointers([scales for scales, _ in messages]), _pointers([bits for _, bits in messages]), _floats(weights),
-        None if copies is None else _pointers(copies), c_float(few),
+        None if copies is None else _pointers(copies), c_float(few), _moments(moments, total) if moments else None,
     )  # fmt: skip
     if copies is not None:
         torch.autograd.graph.increment_version(total)
     return torch.tensor(square**0.5, dtype=torch.float32)
+
+
+def pull_moments_(moments: Sequence[Moments | None], pulls: Sequence[Tensor]) -> None:
+    """What `signs_add_` does to moments, with a sum that is stored."""
+    _function("pull_moments", None)(*_vector(pulls), _pointers(pulls), _moments(moments, pulls))
 
 
 def hold_(
@@ -179,6 +199,15 @@ def _check_lengths(x: Sequence[Tensor], *others: Sequence[Tensor]) -> None:
     for other in others:
         if (found := [piece.numel() for piece in other]) != lengths:
             raise DecentError(f"a round needs state of its parameters' lengths, {lengths}, got {found}")
+
+
+def _moments(moments: Sequence[Moments | None], pieces: Sequence[Tensor]) -> ctypes.Array[_Moments]:
+    found = (_Moments * len(pieces))()
+    for place, (one, piece) in enumerate(zip(moments, pieces, strict=True)):
+        if one is not None:
+            _check_lengths([piece], [one.m], [one.v])
+            found[place] = _Moments(*_pointers([one.m, one.v]), one.rate, one.bound)
+    return found
 
 
 def _vector(pieces: Sequence[Tensor]) -> tuple[c_int64, ctypes.Array[c_int64]]:

@@ -19,6 +19,7 @@ from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim.around_base import AroundBase
+from decent_opt.rounds.clipping import clip_grad_norm_
 from decent_opt.rounds.hyperparameters import ROUND, STEP
 from decent_opt.rounds.local_step import Scaling, is_state_probe, needs_closure
 from decent_opt.rounds.own_state import restore_own_entries, without_own_entries
@@ -245,6 +246,14 @@ class Decentralized(AroundBase):
 
         self.zero_grad()
         self.step(nothing if needs_closure(self.base) else None)
+
+    def clip_grad_norm_(self, parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> torch.Tensor:
+        """`torch.nn.utils.clip_grad_norm_`, by the norm of the workers' mean gradient, as under DDP.
+
+        That norm is estimated, and returned, with `momentum_pull`, which AdamW has if no option is set; nothing is
+        sent for it. Else this is torch's function, and the worker's own norm counts.
+        """
+        return clip_grad_norm_(self.rounds, parameters, max_norm, *args, **kwargs)
 
     def before_change(self) -> None:
         if self._rounds is not None:

@@ -20,6 +20,7 @@ from decent_opt.topology import Peers, Topology
 
 COMMON = (
     "averaged_moment",
+    "momentum_pull",
     "message_path",
     "parts",
     "bucket_mb",

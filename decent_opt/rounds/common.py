@@ -20,8 +20,9 @@ from decent_opt.rounds.checksums import Checksums
 from decent_opt.rounds.common_moment import CommonMoment, can_have_common_moments
 from decent_opt.rounds.compressed import CompressedRunner
 from decent_opt.rounds.compressed_setup import ModelBuckets
+from decent_opt.rounds.first_moment import FirstMoment
 from decent_opt.rounds.hyperparameters import ROUND
-from decent_opt.rounds.own_state import COPY, HEARD, OWED, PULL, like
+from decent_opt.rounds.own_state import COPY, HEARD, IDLE, OWED, PULL, like
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.start import ExchangeSetup, Gossip
@@ -64,6 +65,8 @@ class CommonRunner(CompressedRunner):
             self._first_entries()[OWED] = torch.cat(owned, dim=1)
         if received := self.gossip.received_moments:
             self._first_entries()[HEARD] = torch.cat([v for _, v in received])
+        if idle := self.gossip.owners.idle:
+            self._first_entries()[IDLE] = torch.tensor(sorted(idle))
 
     def check_loaded(self, fresh: bool = False) -> None:
         super().check_loaded(fresh)
@@ -89,7 +92,7 @@ class CommonRunner(CompressedRunner):
         self._restore_owned()
         if self.config.order == "paper":
             self._find_late(round)
-            self.gossip.mix(self._buckets.of(self.turn_of(round)), 1.0)
+            self.gossip.mix_parameters(self._buckets.of(self.turn_of(round)))
         owners = self.gossip.owners
         for state in self._owned():
             if (residual := owners.residuals.get(state.place)) is not None:
@@ -104,11 +107,17 @@ class CommonRunner(CompressedRunner):
         """Each worker owns equally many buckets. Signs have their gain only in the owners' messages."""
         gossip.second_moments = self.second_moments
         workers, compressor = gossip.transport.size, self.compressor
+        if self.second_moments is not None and self.config.momentum_pull:
+            gossip.first_moments = self.first_moments = FirstMoment(self.replica, self.config.momentum_pull, workers)
         if isinstance(compressor, Sign):
             gossip.owners.gain, compressor = min(compressor.gain, MOST_GAIN), replace(compressor, gain=1.0)
         self._buckets = ModelBuckets(self.replica, compressor, self.config.dense, self.bucket_bytes, workers)
 
     def _gossip(self, tensors: dict[str, Tensor], round: int, looked: Checksums | None) -> None:
+        if self.first_moments is not None:
+            self.first_moments.look()
+        if (idle := self._first_entries().pop(IDLE, None)) is not None:
+            self.gossip.owners.idle = set(idle.tolist())
         if self._begins_anew(tensors):  # parameters were unfrozen, or have other rows, so the buckets are others
             self.gossip.forget()
         else:

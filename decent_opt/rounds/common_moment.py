@@ -74,7 +74,7 @@ class CommonMoment:
         """Change v so that the next step uses the common one. Gradients are unscaled; `found_inf`: is it skipped?"""
         self._undo, self._workers = [], workers
         mixed = {id(p) for p in self._replica.trainable().values()}
-        for group, moments in _of_adam(optimizer):
+        for group, moments in groups_of_adam(optimizer):
             beta2, state = float(group["betas"][1]), optimizer.state
             stepped = [p for p in group["params"] if p.grad is not None and id(p) in mixed]
             found = [(p, moments.second_of(state, p)) for p in stepped]
@@ -83,7 +83,7 @@ class CommonMoment:
                 continue
             parameters, v, a = (list(column) for column in zip(*known, strict=True))
             gradients = [p.grad for p in parameters]
-            counts = [self._count(p) for p in parameters]
+            counts = [adam_steps(self._replica.optimizer, p) for p in parameters]
             factors = {count: self._growth_and_floor(count, beta2) for count in set(counts)}
             grow, floors = zip(*(factors[count] for count in counts), strict=True)
             dither = self._group[STEP] * 40503 % 2**16  # 40503 / 2^16 is the golden ratio
@@ -110,7 +110,7 @@ class CommonMoment:
     @torch.no_grad()
     def after_step(self, optimizer: torch.optim.Optimizer, found_inf: Tensor | None) -> None:
         """Begin a where v has begun. If the step was skipped, restore v."""
-        for group, moments in _of_adam(optimizer):
+        for group, moments in groups_of_adam(optimizer):
             if moments.checks:
                 moments.after_step(optimizer.state, group, found_inf)  # does v follow Adam's rule?
             for p in group["params"]:
@@ -143,13 +143,6 @@ class CommonMoment:
             floor = FLOOR / self._workers if count > turns / 4 else 1.0
             return (1 - beta2 ** (count + 1)) / (1 - beta2**count), floor
         return 0.0, 1.0
-
-    def _count(self, parameter: Tensor) -> float:
-        """Adam's steps. If the count is on an accelerator, the number of this worker's steps is taken."""
-        count = self._replica.optimizer.state.get(parameter, {}).get("step")
-        if count is None or (isinstance(count, Tensor) and count.device.type != "cpu"):
-            count = self._group[STEP]
-        return max(1.0, float(count))
 
     # -- messages ------------------------------------------------------------------------------------------------
 
@@ -215,16 +208,26 @@ class CommonMoment:
         a = entries.get(SQUARES)
         if v is None or a is None or not (v.stride() == a.stride() == parameter.stride()):
             return ParameterSlice(numel, None, None, 1.0)
-        return ParameterSlice(numel, flatten(v)[0][elements], flatten(a)[0][elements], self._count(parameter))
+        return ParameterSlice(
+            numel, flatten(v)[0][elements], flatten(a)[0][elements], adam_steps(self._replica.optimizer, parameter)
+        )
 
     def _parameters(self) -> list[Tensor]:
         trainable = self._replica.mixed
         if trainable is not self._trainable:
             self._trainable, self._moments = trainable, {}
             for optimizer in self._replica.stepping:
-                for group, moments in _of_adam(optimizer):
+                for group, moments in groups_of_adam(optimizer):
                     self._moments.update(dict.fromkeys(map(id, group["params"]), moments))
         return list(trainable.values())
+
+
+def adam_steps(optimizer: torch.optim.Optimizer, parameter: Tensor) -> float:
+    """How often Adam has stepped it. If the count is on an accelerator, the number of this worker's steps is taken."""
+    count = optimizer.state.get(parameter, {}).get("step")
+    if count is None or (isinstance(count, Tensor) and count.device.type != "cpu"):
+        count = optimizer.param_groups[0][STEP]
+    return max(1.0, float(count))
 
 
 def can_have_common_moments(replica: Replica) -> bool:
@@ -247,7 +250,7 @@ def _are_plain(*columns: Sequence[Tensor]) -> bool:
     )
 
 
-def _of_adam(optimizer: torch.optim.Optimizer) -> Iterator[tuple[dict[str, Any], GroupMoments]]:
+def groups_of_adam(optimizer: torch.optim.Optimizer) -> Iterator[tuple[dict[str, Any], GroupMoments]]:
     """The groups whose v is a mean of the gradients' squares alone."""
     for group, moments in moments_of(optimizer):
         if not group.get("weight_decay") or group.get("decoupled_weight_decay", True):

@@ -8,6 +8,7 @@
     decent_own_squares                       with a common model: the second moment that Adam alone would have
     decent_owed, decent_heard                the same, in the first parameter's state while that is saved: `residuals`
                                              and `moments` of `BucketOwners`; second moments that the next round uses
+    decent_idle                              there too: the buckets in which the next round pulls no first moment
 
 They are made at the first step, together with the base's state. Torch's optimizers make theirs for a parameter if
 `len(state[param]) == 0`, so ours are hidden while the base steps a parameter for the first time.
@@ -39,6 +40,7 @@ SQUARES = OWN_PREFIX + "own_squares"
 WINDOWS = OWN_PREFIX + "squares"  # of the first release with a common model, which kept the squares of a few steps
 OWED = OWN_PREFIX + "owed"
 HEARD = OWN_PREFIX + "heard"
+IDLE = OWN_PREFIX + "idle"
 OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, PULL, SQUARES, outer.X_PREV, outer.VELOCITY])
 _NOTHING = nullcontext()
 

@@ -29,6 +29,7 @@ from decent_opt.rounds import hyperparameters
 from decent_opt.rounds.claims import claims_of, digest_of
 from decent_opt.rounds.common_moment import can_have_common_moments
 from decent_opt.rounds.compressed_setup import check_topology, compressor_and_gamma, digests
+from decent_opt.rounds.first_moment import pulled_groups
 from decent_opt.rounds.gradients import LearnsFromAverages
 from decent_opt.rounds.hyperparameters import RULE, STEP
 from decent_opt.rounds.left_alone import is_left_alone
@@ -123,7 +124,10 @@ def rule_of(config: DecentConfig, replica: Replica) -> str | None:
     # After a warm-up Adam's second moment is that of averaged gradients for about 1 / (1 - beta2) steps.
     correct = not config.warmup_steps and any(map(is_adam, replica.stepping))
     if correct and can_have_common_moments(replica):
-        return json.dumps(dict(DEFAULT_EXCHANGE_WITH_ADAM))
+        rule = dict(DEFAULT_EXCHANGE_WITH_ADAM)
+        if not (pulled_groups(replica) and with_rule(config, rule).averaged_moment):
+            del rule["momentum_pull"]
+        return json.dumps(rule)
     return json.dumps({**DEFAULT_EXCHANGE, "averaged_moment": correct})
 
 
@@ -238,6 +242,13 @@ def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | No
         logger.warning(
             "overlap_steps: corrections that come %d steps late are damped by gamma=%.2g, or workers would part",
             *(config.overlap_steps, gamma),
+        )
+    common = isinstance(config.topology, str) and config.topology == COMMON
+    if config.momentum_pull and not (common and config.averaged_moment and pulled_groups(replica)):
+        logger.warning(
+            'momentum_pull: %g does nothing here; it is for the Adam and AdamW of torch, with topology="common" and '
+            "averaged_moment=True",
+            config.momentum_pull,
         )
     if replica.recomputed and config.momentum_sync != "average":
         logger.warning(

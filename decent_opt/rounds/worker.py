@@ -144,6 +144,11 @@ class Rounds:
         return [self.transport, *([] if self._transports.inside is None else [self._transports.inside])]
 
     @property
+    def shards(self) -> Transport | None:
+        """To the ranks that hold the other shards of this replica; None if it has none."""
+        return self._transports.inside if self._transports.sharded else None
+
+    @property
     def bucket_bytes(self) -> int:
         """The upper limit of a message."""
         return self.runner.bucket_bytes

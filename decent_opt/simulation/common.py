@@ -5,6 +5,10 @@
 
 Two workers know the mean of their Q_k exactly, b = mean_k Q_k, and s stays 0.
 
+With AdamW and a `momentum_pull`, whenever late is added after the first 32 steps, p steps after the last round:
+
+    M <- M - momentum_pull sqrt(V^) clamp(late / (p lr), -sqrt(n), sqrt(n))
+
 C begins at x_0, and again at X where all rows are equal: at the end of the warm-up and after an exact average.
 """
 
@@ -14,6 +18,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.simulation.compressed import CompressedTwin
+from decent_opt.simulation.rules import AdamW
 
 
 class CommonTwin(CompressedTwin):
@@ -21,9 +26,12 @@ class CommonTwin(CompressedTwin):
 
     Attributes:
         waiting: the number of first rounds in which nothing is late.
+        momentum_pull: as the option.
     """
 
     waiting = 64
+    momentum_pull = 0.0
+    _last_round = 0  # the step after which it was
 
     def restart(self, X: Tensor) -> None:
         """C <- X; nobody owes anything."""
@@ -36,12 +44,16 @@ class CommonTwin(CompressedTwin):
             self.X = self.X + late + self.owed
         order, self.order = self.order, "fresh" if self.rounds <= self.waiting else self.order
         super().mix(W)
-        self.order = order
+        self.order, self._last_round = order, self.steps
         if self.rounds <= self.waiting:
             self.late = torch.zeros_like(self.late)
 
     def pull(self, W: Tensor) -> Tensor:
-        """What came of the last round."""
+        """What came of the last round; it pulls the first moments, too."""
+        if self.momentum_pull and isinstance(self.rule, AdamW) and self.steps > 32:
+            bound, p = len(W) ** 0.5, self.steps - self._last_round
+            apart = self.rule.corrected_v().sqrt() * (self.late / (p * self.rule.lr)).clamp(-bound, bound)
+            self.rule.state["m"] = self.rule.state["m"] - self.momentum_pull * apart
         return self.late
 
     def receive(self, Q: Tensor) -> None:

@@ -152,6 +152,7 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
     group, workers, held = _of(job, mixes)
     adam = job.optimizer == "adamw"
     corrected = {"averaged_moment": True} if adam else {}
+    without_adam = {} if adam else {"averaged_moment": False, "momentum_pull": 0.0}
     in_step = job.gpus_per_host if mixes == "hosts" else 1
     for parts in PARTS:
         name = SHARES.get(parts, f"1/{parts} of the signs")
@@ -173,7 +174,7 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
             Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
             memory.common(held, workers, adam),
             "common",
-            {**DEFAULT_EXCHANGE_WITH_ADAM, "averaged_moment": adam, **in_parts},
+            {**DEFAULT_EXCHANGE_WITH_ADAM, **without_adam, **in_parts},
             parts,
             mixes,
         )

@@ -120,6 +120,7 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("overlap_steps", -1, "-1"),
     ("overlap_steps", 1.5, "1.5"),
     ("averaged_moment", 1, "1"),
+    ("momentum_pull", 0.9, "0.9"),
     ("parts", 0, "0"),
     ("message_path", "gpu", "'gpu'"),
     ("parts", "2", "'2'"),

@@ -96,6 +96,29 @@ def test_the_loop_equals_the_loopback_run(ranks: RankPool, name: str, n: int) ->
     assert not torch.equal(here[0], here[1])  # the last round was two steps ago
 
 
+def clipped(rank: int) -> float:
+    from accelerate import Accelerator
+
+    from decent_opt.integrations.accelerate import prepare
+
+    with launched():
+        accelerator, model = Accelerator(), torch.nn.Linear(100, 100)
+        model, optimizer = prepare(accelerator, model, torch.optim.AdamW(model.parameters()))
+        torch.manual_seed(rank)
+        for _ in range(80):
+            for p in model.parameters():
+                p.grad = torch.randn_like(p)
+            accelerator.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+        optimizer.optimizer.close()
+        return float(torch.nn.utils.get_total_norm([p.grad for p in model.parameters()]))
+
+
+def test_gradients_are_clipped_as_for_their_mean(ranks: RankPool) -> None:
+    """The mean of two workers' noise is shorter by the root of 2; after 80 steps the estimate is 1 % from that."""
+    assert ranks.run(clipped, 2) == pytest.approx([2**0.5] * 2, rel=0.02)
+
+
 def example(rank: int, folder: str) -> tuple[float, float, int]:
     """The program of the docs, before and after its diff, on the same data."""
     losses = []

@@ -9,11 +9,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt import CPDSGDM
+from decent_opt import CPDSGDM, Decentralized
 from decent_opt.compression import PHILOX, Key, Layout, make_compressor
 from decent_opt.rounds import common
 from decent_opt.rounds.common import WAITING_ROUNDS
-from decent_opt.simulation import SGDM
+from decent_opt.rounds.common_moment import CommonMoment
+from decent_opt.simulation import SGDM, AdamW
 from decent_opt.simulation.common import CommonTwin
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
@@ -32,7 +33,10 @@ def train(rank: int, n: int, steps: int, dtype: torch.dtype, options: dict[str, 
     """All parameters after each step, (steps, d)."""
     task = problem(n)
     parameters = [torch.nn.Parameter(torch.ones(SIZE, dtype=dtype)) for _ in range(n)]
-    optimizer = CPDSGDM(parameters, lr=0.05, momentum=0.9, topology="common", **options)
+    if "momentum_pull" in options:
+        optimizer = Decentralized(torch.optim.AdamW(parameters, lr=0.01), algorithm="cpd", topology="common", **options)
+    else:
+        optimizer = CPDSGDM(parameters, lr=0.05, momentum=0.9, topology="common", **options)
     rows = []
     for step in range(1, steps + 1):
         x = torch.cat([p.detach() for p in parameters])
@@ -81,6 +85,22 @@ def test_threads_equal_the_twin(n: int, spec: str, options: dict[str, Any], monk
     start = torch.ones(n * SIZE, dtype=torch.float64)
     twin = CommonTwin(start, problem(n).gradient, rule, graph, operator(spec, n), gamma=1.0, **options)
     rows = []
+    for _ in range(steps):
+        twin.step()
+        rows.append(twin.X)
+    assert worst(found, torch.stack(rows, 1)) < 1e-10  # rounding in another order
+
+
+@pytest.mark.parametrize(("n", "options"), [(4, {"period": 1}), (2, {"period": 2, "global_every": 20})], ids=str)
+def test_first_moments_equal_the_twin(n: int, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("before_step", "receive"):  # the twin's second moments are Adam's own
+        monkeypatch.setattr(CommonMoment, name, lambda *_: None)
+    steps, spec = (WAITING_ROUNDS + 10) * options["period"], "sign:chunk=64"
+    asked = {"compressor": spec, "averaged_moment": True, "momentum_pull": 0.4, **options}
+    found = run_ranks(train, n, "loopback", (n, steps, torch.float64, asked), timeout=60)
+    start, graph = torch.ones(n * SIZE, dtype=torch.float64), make_topology("complete", n)
+    twin = CommonTwin(start, problem(n).gradient, AdamW(0.01), graph, operator(spec, n), gamma=1.0, **options)
+    twin.momentum_pull, rows = 0.4, []
     for _ in range(steps):
         twin.step()
         rows.append(twin.X)

@@ -21,6 +21,7 @@ from decent_opt.config import Source
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.accelerate import attach_deepspeed, decentralized
 from decent_opt.integrations.ddp import decentralize
+from decent_opt.integrations.inside.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations.inside.hugging_face.last_changes import take_last_changes
 from decent_opt.integrations.inside.hugging_face.rank_parts import RankParts, meet
 from decent_opt.integrations.inside.hugging_face.round_metrics import RoundMetrics
@@ -96,6 +97,7 @@ class TrainerSide:
             return optimizer
         refuse_to_meet("the Trainer")
         self._made = self.trainer.optimizer = decentralize(self.model, optimizer, config=self.config)
+        clip_for_mean(self.trainer.accelerator, self._made)
         self._count(self._made.monitor)
         return self._made
 

@@ -7,10 +7,12 @@ averaged the gradients of this one; gossip begins after it.
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
+from torch import Tensor
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -23,6 +25,7 @@ from decent_opt.integrations.inside.unchanged.meeting import will_meet
 from decent_opt.integrations.inside.unchanged.telling import replaced, tell, tell_replaced, workers
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
+from decent_opt.rounds import clipping
 from decent_opt.rounds.local_step import needs_closure
 
 _models: WeakSet[DistributedDataParallel] = WeakSet()
@@ -40,6 +43,8 @@ def watch_loops() -> None:
         _models.add(self)
 
     DistributedDataParallel.__init__ = __init__  # type: ignore[method-assign]
+    clip = _clip_for_mean(torch.nn.utils.clip_grad_norm_)
+    torch.nn.utils.clip_grad_norm_ = torch.nn.utils.clip_grad.clip_grad_norm_ = clip
     register_optimizer_step_pre_hook(_before_step)
     register_optimizer_step_post_hook(_after_step)
 
@@ -77,6 +82,20 @@ class InPlace(GossipState):
     def consensus_(self) -> None:
         """All workers take their average; collective."""
         self.rounds.consensus_()
+
+
+def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """As under DDP, where the largest norm is one for the mean of all workers' gradients."""
+
+    @functools.wraps(clip)
+    def clip_grad_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
+        parameters = clipping.listed(parameters)
+        for state in (state for model in _models for _, state in model._comm_hooks):
+            if isinstance(state, InPlace) and clipping.estimates_mean(state.rounds, parameters):
+                return clipping.clip_grad_norm_(state.rounds, parameters, max_norm, *args, **kwargs)
+        return clip(parameters, max_norm, *args, **kwargs)
+
+    return clip_grad_norm_
 
 
 def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

@@ -23,6 +23,7 @@ def main(output, *flags):
     sampler = DistributedSampler(data)
     loader = DataLoader(data, batch_size=8, sampler=sampler)
     measure = torch.nn.functional.binary_cross_entropy_with_logits
+    lengths = []
     for epoch in range(2):
         sampler.set_epoch(epoch)
         for number, (x, y) in enumerate(loader):
@@ -38,10 +39,15 @@ def main(output, *flags):
                 assert 0 < float(optimizer.step(closure)) < 10
                 continue
             closure()
+            if "clip" in flags:
+                torch.nn.utils.clip_grad_norm_(ddp.parameters(), 0.01)
+                lengths.append(torch.nn.utils.get_total_norm([p.grad for p in ddp.parameters()]))
             if ddp.require_backward_grad_sync or "accumulate" not in flags:
                 optimizer.step()
                 scheduler.step()
                 optimizer.zero_grad()
+    if "clip" in flags:  # under DDP, whose step is the first one, gradients are 0.01 long; a worker's own are longer
+        assert 0.0099 < lengths[0] < 0.0101 < 0.0103 < max(lengths), lengths
     torch.save(model.state_dict(), f"{output}/{dist.get_rank()}.pt")
     if dist.get_rank() == 0:
         torch.save(optimizer.state_dict(), f"{output}/optimizer.pt")

@@ -142,7 +142,9 @@ def test_nlp_example(ranks: RankPool, tmp_path: Path) -> None:
     assert json.loads(again.splitlines()[-1])["loss"] == pytest.approx(entries[1]["loss"], rel=0.12)
 
 
-@pytest.mark.parametrize("flag", quick(["accumulate", "closure"], ["", "accumulate", "closure", "unused", "views"]))
+@pytest.mark.parametrize(
+    "flag", quick(["accumulate", "closure", "clip"], ["", "accumulate", "closure", "clip", "unused", "views"])
+)
 def test_a_plain_loop(ranks: RankPool, tmp_path: Path, flag: str) -> None:
     for flags in ([flag], [flag, "resume"]):
         (_, told), _ = ranks.run(run, 2, ("loop.py", [str(tmp_path), *flags], str(tmp_path)))

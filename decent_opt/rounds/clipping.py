@@ -1,0 +1,100 @@
+"""Clips a worker's gradient by the norm that the mean of all workers' would have, as DDP does. Nothing is sent for it.
+
+A worker's own gradient has n times the variance of the mean, so it would be clipped where DDP's is not: batches with
+large gradients would count for less, and Adam's steps would not grow with the gradients. What all workers' gradients
+have in common lies along Adam's first moment m, which they nearly share (`gossip/momentum_pull.py`). The rest is taken
+for noise, tensor by tensor:
+
+    noise      = sum ||g||^2 - <g, m>^2 / ||m||^2
+    ||gbar||^2 = ||g||^2 - (1 - 1/n) (1 - DOUBT^t) noise
+
+That lies between ||g||^2 / n and ||g||^2. At the start gradients turn faster than m follows, so the own norm counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor
+from torch.nn import utils
+
+from decent_opt.gossip.buckets import flatten
+from decent_opt.rounds.first_moment import is_like, pulled_groups
+from decent_opt.rounds.hyperparameters import STEP
+from decent_opt.rounds.untraced import untraced
+from decent_opt.rounds.worker import Rounds
+
+DOUBT = 0.95
+
+_clip_own = utils.clip_grad_norm_  # `decent_opt.run` puts another function in its place
+
+
+def estimates_mean(rounds: Rounds, parameters: Iterable[Tensor]) -> bool:
+    """Are any of these parameters clipped by the norm of the mean? The same on all ranks of a replica."""
+    if rounds.runner.first_moments is None or rounds.local_step.workers() == 1 or rounds.averages_gradients:
+        return False
+    return bool(_pulled(rounds, parameters))
+
+
+@untraced
+@torch.no_grad()
+def clip_grad_norm_(
+    rounds: Rounds,
+    parameters: Tensor | Iterable[Tensor],
+    max_norm: float,
+    norm_type: float = 2.0,
+    error_if_nonfinite: bool = False,
+    foreach: bool | None = None,
+) -> Tensor:
+    """As torch's; return the norm that was compared with `max_norm`. Collective among the shards of a replica."""
+    parameters = listed(parameters)
+    gradients = [p.grad for p in parameters if p.grad is not None]
+    if float(norm_type) != 2 or not gradients or not estimates_mean(rounds, parameters):
+        return _clip_own(parameters, max_norm, norm_type, error_if_nonfinite, foreach)
+    norm = utils.get_total_norm(gradients, 2.0, error_if_nonfinite, foreach)
+    averaged_away = (1 - 1 / rounds.local_step.workers()) * (1 - DOUBT ** rounds.group[STEP])
+    norm = norm * (1 - averaged_away * _share_of_noise(rounds, parameters)).sqrt().to(norm.device)
+    utils.clip_grads_with_norm_(parameters, max_norm, norm, foreach)
+    return norm
+
+
+def listed(parameters: Tensor | Iterable[Tensor]) -> list[Tensor]:
+    """What torch takes for parameters, as a list."""
+    return [parameters] if isinstance(parameters, Tensor) else list(parameters)
+
+
+def _pulled(rounds: Rounds, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
+    """Id -> what Adam steps for it, of those whose first moments are pulled; under FSDP2 that is a shard."""
+    wanted, mixed = set(map(id, parameters)), set(map(id, rounds.replica.mixed.values()))
+    stepped = (p for group in pulled_groups(rounds.replica) for p in group["params"] if id(p) in mixed)
+    return {key: p for p in stepped if (key := id(getattr(p, "whole", p))) in wanted}
+
+
+def _share_of_noise(rounds: Rounds, parameters: list[Tensor]) -> Tensor:
+    """noise / ||g||^2, (), from 0 to 1. The host does not wait for an accelerator."""
+    pulled, device = _pulled(rounds, parameters), rounds.replica.device
+    gradients, moments, others = [], [], []
+    for parameter in parameters:
+        stepped = pulled.get(id(parameter), parameter)
+        if (gradient := stepped.grad) is None:
+            continue
+        moment = rounds.optimizer.state.get(stepped, {}).get("exp_avg")
+        if id(parameter) in pulled and is_like(moment, gradient):
+            gradients.append(flatten(gradient)[0])
+            moments.append(flatten(moment)[0])
+        else:
+            others.append(gradient.to_local() if hasattr(gradient, "to_local") else gradient)
+
+    def stacked(numbers: Iterable[Tensor]) -> Tensor:
+        return torch.stack([number.to(device) for number in numbers]).float()
+
+    squares = stacked(torch._foreach_norm([*gradients, *others])).square()
+    noise = torch.zeros((), device=device)
+    if gradients:
+        along = stacked(map(torch.dot, gradients, moments)) / stacked(torch._foreach_norm(moments))
+        noise = (squares[: len(gradients)] - along.square()).nan_to_num(nan=0.0).clamp(min=0).sum()
+    sums = torch.stack([noise, squares.sum()])
+    if rounds.shards is not None:
+        rounds.shards.average_([sums])
+    return (sums[0] / sums[1]).nan_to_num(nan=0.0).clamp(max=1)

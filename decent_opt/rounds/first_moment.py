@@ -1,0 +1,77 @@
+"""Finds the moments that `gossip/momentum_pull.py` works on.
+
+Only those of torch's Adam and AdamW: the pull needs to know the step that follows from them. Other optimizers keep the
+same moments and take steps of another length, as LAMB does, and the pull would overshoot.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decent_opt.gossip.bucket_state import BucketState
+from decent_opt.gossip.buckets import flatten
+from decent_opt.gossip.common_moment import LEAST_RATE
+from decent_opt.native.calls import Moments
+from decent_opt.rounds.common_moment import adam_steps, can_have_common_moments, groups_of_adam
+from decent_opt.rounds.hyperparameters import PERIOD
+from decent_opt.rounds.replica import Replica
+
+FIRST_STEPS = 32
+"""In these nothing is pulled: the workers' second moments still differ, so their pulls would not sum to 0."""
+
+
+class FirstMoment:
+    """`gossip.momentum_pull.FirstMoments` of a replica.
+
+    Args:
+        pull: the share of the way to the workers' mean that m goes in a round.
+        workers: n.
+    """
+
+    def __init__(self, replica: Replica, pull: float, workers: int) -> None:
+        self._replica, self._pull, self._workers = replica, pull, workers
+        self._mixed: list[tuple[Tensor, dict[str, Any] | None]] = []
+
+    def look(self) -> None:
+        """Call it at the start of a round: parameters, and after loading their groups, may be others."""
+        group_of = {id(p): group for group in pulled_groups(self._replica) for p in group["params"]}
+        self._mixed = [(p, group_of.get(id(p))) for p in self._replica.mixed.values()]
+
+    def of(self, state: BucketState) -> list[Moments | None]:
+        """For each piece of a bucket; None where there is nothing to pull."""
+        return [self._moments(*self._mixed[index], slice(start, stop)) for index, start, stop in state.bucket.spans]
+
+    def is_idle(self, state: BucketState) -> bool:
+        """Has the last step left out a parameter of this bucket?"""
+        parameters = (self._mixed[index] for index, _, _ in state.bucket.spans)
+        return any(group is not None and p.grad is None for p, group in parameters)
+
+    def _moments(self, parameter: Tensor, group: dict[str, Any] | None, elements: slice) -> Moments | None:
+        optimizer = self._replica.optimizer
+        entries, steps = optimizer.state.get(parameter, {}), adam_steps(optimizer, parameter)
+        m, v = entries.get("exp_avg"), entries.get("exp_avg_sq")
+        if group is None or steps <= FIRST_STEPS or not (is_like(m, parameter) and is_like(v, parameter)):
+            return None
+        rate = float(group["lr"]) * int(optimizer.param_groups[0][PERIOD])
+        if rate <= LEAST_RATE:
+            return None
+        pull = self._pull / math.sqrt(1 - float(group["betas"][1]) ** steps)  # v has the bias of its start
+        return Moments(flatten(m)[0][elements], flatten(v)[0][elements], pull / rate, pull * math.sqrt(self._workers))
+
+
+def pulled_groups(replica: Replica) -> list[dict[str, Any]]:
+    """The parameter groups whose first moments can be pulled."""
+    adams = [one for one in replica.stepping if isinstance(one, torch.optim.Adam)]
+    return [group for one in adams for group, _ in groups_of_adam(one)] if can_have_common_moments(replica) else []
+
+
+def is_like(moment: object, parameter: Tensor) -> bool:
+    """Is it a plain tensor of real numbers that lie in memory as the parameter's do?"""
+    if type(moment) is not Tensor or moment.is_complex():
+        return False
+    mine, its = ((t.shape, t.stride(), t.dtype, t.device) for t in (moment, parameter))
+    return mine == its

@@ -1,0 +1,36 @@
+"""Has Accelerate clip gradients as under DDP, where `max_norm` is one for the mean of all workers' gradients."""
+
+from __future__ import annotations
+
+from typing import Any
+from weakref import ref
+
+from accelerate import Accelerator
+
+from decent_opt.optim import Decentralized
+from decent_opt.rounds.clipping import estimates_mean, listed
+
+
+def clip_for_mean(accelerator: Accelerator, optimizer: Decentralized) -> None:
+    """For this optimizer's parameters `accelerator.clip_grad_norm_` becomes `optimizer.clip_grad_norm_`."""
+    if not isinstance(accelerator.clip_grad_norm_, _Clip):
+        accelerator.clip_grad_norm_ = _Clip(accelerator)
+    accelerator.clip_grad_norm_.optimizers.insert(0, ref(optimizer))  # the newest first: a model may be trained again
+
+
+class _Clip:
+    """An accelerator's `clip_grad_norm_`. It keeps no optimizer from being freed, and a copy of it knows none."""
+
+    def __init__(self, accelerator: Accelerator) -> None:
+        self.accelerator, self.optimizers = accelerator, list[ref[Decentralized]]()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"accelerator": self.accelerator, "optimizers": []}
+
+    def __call__(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
+        parameters = listed(parameters)
+        for optimizer in (known() for known in self.optimizers):
+            if optimizer is not None and estimates_mean(optimizer.rounds, parameters):
+                self.accelerator.unscale_gradients()
+                return optimizer.clip_grad_norm_(parameters, max_norm, norm_type)
+        return type(self.accelerator).clip_grad_norm_(self.accelerator, parameters, max_norm, norm_type)

@@ -1,0 +1,60 @@
+"""`optimizer.clip_grad_norm_` clips by the norm that DDP's mean gradient would have."""
+
+import math
+
+import pytest
+import torch
+
+from decent_opt import Decentralized
+from decent_opt.testing import run_ranks
+
+SIZE, WORKERS = 3000, 4
+
+
+def clipped(rank, mean, kind=torch.optim.AdamW, options=None, steps=90, last=1.0, norm_type=2):
+    """The last gradient, what clipping has left of it, and the norm that was returned."""
+    x, unused = (torch.nn.Parameter(torch.ones(SIZE)) for _ in range(2))
+    optimizer = Decentralized(kind([x, unused], lr=1e-3), **options or {})
+    generator = torch.Generator().manual_seed(rank)
+    for _ in range(steps):
+        x.grad = mean + torch.randn(SIZE, generator=generator)
+        optimizer.clip_grad_norm_(x, 1.0)
+        optimizer.step()
+    gradient = last * (mean + torch.randn(SIZE, generator=generator))
+    x.grad = gradient.clone()
+    norm = optimizer.clip_grad_norm_(iter([x, unused]), 1.0, norm_type)
+    optimizer.close()
+    return gradient, x.grad, norm
+
+
+def on_all(*args, **kwargs):
+    found = run_ranks(lambda rank: clipped(rank, *args, **kwargs), WORKERS, "loopback", timeout=60)
+    return map(torch.stack, zip(*found, strict=True))
+
+
+@pytest.mark.parametrize(("mean", "last"), [(0.0, 1.0), (0.5, 1.0), (5.0, 1.0), (0.5, 1e4)])
+def test_the_mean_is_as_long_as_under_ddp(mean, last):
+    gradients, left, norms = on_all(mean, last=last)
+    # The moment has noise, too. A worker's own norm is up to twice as large.
+    assert norms.tolist() == pytest.approx([float(gradients.mean(0).norm())] * WORKERS, rel=0.08)
+    assert float(left.mean(0).norm()) == pytest.approx(1, rel=0.08)
+
+
+@pytest.mark.parametrize("last", [0.0, 1 / 40])
+def test_a_gradient_stays_if_the_mean_is_short_enough(last):
+    gradients, left, _ = on_all(0.0, last=last)
+    assert torch.equal(gradients, left)
+
+
+def test_an_overflow_shows_in_the_norm():
+    *_, norms = on_all(0.0, steps=3, last=math.inf)
+    assert not norms.isfinite().any()
+
+
+@pytest.mark.parametrize(
+    "how", [{"kind": torch.optim.SGD}, {"options": {"period": 4}}, {"steps": 0}, {"norm_type": math.inf}], ids=str
+)
+def test_else_the_own_norm_counts(how):
+    gradients, left, norms = on_all(0.0, **{"steps": 20, **how})
+    torch.testing.assert_close(norms, gradients.norm(how.get("norm_type", 2), dim=1))
+    torch.testing.assert_close(left, gradients / norms[:, None])

@@ -1,0 +1,133 @@
+"""With a common model Adam's first moments stay near their mean, and that mean stays DDP's."""
+
+import copy
+import json
+import logging
+
+import pytest
+import torch
+
+from decent_opt import Decentralized
+from decent_opt.testing import run_ranks
+from tests.native.in_torch import in_torch
+
+SIZE, WORKERS = 3000, 4
+
+
+def make(dtype=torch.float32, **options):
+    parameters = [torch.nn.Parameter(torch.ones(SIZE, dtype=dtype)) for _ in range(2)]
+    return parameters, Decentralized(torch.optim.AdamW(parameters, lr=0.01, weight_decay=0), **options)
+
+
+def steps(rank, parameters, optimizer, numbers, is_used=lambda step: True):
+    """On gradients of 0.3, an offset of this worker's data, and noise."""
+    for step in numbers:
+        noise = torch.randn(2, SIZE, generator=torch.Generator().manual_seed(WORKERS * step + rank))
+        parameters[0].grad, parameters[1].grad = (0.3 + (-1) ** rank + noise).to(parameters[0].dtype)
+        if not is_used(step):
+            parameters[1].grad = None
+        optimizer.step()
+
+
+def first_moment(rank, options):
+    parameters, optimizer = make(**options)
+    steps(rank, parameters, optimizer, range(100))
+    optimizer.close()
+    return optimizer.state[parameters[0]]["exp_avg"].float()
+
+
+def moments(**options):
+    return torch.stack(run_ranks(first_moment, WORKERS, "loopback", (options,), timeout=60))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_moments_come_together_and_their_mean_stays(dtype):
+    alone, pulled = moments(momentum_pull=0.0, dtype=dtype), moments(dtype=dtype)
+    assert alone.mean(1).tolist() == pytest.approx([1.3, -0.7] * 2, abs=0.03)
+    # In a step the offset d is 0.9 (1 - 0.4) d + 0.1, which is 0.22; after the pull 0.6 of that is left.
+    assert pulled.mean(1).tolist() == pytest.approx([0.3 + 0.13, 0.3 - 0.13] * 2, abs=0.03)
+
+
+def test_compiled_code_pulls_as_torch_does():
+    common = {"algorithm": "cpd", "topology": "common", "period": 1, "averaged_moment": True, "momentum_pull": 0.4}
+    compiled = moments(**common, dense=["*"])
+    with in_torch():
+        # A second moment may be rounded to the next of its 8-bit codes.
+        assert float((moments(**common, dense=["*"]) - compiled).abs().median()) < 1e-4
+
+
+def head_of_one(rank, pull):
+    parameters, optimizer = make(momentum_pull=pull)
+    steps(rank, parameters, optimizer, range(100), lambda _: rank == 0)
+    optimizer.consensus_()
+    return parameters[1].detach()
+
+
+def test_what_one_worker_trains_alone_is_not_held_back():
+    alone, pulled = (run_ranks(head_of_one, WORKERS, "loopback", (pull,), timeout=60)[0] for pull in (0.0, 0.4))
+    assert float(alone.mean()) < 0.7
+    assert torch.equal(alone, pulled)
+
+
+def resumed(rank, at):
+    def is_used(step):
+        return rank == 0 or step % 2
+
+    parameters, optimizer = make()
+    steps(rank, parameters, optimizer, range(at or 0), is_used)
+    if at:
+        with optimizer.averaged():
+            pass
+        state, values = copy.deepcopy(optimizer.state_dict()), parameters
+        parameters, optimizer = make()
+        for parameter, value in zip(parameters, values, strict=True):
+            parameter.data.copy_(value)
+        optimizer.load_state_dict(state)
+    steps(rank, parameters, optimizer, range(at or 0, 80), is_used)
+    optimizer.close()
+    return torch.stack(parameters).detach()
+
+
+@pytest.mark.parametrize("workers", [2, 4])
+def test_a_run_goes_on_to_the_bit(workers):
+    whole, *others = (torch.stack(run_ranks(resumed, workers, "loopback", (at,), timeout=60)) for at in (0, 41, 70, 71))
+    assert all(torch.equal(whole, other) for other in others)
+
+
+def after_a_pause(rank, rate):
+    parameters, optimizer = make()
+    steps(rank, parameters, optimizer, range(70))
+    optimizer.param_groups[0]["lr"] = rate
+    steps(rank, parameters, optimizer, range(70, 80))
+    optimizer.param_groups[0]["lr"], before = 0.01, parameters[0].detach().clone()
+    steps(rank, parameters, optimizer, [80])
+    optimizer.close()
+    return float((parameters[0].detach() - before).abs().max()) / 0.01
+
+
+@pytest.mark.parametrize("rate", [0.0, 1e-12, 1e-42])
+def test_no_leap_comes_of_a_learning_rate_near_0(rate):
+    # Pulls sum to 0.4 sqrt(n) / (1 - 0.9) at most.
+    assert max(run_ranks(after_a_pause, WORKERS, "loopback", (rate,), timeout=60)) < 8
+
+
+def pull_after_loading(rank):
+    _, optimizer = make()
+    state = optimizer.state_dict()
+    rule = json.loads(state["param_groups"][0]["decent_rule"])
+    new = rule.pop("momentum_pull")
+    state["param_groups"][0]["decent_rule"] = json.dumps(rule)
+    optimizer.load_state_dict(state)
+    return new, optimizer.rounds.config.momentum_pull
+
+
+def test_a_run_that_was_saved_without_a_pull_goes_on_without():
+    assert run_ranks(pull_after_loading, 2, "loopback", timeout=60) == [(0.4, 0.0)] * 2
+
+
+def test_a_pull_that_does_nothing_is_told(caplog):
+    with caplog.at_level(logging.WARNING):
+        run_ranks(lambda _: make(averaged_moment=False) and None, 2, "loopback", timeout=60)
+        assert not caplog.text
+        run_ranks(lambda _: make(period=8, momentum_pull=0.3) and None, 2, "loopback", timeout=60)
+    assert "momentum_pull: 0.3 does nothing here" in caplog.text
