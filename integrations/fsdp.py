@@ -69,8 +69,8 @@ def decentralize(
         config, options: as in `Decentralized`.
 
     Returns:
-        The optimizer to step. Its groups hold shards; clip with `clip_grad_norm_(model.parameters(), ...)`, whose norm
-        is that of the whole replica.
+        The optimizer to step. Its groups hold shards; clip with its `clip_grad_norm_(model.parameters(), ...)`, whose
+        norm is that of the whole model.
 
     Raises:
         ConfigError, Disagreement: as `Decentralized`; or the model is not sharded like that. On every rank.

@@ -54,7 +54,7 @@ class Settings:
     compressor: str = flag("sign", "cpd: what is done to the differences")
     lr: float = flag(0.5, "learning rate, after a rise over a fifth of the steps")
     momentum: float = flag(0.9, "momentum of SGD")
-    clip: float = flag(1.0, "largest norm of a replica's gradient; 0: no clipping")
+    clip: float = flag(1.0, "largest norm of the gradient; 0: no clipping")
     steps: int = flag(240, "optimizer steps")
     batch: int = flag(8, "windows of text per rank and step")
     model: str = flag("", "train this one instead of a small new GPT-2: a local folder or a hub name")
@@ -102,6 +102,8 @@ def train(settings: Settings, corpus: Corpus, progress: bool = True) -> Run:
             return optimizer.monitor.bytes_sent * settings.per_host
         return steps * ring_all_reduce_bytes(4 * parameters, replicas)  # what a ring sends of the gradients
 
+    # (*) A norm is meant for the mean of all replicas' gradients.
+    clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
     for step in tqdm(range(settings.steps), desc=run.name, disable=not progress or rank > 0):
         if settings.eval_every and step % settings.eval_every == 0:
             with optimizer.averaged() if isinstance(optimizer, Decentralized) else nullcontext():  # (*)
@@ -110,7 +112,7 @@ def train(settings: Settings, corpus: Corpus, progress: bool = True) -> Run:
         ids = batch(shard, 0, rank, step, settings.batch, settings.context).to(device)
         model(input_ids=ids, labels=ids, use_cache=False).loss.backward()
         if settings.clip:
-            nn.utils.clip_grad_norm_(model.parameters(), settings.clip)
+            clip_grad_norm_(model.parameters(), settings.clip)
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()

@@ -5,27 +5,34 @@ large gradients would count for less, and Adam's steps would not grow with the g
 have in common lies along Adam's first moment m, which they nearly share (`gossip/momentum_pull.py`). The rest is taken
 for noise, tensor by tensor:
 
-    noise      = sum ||g||^2 - <g, m>^2 / ||m||^2
-    ||gbar||^2 = ||g||^2 - (1 - 1/n) (1 - DOUBT^t) noise
+    noise = sum ||g||^2 - <g, m>^2 / ||m||^2
+    e^2   = ||g||^2 - (1 - 1/n) (1 - DOUBT^t) noise                  between ||g||^2 / n and ||g||^2
+    norm <- min(norm + (e - norm) / 4,  2 e);    e itself in the first steps, and if e > SPIKE norm
 
-That lies between ||g||^2 / n and ||g||^2. At the start gradients turn faster than m follows, so the own norm counts.
+At the start gradients turn faster than m follows, so the own norm counts. Under DDP all batches of a step get one
+factor, and hard ones keep their weight: in the last line a worker's earlier batches stand for those of the others.
+A spike may be one of all workers, which no mean would make smaller.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn import utils
 
 from decent_opt.gossip.buckets import flatten
-from decent_opt.rounds.first_moment import is_like, pulled_groups
+from decent_opt.rounds.first_moment import FIRST_STEPS, is_like, pulled_groups
 from decent_opt.rounds.hyperparameters import STEP
+from decent_opt.rounds.own_state import NORM
 from decent_opt.rounds.untraced import untraced
 from decent_opt.rounds.worker import Rounds
 
 DOUBT = 0.95
+SPIKE = 3.0
 
 _clip_own = utils.clip_grad_norm_  # `decent_opt.run` puts another function in its place
 
@@ -52,11 +59,17 @@ def clip_grad_norm_(
     gradients = [p.grad for p in parameters if p.grad is not None]
     if float(norm_type) != 2 or not gradients or not estimates_mean(rounds, parameters):
         return _clip_own(parameters, max_norm, norm_type, error_if_nonfinite, foreach)
-    norm = utils.get_total_norm(gradients, 2.0, error_if_nonfinite, foreach)
+    own, pulled = utils.get_total_norm(gradients, 2.0, error_if_nonfinite, foreach), _pulled(rounds, parameters)
     averaged_away = (1 - 1 / rounds.local_step.workers()) * (1 - DOUBT ** rounds.group[STEP])
-    norm = norm * (1 - averaged_away * _share_of_noise(rounds, parameters)).sqrt().to(norm.device)
+    whole = (own.full_tensor() if hasattr(own, "full_tensor") else own).float()
+    norm = whole * (1 - averaged_away * _share_of_noise(rounds, parameters, pulled).to(own.device)).sqrt()
+    state = rounds.optimizer.state
+    entries = next((state[p] for p in pulled.values() if "exp_avg" in state.get(p, {})), None)
+    # With an infinite `max_norm` the caller only wants to know the norm.
+    if entries is not None and rounds.group[STEP] >= FIRST_STEPS and max_norm < math.inf:
+        norm = _smoothed(norm, entries)
     utils.clip_grads_with_norm_(parameters, max_norm, norm, foreach)
-    return norm
+    return own * (norm / whole).nan_to_num(nan=1.0).to(own.dtype)  # of torch's type: under FSDP2 a DTensor
 
 
 def listed(parameters: Tensor | Iterable[Tensor]) -> list[Tensor]:
@@ -71,9 +84,17 @@ def _pulled(rounds: Rounds, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
     return {key: p for p in stepped if (key := id(getattr(p, "whole", p))) in wanted}
 
 
-def _share_of_noise(rounds: Rounds, parameters: list[Tensor]) -> Tensor:
+def _smoothed(estimate: Tensor, entries: dict[str, Any]) -> Tensor:
+    """The last line above. An overflow shows in the result, and is not kept."""
+    last = entries.get(NORM, estimate).to(estimate)
+    norm = torch.where(estimate > SPIKE * last, estimate, last.lerp(estimate, 1 / 4).minimum(2 * estimate))
+    entries[NORM] = torch.where(norm.isfinite(), norm, last.nan_to_num(nan=0.0, posinf=0.0))
+    return norm
+
+
+def _share_of_noise(rounds: Rounds, parameters: list[Tensor], pulled: dict[int, Tensor]) -> Tensor:
     """noise / ||g||^2, (), from 0 to 1. The host does not wait for an accelerator."""
-    pulled, device = _pulled(rounds, parameters), rounds.replica.device
+    device = rounds.replica.device
     gradients, moments, others = [], [], []
     for parameter in parameters:
         stepped = pulled.get(id(parameter), parameter)

@@ -9,6 +9,7 @@
     decent_owed, decent_heard                the same, in the first parameter's state while that is saved: `residuals`
                                              and `moments` of `BucketOwners`; second moments that the next round uses
     decent_idle                              there too: the buckets in which the next round pulls no first moment
+    decent_gradient_norm                     of the first parameter that is clipped: the last norm (clipping.py)
 
 They are made at the first step, together with the base's state. Torch's optimizers make theirs for a parameter if
 `len(state[param]) == 0`, so ours are hidden while the base steps a parameter for the first time.
@@ -41,6 +42,7 @@ WINDOWS = OWN_PREFIX + "squares"  # of the first release with a common model, wh
 OWED = OWN_PREFIX + "owed"
 HEARD = OWN_PREFIX + "heard"
 IDLE = OWN_PREFIX + "idle"
+NORM = OWN_PREFIX + "gradient_norm"
 OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, PULL, SQUARES, outer.X_PREV, outer.VELOCITY])
 _NOTHING = nullcontext()
 

@@ -11,7 +11,7 @@ from decent_opt.testing import run_ranks
 SIZE, WORKERS = 3000, 4
 
 
-def clipped(rank, mean, kind=torch.optim.AdamW, options=None, steps=90, last=1.0, norm_type=2):
+def clipped(rank, mean, kind=torch.optim.AdamW, options=None, steps=70, last=1.0, norm_type=2, most=1.0):
     """The last gradient, what clipping has left of it, and the norm that was returned."""
     x, unused = (torch.nn.Parameter(torch.ones(SIZE)) for _ in range(2))
     optimizer = Decentralized(kind([x, unused], lr=1e-3), **options or {})
@@ -22,7 +22,7 @@ def clipped(rank, mean, kind=torch.optim.AdamW, options=None, steps=90, last=1.0
         optimizer.step()
     gradient = last * (mean + torch.randn(SIZE, generator=generator))
     x.grad = gradient.clone()
-    norm = optimizer.clip_grad_norm_(iter([x, unused]), 1.0, norm_type)
+    norm = optimizer.clip_grad_norm_(iter([x, unused]), most, norm_type)
     optimizer.close()
     return gradient, x.grad, norm
 
@@ -32,22 +32,27 @@ def on_all(*args, **kwargs):
     return map(torch.stack, zip(*found, strict=True))
 
 
-@pytest.mark.parametrize(("mean", "last"), [(0.0, 1.0), (0.5, 1.0), (5.0, 1.0), (0.5, 1e4)])
-def test_the_mean_is_as_long_as_under_ddp(mean, last):
-    gradients, left, norms = on_all(mean, last=last)
+@pytest.mark.parametrize("mean", [0.0, 0.5, 5.0])
+def test_the_mean_is_as_long_as_under_ddp(mean):
+    gradients, left, norms = on_all(mean)
     # The moment has noise, too. A worker's own norm is up to twice as large.
     assert norms.tolist() == pytest.approx([float(gradients.mean(0).norm())] * WORKERS, rel=0.08)
     assert float(left.mean(0).norm()) == pytest.approx(1, rel=0.08)
 
 
-@pytest.mark.parametrize("last", [0.0, 1 / 40])
-def test_a_gradient_stays_if_the_mean_is_short_enough(last):
-    gradients, left, _ = on_all(0.0, last=last)
+@pytest.mark.parametrize(("last", "length"), [(0.0, 0.0), (2.0, 2 / 1.25), (1e4, 1.0)])
+def test_a_hard_batch_keeps_its_weight_and_a_spike_does_not(last, length):
+    _, left, _ = on_all(0.0, last=last)
+    assert float(left.mean(0).norm()) == pytest.approx(length, rel=0.08)
+
+
+def test_a_gradient_stays_if_the_mean_is_short_enough():
+    gradients, left, _ = on_all(0.0, most=0.7 * SIZE**0.5)
     assert torch.equal(gradients, left)
 
 
 def test_an_overflow_shows_in_the_norm():
-    *_, norms = on_all(0.0, steps=3, last=math.inf)
+    *_, norms = on_all(0.0, steps=35, last=math.inf)
     assert not norms.isfinite().any()
 
 

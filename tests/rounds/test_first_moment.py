@@ -19,13 +19,15 @@ def make(dtype=torch.float32, **options):
     return parameters, Decentralized(torch.optim.AdamW(parameters, lr=0.01, weight_decay=0), **options)
 
 
-def steps(rank, parameters, optimizer, numbers, is_used=lambda step: True):
+def steps(rank, parameters, optimizer, numbers, is_used=lambda step: True, clips=False):
     """On gradients of 0.3, an offset of this worker's data, and noise."""
     for step in numbers:
         noise = torch.randn(2, SIZE, generator=torch.Generator().manual_seed(WORKERS * step + rank))
         parameters[0].grad, parameters[1].grad = (0.3 + (-1) ** rank + noise).to(parameters[0].dtype)
         if not is_used(step):
             parameters[1].grad = None
+        if clips:
+            optimizer.clip_grad_norm_(parameters, 1.0)
         optimizer.step()
 
 
@@ -74,7 +76,7 @@ def resumed(rank, at):
         return rank == 0 or step % 2
 
     parameters, optimizer = make()
-    steps(rank, parameters, optimizer, range(at or 0), is_used)
+    steps(rank, parameters, optimizer, range(at or 0), is_used, clips=True)
     if at:
         with optimizer.averaged():
             pass
@@ -83,7 +85,7 @@ def resumed(rank, at):
         for parameter, value in zip(parameters, values, strict=True):
             parameter.data.copy_(value)
         optimizer.load_state_dict(state)
-    steps(rank, parameters, optimizer, range(at or 0, 80), is_used)
+    steps(rank, parameters, optimizer, range(at or 0, 80), is_used, clips=True)
     optimizer.close()
     return torch.stack(parameters).detach()
 
