@@ -7,13 +7,15 @@ import lzma
 import os
 import re
 import zipfile
+import zlib
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 from decent_opt.config.unicode import decode
 from decent_opt.errors import ConfigError
 
-LARGEST = 2**31  # bytes of a file; the recipes keep all of it in memory
+LARGEST = 2**31  # bytes of a file that has to be in memory as a whole
 # By Windows and by network storage in their folders; other systems hide theirs behind a dot.
 LEFT_BEHIND = {"desktop.ini", "thumbs.db", "@eadir"}
 PACKED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ\0": lzma.open}  # by their first bytes
@@ -32,6 +34,7 @@ OLDER = (
 )
 # ISO 2022, as in old mail, switches alphabets by these and has no byte above 127.
 _SWITCHES = re.compile(rb"\x1b\$[@B]|\x1b\$\)C|\x1b\([IJ]")
+_DAMAGED = (EOFError, lzma.LZMAError, gzip.BadGzipFile, zipfile.BadZipFile, zlib.error)
 
 
 def find(name: str) -> tuple[list[Path], str]:
@@ -52,7 +55,11 @@ def is_data(file: Path) -> bool:
 
 
 def ending(file: Path) -> str:
-    """What the name says of the content: `.csv` for `a.CSV.gz`."""
+    """What the name says of the content: `.csv` for `a.CSV.gz`, and for a zip with `a.csv` in it."""
+    if file.suffix.lower() == ".zip":
+        with suppress(zipfile.BadZipFile), zipfile.ZipFile(file) as parts:  # `unpacked` says what is wrong
+            if len(names := _names(parts)) == 1 and (inner := Path(names[0]).suffix):
+                return inner.lower()
     name = Path(file.stem) if file.suffix.lower() in PACKED_ENDINGS else file
     return name.suffix.lower()
 
@@ -81,8 +88,7 @@ def unpacked(file: Path) -> bytes:
         OSError: it cannot be read.
     """
     check_size(file, file.stat().st_size)
-    begin = first_bytes(file)
-    opening = next((opening for mark, opening in PACKED.items() if begin.startswith(mark)), None)
+    opening = _opening(file)
     try:
         if opening is not None:
             with opening(file) as stream:
@@ -91,19 +97,58 @@ def unpacked(file: Path) -> bytes:
             content = _only_one(file)
         else:
             return file.read_bytes()
-    except (EOFError, lzma.LZMAError, gzip.BadGzipFile, zipfile.BadZipFile) as error:
+    except _DAMAGED as error:
         raise ConfigError(f"data: {file} is damaged ({error}); pack it anew") from None
     check_size(file, len(content))
     return content
 
 
+def _opening(file: Path) -> Any:
+    begin = first_bytes(file)
+    return next((opening for mark, opening in PACKED.items() if begin.startswith(mark)), None)
+
+
+def _names(parts: zipfile.ZipFile) -> list[str]:
+    files = (part.filename for part in parts.infolist() if not part.is_dir())
+    return [name for name in files if is_data(Path(name)) and not name.startswith("__MACOSX/")]
+
+
 def _only_one(file: Path) -> bytes:
     with zipfile.ZipFile(file) as parts:
-        names = [name for name in parts.namelist() if is_data(Path(name)) and not name.startswith("__MACOSX/")]
+        names = _names(parts)
         if len(names) != 1:
             raise ConfigError(f"data: {file} is a zip with {len(names)} files in it; unpack it, and name one")
         with parts.open(names[0]) as stream:
             return stream.read(LARGEST + 1)
+
+
+def open_plain(file: Path) -> TextIO:
+    """A file that `is_plain`, with Unix line breaks."""
+    stream: TextIO = (_opening(file) or open)(file, "rt", encoding="utf-8-sig")
+    return stream
+
+
+def is_plain(file: Path) -> bool:
+    """Whether it is UTF-8 text all through, packed or not, and so can be read in pieces; others are for `text_of`."""
+    try:
+        with open_plain(file) as stream:
+            for number, piece in enumerate(iter(lambda: stream.read(2**18).encode(), b"")):
+                if b"\0" in piece or _SWITCHES.search(piece) or (number == 0 and piece.startswith(tuple(OTHERS))):
+                    return False
+    except (UnicodeDecodeError, *_DAMAGED):
+        return False
+    return True
+
+
+def _has_stray_zeros(data: bytes) -> bool:
+    """Whether it is UTF-8 with a few zero bytes, which could pass for UTF-16; but there each space has one."""
+    if not 0 < 2 * data.count(0) < data.count(b" "):
+        return False
+    try:
+        data.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 def text_of(file: Path, encoding: str = "") -> str:
@@ -123,6 +168,9 @@ def text_of(file: Path, encoding: str = "") -> str:
     try:
         if not encoding and _SWITCHES.search(data):
             raise ValueError("it switches alphabets, as ISO-2022-JP does")
+        if not encoding and _has_stray_zeros(data):
+            line = data.count(b"\n", 0, data.index(0)) + 1
+            raise ValueError(f"line {line} has a zero byte, as files have that are no text")
         text = data.decode(encoding) if encoding else decode(data)
         return text.replace("\ufeff", "")  # one stands in the middle where files were joined
     except LookupError:

@@ -75,8 +75,17 @@ def json_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
             )
         entries = [("line 1", whole)]
     else:
-        lines = ((f"line {number}", line) for number, line in enumerate(io.StringIO(text, newline=None), 1))
-        entries = ((place, _parse(place, line)) for place, line in lines if line.strip())
+        return json_lines(io.StringIO(text, newline=None), columns)
+    return _objects(entries, columns)
+
+
+def json_lines(lines: Iterable[str], columns: Sequence[str]) -> Iterator[Row]:
+    """`json_rows` of an object a line, one line at a time."""
+    placed = ((f"line {number}", line) for number, line in enumerate(lines, 1))
+    return _objects(((place, _parse(place, line)) for place, line in placed if line.strip()), columns)
+
+
+def _objects(entries: Iterable[tuple[str, Any]], columns: Sequence[str]) -> Iterator[Row]:
     for place, entry in entries:
         if not isinstance(entry, dict):
             raise ValueError(f"{place} is no JSON object with {' and '.join(columns)}")
@@ -187,6 +196,8 @@ def _below(
         filled = [number for number, cell in enumerate(cells, 1) if not _blank(cell)]
         if filled and filled[-1] > len(header):
             raise ValueError(f"{place} has {filled[-1]} cells, the header {len(header)}; {hint}")
+        if len(header) > 1 and cells[: len(header)] == header:
+            raise ValueError(f"{place} repeats the header, as in tables that were joined; take it out")
         if filled:
             yield place, {column: cells[at] if at < len(cells) else None for column, at in places.items()}
 

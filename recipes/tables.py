@@ -3,17 +3,18 @@
 import unicodedata
 import zipfile
 from collections.abc import Iterator, Sequence
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.files import PACKED_ENDINGS, ending, find, first_bytes, text_of
-from decent_opt.recipes.rows import Row, columns_of, csv_rows, json_rows, workbook_rows
+from decent_opt.recipes.files import PACKED_ENDINGS, ending, find, first_bytes, is_plain, open_plain, text_of
+from decent_opt.recipes.rows import Row, columns_of, csv_rows, json_lines, json_rows, workbook_rows
 
 JSON = {".json", ".jsonl", ".ndjson"}
 ENDINGS = JSON | {".csv", ".tsv", ".tab", ".xlsx", ".xlsm"}
 # Files of the package `datasets`, and of pandas, by their first bytes and as `datasets` calls them.
-ARROW = {b"PAR1": "parquet", b"ARROW1": "arrow"}
+ARROW = {b"PAR1": "parquet", b"ARROW1": "arrow", b"\xff\xff\xff\xff": "arrow"}
 
 # What a spreadsheet shows in the place of a value that it could not compute.
 _FAILED = {"#N/A", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!"}
@@ -38,19 +39,25 @@ def read_rows(name: str, columns: Sequence[str]) -> list[tuple[str, tuple[str, .
     Raises:
         ConfigError: the file cannot be read, has no such columns or no rows, or a row lacks one of them.
     """
+    return list(each_row(name, columns))
+
+
+def each_row(name: str, columns: Sequence[str]) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """`read_rows`, one at a time: JSON lines in UTF-8, and what `datasets` reads, are not in memory as a whole."""
     files, detail = find(name)
     if len(files) > 1:
         raise ConfigError(f"data: a table is one file, got {len(files)} that match {name!r}")
     on_hub = not files and (":" in name or Path(name).is_dir())
     place = str(files[0]) if files else name
-    rows = []
+    rows = 0
     try:
         for where, cells in _hub(name, columns) if on_hub else _file(Path(place), detail, columns):
             texts = tuple(_text(where, column, cells.get(column)) for column in columns)
             empty = [column for column, text in zip(columns, texts, strict=True) if not text.strip()]
             if empty and not on_hub:  # there some texts are empty lines, which belong to them
                 raise ValueError(f"{where} has no {empty[0]}")
-            rows.append((f"{where} of {place}", texts))
+            rows += 1
+            yield f"{where} of {place}", texts
     except OSError as error:
         raise ConfigError(f"data: {place} cannot be read ({error})") from None
     except ConfigError:
@@ -59,7 +66,6 @@ def read_rows(name: str, columns: Sequence[str]) -> list[tuple[str, tuple[str, .
         raise ConfigError(f"data: {place}: {error}") from None
     if not rows:
         raise ConfigError(f"data: {place} has no rows")
-    return rows
 
 
 def is_table(file: Path) -> bool:
@@ -97,8 +103,22 @@ def _file(file: Path, detail: str, columns: Sequence[str]) -> Iterator[Row]:
         return _dataset_rows(table, columns)
     if zipfile.is_zipfile(file) and _is_workbook(file):
         return workbook_rows(file, columns, detail)
+    if ending(file) in JSON and not detail and is_plain(file):
+        return _plain_json(file, columns)
     text = text_of(file, detail)
     return json_rows(text, columns) if ending(file) in JSON else csv_rows(text, columns)
+
+
+def _plain_json(file: Path, columns: Sequence[str]) -> Iterator[Row]:
+    with open_plain(file) as stream:
+        if stream.read(1) == "{":
+            stream.seek(0)
+            lines = (line.replace("\ufeff", "") for line in stream)
+            top = list(islice(lines, 2))
+            if len(top) == 2 and top[0].rstrip().endswith("}") and top[1].startswith("{"):
+                yield from json_lines(chain(top, lines), columns)
+                return
+    yield from json_rows(text_of(file), columns)
 
 
 def _arrow(file: Path) -> str | None:
@@ -122,7 +142,10 @@ def _saved(folder: str) -> Any:
     """What `Dataset.save_to_disk` has written."""
     if not Path(folder, "dataset_info.json").is_file():
         raise ValueError(f"it is a folder; name its part, as in {folder}:train")
-    from datasets import load_from_disk
+    try:
+        from datasets import load_from_disk
+    except ImportError:
+        raise ValueError("a saved data set needs `pip install datasets`") from None
 
     return load_from_disk(folder)
 

@@ -6,6 +6,8 @@ import bz2
 import gzip
 import json
 import lzma
+import sys
+import tracemalloc
 import zipfile
 from pathlib import Path
 from typing import Any
@@ -14,6 +16,7 @@ import openpyxl
 import pytest
 
 from decent_opt import ConfigError
+from decent_opt.recipes import pieces
 from decent_opt.recipes.labelled import class_names
 from decent_opt.recipes.tables import read_columns
 from decent_opt.recipes.text import load_corpus, read_text
@@ -49,13 +52,16 @@ def test_tables_of_datasets_and_pandas(tmp_path: Path, monkeypatch: pytest.Monke
     table.to_parquet(tmp_path / "a.parquet")
     table.to_pandas().to_feather(tmp_path / "a.feather")
     table.save_to_disk(tmp_path / "saved")
-    for name in ("a.parquet", "a.feather", "saved"):
+    for name in ("a.parquet", "a.feather", "saved", "saved/data-00000-of-00001.arrow"):
         assert read_columns(str(tmp_path / name), COLUMNS) == ROWS
         assert read_text([str(tmp_path / name)]) == "Good, cheap\nTrès bon"
     with pytest.raises(ConfigError, match="there is no column 'source', but Text, label"):
         read_columns(str(tmp_path / "a.parquet"), ("source",))
     with pytest.raises(ConfigError, match=r"it is a folder; name its part, as in .*:train"):
         read_columns(str(tmp_path), COLUMNS)
+    monkeypatch.setitem(sys.modules, "datasets", None)
+    with pytest.raises(ConfigError, match="pip install datasets"):
+        read_columns(str(tmp_path / "saved"), COLUMNS)
 
 
 @pytest.mark.parametrize(("name", "content"), [
@@ -63,6 +69,7 @@ def test_tables_of_datasets_and_pandas(tmp_path: Path, monkeypatch: pytest.Monke
     ("a.json", '[{"text": "one"}, {"text": "two"}]'),
     ("a.tsv", "id\ttext\n1\tone\n2\ttwo\n"),
     ("a.txt", "one\r\ntwo"),
+    ("joined.txt", "\ufeffone\n\ufefftwo"),
 ])  # fmt: skip
 def test_a_corpus_is_the_text_of_a_file(name: str, content: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text(content, "utf-8", newline="")
@@ -79,12 +86,39 @@ def test_a_corpus_is_the_text_of_a_file(name: str, content: str, tmp_path: Path)
         ("a.txt", "Привет".encode("cp1251"), r"a.txt:cp1252 \(.*cp1251 for Cyrillic"),
         ("a.txt", "こんにちは".encode("iso2022_jp"), "switches alphabets, as ISO-2022-JP does"),
         ("a.csv.gz", gzip.compress(CSV.encode(), mtime=0)[:-12], "is damaged"),
+        ("a.txt.gz", gzip.compress(b"", mtime=0)[:10] + b"\xff" * 20, "is damaged"),
+        ("a.txt", "In the beginning it was so\0\n", "line 1 has a zero byte"),
+        ("a.csv", CSV + CSV, "line 4 repeats the header"),
     ],
 )
 def test_the_cause_is_named(name: str, content: str | bytes, sentence: str, tmp_path: Path) -> None:
     (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
     with pytest.raises(ConfigError, match=sentence):
         read_columns(str(tmp_path / name), COLUMNS)
+    with pytest.raises(ConfigError, match=sentence):
+        read_text([str(tmp_path / name)])
+
+
+def test_a_zip_is_what_is_in_it(tmp_path: Path) -> None:
+    with zipfile.ZipFile(tmp_path / "archive.zip", "w") as parts:
+        parts.writestr("folder/", "")
+        parts.writestr("folder/a.jsonl", '{"text": "one"}\n{"text": "two"}\n')
+    assert read_text([str(tmp_path / "archive.zip")]) == "one\ntwo"
+
+
+@pytest.mark.parametrize("name", ["a.txt.gz", "a.jsonl.gz"])
+def test_a_corpus_is_not_in_memory(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pieces, "PIECE", 10_000)
+    texts = [f"{number} " * 500 for number in range(4000)]  # 9 MB
+    (tmp_path / "a.txt").write_text("\n".join(texts), "utf-8")
+    file = packed(tmp_path / name, "\n".join(json.dumps({"text": text}) if "json" in name else text for text in texts))
+    tracemalloc.start()
+    try:
+        pairs = zip(pieces.pieces_of([str(file)]), pieces.pieces_of([str(tmp_path / "a.txt")]), strict=True)
+        assert all(one == other for one, other in pairs)
+        assert tracemalloc.get_traced_memory()[1] < 4e6
+    finally:
+        tracemalloc.stop()
 
 
 def test_an_object_on_several_lines_is_a_row(tmp_path: Path) -> None:
@@ -119,8 +153,6 @@ def test_an_empty_corpus_is_refused(tmp_path: Path) -> None:
 def test_tokens_are_those_that_the_tokenizer_gives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Llama's puts a space before a text: before all of it, not before each line."""
     from transformers import LlamaTokenizer
-
-    from decent_opt.recipes import pieces
 
     file = write_text(tmp_path)
     text = read_text([file])
