@@ -57,15 +57,15 @@ TRAINER = (
 FILES = "--do_train --do_eval --train_file {0}/train.json --validation_file {0}/test.json"
 TRL = f"--model_name_or_path gpt2 --eval_strategy epoch --bf16 false --gradient_checkpointing false {TRAINER}"
 EXAMPLES = "examples/pytorch"
+NLP = '{"lr": 0.002, "num_epochs": 4, "batch_size": 16}'  # these scripts have no such flags
 SCRIPTS = {
     "run_glue": Script(
         "transformers", f"{EXAMPLES}/text-classification/run_glue.py", "accuracy",
         "--max_steps 150 --learning_rate 2e-3",
         f"--model_name_or_path {scripts_data.ENCODER} --max_seq_length 32 {FILES.format('topics')} {TRAINER}",
     ),
-    "nlp_example": Script(  # it has no such flags
-        "accelerate", "examples/nlp_example.py", "accuracy", '{"lr": 0.002, "num_epochs": 4, "batch_size": 16}'
-    ),
+    "nlp_example": Script("accelerate", "examples/nlp_example.py", "accuracy", NLP),
+    "complete_nlp_example": Script("accelerate", "examples/complete_nlp_example.py", "accuracy", NLP),
     "run_summarization": Script(
         "transformers", f"{EXAMPLES}/summarization/run_summarization.py", "loss",
         "--max_steps 120 --learning_rate 5e-3", f"--model_name_or_path t5 {FILES.format('openings')} {TRAINER}",
@@ -100,7 +100,7 @@ def command(case: Case, project: Path) -> list[str]:
     """What starts a run, in the folder with the data."""
     script = SCRIPTS[case.script]
     file = str(project.resolve() / script.file)
-    if case.script == "nlp_example":
+    if script.project == "accelerate":
         own = [str(STAND_INS / "nlp_example_with.py"), file, case.flags, str(case.seed)]
     else:
         own = [file, *shlex.split(f"{case.flags} {script.more}"), "--seed", str(case.seed), "--output_dir", "out"]

@@ -3,6 +3,7 @@
     python -m benchmarks.speed                                     every method at 100 Mbit/s, 5M parameters
     python -m benchmarks.speed --full                              all links
     python -m benchmarks.speed --links 20 1000 --methods ddp ours:period=4 --millions 20 --hosts 8
+    python -m benchmarks.speed --optimizer adamw --window 65 160   after the rounds that wait with a common model
 
 A row a cell goes to `benchmarks/results/speed.jsonl`; what is there is not measured again. `seconds` are those of a
 step, `alone` those of a step without an exchange, `bytes` what a host sends per step by its interface's counter. Needs
@@ -50,7 +51,8 @@ def cluster_of(hosts: int, mbit: int) -> Iterator[Cluster]:
 
 def measure(cluster: Cluster, cell: jsonl.Row, seconds: float, limit: float) -> jsonl.Row | None:
     """The numbers of step_time.py, which runs on each host; None if it failed or took longer than `limit` seconds."""
-    arguments = {name: cell[name] for name in ("method", "millions", "compute", "optimizer")} | {"seconds": seconds}
+    arguments = {name: cell.get(name) for name in ("method", "millions", "compute", "optimizer", "window")}
+    arguments |= {"seconds": seconds}
     path = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])
     with tempfile.TemporaryDirectory() as folder:
         output = Path(folder, "numbers.json")
@@ -68,9 +70,12 @@ def main() -> None:
     parser.add_argument("--hosts", type=int, default=4)
     parser.add_argument("--optimizer", choices=OPTIMIZERS, default="sgd")
     parser.add_argument("--seconds", type=float, default=30.0, help="how long a cell is measured, after its warm-up")
+    parser.add_argument("--window", nargs=2, type=int, metavar=("FIRST", "LAST"), help="measure these steps instead")
     parser.add_argument("--limit", type=float, default=600.0, help="seconds after which a cell is given up")
     parser.add_argument("--full", action="store_true", help="all links")
     options = parser.parse_args()
+    if options.window and not 1 <= options.window[0] <= options.window[1]:
+        parser.error(f"--window: allowed is 1 <= FIRST <= LAST, got {options.window}")
     if (reason := why_not()) is not None:
         raise SystemExit(f"speed: {reason}")
     for name in options.methods:
@@ -81,6 +86,7 @@ def main() -> None:
 
     for mbit in LINKS if options.full else options.links:
         shared = {"mbit": mbit, "hosts": options.hosts, "optimizer": options.optimizer}
+        shared |= {"window": options.window} if options.window else {}
         jobs = [{"millions": size, **shared, "compute": step} for step in options.compute for size in options.millions]
         cells = [{"method": method, **job} for job in jobs for method in methods]
         cells = [cell for cell in cells if not jsonl.has(RESULTS, cell)]

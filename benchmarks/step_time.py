@@ -64,7 +64,13 @@ OPTIMIZERS = {
 
 
 def measure(
-    rank: int, method: str, millions: float, compute: float, seconds: float = 10.0, optimizer: str = "sgd"
+    rank: int,
+    method: str,
+    millions: float,
+    compute: float,
+    seconds: float = 10.0,
+    optimizer: str = "sgd",
+    window: list[int] | None = None,
 ) -> dict[str, float]:
     """Train for about `seconds`, in whole periods of the method. Collective; the numbers are equal on all ranks.
 
@@ -73,6 +79,7 @@ def measure(
         millions: parameters of the model, in millions.
         compute: seconds that the computation of a step takes.
         optimizer: a name of `OPTIMIZERS`.
+        window: the first and the last step that are measured, counted from 1, however long they take.
     """
     torch.manual_seed(0)
     model = Sleeper(1e6 * millions, compute)
@@ -90,11 +97,15 @@ def measure(
 
     alone = statistics.median(steps(ALONE, model, base)[1:])
     trained = find(method).make(model, base)
-    steps(max(3, trained.period), trained.model, trained.optimizer)  # PowerSGD compresses from the third step on
-    dist.barrier()
-    one = largest(sum(steps(trained.period, trained.model, trained.optimizer)))
-    # A hidden round ends in the next one: of three, at least one was sent whole after the clock started.
-    count = trained.period * max(3, round(seconds / one))
+    if window:
+        steps(window[0] - 1, trained.model, trained.optimizer)
+        count = window[1] - window[0] + 1
+    else:
+        steps(max(3, trained.period), trained.model, trained.optimizer)  # PowerSGD compresses from step 3 on
+        dist.barrier()
+        one = largest(sum(steps(trained.period, trained.model, trained.optimizer)))
+        # A hidden round ends in the next one: of three, at least one was sent whole after the clock started.
+        count = trained.period * max(3, round(seconds / one))
 
     dist.barrier()
     sent, began = bytes_sent(), time.perf_counter()

@@ -14,9 +14,15 @@ from unittest import mock
 
 import torch.distributed as dist
 
+# All but the first two are for `complete_nlp_example.py`, which saves its state after each epoch.
+FLAGS = Namespace(
+    cpu=True, mixed_precision=None, use_stateful_dataloader=False, with_tracking=False, checkpointing_steps="epoch",
+    resume_from_checkpoint=None, output_dir="out",
+)  # fmt: skip
+
 if __name__ == "__main__":
     _, script, config, seed = sys.argv
     train = runpy.run_path(script)["training_function"]
     with mock.patch.object(dist, "destroy_process_group"):
-        train(json.loads(config) | {"seed": int(seed)}, Namespace(cpu=True, mixed_precision=None))
+        train(json.loads(config) | {"seed": int(seed)}, FLAGS)
     dist.destroy_process_group()
