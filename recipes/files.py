@@ -140,17 +140,6 @@ def is_plain(file: Path) -> bool:
     return True
 
 
-def _has_stray_zeros(data: bytes) -> bool:
-    """Whether it is UTF-8 with a few zero bytes, which could pass for UTF-16; but there each space has one."""
-    if not 0 < 2 * data.count(0) < data.count(b" "):
-        return False
-    try:
-        data.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
-
-
 def text_of(file: Path, encoding: str = "") -> str:
     """The text of a file; line breaks stay as they are.
 
@@ -168,9 +157,6 @@ def text_of(file: Path, encoding: str = "") -> str:
     try:
         if not encoding and _SWITCHES.search(data):
             raise ValueError("it switches alphabets, as ISO-2022-JP does")
-        if not encoding and _has_stray_zeros(data):
-            line = data.count(b"\n", 0, data.index(0)) + 1
-            raise ValueError(f"line {line} has a zero byte, as files have that are no text")
         text = data.decode(encoding) if encoding else decode(data)
         return text.replace("\ufeff", "")  # one stands in the middle where files were joined
     except LookupError:

@@ -23,13 +23,24 @@ def decode(data: bytes) -> str:
     for mark, encoding in _MARKS.items():
         if data.startswith(mark):
             return _checked(data[len(mark) :], encoding)
-    if b"\0" in data:  # as in UTF-16 and UTF-32, where an ASCII character has zeros beside it
+    if b"\0" in data and not _has_stray_zeros(data):  # in UTF-16 and UTF-32 an ASCII character has zeros beside it
         for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
             text = data.decode(encoding, "replace")
             # In the wrong byte order these would be U+0A00, U+2000 and U+2200, which hardly any text has.
             if "\0" not in text and "\ufffd" not in text and any(mark in text for mark in '\n "'):
                 return text
     return _checked(data, "utf-8")
+
+
+def _has_stray_zeros(data: bytes) -> bool:
+    """Whether it is UTF-8 with a few zero bytes, which could pass for UTF-16; but there each space has one."""
+    if 2 * data.count(0) >= data.count(b" "):
+        return False
+    try:
+        data.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 def _checked(data: bytes, encoding: str) -> str:
