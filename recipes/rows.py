@@ -9,8 +9,8 @@ import json
 import re
 import unicodedata
 import zipfile
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -22,19 +22,23 @@ _WHOLE = re.compile(r"^([+-]?\d+)\.0+$")  # pandas writes 1.0 for 1 where a colu
 _QUOTED = re.compile(r'"(?:[^"]|"")*"')
 
 
-def csv_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
-    """Rows between whose cells stand commas, semicolons, tabs, bars, or what a first line `sep=` names."""
-    if not text.strip():
+def csv_rows(read: Callable[[], Iterator[str]], columns: Sequence[str]) -> Iterator[Row]:
+    """Rows between whose cells stand commas, semicolons, tabs, bars, or what a first line `sep=` names.
+
+    Each call of `read` gives the table's lines from the first one on.
+    """
+    if not any(line.strip() for line in read()):
         return iter(())
-    separators = ",;\t|" + "".join(re.findall(r"\Asep=(.)", text))
+    begin = "".join(islice(chain.from_iterable(read()), 2**20))
+    separators = ",;\t|" + "".join(re.findall(r"\Asep=(.)", begin))
     csv.field_size_limit(2**31 - 1)  # a text may be long
-    heads = [head for mark in separators for head in _top(text[: 2**20], mark)]
+    heads = [head for mark in separators for head in _top(begin, mark)]
     mark, header_line, header = _header(heads, columns)
-    lines = io.StringIO(text, newline="")
+    lines = read()
     *_, header_text = islice(lines, header_line)
     if mark == "|" and header_text.startswith("|") and header_text.rstrip().endswith("|"):
         raise ValueError("a table in Markdown; save it as CSV")
-    plain = mark == "\t" and '"' not in header_text and _quotes_are_text(text, header_line, header_text.count(mark))
+    plain = mark == "\t" and '"' not in header_text and _quotes_are_text(read(), header_line, header_text.count(mark))
     reader = csv.reader(
         lines,
         delimiter=mark,
@@ -206,15 +210,17 @@ def _blank(cell: Any) -> bool:
     return cell is None or (isinstance(cell, str) and not cell.strip())
 
 
-def _quotes_are_text(text: str, header_line: int, separators: int) -> bool:
+def _quotes_are_text(lines: Iterable[str], header_line: int, separators: int) -> bool:
     """Whether a table with tabs was written without quoting, as many are.
 
     It was if every line is a whole row, and a quotation mark stands where none does if they enclose cells.
     """
-    rows = [line.rstrip("\n") for line in islice(io.StringIO(text, newline=None), header_line, None) if line.strip()]
-    if any(row.count("\t") != separators for row in rows):
-        return False
-    return any('"' in cell and not _QUOTED.fullmatch(cell) for row in rows if '"' in row for cell in row.split("\t"))
+    stray = False
+    for line in filter(str.strip, islice(lines, header_line, None)):
+        if line.count("\t") != separators:
+            return False
+        stray = stray or any('"' in cell and not _QUOTED.fullmatch(cell) for cell in line.rstrip("\r\n").split("\t"))
+    return stray
 
 
 def _parse(place: str, text: str) -> Any:

@@ -1,5 +1,6 @@
 """Columns of a table: a file as spreadsheets, pandas and people write it, or a data set of the hub."""
 
+import io
 import unicodedata
 import zipfile
 from collections.abc import Iterator, Sequence
@@ -39,11 +40,14 @@ def read_rows(name: str, columns: Sequence[str]) -> list[tuple[str, tuple[str, .
     Raises:
         ConfigError: the file cannot be read, has no such columns or no rows, or a row lacks one of them.
     """
-    return list(each_row(name, columns))
+    return list(each_row(name, columns, whole=True))
 
 
-def each_row(name: str, columns: Sequence[str]) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """`read_rows`, one at a time: JSON lines in UTF-8, and what `datasets` reads, are not in memory as a whole."""
+def each_row(name: str, columns: Sequence[str], whole: bool = False) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """`read_rows`, one at a time: CSV and JSON lines in UTF-8, and what `datasets` reads, are not all in memory.
+
+    `whole` is for those who keep all rows: text is read in one go, and refused if it is too large.
+    """
     files, detail = find(name)
     if len(files) > 1:
         raise ConfigError(f"data: a table is one file, got {len(files)} that match {name!r}")
@@ -51,7 +55,7 @@ def each_row(name: str, columns: Sequence[str]) -> Iterator[tuple[str, tuple[str
     place = str(files[0]) if files else name
     rows = 0
     try:
-        for where, cells in _hub(name, columns) if on_hub else _file(Path(place), detail, columns):
+        for where, cells in _hub(name, columns) if on_hub else _file(Path(place), detail, columns, whole):
             texts = tuple(_text(where, column, cells.get(column)) for column in columns)
             empty = [column for column, text in zip(columns, texts, strict=True) if not text.strip()]
             if empty and not on_hub:  # there some texts are empty lines, which belong to them
@@ -97,16 +101,22 @@ def _load(name: str, otherwise: str, kind: str, **options: Any) -> Any:
         raise ConfigError(f"data: {name} is {otherwise} ({reason:.150})") from None
 
 
-def _file(file: Path, detail: str, columns: Sequence[str]) -> Iterator[Row]:
+def _file(file: Path, detail: str, columns: Sequence[str], whole: bool) -> Iterator[Row]:
     if kind := _arrow(file):
         table = _load(str(file), f"no {kind} file that can be read", kind, data_files=str(file), split="train")
         return _dataset_rows(table, columns)
     if zipfile.is_zipfile(file) and _is_workbook(file):
         return workbook_rows(file, columns, detail)
-    if ending(file) in JSON and not detail and is_plain(file):
-        return _plain_json(file, columns)
+    is_json = ending(file) in JSON
+    if not whole and not detail and is_plain(file):
+        return _plain_json(file, columns) if is_json else csv_rows(lambda: _lines(file), columns)
     text = text_of(file, detail)
-    return json_rows(text, columns) if ending(file) in JSON else csv_rows(text, columns)
+    return json_rows(text, columns) if is_json else csv_rows(lambda: io.StringIO(text, newline=""), columns)
+
+
+def _lines(file: Path) -> Iterator[str]:
+    with open_plain(file) as stream:
+        yield from (line.replace("\ufeff", "") for line in stream)  # as `text_of` does
 
 
 def _plain_json(file: Path, columns: Sequence[str]) -> Iterator[Row]:

@@ -16,7 +16,7 @@ import openpyxl
 import pytest
 
 from decent_opt import ConfigError
-from decent_opt.recipes import pieces
+from decent_opt.recipes import files, pieces
 from decent_opt.recipes.labelled import class_names
 from decent_opt.recipes.tables import read_columns
 from decent_opt.recipes.text import load_corpus, read_text
@@ -119,6 +119,33 @@ def test_a_corpus_is_not_in_memory(name: str, tmp_path: Path, monkeypatch: pytes
         assert tracemalloc.get_traced_memory()[1] < 4e6
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize(("name", "mark"), [("a.csv.gz", ","), ("a.tsv.gz", "\t")])
+def test_a_corpus_in_csv_is_not_in_memory(name: str, mark: str, tmp_path: Path) -> None:
+    file = packed(tmp_path / name, f"id{mark}text\n" + f"1{mark}{'word ' * 1000}\n" * 5000)  # 25 MB
+    tracemalloc.start()
+    try:
+        assert sum(map(len, pieces.pieces_of([str(file)]))) == 5001 * 5000 - 1
+        assert tracemalloc.get_traced_memory()[1] < 20e6  # less than one copy
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(("content", "text"), [
+    ('\ufeffsep=:\r\nid:text\r\n1:"a\r\nb"\r\n\ufeff2:c', "a\nb\nc"),
+    ('id\ttext\r\n1\t"a"\r\n2\tb\r\n', "a\nb"),
+    ('id\ttext\r1\t"a"\r2\t5" b\r', '"a"\n5" b'),  # the last line says how to read the first
+])  # fmt: skip
+def test_a_corpus_is_a_table_of_any_size(
+    content: str, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (file := tmp_path / "a.csv").write_bytes(content.encode())
+    assert "\n".join(cell for (cell,) in read_columns(str(file), ("text",))) == text
+    monkeypatch.setattr(files, "LARGEST", 10)
+    assert read_text([str(file)]) == text
+    with pytest.raises(ConfigError, match="cut it in parts"):
+        read_columns(str(file), ("text",))
 
 
 def test_an_object_on_several_lines_is_a_row(tmp_path: Path) -> None:
