@@ -22,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt import ConfigError, DecentError, Decentralized, LocalAdamW, checkpoint
 from decent_opt.integrations import ddp
 from decent_opt.integrations.fsdp import decentralize
+from decent_opt.rounds.first_moment import FIRST_STEPS
 from decent_opt.testing import RankPool, run_ranks, seeded
 from tests.combinations import quick
 from tests.integrations.hugging_face import diff_of, side, table
@@ -236,6 +237,40 @@ def test_a_resumed_run_is_the_same_to_the_bit(ranks: RankPool, tmp_path: Path, c
         assert other is not None
         assert torch.equal(one, other)
     assert not torch.equal(wanted[0], wanted[2])  # type: ignore[arg-type]
+
+
+def clipped(rank: int, folder: str, resumes: bool) -> tuple[Tensor, ...]:
+    """The default with AdamW, saved when moments are pulled. From there: norms, own norms, factors, the model."""
+    net, mesh = sharded(seed=int(resumes))
+    optimizer, cut = make(net, mesh, "adamw", timeout=60), FIRST_STEPS + 3
+    if resumes:
+        checkpoint.load(folder, model=net, optimizer=optimizer)
+    norms, own, factors = [], [], []
+    for step in range(optimizer.decent_step, cut + 3):
+        if step == cut and not resumes:
+            checkpoint.save(folder, model=net, optimizer=optimizer)
+        optimizer.zero_grad()
+        loss_of(net, rows(rank, step)).backward()
+        before: Any = nn.utils.get_total_norm([p.grad for p in net.parameters() if p.grad is not None])
+        gradient = optimizer.param_groups[0]["params"][0].grad
+        length = gradient.norm()
+        norm: Any = optimizer.clip_grad_norm_(net.parameters(), 0.01)
+        if step >= cut:
+            norms.append(norm.full_tensor())
+            own.append(before.full_tensor())
+            factors.append(gradient.norm() / length)
+        optimizer.step()
+    optimizer.close()
+    return torch.stack(norms), torch.stack(own), torch.stack(factors), whole(net)
+
+
+def test_shards_are_clipped_by_one_norm_and_resume_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
+    wanted, found = (ranks.run(clipped, 4, (str(tmp_path / "saved"), resumes)) for resumes in (False, True))
+    torch.testing.assert_close(found, wanted, rtol=0, atol=0)
+    for rank, (norms, own, factors, _) in enumerate(wanted):
+        assert torch.equal(norms, wanted[rank - rank % PER_HOST][0])
+        assert not torch.allclose(norms, own, rtol=0.01)
+        torch.testing.assert_close(factors, 0.01 / (norms + 1e-6))  # it is what this very shard was clipped by
 
 
 def resume_elsewhere(rank: int, folder: str, hosts: int, per_host: int, saves: bool | None) -> Tensor:
