@@ -202,9 +202,10 @@ class DecentConfig(BaseModel):
         }
         for name, (value, allowed) in elsewhere[self.algorithm].items():
             if name in self.model_fields_set and getattr(self, name) != value:
-                raise ConfigError(
-                    f'{name}: allowed is {allowed} with algorithm="{self.algorithm}", got {shown(getattr(self, name))}'
-                )
+                got = shown(getattr(self, name))
+                if self.algorithm == "pd":
+                    got += '; it needs algorithm="cpd"' + (" or overlap_steps" if name == "gamma" else "")
+                raise ConfigError(f'{name}: allowed is {allowed} with algorithm="{self.algorithm}", got {got}')
 
     @classmethod
     def load(cls, source: Source = None, /, **overrides: Any) -> DecentConfig:

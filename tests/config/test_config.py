@@ -182,6 +182,7 @@ def test_an_option_of_the_other_algorithm_is_refused(algorithm: str, option: dic
     (field,) = option
     message = sentence_of(lambda: DecentConfig(algorithm=algorithm, **option))
     assert message.startswith(f'{field}: allowed is {allowed} with algorithm="{algorithm}", got ')
+    assert ('; it needs algorithm="cpd"' in message) == (algorithm == "pd")
 
 
 COMPRESSED: list[tuple[dict[str, Any], str]] = [
