@@ -23,6 +23,7 @@ import typer
 
 from decent_opt.cli.plan import Optimizer, show
 from decent_opt.cli.quantities import PARAMETERS, STEP, STEPS
+from decent_opt.cli.tables import rounded
 from decent_opt.cli.topology_report import in_bytes
 from decent_opt.communication import Transport, connect, host_groups
 from decent_opt.compression import make_compressor
@@ -238,13 +239,15 @@ def report(found: Measurement, job: Job, device: torch.device) -> None:
     link, nbytes, several = found.link, 4 * MATRIX[0] * MATRIX[1], job.gpus_per_host > 1
     hosts = f", {job.hosts} hosts of {job.gpus_per_host}" if several else ""
     typer.echo(f"{job.workers} workers{hosts}, {device.type}; of the slowest one:")
-    typer.echo(f"  to its neighbours, while they send    {in_bytes(link.rate)}/s, {8e-6 * link.rate:.4g} Mbit/s")
+    typer.echo(
+        f"  to its neighbours, while they send    {in_bytes(link.rate)}/s, {rounded(8e-6 * link.rate, 4)} Mbit/s"
+    )
     typer.echo(f"  in an all-reduce                      {in_bytes(link.all_reduce_rate or link.rate)}/s")
     if several:
         typer.echo(f"  in an all-reduce inside a host        {in_bytes(link.inside)}/s")
-    typer.echo(f"  a short message                       {1e3 * link.latency:.3g} ms")
-    typer.echo(f"  a round of signs                      {found.codec / found.copy:.3g} copies of the model,")
-    typer.echo(f"                                        {found.codec * job.nbytes / nbytes:.3g} s for yours\n")
+    typer.echo(f"  a short message                       {rounded(1e3 * link.latency, 3)} ms")
+    typer.echo(f"  a round of signs                      {rounded(found.codec / found.copy, 3)} copies of the model,")
+    typer.echo(f"                                        {rounded(found.codec * job.nbytes / nbytes, 3)} s for yours\n")
     crowd, memory = 1.0, math.inf
     if device.type == "cpu":
         crowd = max(1.0, int(os.environ.get("LOCAL_WORLD_SIZE", "1")) / (os.cpu_count() or 1))

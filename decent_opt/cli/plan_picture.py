@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
+from decent_opt.cli.tables import rounded
 from decent_opt.config.sources import shown
 from decent_opt.errors import ConfigError
 from decent_opt.theory.plan import Row, plan
@@ -57,7 +58,11 @@ def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path:
         tidy(axes)
     by_step.set(ylabel="seconds per step")
     by_loss.set(ylabel="time to DDP's loss, over DDP's")
-    says = "plain DDP is right nowhere here" if turn is None else f"plain DDP is right from {turn / 1e9:.2g} Gbit/s on"
+    says = (
+        "plain DDP is right nowhere here"
+        if turn is None
+        else f"plain DDP is right from {rounded(turn / 1e9)} Gbit/s on"
+    )
     figure.legend(loc="outside lower center", ncols=len(KINDS), frameon=False, title=says)
     try:
         figure.savefig(path, dpi=160)

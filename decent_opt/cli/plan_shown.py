@@ -11,7 +11,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from decent_opt.cli.tables import table
+from decent_opt.cli.tables import rounded, table
 from decent_opt.cli.topology_report import in_bytes
 from decent_opt.config.sources import VARIABLE
 from decent_opt.theory.evidence import FAR, OTHER
@@ -27,6 +27,7 @@ WORKERS = {
     "hosts": " between hosts, with `hosts=host_groups(...)` and DDP inside them",
     "shards": " between hosts, with the model in shards inside them (FSDP2, ZeRO)",
 }
+INSIDE = {"ranks": "", "hosts": ", DDP inside", "shards": ", sharded"}
 TRAINER = """\
 That takes a training loop of your own. With the Hugging Face Trainer, Accelerate and decent_opt.run each GPU is a
 worker: `decent-opt plan --trainer` says what to do there."""
@@ -64,8 +65,9 @@ def ranking(rows: Sequence[Row]) -> Table:
     for column in ("s/step", "trains", "to loss", "memory", "sent"):
         shown.add_column(column, justify="right")
     for place, row in enumerate(rows, 1):
-        numbers = f"{row.seconds:.3g}", f"{row.trains:.0%}", to_loss(row), in_bytes(row.needs), in_bytes(row.sent)
-        shown.add_row(f"{place}", row.method.name, *numbers, style="strike dim" if row.too_large else "")
+        numbers = rounded(row.seconds, 3), f"{row.trains:.0%}", to_loss(row), in_bytes(row.needs), in_bytes(row.sent)
+        name = row.method.name + (INSIDE[row.method.mixes] if row.method.options else "")
+        shown.add_row(f"{place}", name, *numbers, style="strike dim" if row.too_large else "")
     return shown
 
 
@@ -78,7 +80,7 @@ def evidence(rows: Sequence[Row]) -> Table:
         known = row.estimate.nearest if row.estimate else None
         if known and row.estimate:
             what = f"{known.task}, period {known.period}" if known.period > 1 else known.task
-            size = f"{known.parameters / 1e6:.2g}M", f"{known.steps}", f"{known.workers}", known.optimizer
+            size = f"{rounded(known.parameters / 1e6)}M", f"{known.steps}", f"{known.workers}", known.optimizer
             shown.add_row(f"{place}", what, *size, f"{row.estimate.distance:.1f}")
         elif row.estimate is None:
             shown.add_row(f"{place}", "none")
@@ -94,7 +96,7 @@ def to_loss(row: Row) -> str:
     if row.between is None:
         return f"{row.to_loss:.2f}"
     least, most = row.between
-    return f"from {least:.2g}" if most is None or most < 1.05 * least else f"{least:.2g} - {most:.2g}"
+    return f"from {rounded(least)}" if most is None or most < 1.05 * least else f"{rounded(least)} - {rounded(most)}"
 
 
 def answer(rows: Sequence[Row]) -> str:
@@ -111,7 +113,7 @@ def answer(rows: Sequence[Row]) -> str:
     guess = "perhaps " if best.between else ""
     return (
         f"Take {ours}{best.method.name}{WORKERS[best.method.mixes]}: "
-        f"it reaches plain DDP's loss {guess}{1 / best.to_loss:.2g} times sooner."
+        f"it reaches plain DDP's loss {guess}{rounded(1 / best.to_loss)} times sooner."
     )
 
 

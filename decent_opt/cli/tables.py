@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
+
 from rich.table import Table
 
 
@@ -11,3 +13,8 @@ def table(title: str, *columns: str) -> Table:
     for column in columns:
         made.add_column(column, overflow="fold")
     return made
+
+
+def rounded(number: float, digits: int = 2) -> str:
+    """With so many significant digits, and no exponent: 170, 0.17."""
+    return f"{Decimal(f'{number:.{digits}g}'):f}"

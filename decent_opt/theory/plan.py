@@ -66,6 +66,8 @@ def plan(job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CO
     """
     rows = [_row(job, link, processor, method) for method in methods(job, sign_codec)]
     plain = min((row for row in rows if row.plain), key=lambda row: (bool(row.too_large), row.method.name != DDP))
+    if job.trainer and plain.method.name == DDP and not plain.too_large:  # shards only where a GPU cannot hold it
+        rows = [row for row in rows if row.method.name != SHARDED_DDP]
     rows = [replace(row, to_loss=row.to_loss / plain.seconds) for row in rows]
     best = _best_of_each(rows)
     ddp_will_do = min((row.to_loss for row in best if not row.too_large), default=1.0) * WORTH_IT >= 1.0

@@ -57,6 +57,11 @@ def test_a_guess_comes_with_the_two_commands_that_check_it() -> None:
     assert ours.algorithm == "cpd"
 
 
+def test_large_numbers_have_no_exponent() -> None:
+    printed = planned(parameters="1B", bandwidth="10mbit", optimizer="adamw").output
+    assert re.search(r"│ +\d{4,} │ +0%", printed) and not re.search(r"\de[+-]\d", printed)
+
+
 def test_the_manual_shows_what_its_command_prints() -> None:
     page = (ROOT / "docs" / "choose.md").read_text("utf-8")
     command = re.search(r"^decent-opt (plan .+) --write run.yaml$", page, re.MULTILINE)
@@ -77,6 +82,7 @@ def test_a_trainers_user_is_told_what_a_trainer_can_do(parameters: str, tmp_path
     assert " between hosts, with " in loop and "plan --trainer" in loop
     rows = json.loads(planned("--trainer", "--json", **job).stdout)["rows"]
     assert all(row["workers"] == "gpus" for row in rows if row["config"])
+    assert any("FSDP2" in row["method"] for row in rows) == (parameters == "7B")
     result = planned("--trainer", f"--write={tmp_path / 'run.yaml'}", **job).output
     if parameters == "1B":
         assert "Take decent-opt, " in result and "between hosts" not in result and "--decent_opt " in result
