@@ -24,6 +24,7 @@ from tqdm import tqdm
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.causal_lm import Settings, train
 from decent_opt.recipes.picture import draw
+from decent_opt.recipes.report import print_whole
 from decent_opt.recipes.text import load_corpus
 from decent_opt.testing import RankPool
 
@@ -237,7 +238,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options.out.mkdir(parents=True, exist_ok=True)
     draw(outcomes, options.out / "demo.png")
     (options.out / "demo.json").write_text(json.dumps(summary(outcomes), indent=1) + "\n", "utf-8")
-    console.print(tabulate(outcomes))
+    print_whole(tabulate(outcomes), console)
     console.print(f"{options.out}/demo.png and demo.json written; {time.perf_counter() - began:.0f} s in all.")
 
 

@@ -21,7 +21,7 @@ from decent_opt.recipes.labelled import Labelled, load_texts
 from decent_opt.recipes.models import classifier, pretrained, with_adapters, with_padding
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.text_classification import default_model
-from decent_opt.recipes.trainer_report import parse_flags, run_of_trainer
+from decent_opt.recipes.trainer_report import Start, parse_flags, run_of_trainer
 from decent_opt.recipes.workers import leave_together, one_first
 
 
@@ -55,7 +55,7 @@ class Arguments(DecentTrainingArguments):  # (*) in the place of TrainingArgumen
     per_device_eval_batch_size: int = 32
     eval_strategy: str = "steps"
     eval_steps: float = 75
-    save_strategy: str = "no"
+    save_strategy: str = "no"  # "steps" with --save_steps
     logging_steps: float = 10
     report_to: str = "none"
     # Without it the Trainer takes every process for the only one where there is no GPU.
@@ -88,6 +88,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
         eval_dataset=encoded(test_set),
         data_collator=DataCollatorWithPadding(tokenizer),
         compute_metrics=lambda p: {"accuracy": float(np.mean(p.predictions.argmax(1) == p.label_ids))},
+        callbacks=[Start()],
     )
     trainer.train(resume_from_checkpoint=arguments.resume_from_checkpoint)
     trainer.evaluate()

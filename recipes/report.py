@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from decent_opt.communication import ring_all_reduce_bytes
-from decent_opt.monitoring import RoundRecord
+from decent_opt.monitoring import Monitor, RoundRecord
 
 if TYPE_CHECKING:
     from decent_opt.recipes.picture import Curve
@@ -38,6 +38,7 @@ class Run:
         rounds, distance: rounds of gossip; the workers' distance to their average before the final one.
         seconds: of training, without evaluation.
         gradient_bytes: of an element in the all-reduce that the run is compared with; 4 is that of DDP in fp32.
+        counted_after: bytes and rounds are of the steps after this one, such as that from which the run was resumed.
     """
 
     group: str
@@ -55,10 +56,15 @@ class Run:
     distance: float = 0.0
     seconds: float = 0.0
     gradient_bytes: int = 4
+    counted_after: int = 0
 
     def count(self, records: Iterable[RoundRecord]) -> None:
         """Take rounds and bytes from a monitor's records."""
-        for record in records:
+        kept = list(records)
+        if len(kept) == Monitor().records.maxlen and kept[0].step > 1:  # it has forgotten the earlier ones
+            self.counted_after = kept[0].step
+            kept = [record for record in kept if record.step > self.counted_after]
+        for record in kept:
             sent = sum(record.bytes_sent.values())
             self.bytes_sent += sent
             self.bytes_after_warmup += sent * (record.step > self.warmup_steps)
@@ -68,7 +74,14 @@ class Run:
     def all_reduce_ratio(self) -> float:
         """How many times more bytes an all-reduce at every step sends after the warm-up; 0 if none are sent."""
         every_step = ring_all_reduce_bytes(self.gradient_bytes * self.parameters, self.workers)
-        return every_step * (self.steps - self.warmup_steps) / self.bytes_after_warmup if self.bytes_after_warmup else 0
+        steps = self.steps - max(self.warmup_steps, self.counted_after)
+        return every_step * steps / self.bytes_after_warmup if self.bytes_after_warmup else 0
+
+
+def print_whole(table: Table, console: Console) -> None:
+    """Print a table as wide as its cells need: rich would cut them to the width of the console."""
+    table.width = console.measure(table, options=console.options.update_width(10_000)).maximum
+    console.print(table, crop=False)
 
 
 def report(runs: Sequence[Run], folder: str = "", console: Console | None = None) -> None:
@@ -90,13 +103,14 @@ def report(runs: Sequence[Run], folder: str = "", console: Console | None = None
             *(str(run.rounds), f"{run.seconds:.0f}"),
         )
     console = console or Console()
-    if not console.is_terminal:
-        console.width = 110
-    console.print(table)
+    print_whole(table, console)
+    for run in runs:
+        if run.counted_after:
+            console.print(Text(f"Bytes and rounds are those after step {run.counted_after}."))
     if folder:
         Path(folder).mkdir(parents=True, exist_ok=True)
         if all(run.curve for run in runs):
             draw(runs, Path(folder) / "report.png")
         rows = [{**asdict(run), "all_reduce_ratio": run.all_reduce_ratio} for run in runs]
         (Path(folder) / "report.json").write_text(json.dumps(rows, indent=1) + "\n", "utf-8")
-        console.print(Text(f"{folder}: the model, report.png and report.json"))
+        console.print(Text(f"{folder}: the model, report.png and report.json"), soft_wrap=True)

@@ -27,7 +27,7 @@ from decent_opt.recipes.models import pretrained
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.tables import read_columns
 from decent_opt.recipes.text import read_text, split
-from decent_opt.recipes.trainer_report import parse_flags, run_of_trainer
+from decent_opt.recipes.trainer_report import Start, parse_flags, run_of_trainer
 from decent_opt.recipes.workers import leave_together, one_first
 
 
@@ -69,7 +69,7 @@ class Arguments(DecentArguments, Seq2SeqTrainingArguments):  # (*) the flag --de
     per_device_eval_batch_size: int = 32
     eval_strategy: str = "steps"
     eval_steps: float = 100
-    save_strategy: str = "no"
+    save_strategy: str = "no"  # "steps" with --save_steps
     logging_steps: float = 10
     report_to: str = "none"
     # Without it the Trainer takes every process for the only one where there is no GPU.
@@ -105,6 +105,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
         train_dataset=encoded(trained),  # the Trainer deals the examples of every pass out to the workers
         eval_dataset=encoded(tested),
         data_collator=DataCollatorForSeq2Seq(tokenizer, model),
+        callbacks=[Start()],
     )
     trainer.train(resume_from_checkpoint=arguments.resume_from_checkpoint)
     trainer.evaluate()

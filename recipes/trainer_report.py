@@ -1,9 +1,11 @@
 """The command line of a recipe with the Trainer, and what the Trainer has measured, for `report`."""
 
+from argparse import Namespace
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
-from transformers import HfArgumentParser
+from transformers import HfArgumentParser, TrainerCallback
 
 from decent_opt import Decentralized
 from decent_opt.communication import ring_all_reduce_bytes
@@ -11,10 +13,28 @@ from decent_opt.integrations.accelerate import decentralized
 from decent_opt.monitoring import RoundRecord
 from decent_opt.recipes.report import Run
 
+ABOUT_CHECKPOINTS = ("save_steps", "save_total_limit", "save_only_model", "load_best_model_at_end")
+
+
+class Start(TrainerCallback):
+    """Notes for `run_of_trainer` the step from which a run was resumed."""
+
+    step = 0
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """The checkpoint is loaded by now."""
+        self.step = state.global_step
+
 
 def parse_flags(program: str, settings: Any, training: Any, arguments: Sequence[str] | None = None) -> tuple[Any, Any]:
-    """(settings, training arguments) from a command line, by default this process's."""
+    """(settings, training arguments) from a command line, by default this process's.
+
+    Recipes write no checkpoints by default. A flag about them brings back the Trainer's own `save_strategy`, "steps".
+    """
     parser = HfArgumentParser((settings, training), prog=program)
+    given, _ = parser.parse_known_args(arguments, Namespace(**dict.fromkeys(ABOUT_CHECKPOINTS)))  # None: not given
+    if parser.get_default("save_strategy") == "no" and any(getattr(given, name) for name in ABOUT_CHECKPOINTS):
+        parser.set_defaults(save_strategy="steps")
     *parsed, unknown = parser.parse_args_into_dataclasses(
         None if arguments is None else list(arguments), return_remaining_strings=True
     )
@@ -33,20 +53,23 @@ def run_of_trainer(trainer: Any, group: str) -> Run:
     workers, steps = trainer.args.world_size, trainer.state.global_step
     trained = sum(p.numel() for p in trainer.model.parameters() if p.requires_grad)
     run = Run(group, "DDP all-reduce", workers, steps, trained)
+    run.counted_after = resumed = (trainer.pop_callback(Start) or Start()).step
     # The plain Trainer has none, and neither has one process alone, which trains as without us.
     if isinstance(getattr(trainer.optimizer, "optimizer", None), Decentralized):
         optimizer = decentralized(trainer.optimizer)
-        config, records = optimizer.rounds.config, list(optimizer.monitor.records)
+        config = optimizer.rounds.config
+        before = steps - optimizer.decent_step  # from a plain Trainer's checkpoint the optimizer counts anew
+        records = [replace(record, step=before + record.step) for record in optimizer.monitor.records]
         compressor = f" {config.compressor}" if config.algorithm == "cpd" else ""
         run.name = f"{config.algorithm.upper()}{compressor}, {config.topology}, p={config.period}"
-        run.warmup_steps = config.warmup_steps
+        run.warmup_steps = before + config.warmup_steps
         optimizer.close()  # its process group goes before the workers end, one by one
     else:
         sent = {-1: ring_all_reduce_bytes(4 * trained, workers)}
-        records = [RoundRecord("gradient", step, -1, sent, sent, sent[-1]) for step in range(1, steps + 1)]
+        records = [RoundRecord("gradient", step, -1, sent, sent, sent[-1]) for step in range(resumed + 1, steps + 1)]
     run.count(records)
     for line in trainer.state.log_history:
-        if "eval_loss" in line:
+        if "eval_loss" in line and line["step"] >= run.counted_after:
             sent_by_then = sum(sum(r.bytes_sent.values()) for r in records if r.step <= line["step"])
             run.curve.append((line["step"], line["eval_loss"], sent_by_then))
             run.loss, run.accuracy = line["eval_loss"], line.get("eval_accuracy")

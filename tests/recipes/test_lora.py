@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
-from transformers import AutoModelForSequenceClassification, AutoTokenizer
+from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer
 
 from decent_opt.testing import RankPool, seeded
 from tests.recipes.launching import launch
@@ -61,8 +62,14 @@ def learnt(toy: dict[str, str], folder: Path) -> dict[str, Any]:
     wanted = pytest.approx((numbers["loss"], numbers["accuracy"]), abs=1e-4)
     merged = folder / "merged"
     assert score_of(AutoModelForSequenceClassification.from_pretrained(merged), merged) == wanted
-    # The adapter alone, on the encoder that there was.
-    assert score_of(AutoPeftModelForSequenceClassification.from_pretrained(folder, **CLASSES), folder) == wanted
+    # The adapter alone, on the encoder that there was, by the lines of the manual.
+    page = (Path(__file__).parents[2] / "docs" / "recipes.md").read_text("utf-8")
+    (lines,) = re.findall(r"```python\n([^`]*AutoPeftModel[^`]*)```", page)
+    kinds = AutoConfig, AutoModelForSequenceClassification, AutoPeftModelForSequenceClassification
+    names: dict[str, Any] = {kind.__name__: kind for kind in kinds}
+    exec(lines.replace("runs/lora", folder.as_posix()), names)
+    assert score_of(names["model"], folder) == wanted
+    assert list(names["model"].config.id2label.values()) == NAMES
     return numbers
 
 
@@ -119,3 +126,16 @@ def test_one_process_trains_without_gossip(ranks: RankPool, toy: dict[str, str],
     ranks.run(start, 1, ("lora", flags(toy, tmp_path, GOSSIP, max_steps=3)))
     numbers = saved(tmp_path)
     assert (numbers["workers"], numbers["bytes_sent"], numbers["rounds"]) == (1, 0, 0)
+
+
+@pytest.mark.parametrize(("first", "then"), [(GOSSIP, GOSSIP), (None, None), (None, GOSSIP)])
+def test_save_steps_saves_and_a_resumed_run_counts_its_own_steps(
+    first: dict[str, Any] | None, then: dict[str, Any] | None, ranks: RankPool, toy: dict[str, str], tmp_path: Path
+) -> None:
+    ranks.run(start, 2, ("lora", flags(toy, tmp_path, first, max_steps=12, save_steps=12)))
+    more = {"resume_from_checkpoint": tmp_path / "checkpoint-12", "save_steps": 12, "save_strategy": "no"}
+    printed = ranks.run(start, 2, ("lora", flags(toy, tmp_path, then, max_steps=24, **more)))
+    assert "after step 12" in printed[0]
+    # Every 4th step sends what an all-reduce does, and a header of 3 % of that.
+    assert saved(tmp_path)["all_reduce_ratio"] == pytest.approx(4 if then else 1, rel=0.05)
+    assert not (tmp_path / "checkpoint-24").exists()

@@ -6,8 +6,10 @@ import io
 import json
 from pathlib import Path
 
+import pytest
 from rich.console import Console
 
+from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.recipes.report import Run, report
 
 
@@ -22,3 +24,18 @@ def test_names_are_no_markup_and_no_formulas(tmp_path: Path) -> None:
     assert "[/x] labels, 100 trained" in lines and r"$\no$ [bold]ring" in lines and "out [/a] :smile:" in lines
     assert json.loads((folder / "report.json").read_text("utf-8"))[0]["name"] == r"$\no$ [bold]ring"
     assert (folder / "report.png").stat().st_size
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+def test_no_cell_is_cut(terminal: bool) -> None:
+    name, printed = "CPD sign:chunk=256,gain=1.35, common, p=1", io.StringIO()
+    report([Run("LoRA", name, 2, 100, 578, seconds=4321)], "", Console(file=printed, width=80, force_terminal=terminal))
+    assert all(cell in printed.getvalue() for cell in (name, "workers", "of all-reduce", "4321"))
+
+
+def test_steps_that_the_monitor_has_forgotten_are_left_out_of_the_share() -> None:
+    monitor, run = Monitor(), Run("", "", 2, 15_000, 100)
+    for step in range(1, run.steps + 1):
+        monitor.emit(RoundRecord("gossip", step, step, {1: 40}, {1: 40}, 400))
+    run.count(monitor.records)
+    assert run.all_reduce_ratio == 10
