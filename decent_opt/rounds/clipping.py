@@ -17,7 +17,9 @@ A spike may be one of all workers, which no mean would make smaller.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable
+from functools import reduce
 from typing import Any
 
 import torch
@@ -54,22 +56,29 @@ def clip_grad_norm_(
     error_if_nonfinite: bool = False,
     foreach: bool | None = None,
 ) -> Tensor:
-    """As torch's; return the norm that was compared with `max_norm`. Collective among the shards of a replica."""
-    parameters = listed(parameters)
-    gradients = [p.grad for p in parameters if p.grad is not None]
-    if float(norm_type) != 2 or not gradients or not estimates_mean(rounds, parameters):
+    """As torch's; return the norm that was compared with `max_norm`, as a plain tensor if it is an estimate.
+
+    Collective among the shards of a replica.
+    """
+    parameters, by_mesh = listed(parameters), defaultdict[object, list[Any]](list)
+    for parameter in parameters:
+        if parameter.grad is not None:  # torch takes DTensors of one mesh at a time
+            by_mesh[getattr(parameter, "device_mesh", None)].append(parameter)
+    if float(norm_type) != 2 or not by_mesh or not estimates_mean(rounds, parameters):
         return _clip_own(parameters, max_norm, norm_type, error_if_nonfinite, foreach)
-    own, pulled = utils.get_total_norm(gradients, 2.0, error_if_nonfinite, foreach), _pulled(rounds, parameters)
+    norms = [utils.get_total_norm([p.grad for p in some], 2, error_if_nonfinite, foreach) for some in by_mesh.values()]
+    own = reduce(torch.hypot, ((one.full_tensor() if hasattr(one, "full_tensor") else one).float() for one in norms))
+    pulled = _pulled(rounds, parameters)
     averaged_away = (1 - 1 / rounds.local_step.workers()) * (1 - DOUBT ** rounds.group[STEP])
-    whole = (own.full_tensor() if hasattr(own, "full_tensor") else own).float()
-    norm = whole * (1 - averaged_away * _share_of_noise(rounds, parameters, pulled).to(own.device)).sqrt()
+    norm: Tensor = own * (1 - averaged_away * _share_of_noise(rounds, parameters, pulled).to(own.device)).sqrt()
     state = rounds.optimizer.state
     entries = next((state[p] for p in pulled.values() if "exp_avg" in state.get(p, {})), None)
     # With an infinite `max_norm` the caller only wants to know the norm.
     if entries is not None and rounds.group[STEP] >= FIRST_STEPS and max_norm < math.inf:
         norm = _smoothed(norm, entries)
-    utils.clip_grads_with_norm_(parameters, max_norm, norm, foreach)
-    return own * (norm / whole).nan_to_num(nan=1.0).to(own.dtype)  # of torch's type: under FSDP2 a DTensor
+    for some in by_mesh.values():
+        utils.clip_grads_with_norm_(some, max_norm, norm, foreach)
+    return norm
 
 
 def listed(parameters: Tensor | Iterable[Tensor]) -> list[Tensor]:

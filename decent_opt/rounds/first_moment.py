@@ -23,6 +23,9 @@ from decent_opt.rounds.replica import Replica
 FIRST_STEPS = 32
 """In these nothing is pulled: the workers' second moments still differ, so their pulls would not sum to 0."""
 
+MOST = 0.6
+"""Of the first moment without the bias of its start, which lasts long with a large beta1. With more moments swing."""
+
 
 class FirstMoment:
     """`gossip.momentum_pull.FirstMoments` of a replica.
@@ -35,6 +38,11 @@ class FirstMoment:
     def __init__(self, replica: Replica, pull: float, workers: int) -> None:
         self._replica, self._pull, self._workers = replica, pull, workers
         self._mixed: list[tuple[Tensor, dict[str, Any] | None]] = []
+        self._left_out: dict[int, bool] = {}  # by the parameter's id
+
+    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Note what has no gradient. Of several optimizers the first may have cleared its own when the round comes."""
+        self._left_out |= {id(p): p.grad is None for group in optimizer.param_groups for p in group["params"]}
 
     def look(self) -> None:
         """Call it at the start of a round: parameters, and after loading their groups, may be others."""
@@ -48,7 +56,7 @@ class FirstMoment:
     def is_idle(self, state: BucketState) -> bool:
         """Has the last step left out a parameter of this bucket?"""
         parameters = (self._mixed[index] for index, _, _ in state.bucket.spans)
-        return any(group is not None and p.grad is None for p, group in parameters)
+        return any(group is not None and self._left_out.get(id(p), True) for p, group in parameters)
 
     def _moments(self, parameter: Tensor, group: dict[str, Any] | None, elements: slice) -> Moments | None:
         optimizer = self._replica.optimizer
@@ -59,7 +67,8 @@ class FirstMoment:
         rate = float(group["lr"]) * int(optimizer.param_groups[0][PERIOD])
         if rate <= LEAST_RATE:
             return None
-        pull = self._pull / math.sqrt(1 - float(group["betas"][1]) ** steps)  # v has the bias of its start
+        bias_of_m, bias_of_v = (1 - float(beta) ** steps for beta in group["betas"])
+        pull = min(self._pull, MOST * bias_of_m) / math.sqrt(bias_of_v)
         return Moments(flatten(m)[0][elements], flatten(v)[0][elements], pull / rate, pull * math.sqrt(self._workers))
 
 
@@ -73,5 +82,5 @@ def is_like(moment: object, parameter: Tensor) -> bool:
     """Is it a plain tensor of real numbers that lie in memory as the parameter's do?"""
     if type(moment) is not Tensor or moment.is_complex():
         return False
-    mine, its = ((t.shape, t.stride(), t.dtype, t.device) for t in (moment, parameter))
+    mine, its = ((t.shape, t.is_contiguous() or t.stride(), t.dtype, t.device) for t in (moment, parameter))
     return mine == its

@@ -149,6 +149,8 @@ class LocalStep:
         scaling.unscale_(p for group in base.param_groups for p in group["params"])
         if self.runner.second_moments is not None:
             self.runner.second_moments.before_step(base, self.workers(), scaling.found_inf)
+        if self.runner.first_moments is not None:
+            self.runner.first_moments.before_step(base)
         left = note_before_step(base, corrects=self.runner.second_moments is None)
         if left is not None and not self._said_what_is_left and self.runner.transport.rank == 0:
             self._said_what_is_left = True

@@ -7,7 +7,7 @@ Two workers know the mean of their Q_k exactly, b = mean_k Q_k, and s stays 0.
 
 With AdamW and a `momentum_pull`, whenever late is added after the first 32 steps, p steps after the last round:
 
-    M <- M - momentum_pull sqrt(V^) clamp(late / (p lr), -sqrt(n), sqrt(n))
+    M <- M - min(momentum_pull, 0.6 (1 - b1^t)) sqrt(V^) clamp(late / (p lr), -sqrt(n), sqrt(n))
 
 C begins at x_0, and again at X where all rows are equal: at the end of the warm-up and after an exact average.
 """
@@ -53,7 +53,8 @@ class CommonTwin(CompressedTwin):
         if self.momentum_pull and isinstance(self.rule, AdamW) and self.steps > 32:
             bound, p = len(W) ** 0.5, self.steps - self._last_round
             apart = self.rule.corrected_v().sqrt() * (self.late / (p * self.rule.lr)).clamp(-bound, bound)
-            self.rule.state["m"] = self.rule.state["m"] - self.momentum_pull * apart
+            share = min(self.momentum_pull, 0.6 * (1 - self.rule.betas[0] ** self.steps))
+            self.rule.state["m"] = self.rule.state["m"] - share * apart
         return self.late
 
     def receive(self, Q: Tensor) -> None:

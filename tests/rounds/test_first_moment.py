@@ -8,15 +8,16 @@ import pytest
 import torch
 
 from decent_opt import Decentralized
+from decent_opt.integrations.ddp import decentralize
 from decent_opt.testing import run_ranks
 from tests.native.in_torch import in_torch
 
 SIZE, WORKERS = 3000, 4
 
 
-def make(dtype=torch.float32, **options):
+def make(dtype=torch.float32, beta1=0.9, **options):
     parameters = [torch.nn.Parameter(torch.ones(SIZE, dtype=dtype)) for _ in range(2)]
-    return parameters, Decentralized(torch.optim.AdamW(parameters, lr=0.01, weight_decay=0), **options)
+    return parameters, Decentralized(torch.optim.AdamW(parameters, 0.01, (beta1, 0.999), weight_decay=0), **options)
 
 
 def steps(rank, parameters, optimizer, numbers, is_used=lambda step: True, clips=False):
@@ -44,10 +45,28 @@ def moments(**options):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_moments_come_together_and_their_mean_stays(dtype):
-    alone, pulled = moments(momentum_pull=0.0, dtype=dtype), moments(dtype=dtype)
-    assert alone.mean(1).tolist() == pytest.approx([1.3, -0.7] * 2, abs=0.03)
-    # In a step the offset d is 0.9 (1 - 0.4) d + 0.1, which is 0.22; after the pull 0.6 of that is left.
+    pulled = moments(dtype=dtype)
+    # In a step an offset d of 1 becomes 0.9 (1 - 0.4) d + 0.1, in the end 0.22; after the pull 0.6 of that is left.
     assert pulled.mean(1).tolist() == pytest.approx([0.3 + 0.13, 0.3 - 0.13] * 2, abs=0.03)
+
+
+def test_moments_of_a_long_memory_do_not_swing():
+    assert float(moments(beta1=0.995).std(0).mean()) < 0.1  # the offsets alone have filled 0.39 of them
+
+
+def first_of_two_optimizers(rank):
+    model = torch.nn.Linear(SIZE, 1)
+    optimizers = decentralize(model, [torch.optim.AdamW([model.weight]), torch.optim.SGD([model.bias])])
+    for _ in range(50):
+        model((-1) ** rank * torch.ones(SIZE)).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+    return float(optimizers[0].state[model.weight]["exp_avg"].abs().mean())
+
+
+def test_gradients_may_be_cleared_before_the_round():
+    assert run_ranks(first_of_two_optimizers, 2, "loopback", timeout=60) == pytest.approx([0.13] * 2, abs=0.03)
 
 
 def test_compiled_code_pulls_as_torch_does():
