@@ -25,7 +25,7 @@ from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.compressed import CompressedGossip
 from decent_opt.gossip.exchange import Mixing
-from decent_opt.gossip.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
+from decent_opt.gossip.host_copy import HostCopy, host_buffer, taken_over, to_device, wait_for_copies
 from decent_opt.gossip.message import address, flag_idle
 from decent_opt.gossip.momentum_pull import FirstMoments, pull_
 from decent_opt.gossip.owners import BucketOwners
@@ -181,7 +181,7 @@ class CommonGossip(CompressedGossip):
                 self._absorb(state, message, mean)
             if self.second_moments is not None and (length := self._moment_bytes(state)):
                 own = self.owners.sent_moments.get(state.place)  # the owner itself has it without rounding
-                v = common_moment.decode(mean[-length:]) if own is None else own.to(device)
+                v = common_moment.decode(mean[-length:]) if own is None else taken_over(own)
                 self.received_moments.append((state, v))
         self._sent = []
         return mixing

@@ -23,6 +23,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from decent_opt.gossip.host_copy import HostCopy
+
 EVERY = 32  # turns
 STEPS = 8  # codes for a factor of 2
 LEAST_RATE = 1e-30  # a learning rate below counts as 0: an exponential decay comes to some whose inverse is no float32
@@ -68,7 +70,7 @@ def decode(message: Tensor) -> Tensor:
         return torch.zeros(0, device=message.device)
     most, codes = message[:_HEAD].clone().view(torch.float32)[0], message[_HEAD:]
     table = torch.arange(256, dtype=torch.float32, device=message.device).sub_(255).div_(STEPS).exp2_()
-    table[0] = 0
+    table[0].zero_()  # to assign a number would make the host wait
     return (table * most).index_select(0, codes.int())  # int64 would take twice the room
 
 
@@ -77,14 +79,14 @@ class OptimizerInfo:
     """What the owner of a bucket takes from its own optimizer.
 
     Attributes:
-        rates: (elements, learning rate) of each parameter in the bucket.
+        rates: (elements, learning rate) of each parameter in the bucket; a copy of one that is on an accelerator.
         span: the elements that this turn is about.
         steps: (elements, t, T) of each parameter in the span: Adam's steps in all, and since the last turn about it.
         v: Adam's second moments of the span, without the bias of its start.
         beta2: Adam's.
     """
 
-    rates: Sequence[tuple[int, float]]
+    rates: Sequence[tuple[int, float | HostCopy]]
     span: slice
     steps: Sequence[tuple[int, float, float]]
     v: Tensor
@@ -100,12 +102,14 @@ class OwnedMoment:
     """
 
     def __init__(self, numel: int, device: torch.device) -> None:
-        self.rows = torch.tensor([[0.0], [-1.0]], device=device).repeat(1, numel)
+        self.rows = torch.zeros(2, numel, device=device)
+        self.rows[1].fill_(-1)
 
     def add_moves_(self, mean: Tensor, info: OptimizerInfo) -> None:
         """Add (1/n) sum_k q_k."""
         sizes = [numel for numel, _ in info.rates]
-        for (_, rate), moved, move in zip(info.rates, self.rows[0].split(sizes), mean.split(sizes), strict=True):
+        for (_, lr), moved, move in zip(info.rates, self.rows[0].split(sizes), mean.split(sizes), strict=True):
+            rate = float(lr.read()) if isinstance(lr, HostCopy) else lr
             if rate > LEAST_RATE:
                 moved.add_(move, alpha=1 / rate)
 

@@ -44,11 +44,13 @@ class FirstMoments(Protocol):
 def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor]) -> None:
     """m <- m - sqrt(v) clamp(rate late, bound), piece by piece; one at least has moments."""
     found = [(*one, piece) for one, piece in zip(moments, late, strict=True) if one is not None]
-    m, v, rates, bounds, pieces = (list(column) for column in zip(*found, strict=True))
+    m, v, rates, bounds, factors, pieces = (list(column) for column in zip(*found, strict=True))
     if m[0].device.type == "cpu" and m[0].dtype == torch.float32 and native.available():
         native.pull_moments_(moments, late)
         return
     moves = torch._foreach_mul(pieces, rates)
+    for factor in {id(one): one for one in factors if one is not None}.values():
+        torch._foreach_mul_([move for move, its in zip(moves, factors, strict=True) if its is factor], factor)
     torch._foreach_clamp_max_(moves, bounds)
     torch._foreach_clamp_min_(moves, [-bound for bound in bounds])
     if m[0].dtype != moves[0].dtype:  # with two dtypes an accelerator would take a kernel for each piece

@@ -139,7 +139,7 @@ class BucketOwners:
                 if finite:
                     squares = reduce(torch.add, (common_moment.decode(m[-length:]) for m in finite.values()))
                     v = moment.update(squares.div_(len(finite)).to(device), info, n)
-                self.sent_moments[state.place] = v.cpu().clone()
+                self.sent_moments[state.place] = v
                 common_moment.encode(v, there[-length:])
             answer.copy_(there)
         stamp(answer, round, me)

@@ -26,6 +26,7 @@ class Moments(NamedTuple):
     v: Tensor
     rate: float
     bound: float
+    factor: Tensor | None = None  # (), of the rate; only on an accelerator
 
 
 class _Moments(ctypes.Structure):

@@ -28,6 +28,7 @@ from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import flatten
 from decent_opt.gossip.common_moment import OptimizerInfo
+from decent_opt.gossip.host_copy import HostCopy
 from decent_opt.native import calls as native
 from decent_opt.rounds.hyperparameters import PERIOD, ROUND, STEP
 from decent_opt.rounds.moments import GroupMoments, moments_of
@@ -156,7 +157,11 @@ class CommonMoment:
     def info(self, state: BucketState, turn: int) -> OptimizerInfo:
         """What the owner of a bucket needs to know of its own optimizer."""
         parameters, group = self._parameters(), self._group
-        rate_of = {id(p): float(g["lr"]) for g in self._replica.optimizer.param_groups for p in g["params"]}
+        inside, rate_of = {id(parameters[index]) for index, _, _ in state.bucket.spans}, dict[int, float | HostCopy]()
+        for other in self._replica.optimizer.param_groups:
+            if ids := inside.intersection(map(id, other["params"])):
+                lr = other["lr"]  # a scheduler changes a tensor in place
+                rate_of |= dict.fromkeys(ids, HostCopy(lr.clone()) if on_accelerator(lr) else float(lr))
         rates = [(stop - start, rate_of[id(parameters[index])]) for index, start, stop in state.bucket.spans]
         steps, since = [], common_moment.turns_since(turn) * int(group[PERIOD])
         span = common_moment.span(turn, state.bucket.numel)
@@ -222,10 +227,15 @@ class CommonMoment:
         return list(trainable.values())
 
 
+def on_accelerator(number: float | Tensor) -> bool:
+    """Would the host have to wait to read it?"""
+    return isinstance(number, Tensor) and number.device.type != "cpu"
+
+
 def adam_steps(optimizer: torch.optim.Optimizer, parameter: Tensor) -> float:
     """How often Adam has stepped it. If the count is on an accelerator, the number of this worker's steps is taken."""
     count = optimizer.state.get(parameter, {}).get("step")
-    if count is None or (isinstance(count, Tensor) and count.device.type != "cpu"):
+    if count is None or on_accelerator(count):
         count = optimizer.param_groups[0][STEP]
     return max(1.0, float(count))
 

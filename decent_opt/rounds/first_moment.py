@@ -16,7 +16,7 @@ from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import flatten
 from decent_opt.gossip.common_moment import LEAST_RATE
 from decent_opt.native.calls import Moments
-from decent_opt.rounds.common_moment import adam_steps, can_have_common_moments, groups_of_adam
+from decent_opt.rounds.common_moment import adam_steps, can_have_common_moments, groups_of_adam, on_accelerator
 from decent_opt.rounds.hyperparameters import PERIOD
 from decent_opt.rounds.replica import Replica
 
@@ -25,6 +25,8 @@ FIRST_STEPS = 32
 
 MOST = 0.6
 """Of the first moment without the bias of its start, which lasts long with a large beta1. With more moments swing."""
+
+_PLAIN = (Tensor,)
 
 
 class FirstMoment:
@@ -39,6 +41,7 @@ class FirstMoment:
         self._replica, self._pull, self._workers = replica, pull, workers
         self._mixed: list[tuple[Tensor, dict[str, Any] | None]] = []
         self._left_out: dict[int, bool] = {}  # by the parameter's id
+        self._rates: dict[object, tuple[float, Tensor | None]] = {}  # of this round, by group and device
 
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Note what has no gradient. Of several optimizers the first may have cleared its own when the round comes."""
@@ -48,6 +51,7 @@ class FirstMoment:
         """Call it at the start of a round: parameters, and after loading their groups, may be others."""
         group_of = {id(p): group for group in pulled_groups(self._replica) for p in group["params"]}
         self._mixed = [(p, group_of.get(id(p))) for p in self._replica.mixed.values()]
+        self._rates = {}
 
     def of(self, state: BucketState) -> list[Moments | None]:
         """For each piece of a bucket; None where there is nothing to pull."""
@@ -64,12 +68,25 @@ class FirstMoment:
         m, v = entries.get("exp_avg"), entries.get("exp_avg_sq")
         if group is None or steps <= FIRST_STEPS or not (is_like(m, parameter) and is_like(v, parameter)):
             return None
-        rate = float(group["lr"]) * int(optimizer.param_groups[0][PERIOD])
+        lr, factor = self._rate(group, parameter.device)
+        rate = lr * int(optimizer.param_groups[0][PERIOD])
         if rate <= LEAST_RATE:
             return None
         bias_of_m, bias_of_v = (1 - float(beta) ** steps for beta in group["betas"])
         pull = min(self._pull, MOST * bias_of_m) / math.sqrt(bias_of_v)
-        return Moments(flatten(m)[0][elements], flatten(v)[0][elements], pull / rate, pull * math.sqrt(self._workers))
+        bound = pull * math.sqrt(self._workers)
+        return Moments(flatten(m)[0][elements], flatten(v)[0][elements], pull / rate, bound, factor)
+
+    def _rate(self, group: dict[str, Any], device: torch.device) -> tuple[float, Tensor | None]:
+        """(lr, None); or (1, 1 / lr) if lr is on this accelerator, so that the host does not wait for it."""
+        lr, key = group["lr"], (id(group), device)
+        if key not in self._rates:
+            if on_accelerator(lr) and lr.device == device:
+                lr = lr.float().reshape(())
+                self._rates[key] = 1.0, lr.reciprocal().masked_fill_(lr <= LEAST_RATE, 0)
+            else:
+                self._rates[key] = float(lr), None
+        return self._rates[key]
 
 
 def pulled_groups(replica: Replica) -> list[dict[str, Any]]:
@@ -78,9 +95,9 @@ def pulled_groups(replica: Replica) -> list[dict[str, Any]]:
     return [group for one in adams for group, _ in groups_of_adam(one)] if can_have_common_moments(replica) else []
 
 
-def is_like(moment: object, parameter: Tensor) -> bool:
+def is_like(moment: Any, parameter: Tensor) -> bool:
     """Is it a plain tensor of real numbers that lie in memory as the parameter's do?"""
-    if type(moment) is not Tensor or moment.is_complex():
+    if type(moment) not in _PLAIN or moment.is_complex():
         return False
     mine, its = ((t.shape, t.is_contiguous() or t.stride(), t.dtype, t.device) for t in (moment, parameter))
     return mine == its

@@ -26,12 +26,15 @@ from unittest import mock
 import torch
 import torch._dynamo  # before `Mode` sees its imports
 from torch import Tensor
+from torch.nn.utils import clip_grad
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_map
 
 from decent_opt import native
 from decent_opt.gossip.host_copy import copies
+from decent_opt.gossip.owners import BucketOwners
 from decent_opt.native import gpu
+from decent_opt.rounds import first_moment
 
 DEVICE = torch.device("cuda", 0)
 STOPS = {"_local_scalar_dense", "equal", "nonzero", "masked_select", "is_nonzero", "unique_dim", "_unique2"}
@@ -266,6 +269,17 @@ def catch_up() -> None:
     stream.run(stream.given)  # type: ignore[attr-defined]
 
 
+def _exchange(*args: Any, plain: Any = BucketOwners.exchange) -> Any:
+    """Owners make tensors on the device in the message thread."""
+    with Mode():
+        return plain(*args)
+
+
+def _grouped(lists: list[list[Tensor]], plain: Any = clip_grad._group_tensors_by_device_and_dtype) -> Any:
+    """By device and dtype, for torch's clipping: its C++ sees a CPU, and would have the factor copied there."""
+    return {(found[0][0][0].device, dtype): found for (_, dtype), found in plain(lists).items()}
+
+
 @contextmanager
 def fake_cuda() -> Iterator[None]:
     """Around a whole test: other threads see the device as well, but make tensors on it only inside `Mode()`."""
@@ -280,6 +294,9 @@ def fake_cuda() -> Iterator[None]:
         mock.patch.object(torch.cuda, "is_current_stream_capturing", return_value=False),
         mock.patch.object(torch.cuda, "synchronize"),
         mock.patch.object(Tensor, "to", _to),
+        mock.patch.object(BucketOwners, "exchange", _exchange),
+        mock.patch.object(clip_grad, "_group_tensors_by_device_and_dtype", _grouped),
+        mock.patch.object(first_moment, "_PLAIN", (Tensor, Cuda)),
         # Its numbers are those of the CPU, which a GPU's are not.
         mock.patch.object(torch, "Generator", lambda device="cpu", make=torch.Generator: make()),
         mock.patch.object(torch, "empty", lambda *a, pin_memory=False, **k: _plain_empty(*a, **k)),
