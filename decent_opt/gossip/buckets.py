@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import NamedTuple
 
 import torch
@@ -122,6 +123,7 @@ def make_buckets(
     limit_bytes: int,
     remainders: Iterable[Tensor | None] | None = None,
     rows: Iterable[int] | None = None,
+    wanted: slice = slice(None),
 ) -> list[Bucket]:
     """Cut tensors, in their order, into buckets of at most `limit_bytes` (at least one element).
 
@@ -133,44 +135,64 @@ def make_buckets(
             memory is never cut.
         remainders: for each tensor its remainder, of the same shape and memory order, or None.
         rows: for each tensor the elements of a row; it is cut between rows where a whole row fits.
+        wanted: which of the buckets to make.
 
     Raises:
         ConfigError: a dtype cannot be mixed, or a tensor's elements share memory (an expanded tensor).
     """
-    open_buckets: dict[object, Bucket] = {}
-    buckets: list[Bucket] = []
     tensors = list(tensors)
     remainders = list(remainders) if remainders is not None else [None] * len(tensors)
     rows = list(rows) if rows is not None else [1] * len(tensors)
-    for index, (tensor, remainder, row) in enumerate(zip(tensors, remainders, rows, strict=True)):
+    flats, sizes, buckets = [], [], []
+    for tensor, remainder, row in zip(tensors, remainders, rows, strict=True):
         check_mixable(tensor)
         flat, is_copy = flatten(tensor)
-        if flat.numel() == 0:
-            continue
-        flat_remainder = flatten(remainder)[0] if remainder is not None else None
+        flats.append(flat)
         kind = (flat.dtype, flat.device, remainder is not None)
-        limit = max(1, limit_bytes // flat.element_size())
-        start = 0
-        while start < flat.numel():
-            bucket = open_buckets.get(kind)
-            if bucket is None:
-                bucket = open_buckets[kind] = Bucket(flat.dtype, flat.device)
-                buckets.append(bucket)
-            free = limit - bucket.numel
-            free = free // row * row or (free if row > limit else 0)
-            if free <= 0 or (is_copy and bucket.pieces and flat.numel() > free):
-                del open_buckets[kind]
-                continue
-            stop = flat.numel() if is_copy else min(start + free, flat.numel())
-            piece = flat[start:stop]
-            bucket.pieces.append(piece)
-            bucket.spans.append((index, start, stop))
+        sizes.append(_Size(flat.numel(), row, max(1, limit_bytes // flat.element_size()), is_copy, kind))
+    for spans in _spans(tuple(sizes))[wanted]:
+        first = flats[spans[0][0]]
+        buckets.append(bucket := Bucket(first.dtype, first.device, spans=list(spans)))
+        for index, start, stop in spans:
+            bucket.pieces.append(piece := flats[index][start:stop])
             bucket.numel += stop - start
-            if flat_remainder is not None:
-                bucket.remainders.append(flat_remainder[start:stop])
-            if is_copy:
-                real = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
-                bucket.scattered.append((real, piece))
+            if (remainder := remainders[index]) is not None:
+                bucket.remainders.append(flatten(remainder)[0][start:stop])
+            if sizes[index].is_copy:
+                tensor = tensors[index].detach()
+                bucket.scattered.append((torch.view_as_real(tensor) if tensor.is_complex() else tensor, piece))
+    return buckets
+
+
+class _Size(NamedTuple):
+    """What decides where a tensor is cut; numbers count elements."""
+
+    numel: int
+    row: int
+    limit: int
+    is_copy: bool
+    kind: object
+
+
+@lru_cache(maxsize=16)
+def _spans(sizes: tuple[_Size, ...]) -> list[list[tuple[int, int, int]]]:
+    """`Bucket.spans` of all buckets. They are kept, since each of up to 1000 parts asks for a few of them."""
+    buckets: list[list[tuple[int, int, int]]] = []
+    last, filled = dict[object, int](), dict[object, int]()  # kind -> its open bucket, and the elements in that
+    for index, (numel, row, limit, is_copy, kind) in enumerate(sizes):
+        start = 0
+        while start < numel:
+            if kind not in last:
+                last[kind], filled[kind] = len(buckets), 0
+                buckets.append([])
+            free = limit - filled[kind]
+            free = free // row * row or (free if row > limit else 0)
+            if free <= 0 or (is_copy and filled[kind] and numel > free):
+                del last[kind]
+                continue
+            stop = numel if is_copy else min(start + free, numel)
+            buckets[last[kind]].append((index, start, stop))
+            filled[kind] += stop - start
             start = stop
     return buckets
 
@@ -256,7 +278,7 @@ class Turn(NamedTuple):
             total, element = sum(t.nbytes for t in tensors), max(t.element_size() for t in tensors)
             each = max(1, -(-total // (self.parts * limit_bytes)))
             limit_bytes = -(-total // (self.parts * each * element)) * element
-        return make_buckets(tensors, limit_bytes, remainders, rows)[self.part :: self.parts]
+        return make_buckets(tensors, limit_bytes, remainders, rows, slice(self.part, None, self.parts))
 
 
 ALL = Turn(0)

@@ -118,7 +118,7 @@ class ModelBuckets:
         entries = [entry.get(key) for entry in own for key in self._kept]
         same = trainable is self._trainable and all(a is b for a, b in zip(entries, self._entries, strict=True))
         turn = turn._replace(graph=0)
-        if not same or any(turn.parts != known.parts for known in self._states):
+        if not same or turn.parts != next(iter(self._states), turn).parts:
             self._trainable, self._entries, self._states = trainable, entries, {}
         if turn not in self._states:
             mixables, limit = self.mixables(), self._limit

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 import torch
 from torch import Tensor, nn
 
 from decent_opt.compression import make_compressor
+from decent_opt.gossip import buckets
 from decent_opt.gossip.buckets import Turn
 from decent_opt.rounds.compressed_setup import ModelBuckets
 from decent_opt.rounds.own_state import PULL, OwnState
@@ -52,3 +54,12 @@ def test_a_change_is_seen(change: Callable[[nn.Linear, torch.optim.Optimizer], N
 
 def addresses(tensors: list[Tensor]) -> set[int]:
     return {tensor.data_ptr() for tensor in tensors}
+
+
+def test_many_parts_cut_the_model_once() -> None:
+    x, parts = torch.arange(3000.0), 100
+    buckets._spans.cache_clear()
+    with mock.patch.object(buckets, "Bucket", wraps=buckets.Bucket) as made:
+        found = [bucket for part in range(parts) for bucket in Turn(0, part, parts).buckets([x], 10**6)]
+    assert torch.equal(torch.cat([piece for bucket in found for piece in bucket.pieces]), x)
+    assert (made.call_count, buckets._spans.cache_info().misses) == (parts, 1)
