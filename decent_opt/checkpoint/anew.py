@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from decent_opt.rounds.own_state import COPY, CORRECTION, HEARD, IDLE, NORM, OWED, PULL, REMAINDER, SQUARES
+from decent_opt.rounds.own_state import COPY, CORRECTION, HEARD, IDLE, NORM, OWED, PLACES, PULL, REMAINDER, SQUARES
 
-OF_ONE_RUN = frozenset([COPY, PULL, CORRECTION, OWED, HEARD, IDLE, NORM])
+OF_ONE_RUN = frozenset([COPY, PULL, CORRECTION, OWED, PLACES, HEARD, IDLE, NORM])
 """Entries that only fit the others' of the same run."""
 
 OF_ONE_WORKER = OF_ONE_RUN | {REMAINDER, SQUARES}

@@ -22,7 +22,7 @@ from decent_opt.rounds.compressed import CompressedRunner
 from decent_opt.rounds.compressed_setup import ModelBuckets
 from decent_opt.rounds.first_moment import FirstMoment
 from decent_opt.rounds.hyperparameters import ROUND
-from decent_opt.rounds.own_state import COPY, HEARD, IDLE, OWED, PULL, like
+from decent_opt.rounds.own_state import COPY, HEARD, IDLE, OWED, PLACES, PULL, like
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.start import ExchangeSetup, Gossip
@@ -54,8 +54,8 @@ class CommonRunner(CompressedRunner):
         super().store_corrections()
         self._store_late()
         residuals, moments = self.gossip.owners.residuals, self.gossip.owners.moments
-        owned = []
-        for place in sorted({*residuals, *moments}):
+        owned, places = [], sorted({*residuals, *moments})
+        for place in places:
             kept = [moments[place].rows] if place in moments else []
             # There is no residual after an exact average, nor between two workers.
             owned.append(
@@ -63,6 +63,10 @@ class CommonRunner(CompressedRunner):
             )
         if owned:
             self._first_entries()[OWED] = torch.cat(owned, dim=1)
+            sizes = [(place, rows.shape[1]) for place, rows in zip(places, owned, strict=True)]
+            self._first_entries().pop(PLACES, None)
+            if self._begins_anew(self.replica.mixed) or sizes != self._owned_sizes():
+                self._first_entries()[PLACES] = torch.tensor(sizes)
         if received := self.gossip.received_moments:
             self._first_entries()[HEARD] = torch.cat([v for _, v in received])
         if idle := self.gossip.owners.idle:
@@ -93,9 +97,13 @@ class CommonRunner(CompressedRunner):
         if self.config.order == "paper":
             self._find_late(round)
             self.gossip.mix_parameters(self._buckets.of(self.turn_of(round)))
-        owners = self.gossip.owners
-        for state in self._owned():
-            if (residual := owners.residuals.get(state.place)) is not None:
+        self._add_residuals()
+
+    def _add_residuals(self) -> None:
+        """x_k <- x_k + n s. After freezing there may be residuals of buckets that are no more."""
+        residuals = self.gossip.owners.residuals
+        for state in self._owned() if residuals else ():
+            if (residual := residuals.get(state.place)) is not None and len(residual) == state.bucket.numel:
                 state.bucket.add(residual * self.transport.size)
 
     def regroup(self, transport: Transport, gossip: Gossip, matrix: str) -> None:
@@ -123,8 +131,8 @@ class CommonRunner(CompressedRunner):
         else:
             self._restore_owned()
             if self.gossip.owners.in_pair:  # that was saved with residuals, which this worker sends with its own moves
-                for state in self._owned() if self.gossip.owners.residuals else ():
-                    state.bucket.add(2 * self.gossip.owners.residuals.pop(state.place))
+                self._add_residuals()
+                self.gossip.owners.residuals.clear()
             self._use_received_moments(round - 1)
             if not self._waits(round):
                 self._find_late(round - 1)
@@ -169,18 +177,23 @@ class CommonRunner(CompressedRunner):
         own = [state for turn in turns for state in self.gossip.owners.own(self._buckets.of(turn))]
         return sorted(own, key=lambda state: state.place)
 
+    def _owned_sizes(self) -> list[tuple[int, int]]:
+        return [(state.place, state.bucket.numel) for state in self._owned()]
+
     def _restore_owned(self) -> None:
-        """Restore the state of owned buckets that was saved, if the buckets are still the same."""
-        stored, owners = self._first_entries().pop(OWED, None), self.gossip.owners
+        """Restore the state of owned buckets that was saved, if it is known which they were."""
+        entries, owners = self._first_entries(), self.gossip.owners
+        stored, places = entries.pop(OWED, None), entries.pop(PLACES, None)
         if stored is None or owners.residuals:
             return
-        own = self._owned()
-        sizes = [state.bucket.numel for state in own]
-        if sum(sizes) == stored.shape[-1]:
-            for state, kept in zip(own, stored.split(sizes, dim=-1), strict=True):
-                owners.residuals[state.place] = kept[0].to(state.bucket.device, copy=True)
+        sizes = dict(self._owned_sizes() if places is None else places.tolist())
+        devices = {state.place: state.bucket.device for state in self._owned()}
+        if sum(sizes.values()) == stored.shape[-1]:
+            for place, kept in zip(sizes, stored.split(list(sizes.values()), dim=-1), strict=True):
+                device = devices.get(place, kept.device)
+                owners.residuals[place] = kept[0].to(device, copy=True)
                 if len(kept) > 1:  # earlier releases kept v, too
-                    owners.moments[state.place] = moment = OwnedMoment(state.bucket.numel, state.bucket.device)
+                    owners.moments[place] = moment = OwnedMoment(sizes[place], device)
                     moment.rows.copy_(kept[1:3])
 
     def _use_received_moments(self, round: int) -> None:

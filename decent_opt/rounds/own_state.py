@@ -8,6 +8,8 @@
     decent_own_squares                       with a common model: the second moment that Adam alone would have
     decent_owed, decent_heard                the same, in the first parameter's state while that is saved: `residuals`
                                              and `moments` of `BucketOwners`; second moments that the next round uses
+    decent_owed_places                       there too: (place, elements) of the buckets in `decent_owed`, if they are
+                                             not the owned ones: before all parts had a turn, or after freezing
     decent_idle                              there too: the buckets in which the next round pulls no first moment
     decent_gradient_norm                     of the first parameter that is clipped: the last norm (clipping.py)
 
@@ -40,6 +42,7 @@ PULL = OWN_PREFIX + "pull"
 SQUARES = OWN_PREFIX + "own_squares"
 WINDOWS = OWN_PREFIX + "squares"  # of the first release with a common model, which kept the squares of a few steps
 OWED = OWN_PREFIX + "owed"
+PLACES = OWN_PREFIX + "owed_places"
 HEARD = OWN_PREFIX + "heard"
 IDLE = OWN_PREFIX + "idle"
 NORM = OWN_PREFIX + "gradient_norm"

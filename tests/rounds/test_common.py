@@ -63,12 +63,40 @@ def resumed(rank: int, options: dict[str, Any], save_at: int) -> tuple[list[Tens
         (3, {"compressor": "int8"}, 7),
         (3, {"compressor": "identity", "averaged_moment": True}, 20),  # it writes all of what it is given
         (3, {"averaged_moment": True, "global_every": 6}, 37),  # an exact average is a round, too
+        (3, {"period": 4, "parts": 4}, 3),  # not all parts have had a turn
+        (2, {"averaged_moment": True, "period": 4, "parts": 4}, 1),
+        (3, {"averaged_moment": True, "period": 4, "parts": 4}, 2),
     ],
     ids=str,
 )
 def test_a_saved_run_goes_on_in_the_same_bits(workers: int, options: dict[str, Any], save_at: int) -> None:
     for whole, again in run_ranks(resumed, workers, "loopback", (options, save_at), timeout=60):
         assert all(torch.equal(a, b) for a, b in zip(whole, again, strict=True))
+
+
+def frozen_for_a_while(rank: int, save_at: int) -> Tensor:
+    model, optimizer = make({"averaged_moment": True})
+    for step in range(18):
+        if step == save_at:
+            saved = copy.deepcopy(optimizer.state_dict())
+            base = torch.optim.AdamW(model.parameters(), lr=0.01)
+            weights = copy.deepcopy(model.state_dict())
+            optimizer = Decentralized(base, model=model, averaged_moment=True, **COMMON)
+            model.load_state_dict(weights)
+            optimizer.load_state_dict(saved)
+        next(model.parameters()).requires_grad_(not 6 < step < 13)
+        noise = torch.Generator().manual_seed(100 * rank + step)
+        for p in model.parameters():
+            p.grad = torch.randn(p.shape, generator=noise) if p.requires_grad else None
+        optimizer.step()
+    optimizer.close()
+    return nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+@pytest.mark.parametrize("workers", [2, 3])
+def test_so_does_one_whose_first_parameter_is_frozen(workers: int) -> None:
+    whole, again = (run_ranks(frozen_for_a_while, workers, "loopback", (at,), timeout=60) for at in (-1, 10))
+    assert all(map(torch.equal, whole, again))
 
 
 def known_to_all(rank: int, options: dict[str, Any]) -> tuple[list[Tensor], set[str]]:
