@@ -96,6 +96,8 @@ def decentralize(
     Raises:
         ConfigError, Disagreement: as `Decentralized`.
     """
+    if hosts is not None and not isinstance(hosts, Hosts):
+        raise ConfigError(f"hosts: allowed is None or what host_groups() returns, got {hosts!r}")
     inner = getattr(model, "_orig_mod", model)
     module = inner
     if (meet := meet or os.environ.get(islands.VARIABLE)) is not None:
@@ -164,6 +166,8 @@ class GossipState:
                 "which a hook cannot show it; use LocalAdamW with decentralize()"
             )
         if ddp is not None:
+            if not isinstance(getattr(ddp, "_orig_mod", ddp), DistributedDataParallel):
+                raise ConfigError(f"ddp: allowed is None or a DistributedDataParallel, got {type(ddp).__name__}")
             if ddp.find_unused_parameters and not ddp.static_graph:
                 raise ConfigError(
                     "find_unused_parameters: got True, with which DDP all-reduces at every step under any hook; "

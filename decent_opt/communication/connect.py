@@ -20,6 +20,14 @@ def set_thread_transport(transport: LoopbackTransport | None) -> None:
     _thread.transport = transport
 
 
+def check_group(process_group: object) -> None:
+    """Raise `ConfigError` unless it is a process group or None."""
+    if process_group is None or isinstance(process_group, dist.ProcessGroup):
+        return
+    if process_group != dist.GroupMember.NON_GROUP_MEMBER:  # which the transport refuses in its own words
+        raise ConfigError(f"process_group: allowed is None or a group of torch.distributed, got {process_group!r}")
+
+
 def connect(process_group: dist.ProcessGroup | None = None, timeout: object = None) -> Transport:
     """Return the transport of this worker; collective where torch.distributed is initialised.
 
@@ -32,6 +40,7 @@ def connect(process_group: dist.ProcessGroup | None = None, timeout: object = No
         ConfigError: the launcher started several processes, but torch.distributed is not initialised. Going on
             would train as many unconnected models, the commonest silent mistake with launchers.
     """
+    check_group(process_group)
     seconds = float(timeout) if isinstance(timeout, (int, float)) and 0 < timeout < 1e9 else 300.0
     transport: LoopbackTransport | None = getattr(_thread, "transport", None)
     if transport is not None:
@@ -55,6 +64,7 @@ def connect(process_group: dist.ProcessGroup | None = None, timeout: object = No
 
 def place(process_group: dist.ProcessGroup | None = None) -> tuple[int, int]:
     """(rank, size) of this worker in the world that `connect` would join; asks nobody."""
+    check_group(process_group)
     transport: LoopbackTransport | None = getattr(_thread, "transport", None)
     if transport is not None:
         return transport.rank, transport.size

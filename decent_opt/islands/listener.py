@@ -29,7 +29,7 @@ def read_address(text: str) -> tuple[str, int]:
     Raises:
         ConfigError: it is no address, or one that needs a secret.
     """
-    host, _, port = text.rpartition(":")
+    host, _, port = text.rpartition(":") if isinstance(text, str) else ("", "", "")
     host = host.strip("[]")
     if not host or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ConfigError(f'meet: allowed is "host:port", where any island of the run listens, got {text!r}')

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt.communication import DistributedTransport, agreement, ring_all_reduce_bytes
+from decent_opt.communication.connect import check_group
 from decent_opt.compression.base import wide
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.inside.ddp.bucket_layout import Bucket
@@ -55,6 +56,7 @@ class GradientHookState:
         sinks: Iterable[Callable[[RoundRecord], object]] = (),
         process_group: dist.ProcessGroup | None = None,
     ) -> None:
+        check_group(process_group)
         name = type(self).__name__
         if not dist.is_initialized():
             raise ConfigError(f"{name}: torch.distributed is not initialised; call init_process_group() first")

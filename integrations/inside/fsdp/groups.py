@@ -87,6 +87,8 @@ def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:
 
 
 def _names_of(mesh: DeviceMesh) -> tuple[str, ...]:
+    if not isinstance(mesh, DeviceMesh):
+        raise ConfigError(f"mesh: allowed is a DeviceMesh, as init_device_mesh() returns it, got {mesh!r}")
     names = mesh.mesh_dim_names
     if mesh.ndim < 2 or names is None:
         raise ConfigError(
