@@ -10,7 +10,7 @@ where C bounds (1/n) sum_k E||x_k - xbar||^2 at every step:
     C = 2 lr^2 p^2 G^2 / (1 - mu)^2 * (1 + 4 / rho^2)       parameters are sent
     C = 2 lr^2 p^2 G^2 / (1 - mu)^2 * (1 + 8 / alpha^2)     compressed differences, with gamma and alpha of consensus.py
 
-The bounds hold and are loose: measured consensus errors are 100 to 700 times smaller than the first C.
+The bounds hold and are loose: measured consensus errors are far smaller than the first C.
 """
 
 from __future__ import annotations

@@ -256,7 +256,7 @@ def clipped(rank: int, folder: str, resumes: bool) -> tuple[Tensor, ...]:
         length = gradient.norm()
         norm: Any = optimizer.clip_grad_norm_(net.parameters(), 0.01)
         if step >= cut:
-            norms.append(norm.full_tensor())
+            norms.append(norm)
             own.append(before.full_tensor())
             factors.append(gradient.norm() / length)
         optimizer.step()
