@@ -22,7 +22,12 @@ _WHOLE = re.compile(r"^([+-]?\d+)\.0+$")  # pandas writes 1.0 for 1 where a colu
 _QUOTED = re.compile(r'"(?:[^"]|"")*"')
 
 
-def csv_rows(read: Callable[[], Iterator[str]], columns: Sequence[str]) -> Iterator[Row]:
+def csv_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
+    """`csv_lines` of a table that is in memory."""
+    return csv_lines(lambda: io.StringIO(text, newline=""), columns)
+
+
+def csv_lines(read: Callable[[], Iterator[str]], columns: Sequence[str]) -> Iterator[Row]:
     """Rows between whose cells stand commas, semicolons, tabs, bars, or what a first line `sep=` names.
 
     Each call of `read` gives the table's lines from the first one on.

@@ -1,6 +1,5 @@
 """Columns of a table: a file as spreadsheets, pandas and people write it, or a data set of the hub."""
 
-import io
 import unicodedata
 import zipfile
 from collections.abc import Iterator, Sequence
@@ -10,7 +9,7 @@ from typing import Any
 
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.files import PACKED_ENDINGS, ending, find, first_bytes, is_plain, open_plain, text_of
-from decent_opt.recipes.rows import Row, columns_of, csv_rows, json_lines, json_rows, workbook_rows
+from decent_opt.recipes.rows import Row, columns_of, csv_lines, csv_rows, json_lines, json_rows, workbook_rows
 
 JSON = {".json", ".jsonl", ".ndjson"}
 ENDINGS = JSON | {".csv", ".tsv", ".tab", ".xlsx", ".xlsm"}
@@ -109,9 +108,9 @@ def _file(file: Path, detail: str, columns: Sequence[str], whole: bool) -> Itera
         return workbook_rows(file, columns, detail)
     is_json = ending(file) in JSON
     if not whole and not detail and is_plain(file):
-        return _plain_json(file, columns) if is_json else csv_rows(lambda: _lines(file), columns)
+        return _plain_json(file, columns) if is_json else csv_lines(lambda: _lines(file), columns)
     text = text_of(file, detail)
-    return json_rows(text, columns) if is_json else csv_rows(lambda: io.StringIO(text, newline=""), columns)
+    return json_rows(text, columns) if is_json else csv_rows(text, columns)
 
 
 def _lines(file: Path) -> Iterator[str]:
