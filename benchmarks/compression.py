@@ -21,6 +21,7 @@ FLOORS: dict[str, tuple[float | None, float | None]] = {
     "bf16": (0.9, 0.5),
     "fp16": (None, None),
     "sign": (0.5, 0.5),
+    "argmax": (None, None),
     "random-blocks:share=0.125": (5.0, None),
     "random-blocks:share=0.125,block=1024": (None, None),
     "randk:share=0.125": (None, None),

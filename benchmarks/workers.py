@@ -1,7 +1,7 @@
 """Loss and traffic against the number of workers: the package itself, on virtual workers of this machine.
 
     python -m benchmarks.workers --workers 4 8 --steps 400 --seeds 0 1 2    a common model, next to DDP
-    python -m benchmarks.workers --options '{"period": 8}' diloco:H=32      other ways: options, and rivals.py
+    python -m benchmarks.workers --options '{"period": 8}'                  another way to exchange
     python -m benchmarks.workers table
 
 Each worker trains a small GPT (416 thousand parameters) on its own part of the King James text, 6 windows of 64 tokens
@@ -19,6 +19,7 @@ import math
 import statistics
 import time
 from collections import defaultdict
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -28,9 +29,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks import jsonl
-from benchmarks.rivals import Rival, parse
 from decent_opt import Decentralized
-from decent_opt.communication import connect
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.recipes.text import Corpus, batch, load_corpus
 from decent_opt.testing import run_ranks, seeded
@@ -43,7 +42,7 @@ COMMON = json.dumps(dict(DEFAULT_EXCHANGE_WITH_ADAM))
 
 
 class Case(NamedTuple):
-    """One run; `options` as JSON, "ddp", or one of rivals.py."""
+    """One run; `options` as JSON, or "ddp"."""
 
     options: str
     workers: int
@@ -51,7 +50,7 @@ class Case(NamedTuple):
     seed: int
     optimizer: str
     lr: float
-    clip: float  # the norm of the mean gradient at which it is clipped, for rivals of a worker's own; 0: not at all
+    clip: float  # the norm of the mean gradient at which it is clipped; 0: not at all
 
 
 class Block(nn.Module):
@@ -123,23 +122,16 @@ def ddp(case: Case, corpus: Corpus) -> dict[str, float]:
 def work(rank: int, case: Case, corpus: Corpus) -> dict[str, float]:
     """Train one worker; rank 0 evaluates."""
     model, optimizer, schedule = setup(case, len(corpus.tokenizer))
-    trainer: Decentralized | Rival
-    if case.options.startswith("{"):
-        trainer = Decentralized(optimizer, model=model, **json.loads(case.options))
-    else:
-        name, numbers = parse(case.options)
-        trainer = Rival(model, optimizer, connect(), name, **numbers)
+    trainer = Decentralized(optimizer, model=model, **json.loads(case.options))
     shard = corpus.shard(rank, case.workers)
     for step in range(case.steps):
         model(batch(shard, case.seed, rank, step, WINDOWS, CONTEXT)).backward()
-        if isinstance(trainer, Decentralized) and case.clip:
+        if case.clip:
             trainer.clip_grad_norm_(model.parameters(), case.clip)
-        elif case.clip:
-            nn.utils.clip_grad_norm_(model.parameters(), case.clip)
         trainer.step()
         optimizer.zero_grad()
         schedule.step()
-    bits = trainer.bits if isinstance(trainer, Rival) else sent_bits(trainer)
+    bits = sent_bits(trainer)
     trainer.consensus_()
     return {"loss": validation_loss(model, corpus) if rank == 0 else 0.0, "bits": bits / case.steps}
 
@@ -173,10 +165,10 @@ def run(cases: list[Case]) -> None:
         print(row, flush=True)
 
 
-def table() -> Table:
+def table(results: Path = RESULTS) -> Table:
     """Each way to exchange next to DDP: means over the seeds, and what DDP's runs of the same seeds had."""
     losses, bits = defaultdict[tuple[Any, ...], dict[int, float]](dict), dict[tuple[Any, ...], float]()
-    for row in jsonl.read(RESULTS):
+    for row in jsonl.read(results):
         setting = tuple(row[name] for name in ("optimizer", "workers", "steps", "lr", "clip"))
         losses[setting, row["options"]][row["seed"]] = row["loss"]
         bits[setting, row["options"]] = row["bits"]
@@ -186,7 +178,7 @@ def table() -> Table:
         gaps = [100 * (loss / reference[seed] - 1) for seed, loss in found.items() if seed in reference]
         over = f"{statistics.mean(gaps):+.2f} %" if gaps and options != DDP else ""
         mean = f"{statistics.mean(found.values()):.4f}"
-        shown.add_row(*map(str, setting), options, f"{bits[setting, options]:.2f}", mean, over, str(len(found)))
+        shown.add_row(*map(str, setting), options, f"{bits[setting, options]:.3g}", mean, over, str(len(found)))
     return shown
 
 

@@ -67,12 +67,13 @@ class _OnHost:
         self._inside, self._sender, self._own, self._receives, self._round = inside, sender, own, receives, round
 
     def wait(self) -> Traffic:
-        """The traffic between hosts; none on the ranks that get the messages from their own host."""
+        """The traffic between hosts; no bytes on the ranks that get the messages from their own host."""
         traffic = Traffic() if self._own is None else self._own.wait()
         others = [rank for rank in range(self._inside.size) if rank != self._inside.rank]
-        for _, message in sorted(self._receives.items()):
+        for peer, message in sorted(self._receives.items()):
             if self._own is None:
-                self._inside.post({}, {self._sender: message}, self._round).wait()
+                passed = self._inside.post({}, {self._sender: message}, self._round).wait()
+                traffic.wait_seconds[peer] = sum(passed.wait_seconds.values())
             else:
                 self._inside.post(dict.fromkeys(others, message), {}, self._round).wait()
         return traffic

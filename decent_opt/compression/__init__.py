@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from decent_opt.compression.argmax import ArgMax
 from decent_opt.compression.base import MT19937, PHILOX, Compressor, Key, Layout, row_of
 from decent_opt.compression.dense import BFloat16, Float16, Identity
 from decent_opt.compression.quantize import Int2, Int4, Int8
@@ -18,6 +19,7 @@ from decent_opt.compression.topk_global import TopKGlobal
 __all__ = [
     "MT19937",
     "PHILOX",
+    "ArgMax",
     "BFloat16",
     "Compressor",
     "CompressorSpec",

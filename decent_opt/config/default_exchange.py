@@ -53,6 +53,17 @@ DEFAULT_EXCHANGE_WITH_ADAM: Mapping[str, Any] = {
 """The same with one common model, one second moment for all workers, and first moments that stay near their mean. Pulls
 from 0.3 to 0.6 ended alike; with 0.9, which comes a round late, the moments swing."""
 
+SPARSE_EXCHANGE: Mapping[str, Any] = {
+    "algorithm": "cpd",
+    "compressor": "argmax",
+    "gamma": 1.0,
+    "period": 1,
+    "topology": "common",
+    "outer_rate": 1.75,
+}
+"""A seventh of these bytes, for `period="auto"` on links too slow for signs. Adam's moments stay each worker's own, so
+its steps are shorter than DDP's and workers stay close; the outer rate makes up for it."""
+
 
 def has_exchange_options(config: DecentConfig) -> bool:
     """Is any of `EXCHANGE_OPTIONS` given? `period="auto"` does not count."""

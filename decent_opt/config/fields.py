@@ -43,6 +43,7 @@ ALLOWED = {
     "warmup_steps": f"an integer {_COUNT.format(0)}",
     "global_every": f"None or an integer {_COUNT.format(1)}",
     "outer_momentum": "a number >= 0 and < 1",
+    "outer_rate": "a number > 0 and <= 4",
     "momentum_sync": '"local" or "average"',
     "averaged_moment": "True or False",
     "momentum_pull": "a number from 0 to 0.6",
@@ -96,6 +97,9 @@ class DecentConfig(BaseModel):
 
     outer_momentum: float = Field(default=0.0, ge=0.0, lt=1.0, allow_inf_nan=False)
     """beta of slow momentum over gossip, 0 <= beta < 1; costs no traffic, two tensors of state."""
+
+    outer_rate: float = Field(default=1.0, gt=0, le=4)
+    """A common model moves by this multiple of the workers' mean move."""
 
     momentum_sync: Literal["local", "average"] = "local"
     """"local" keeps the momentum on its worker (the paper); "average" mixes it with the same W."""
@@ -189,6 +193,11 @@ class DecentConfig(BaseModel):
         if self.momentum_sync == "average" and (self.overlap_steps or self.parts > 1 or isinstance(self.period, str)):
             with_what = "overlap_steps" if self.overlap_steps else "parts" if self.parts > 1 else 'period="auto"'
             raise ConfigError(f"momentum_sync: allowed is \"local\" with {with_what}, got 'average'")
+        if self.outer_rate != 1 and (self.algorithm, str(self.topology).strip()) != ("cpd", "common"):
+            needs = 'algorithm="cpd", topology="common"'
+            raise ConfigError(f"outer_rate: allowed is 1 without {needs}, got {self.outer_rate}")
+        if self.outer_rate != 1 and self.momentum_pull:  # the pull would feed the surplus back into the next steps
+            raise ConfigError(f"momentum_pull: allowed is 0 with an outer_rate, got {self.momentum_pull}")
         self._check_algorithm()
 
     def _check_algorithm(self) -> None:

@@ -4,8 +4,8 @@
     send:     q_k   = Q(x_k - C)                         to the owners, who send back the encoded mean b (owners.py)
     absorb:   C    <- C + b                              while the next steps compute
 
-What Q leaves out stays in x_k - C, and is sent later. So the workers' average moves by their steps alone, up to the
-owners' residuals. A worker sends 2 (n - 1) / n messages for each bucket, whatever n.
+What Q leaves out stays in x_k - C, and is sent later. So the workers' average moves by their steps alone, times the
+outer rate, up to the owners' residuals. A worker sends 2 (n - 1) / n messages for each bucket, whatever n.
 
 A round runs as one of CPD-SGDM (compressed.py) in its order "paper", with C as the public copy and late_k as the pull.
 But the pull is decoded from the two messages when it is added, and stored only where a state is saved.
@@ -192,6 +192,13 @@ class CommonGossip(CompressedGossip):
             return 0
         return common_moment.nbytes(common_moment.span(self._pass, state.bucket.numel))
 
+    def over_usual(self, states: Sequence[BucketState]) -> float:
+        """The length of the last round's messages over that of later ones: early turns send all second moments."""
+        if self.second_moments is None or not states:
+            return 1.0
+        sent, moments = sum(map(self._length, states)), sum(map(self._moment_bytes, states))
+        return sent / (sent - moments + sum(state.bucket.numel for state in states) / common_moment.EVERY)
+
     def _length(self, state: BucketState) -> int:
         return super()._length(state) + self._moment_bytes(state)
 
@@ -244,11 +251,11 @@ class CommonGossip(CompressedGossip):
         return there
 
     def _absorb(self, state: BucketState, message: Tensor, mean: Tensor) -> None:
-        """C <- C + b, and note late_k = b - q_k. In a pair `mean` is the other's q_j, b = (q_j + q_k) / 2."""
-        me = self.transport.rank
+        """C <- C + b, and note late_k = b - q_k. In a pair `mean` is the other's q_j, b = rate (q_j + q_k) / 2."""
+        me, half = self.transport.rank, self.owners.rate / 2
         b = [Term(self.transport.size, mean, 1.0)]
         if self.owners.in_pair:  # in the same order on both, whose C are equal to the bit
-            b = sorted([Term(me, message, 0.5), Term(1 - me, mean, 0.5)], key=lambda term: term.sender)
+            b = sorted([Term(me, message, half), Term(1 - me, mean, half)], key=lambda term: term.sender)
         self._add(state, state.copies, b)
         self.late[_identity(state)] = [*b, Term(me, message, -1.0)]
 

@@ -2,7 +2,7 @@
 
 All send their message q_k about a bucket to its owner, and the owner sends b, the encoded mean, to all:
 
-    s <- s + (1/n) sum_k q_k;    b = Q(s);    s <- s - b
+    s <- s + (rate / n) sum_k q_k;    b = Q(s);    s <- s - b
 
 The residual s is sent later: error feedback on both sides, as in DoubleSqueeze (arXiv 1905.05957). A worker sends
 2 (n - 1) / n messages about each bucket, however many workers there are. Messages are sent from and received in host
@@ -38,6 +38,7 @@ class BucketOwners:
 
     Attributes:
         residuals: of the buckets that this worker owns: place of the bucket -> s, (numel,); 0 if it is missing.
+        rate: the outer rate.
         gain: of signs that this worker sends as an owner.
         moments, infos: place of an owned bucket -> its second moments, and what the optimizer knows about them. Both
             are set before a round that is to send second moments.
@@ -49,7 +50,7 @@ class BucketOwners:
     def __init__(self, transport: Transport, key: Callable[[int, BucketState], Key]) -> None:
         self._transport, self._key, self.empty_from, self._equal = transport, key, list[int](), list[bool]()
         self.residuals, self.moments = dict[int, Tensor](), dict[int, OwnedMoment]()
-        self.gain = 1.0
+        self.rate, self.gain = 1.0, 1.0
         self.idle = set[int]()
         self.infos, self.sent_moments = dict[int, OptimizerInfo](), dict[int, Tensor]()
         # (number of the bucket, sender) -> message. Kept from round to round, since new memory costs page faults.
@@ -116,7 +117,7 @@ class BucketOwners:
         return means, traffic
 
     def _answer(self, state: BucketState, received: dict[int, Tensor], answer: Tensor, round: int) -> None:
-        """s <- s + (1/n) sum_k q_k;  b = Q(s);  s <- s - b; in a pair b is this worker's q_k."""
+        """s <- s + (rate / n) sum_k q_k;  b = Q(s);  s <- s - b; in a pair b is this worker's q_k."""
         n, me, device = self._transport.size, self._transport.rank, state.bucket.device
         self.empty_from += [sender for sender, message in received.items() if is_empty(message)]
         # In the order of the ranks, so that a repeated run gives the same bits.
@@ -132,7 +133,7 @@ class BucketOwners:
             if self.in_pair:
                 there.copy_(received[me])
             else:
-                residual = self._residual(state).add_(mean)
+                residual = self._residual(state).add_(mean, alpha=self.rate)
                 residual.sub_(self._encode(state, residual, there, mean.zero_()))
             if info is not None and (length := common_moment.nbytes(info.span)):
                 v = info.v

@@ -86,6 +86,17 @@ def choose(numel: int, turn: int, uniform: Tensor) -> Tensor:
     return places
 
 
+def argmax_encode(x: Tensor, scales: Tensor, codes: Tensor) -> None:
+    """Fill the two parts of a message; see `compression.argmax`."""
+    _function("argmax_encode", None)(c_int64(len(x)), *(c_void_p(t.data_ptr()) for t in (x, scales, codes)))
+
+
+def argmax_add_(x: Tensor, scales: Tensor, codes: Tensor, weight: float) -> None:
+    """x <- x + weight q"""
+    pointers = (c_void_p(t.data_ptr()) for t in (x, scales, codes))
+    _function("argmax_add", None)(c_int64(len(x)), *pointers, c_float(weight))
+
+
 def mix_(
     x: Sequence[Tensor],
     pulls: Sequence[Tensor],

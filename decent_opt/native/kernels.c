@@ -338,3 +338,50 @@ void hold(int64_t pieces, const int64_t *lengths, const float *const *gradient, 
         }
     }
 }
+
+/* ---- the largest of each column (compression/argmax.py) --------------------------------------------------------- */
+
+#define ROWS 31 /* and the code of a column that says nothing */
+#define COLUMNS 128
+
+static inline int64_t columns_for(int64_t n) { return least(COLUMNS, (n + 4 * ROWS - 1) / (4 * ROWS) * 4); }
+
+void argmax_encode(int64_t n, const float *x, float *scales, uint8_t *out) {
+    for (; n > 0; n -= ROWS * COLUMNS, x += ROWS * COLUMNS) {
+        int64_t columns = columns_for(n), kept = 0;
+        int32_t largest[COLUMNS] = {0}, code[COLUMNS] = {0}; /* |x| as bits, so that NaN is the largest, as in torch */
+        for (int32_t row = 0; row < ROWS; row++)
+            for (int64_t k = 0, end = least(columns, n - row * columns); k < end; k++) {
+                uint32_t bits = bits_of(x[row * columns + k]);
+                int32_t size = bits & 0x7FFFFFFF, wins = -(size > largest[k]);
+                code[k] = (wins & (row | bits >> 31 << 5)) | (~wins & code[k]);
+                largest[k] = size > largest[k] ? size : largest[k];
+            }
+        double all = 0, total = 0;
+        for (int64_t k = 0; k < columns; k++) all += float_of(largest[k]);
+        float half = isfinite(all) ? all / (2 * columns) : 0;
+        for (int64_t k = 0; k < columns; k++)
+            if (float_of(largest[k]) <= half) code[k] = ROWS;
+            else total += float_of(largest[k]), kept++;
+        *scales++ = kept ? total / kept : 0;
+        for (int64_t k = 0; k < columns; k += 4) {
+            int32_t word = code[k] | code[k + 1] << 6 | code[k + 2] << 12 | code[k + 3] << 18;
+            for (int shift = 0; shift < 24; shift += 8) *out++ = word >> shift;
+        }
+    }
+}
+
+/* x <- x + weight q */
+void argmax_add(int64_t n, float *x, const float *scales, const uint8_t *in, float weight) {
+    for (; n > 0; n -= ROWS * COLUMNS, x += ROWS * COLUMNS) {
+        int64_t columns = columns_for(n), end = least(n, ROWS * columns);
+        uint32_t size = bits_of(*scales++ * weight);
+        for (int64_t k = 0; k < columns; in += 3) {
+            uint32_t word = in[0] | in[1] << 8 | in[2] << 16;
+            for (int i = 0; i < 4; i++, k++, word >>= 6) {
+                int64_t place = (word & 31) * columns + k;
+                if (place < end) x[place] += float_of(size ^ word >> 5 << 31);
+            }
+        }
+    }
+}

@@ -5,14 +5,18 @@
     s  seconds of a step with exchanges, by `theory.time.with_rounds`, as in `decent-opt plan`
     p  the smallest with  s - t <= share s;  a p-th of the model is exchanged at every step
 
+With Adam and no other option the kind of messages is chosen, too: signs, or on slower links `SPARSE_EXCHANGE`.
+
 In a few rounds, ever more rarely, the workers measure: they wait for their messages at once, which changes no value,
 and take the numbers of the slowest one. If the planner would take another method on such a link, rank 0 logs it.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import time
+from collections.abc import Sequence
 from typing import cast
 
 import torch
@@ -20,13 +24,16 @@ import torch
 from decent_opt.communication import Transport, in_world
 from decent_opt.communication.host_transport import HostTransport
 from decent_opt.config import DecentConfig
+from decent_opt.config.default_exchange import SPARSE_EXCHANGE
 from decent_opt.config.values import share_of_pace
 from decent_opt.gossip import HostGossip
 from decent_opt.gossip.common import CommonGossip
 from decent_opt.rounds.claims import ask_everyone
-from decent_opt.rounds.hyperparameters import PERIOD, write
+from decent_opt.rounds.common import CommonRunner
+from decent_opt.rounds.hyperparameters import RULE, write
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.second_moment import is_adam
+from decent_opt.rounds.start import rule_of_new_run
 from decent_opt.theory.plan import sooner
 from decent_opt.theory.time import CPU_COPIES, FLOAT32, GPU_COPIES, Job, Link, Processor, with_rounds
 
@@ -34,6 +41,12 @@ logger = logging.getLogger(__name__)
 
 LONGEST = 1000  # steps; a link that needs more is of no use
 SELDOM = 256  # rounds between two measurements, after those in rounds 2, 4, 8, ... of a process
+WORTH = 0.8  # a shorter period is taken if it is at most this share of the present one
+
+SPARSE = json.dumps(dict(SPARSE_EXCHANGE))
+SHORTER = 6.8  # times than signs with second moments
+TO_SPARSE, BACK_TO_SIGNS = 3.0, 2.0
+"""Steps that signs of all of the model take. Sparse messages at every step end between signs in 3 and in 4 steps."""
 
 
 class AutoPeriod:
@@ -42,19 +55,20 @@ class AutoPeriod:
     Args:
         share: of the training time that exchanges may take.
         hides: are messages sent during the next steps?
+        asked: the user's options, if the kind of messages may be chosen.
     """
 
-    def __init__(self, share: float, hides: bool) -> None:
-        self._share, self._hides = share, hides
+    def __init__(self, share: float, hides: bool, asked: DecentConfig | None = None) -> None:
+        self._share, self._hides, self._asked = share, hides, asked
         self._rounds = 0
         self._advised = ""
         self._measured = True  # since the last step? Then counting begins again with the next
 
     @classmethod
-    def of(cls, config: DecentConfig) -> AutoPeriod | None:
+    def of(cls, config: DecentConfig, asked: DecentConfig | None = None) -> AutoPeriod | None:
         """None if the config has a number as the period."""
         share = share_of_pace(config.period)
-        return None if share is None else cls(share, hides=config.algorithm == "cpd" and config.order == "paper")
+        return None if share is None else cls(share, config.algorithm == "cpd" and config.order == "paper", asked)
 
     @staticmethod
     def _measures(round: int) -> bool:
@@ -76,7 +90,7 @@ class AutoPeriod:
         self._exchanging += now - step_ended
 
     def after_round(self, runner: RoundRunner, step_ended: float, inside: Transport | None = None) -> None:
-        """Measure, if it is time to, and set the period; collective.
+        """Measure, if it is time to, and set the period, perhaps the rule; collective.
 
         Args:
             step_ended: what `end_step` returned before the round.
@@ -90,19 +104,44 @@ class AutoPeriod:
         # The first round allocates and compiles.
         if self._rounds > 1 and not self._measured and record.kind == "gossip":
             step = (step_ended - self._since - self._exchanging) / (self._steps + 1)
-            own = step, record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
-            everyone = cast("list[tuple[float, float, float]]", ask_everyone(own, runner.transport, inside))
-            step, codec, way = (max(numbers) for numbers in zip(*everyone, strict=True))
-            now = runner.parts
-            self._advise(runner, step, now * codec, now * way, inside)
-            period = self.period(step, now * codec, now * way)
-            if self.period(step, codec, way) == 1:
-                period = min(period, now)  # parts of the present size fit; smaller ones would have the same fixed cost
-            if period != runner.group[PERIOD]:
-                me = in_world(runner.transport, runner.transport.rank)
-                logger.info("rank %d: from here on all of the model is exchanged in %d steps", me, period)
-            write(runner.optimizer.param_groups, {"period": period})
+            length = runner.over_usual() if isinstance(runner, CommonRunner) else 1.0
+            codec, way = record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
+            everyone = ask_everyone((step, codec / length, way / length), runner.transport, inside)
+            steps, codecs, ways = zip(*cast("list[tuple[float, float, float]]", everyone), strict=True)
+            self._advise(runner, max(steps), runner.parts * max(codecs), runner.parts * max(ways), inside, length)
+            self._choose(runner, max(steps), max(codecs), ways)
         self._measured = True
+
+    def _choose(self, runner: RoundRunner, step: float, codec: float, ways: Sequence[float]) -> None:
+        """Write period and rule into `param_groups`; the seconds are those of one round, `ways` of every worker."""
+        now, rule = runner.parts, runner.group[RULE]
+        # With owners all wait for the slowest link, but the last one to come waits for nothing else.
+        way = min(ways) if isinstance(runner, CommonRunner) else max(ways)
+        better, length = self._rule_for(runner, now * way / max(step, 1e-9))
+        period = self.period(step, now * codec, now * way * length)
+        # Where parts of the present size fit, smaller ones would have the same fixed cost.
+        if better == rule and (period == now or (self.period(step, codec, way) == 1 and period > WORTH * now)):
+            return
+        if isinstance(runner, CommonRunner):
+            runner.leave_buckets()
+        if better != rule and runner.second_moments is not None:
+            runner.second_moments.hand_back()
+        write(runner.optimizer.param_groups, {"period": period})
+        runner.group[RULE] = better
+        me = in_world(runner.transport, runner.transport.rank)
+        what = " as sparse messages" if better == SPARSE else ""
+        logger.info("rank %d: from here on all of the model is exchanged in %d steps%s", me, period, what)
+
+    def _rule_for(self, runner: RoundRunner, steps: float) -> tuple[str | None, float]:
+        """The rule for a link that takes so many steps for all messages of the present one; its bytes over these."""
+        rule = runner.group[RULE]
+        if self._asked is None or rule is None or self._asked.model_fields_set & {"averaged_moment", "momentum_pull"}:
+            return rule, 1.0
+        if rule == SPARSE and steps * SHORTER < BACK_TO_SIGNS:
+            return rule_of_new_run(self._asked, runner.replica), SHORTER
+        if runner.second_moments is not None and steps > TO_SPARSE:
+            return SPARSE, 1 / SHORTER
+        return rule, 1.0
 
     def period(self, step: float, codec: float, way: float) -> int:
         """The smallest p whose exchanges take no more than the share; arguments: t, c, e."""
@@ -113,7 +152,13 @@ class AutoPeriod:
         return LONGEST
 
     def _advise(
-        self, runner: RoundRunner, step: float, codec: float, way: float, inside: Transport | None = None
+        self,
+        runner: RoundRunner,
+        step: float,
+        codec: float,
+        way: float,
+        inside: Transport | None = None,
+        length: float = 1,
     ) -> None:
         """Log, once, if another method would reach DDP's loss sooner; arguments as `period` and `after_round`."""
         numel = sum(p.numel() for p in runner.replica.trainable().values())
@@ -124,12 +169,14 @@ class AutoPeriod:
         parameters = numel if have_copies else numel * ranks  # else the ranks of a host have shards
         adam = any(map(is_adam, runner.replica.stepping))
         job = Job(ranks * runner.transport.size, parameters, max(step, 1e-6), ranks, "adamw" if adam else "sgd")
-        sent = sum(runner.monitor.records[-1].bytes_sent.values()) * runner.parts * ranks
+        sent = sum(runner.monitor.records[-1].bytes_sent.values()) * runner.parts * ranks / length
         if not sent:
             return  # the ranks of a host take turns in sending, and it was not this one's
         processor = Processor(CPU_COPIES if runner.replica.device.type == "cpu" else GPU_COPIES)
         signs = codec * processor.copies / (FLOAT32 * numel)
         key = "common" if isinstance(runner.gossip, CommonGossip) else "signs" if self._hides else "parameters"
+        if key == "common" and runner.codec == SPARSE_EXCHANGE["compressor"]:
+            key = "sparse"
         better = sooner(job, Link(sent / max(way, 1e-9), latency=0.0), processor, signs, key)
         if better is not None and better[0] != self._advised:
             self._advised = better[0]

@@ -21,6 +21,7 @@ from decent_opt.topology import Peers, Topology
 COMMON = (
     "averaged_moment",
     "momentum_pull",
+    "outer_rate",
     "message_path",
     "parts",
     "bucket_mb",

@@ -99,12 +99,26 @@ class CommonRunner(CompressedRunner):
             self.gossip.mix_parameters(self._buckets.of(self.turn_of(round)))
         self._add_residuals()
 
-    def _add_residuals(self) -> None:
-        """x_k <- x_k + n s. After freezing there may be residuals of buckets that are no more."""
+    @torch.no_grad()
+    def leave_buckets(self) -> None:
+        """Before the model is cut anew: move what is late, and the residuals, into x, from where they are sent."""
+        self.settle()
+        round = self.group[ROUND] - 1
+        self.gossip.mix_parameters(self._buckets.of(self.turn_of(round)))
+        self._add_residuals(1 / self.config.outer_rate)
+        self._use_received_moments(round)
+        self.gossip.forget()
+
+    def over_usual(self) -> float:
+        """The length of the last round's messages over that of later ones."""
+        return self.gossip.over_usual(self._buckets.of(self.turn_of(self.group[ROUND] - 1)))
+
+    def _add_residuals(self, share: float = 1.0) -> None:
+        """x_k <- x_k + share n s. After freezing there may be residuals of buckets that are no more."""
         residuals = self.gossip.owners.residuals
         for state in self._owned() if residuals else ():
             if (residual := residuals.get(state.place)) is not None and len(residual) == state.bucket.numel:
-                state.bucket.add(residual * self.transport.size)
+                state.bucket.add(residual * (share * self.transport.size))
 
     def regroup(self, transport: Transport, gossip: Gossip, matrix: str) -> None:
         assert isinstance(gossip, CommonGossip)
@@ -113,7 +127,7 @@ class CommonRunner(CompressedRunner):
 
     def _set_owners(self, gossip: CommonGossip) -> None:
         """Each worker owns equally many buckets. Signs have their gain only in the owners' messages."""
-        gossip.second_moments = self.second_moments
+        gossip.second_moments, gossip.owners.rate = self.second_moments, self.config.outer_rate
         workers, compressor = gossip.transport.size, self.compressor
         if self.second_moments is not None and self.config.momentum_pull:
             gossip.first_moments = self.first_moments = FirstMoment(self.replica, self.config.momentum_pull, workers)
@@ -131,7 +145,7 @@ class CommonRunner(CompressedRunner):
         else:
             self._restore_owned()
             if self.gossip.owners.in_pair:  # that was saved with residuals, which this worker sends with its own moves
-                self._add_residuals()
+                self._add_residuals(1 / self.config.outer_rate)
                 self.gossip.owners.residuals.clear()
             self._use_received_moments(round - 1)
             if not self._waits(round):

@@ -128,6 +128,16 @@ class CommonMoment:
             torch._foreach_mul_(back, skipped.to(v_of_all[0].dtype))
             torch._foreach_add_(v_of_all, back)
 
+    @torch.no_grad()
+    def hand_back(self) -> None:
+        """v <- a: Adam goes on with the second moment that it would have alone."""
+        for optimizer in self._replica.stepping:
+            for group, moments in groups_of_adam(optimizer):
+                for p in group["params"]:
+                    a, v = optimizer.state.get(p, {}).pop(SQUARES, None), moments.second_of(optimizer.state, p)
+                    if a is not None and v is not None:
+                        v.copy_(a)
+
     @property
     def _group(self) -> dict[str, Any]:
         group: dict[str, Any] = self._replica.optimizer.param_groups[0]

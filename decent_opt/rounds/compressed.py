@@ -274,14 +274,11 @@ class CompressedRunner(RoundRunner):
         reason = self._guard.update(error, scale, rate.read().item())
         if reason is not None and round >= self._warned_until:
             self._warned_until = round + QUIET
-            gamma = self.group[GAMMA]
+            name, value, smaller = "gamma", self.group[GAMMA], self.group[GAMMA] / 3
+            if self.config.outer_rate > 1:
+                name, value, smaller = "outer_rate", self.config.outer_rate, (1 + self.config.outer_rate) / 2
             logger.warning(
-                "rank %d, round %d: the public copies do not follow, and training will explode: %s; make gamma smaller "
+                "rank %d, round %d: the public copies do not follow, and training will explode: %s; make %s smaller "
                 "(it is %g, try %g), or compress less than %s",
-                in_world(self.transport, self.transport.rank),
-                round,
-                reason,
-                gamma,
-                gamma / 3,
-                self.codec,
+                *(in_world(self.transport, self.transport.rank), round, reason, name, value, smaller, self.codec),
             )

@@ -121,6 +121,11 @@ def rule_of(config: DecentConfig, replica: Replica) -> str | None:
     if STEP in group:
         loaded: str | None = group.get(RULE)
         return loaded
+    return rule_of_new_run(config, replica)
+
+
+def rule_of_new_run(config: DecentConfig, replica: Replica) -> str:
+    """The best exchange that these optimizers can have, as JSON."""
     # After a warm-up Adam's second moment is that of averaged gradients for about 1 / (1 - beta2) steps.
     correct = not config.warmup_steps and any(map(is_adam, replica.stepping))
     if correct and can_have_common_moments(replica):

@@ -27,7 +27,7 @@ from decent_opt.rounds.common import make_runner
 from decent_opt.rounds.compressed_setup import digests
 from decent_opt.rounds.consensus import Consensus
 from decent_opt.rounds.gradients import LearnsFromAverages
-from decent_opt.rounds.hyperparameters import DUE, GAMMA, OUTER, PERIOD, ROUND, STEP, WARMUP, round_is_due
+from decent_opt.rounds.hyperparameters import DUE, GAMMA, OUTER, PERIOD, ROUND, RULE, STEP, WARMUP, round_is_due
 from decent_opt.rounds.local_step import LocalStep
 from decent_opt.rounds.replica import Replica, describe
 from decent_opt.rounds.start import (
@@ -110,7 +110,7 @@ class Rounds:
         self.runner.check_loaded(fresh)
         survives = self.config.on_peer_loss == "continue" and not self.alone
         self.elastic: ElasticGroup | None = Survival(self.runner, transports) if survives else None
-        self.data, self._auto_period = UnevenData(self.runner), AutoPeriod.of(self.config)
+        self.data, self._auto_period = UnevenData(self.runner), AutoPeriod.of(self.config, config)
         self.local_step = LocalStep(self.runner, self._learner, self.data, self._surviving)
         self._consensus = Consensus(self.runner, transports, self._surviving)
 
@@ -205,7 +205,7 @@ class Rounds:
             self.group[GAMMA] = None  # the user has not edited it, and the new graph has another one
         self._replace_runner(setup, transport)
         self.enter_hyperparameters()
-        self._auto_period = AutoPeriod.of(self.config)
+        self._auto_period = AutoPeriod.of(self.config, self._asked)
         self.runner.check_loaded()
         self.runner.regroup(transport, setup.gossip, setup.matrix)
 
@@ -275,6 +275,8 @@ class Rounds:
                 self.runner.run()
                 if self._auto_period is not None:
                     self._auto_period.after_round(self.runner, step_ended, self._transports.inside)
+                    if group[RULE] != self._rule:
+                        self.enter_loaded()
         if self._auto_period is not None:
             self._auto_period.count_step(step_ended)
 

@@ -1,9 +1,9 @@
 """The matrix twin of rounds about a common model: all workers' rows X in one array, and one row C that all hold.
 
-    X <- X + late;    outer momentum;    Q_k = Q(X_k - C);    s <- s + mean_k Q_k;    b = Q(s);    s <- s - b;
+    X <- X + late;    outer momentum;    Q_k = Q(X_k - C);    s <- s + rate mean_k Q_k;    b = Q(s);    s <- s - b;
     C <- C + b;    late_k = b - Q_k                          added at the next round, in the first 64 at once
 
-Two workers know the mean of their Q_k exactly, b = mean_k Q_k, and s stays 0.
+Two workers know the mean of their Q_k exactly, b = rate mean_k Q_k, and s stays 0.
 
 With AdamW and a `momentum_pull`, whenever late is added after the first 32 steps, p steps after the last round:
 
@@ -26,11 +26,12 @@ class CommonTwin(CompressedTwin):
 
     Attributes:
         waiting: the number of first rounds in which nothing is late.
-        momentum_pull: as the option.
+        momentum_pull, outer_rate: as the options.
     """
 
     waiting = 64
     momentum_pull = 0.0
+    outer_rate = 1.0
     _last_round = 0  # the step after which it was
 
     def restart(self, X: Tensor) -> None:
@@ -59,7 +60,7 @@ class CommonTwin(CompressedTwin):
 
     def receive(self, Q: Tensor) -> None:
         """The owners' answer to the workers' messages."""
-        self.owed = self.owed + Q.mean(dim=0)
+        self.owed = self.owed + self.outer_rate * Q.mean(dim=0)
         answer = self.owed if len(Q) == 2 else self.operator(len(Q), self.owed, self.rounds - 1)
         self.owed = self.owed - answer
         self.copies = self.copies + answer

@@ -25,7 +25,7 @@ from tests.combinations import each_once, quick
 
 COMPRESSORS = [
     "identity", "bf16", "fp16", "sign:chunk=16", "topk:share=0.2,block=16", "topk-global:share=0.2",
-    "random-blocks:share=0.5,block=8", "randk:share=0.3", "int8", "int4", "int2",
+    "random-blocks:share=0.5,block=8", "randk:share=0.3", "int8", "int4", "int2", "argmax",
 ]  # fmt: skip
 SGD, ADAMW = partial(torch.optim.SGD, lr=0.05, momentum=0.9), partial(torch.optim.AdamW, lr=0.01)
 CPD: dict[str, Any] = {"algorithm": "cpd", "gamma": 0.3}

@@ -210,4 +210,4 @@ def test_compressors_are_listed_with_their_laws_and_speeds() -> None:
 def test_an_unknown_compressor_is_named_with_those_that_exist() -> None:
     result = runner.invoke(app, ["compressors", "sing"])
     assert result.exit_code == 2
-    assert "compressor: allowed are identity, " in result.output and "did you mean 'sign'?" in result.output
+    assert "compressor: allowed are argmax, identity, " in result.output and "did you mean 'sign'?" in result.output

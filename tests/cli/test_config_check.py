@@ -26,7 +26,7 @@ def checked(folder: Path, options: dict[str, Any], *more: str) -> Result:
 @pytest.mark.parametrize(
     ("options", "more", "sentence"),
     [
-        (CPD | {"compressor": "sing"}, [], "compressor: allowed are identity, "),
+        (CPD | {"compressor": "sing"}, [], "compressor: allowed are argmax, identity, "),
         (CPD | {"compressor": "topk:shar=3"}, [], "compressor: topk has no option 'shar'"),
         (CPD | {"compressor": "topk:block=70000"}, [], "compressor: block of topk must be "),
         ({"topology": "nosuch"}, [], "topology: unknown name 'nosuch'"),

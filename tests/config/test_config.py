@@ -120,6 +120,7 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("overlap_steps", -1, "-1"),
     ("overlap_steps", 1.5, "1.5"),
     ("averaged_moment", 1, "1"),
+    ("outer_rate", 0, "0"),
     ("momentum_pull", 0.9, "0.9"),
     ("parts", 0, "0"),
     ("message_path", "gpu", "'gpu'"),
@@ -186,7 +187,7 @@ def test_an_option_of_the_other_algorithm_is_refused(algorithm: str, option: dic
 
 
 COMPRESSED: list[tuple[dict[str, Any], str]] = [
-    ({"compressor": "sing"}, "compressor: allowed are identity, "),
+    ({"compressor": "sing"}, "compressor: allowed are argmax, identity, "),
     ({"compressor": "sign:chunk=0"}, "compressor: chunk of sign must be a whole number from 1 on, got '0'"),
     ({"topology": "one-peer-exponential"}, 'topology: algorithm="cpd" needs one symmetric W for all rounds'),
     ({"topology": "exponential"}, 'topology: algorithm="cpd" needs one symmetric W for all rounds'),

@@ -105,6 +105,7 @@ MOST = {
     "topk-global": 0.01 * 6 * 1.05,
     "random-blocks": 0.51,
     "randk": 0.501,
+    "argmax": 0.21 / 8,
 }
 
 

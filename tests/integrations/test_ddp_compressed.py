@@ -399,7 +399,7 @@ def refusals(rank: int) -> list[str]:
 
 def test_refusals(ranks: RankPool) -> None:
     for unknown, seed, compressor, dtype, other, sparse in ranks.run(refusals, 2):
-        assert unknown.startswith("compressor: allowed are identity") and "did you mean 'sign'" in unknown
+        assert unknown.startswith("compressor: allowed are argmax, identity") and "did you mean 'sign'" in unknown
         assert seed.startswith("seed: rank ") and "every rank needs the same" in seed
         assert compressor.startswith("compressor: rank ")
         assert dtype.startswith("parameter first.weight: rank ")

@@ -93,7 +93,7 @@ BAD: list[tuple[object, str]] = [
     ({"period": "often"}, "period: allowed is an integer from 1"),
     ({"topology": "rings"}, "topology: unknown name 'rings'"),
     ({"topology": "torus:3x3"}, "topology: "),
-    ({"algorithm": "cpd", "compressor": "sing"}, "compressor: allowed are identity, "),
+    ({"algorithm": "cpd", "compressor": "sing"}, "compressor: allowed are argmax, identity, "),
     ({"shard_group_size": True}, "shard_group_size: allowed is None or an integer from 1"),
     ({1: 2}, "1: no such option"),
 ]

@@ -167,7 +167,20 @@ def quantized(x: Array, compressor: Any, key: Key) -> Array:
     return out.reshape(x.shape)
 
 
+def argmax(x: Array, _: Any, key: Key) -> Array:
+    flat, out = x.reshape(-1), np.zeros(x.size, x.dtype)
+    for start in range(0, x.size, 31 * 128):
+        chunk = range(x.size)[start : start + 31 * 128]
+        columns = 4 * ceil(len(chunk) / 124)
+        largest = [max(chunk[k::columns], key=lambda i: abs(flat[i])) for k in range(min(columns, len(chunk)))]
+        half = np.abs(flat[largest]).sum() / columns / 2
+        if kept := [i for i in largest if abs(flat[i]) > half]:
+            out[kept] = np.sign(flat[kept]) * np.abs(flat[kept]).mean()
+    return out.reshape(x.shape)
+
+
 REFERENCES: dict[str, Reference] = {
+    "argmax": argmax,
     "identity": identity,
     "bf16": bf16,
     "fp16": fp16,

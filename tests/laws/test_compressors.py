@@ -14,7 +14,7 @@ from tests.combinations import quick
 
 SPECS = [
     "identity", "bf16", "fp16", "sign", "sign:chunk=50", "topk", "topk:share=0.1,block=200", "topk:block=300",
-    "random-blocks", "random-blocks:share=0.3,block=16", "random-blocks:block=16,unbiased=yes", "randk",
+    "random-blocks", "random-blocks:share=0.3,block=16", "random-blocks:block=16,unbiased=yes", "randk", "argmax",
     "randk:share=0.3,unbiased=yes", "topk-global", "topk-global:share=0.1", "int8", "int8:chunk=33", "int4", "int2",
 ]  # fmt: skip
 SHAPES = [(), (0,), (1,), (2,), (33,), (5, 0), (4097,), (64, 64), (70, 97), (3, 11, 200), (129, 32)]

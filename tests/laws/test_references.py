@@ -12,7 +12,7 @@ from tests.laws.reference import REFERENCES
 SPECS = [
     *REFERENCES, "sign:chunk=50", "topk:share=0.1,block=200", "topk-global:share=0.3",
     "random-blocks:share=0.3,block=16", "random-blocks:block=16,unbiased=yes", "randk:share=0.3,unbiased=yes",
-    "randk:share=0.7", "randk:share=1.0", "int8:chunk=33", "int4:chunk=50", "int2:chunk=7",
+    "randk:share=0.7", "randk:share=1.0", "int8:chunk=33", "int4:chunk=50", "int2:chunk=7", "argmax",
 ]  # fmt: skip
 SHAPES = [(1,), (5,), (9000,), (64, 64), (70, 97), (129, 32), (3, 11, 200)]
 LARGE = pytest.param((300, 700), marks=pytest.mark.long)

@@ -27,6 +27,7 @@ SPECS = [
     "topk:share=0.1",
     "topk-global:share=0.1",
     "random-blocks:block=64",
+    "argmax",
     "randk",
     "randk:share=0.3,unbiased=yes",
     "int8",

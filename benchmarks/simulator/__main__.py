@@ -1,0 +1,83 @@
+"""Loss against bits and workers, with all workers as rows of one array: 2 ms for a worker's step on one core.
+
+    python -m benchmarks.simulator --workers 2 4 8 16 32 64 --steps 400 2000 --seeds 0 1 2
+    python -m benchmarks.simulator --steps 4000 --methods sparse:period=8,outer_rate=3 sparseloco:H=32
+    python -m benchmarks.simulator table
+
+The task is in task.py, with the schedule of benchmarks/workers.py, which runs the package itself. Methods are in
+ours.py and rivals.py, and take their arguments after a colon; `default` is what runs without an option. A row a run
+goes to `benchmarks/results/simulator.jsonl`, and what is there is not run again.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+
+import torch
+from rich.console import Console
+
+from benchmarks import jsonl
+from benchmarks.simulator import ours, rivals
+from benchmarks.simulator.local import Workers
+from benchmarks.simulator.task import Task
+from benchmarks.workers import DDP, Case, rate, table
+
+RESULTS = jsonl.RESULTS / "simulator.jsonl"
+RATES = {"adamw": 0.006, "muon": 0.006, "sgd": 0.3}
+METHODS = {
+    "default": ours.Common,
+    "sparse": ours.Sparse,
+    "diloco": rivals.DiLoCo,
+    "muloco": rivals.MuLoCo,
+    "sparseloco": rivals.SparseLoCo,
+    "spice": rivals.Spice,
+}
+
+
+def make(case: Case, start: torch.Tensor) -> Workers:
+    """The workers of a method, such as `diloco:H=32,eta=0.7`."""
+    name, _, text = case.options.partition(":")
+    if name == DDP:
+        return Workers(start, 1, case.optimizer)
+    options = {key: json.loads(value) for key, value in (pair.split("=") for pair in text.split(",") if pair)}
+    kind = ours.Neighbours if (name, case.optimizer) == ("default", "sgd") else METHODS[name]
+    return kind(start, case.workers, case.optimizer, **options)
+
+
+def train(case: Case) -> dict[str, float]:
+    """The validation loss of the workers' average, and bits per parameter and step."""
+    task = Task(case.workers, case.seed)
+    workers = make(case, task.start)
+    for step in range(case.steps):
+        workers.step(task.gradients(workers.X), case.lr * rate(step, case.steps))
+    bits = 64 * (1 - 1 / case.workers) if case.options == DDP else workers.bits / case.steps
+    return {"loss": round(task.loss(workers.average()), 5), "bits": round(bits, 4)}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("what", nargs="?", choices=["run", "table"], default="run")
+    parser.add_argument("--methods", nargs="*", default=["default"], help=f"beside DDP; of {', '.join(METHODS)}")
+    parser.add_argument("--workers", type=int, nargs="+", default=[8])
+    parser.add_argument("--steps", type=int, nargs="+", default=[400])
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0])
+    parser.add_argument("--optimizer", choices=list(RATES), default="adamw")
+    parser.add_argument("--lr", type=float, nargs="+", help="peak learning rates; default 0.006, with SGD 0.3")
+    asked = parser.parse_args()
+    for method in asked.methods:
+        if method.partition(":")[0] not in METHODS:
+            parser.error(f"--methods: allowed are {', '.join(METHODS)}, got {method!r}")
+    torch.set_flush_denormal(True)  # moments of rare words decay to them, and would slow all down
+    grid = asked.seeds, asked.steps, asked.workers, asked.lr or [RATES[asked.optimizer]], [DDP, *asked.methods]
+    for seed, steps, workers, lr, method in itertools.product(*grid) if asked.what == "run" else ():
+        case = Case(method, workers, steps, seed, asked.optimizer, lr, 1.0)
+        if not jsonl.has(RESULTS, case._asdict()):
+            jsonl.append(RESULTS, row := case._asdict() | train(case))
+            print(row, flush=True)
+    Console(width=160).print(table(RESULTS))
+
+
+if __name__ == "__main__":
+    main()

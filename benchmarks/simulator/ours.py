@@ -1,0 +1,144 @@
+"""The package's exchanges on all rows at once; `tests/benchmarks/test_simulator.py` compares the two.
+
+Compressors and constants are the package's. There are no buckets, and second moments are sent without rounding.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from benchmarks.simulator.local import B2, Workers
+from benchmarks.simulator.task import HIDDEN, SIZES
+from decent_opt.compression import ArgMax, Key, Layout
+from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, SPARSE_EXCHANGE
+from decent_opt.gossip.common_moment import EVERY, OptimizerInfo, OwnedMoment, span, turns_since
+from decent_opt.rounds.clipping import DOUBT, SPIKE
+from decent_opt.rounds.common import MOST_GAIN, WAITING_ROUNDS
+from decent_opt.rounds.common_moment import FLOOR
+from decent_opt.rounds.first_moment import FIRST_STEPS
+from decent_opt.topology import make_topology
+
+CHUNK = 256
+
+
+def signs(D: Tensor, chunk: int = CHUNK) -> Tensor:
+    """With the mean size of each chunk."""
+    chunks = D.reshape(-1, chunk)
+    return chunks.abs().mean(dim=1, keepdim=True).copysign(chunks).view_as(D)
+
+
+class Neighbours(Workers):
+    """CPD-SGDM with signs: no option, without Adam."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.copies, self.W = self.X.clone(), torch.tensor(make_topology("auto", self.n).matrix(0)).float()
+
+    def exchange(self) -> None:
+        self.X += DEFAULT_EXCHANGE["gamma"] * (self.W @ self.copies - self.copies)
+        pieces = (self.X - self.copies).split(SIZES, dim=1)
+        self.copies += torch.cat([signs(piece, min(4096, piece.shape[1])) for piece in pieces], dim=1)
+        self.bits += (int(self.W[0].count_nonzero()) - 1) * (1 + 32 / 4096)
+
+
+class Sparse(Workers):
+    """A common model and argmax; a part of the model at each step, all of it in `period` steps."""
+
+    gain = 1.0
+
+    def __init__(self, *args: Any, period: int = 1, outer_rate: float = SPARSE_EXCHANGE["outer_rate"]) -> None:
+        super().__init__(*args)
+        self.period, self.outer_rate, self.C = period, outer_rate, self.X[0].clone()
+        ends = [len(self.C) // CHUNK * part // period * CHUNK for part in range(period + 1)]
+        self.parts = list(map(slice, ends, ends[1:]))
+        self.s = torch.zeros_like(self.C)
+        self.late: list[tuple[slice, Tensor]] = []
+
+    def exchange(self) -> None:
+        if self.late:
+            self.mix(*self.late.pop())
+        part = self.parts[(self.t - 1) % self.period]
+        q, bits = self.compressed(self.X[:, part] - self.C[part])
+        mean = q.mean(dim=0)
+        self.s[part] += self.outer_rate * mean
+        b = self.s[part].clone() if self.n == 2 else self.gain * self.compressed(self.s[None, part])[0][0]
+        self.s[part] -= b
+        self.C[part] += b
+        self.late.append((part, b - q))
+        self.bits += 2 * (1 - 1 / self.n) * (bits + self.send_moments(part, mean)) / len(self.C)
+        if self.t <= WAITING_ROUNDS:
+            self.mix(*self.late.pop())
+
+    def compressed(self, D: Tensor) -> tuple[Tensor, float]:
+        """Q of each row, and the bits of one message."""
+        Q, argmax, layout = torch.zeros_like(D), ArgMax(), Layout.of(D.shape[1:])
+        for q, d in zip(Q, D, strict=True):
+            argmax.decode_add_(q, layout, argmax.compress(d), 1.0, Key())
+        return Q, 8 * argmax.nbytes(layout, D.dtype)
+
+    def send_moments(self, part: slice, mean: Tensor) -> int:
+        """Return the bits that they add to a message."""
+        return 0
+
+    def mix(self, part: slice, late: Tensor) -> None:
+        self.X[:, part] += late
+
+    def average(self) -> Tensor:
+        x = self.X.mean(dim=0) + self.s
+        for part, late in self.late:
+            x[part] += late.mean(dim=0)
+        return x
+
+
+class Common(Sparse):
+    """A common model with signs, one second moment for all, and first moments that are pulled: no option, with Adam."""
+
+    gain = MOST_GAIN
+
+    def __init__(self, *args: Any, period: int = 1) -> None:
+        super().__init__(*args, period=period, outer_rate=1.0)
+        self.v = torch.zeros_like(self.C)
+        self.owned = {part.start: OwnedMoment(part.stop - part.start, self.C.device) for part in self.parts}
+        self.heard: list[tuple[Tensor, Tensor]] = []
+        self.of_adam = [self.optimizer == "adamw" or i not in HIDDEN for i in range(len(SIZES))]
+        pulls = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] * torch.tensor(self.of_adam)
+        self.pull = pulls.repeat_interleave(torch.tensor(SIZES))
+
+    def compressed(self, D: Tensor) -> tuple[Tensor, float]:
+        return signs(D), D.shape[1] * (1 + 32 / CHUNK)
+
+    def norms(self, G: Tensor) -> Tensor:
+        pairs = zip(G.split(SIZES, dim=1), self.m.split(SIZES, dim=1), self.of_adam, strict=True)
+        noise = sum(g.norm(dim=1) ** 2 - ((g * m).sum(dim=1) / m.norm(dim=1)) ** 2 for g, m, adam in pairs if adam)
+        norm = (G.norm(dim=1) ** 2 - (1 - 1 / self.n) * (1 - DOUBT ** (self.t - 1)) * noise.nan_to_num()).sqrt()
+        if self.t > FIRST_STEPS + 1:
+            norm = torch.where(norm > SPIKE * self.norm, norm, self.norm.lerp(norm, 1 / 4).minimum(2 * norm))
+        self.norm = norm
+        return norm[:, None]
+
+    def second_moments(self) -> Tensor:
+        floor = FLOOR / self.n if self.t - 1 > EVERY * self.period / 4 else 1.0
+        return (self.a * (floor / (1 - B2**self.t))).clamp_(min=self.v)
+
+    def send_moments(self, part: slice, mean: Tensor) -> int:
+        if self.heard:
+            Tensor.copy_(*self.heard.pop())
+        turn = (self.t - 1) // self.period
+        some, since = span(turn, len(mean)), turns_since(turn) * self.period
+        v = self.v[part][some]
+        info = OptimizerInfo([(len(mean), self.lr)], some, [(len(v), max(since, self.t), since)], v, B2)
+        self.owned[part.start].add_moves_(mean, info)
+        if len(v):
+            squares = self.a[:, part][:, some].mean(dim=0) / (1 - B2**self.t)
+            v.copy_(self.root[0, part][some] ** 2)  # as the owner has it
+            self.heard.append((v, self.owned[part.start].update(squares, info, self.n)))
+        return 8 * len(v)
+
+    def mix(self, part: slice, late: Tensor) -> None:
+        super().mix(part, late)
+        if self.t > FIRST_STEPS:
+            apart = late.div_(self.lr * self.period).clamp_(-(self.n**0.5), self.n**0.5)
+            self.m[:, part].addcmul_(apart.mul_(self.pull[part]), self.root[:, part], value=-1)

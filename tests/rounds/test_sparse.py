@@ -1,0 +1,144 @@
+"""Sparse messages with an outer rate, and how `period="auto"` goes from signs to them and back."""
+
+import copy
+import threading
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from decent_opt import ConfigError, DecentConfig, Decentralized
+from decent_opt.config.default_exchange import SPARSE_EXCHANGE
+from decent_opt.rounds import auto_period, runner
+from decent_opt.rounds.own_state import COPY, SQUARES
+from decent_opt.testing import run_ranks
+
+SIZE, WORKERS = 48_000, 3
+SIGNS = 2 * (1 - 1 / WORKERS) * 1.375 * SIZE / 8  # bytes that a worker sends about all of the model
+clock = threading.local()
+
+
+@pytest.fixture
+def link(monkeypatch):
+    """A step takes a second, and signs of all of the model `clock.signs` seconds; nothing else takes time."""
+
+    def record_of(*args, real=runner.record_of):
+        record = real(*args)
+        way = clock.signs * sum(record.bytes_sent.values()) / SIGNS
+        return replace(record, encode_seconds=0.0, decode_seconds=0.0, wait_seconds={-1: way})
+
+    monkeypatch.setattr(runner, "record_of", record_of)
+    monkeypatch.setattr(auto_period, "time", SimpleNamespace(perf_counter=lambda: clock.now))
+
+
+def steps(rank, optimizer, which, signs=0.0, mask=1):
+    """Towards 1, with noise."""
+    (x,), clock.signs = optimizer.param_groups[0]["params"], signs
+    for clock.now in which:
+        noise = torch.rand(len(x), generator=torch.Generator().manual_seed(10 * clock.now + rank)) - 0.5
+        x.grad = x.detach() - 1 + noise
+        optimizer.step()
+        x.detach().mul_(mask)
+    return optimizer.rounds.config.compressor.partition(":")[0], optimizer.param_groups[0]["period"]
+
+
+def make(x=None, **options):
+    x = nn.Parameter(torch.zeros(SIZE) if x is None else x.detach().clone())
+    return x, Decentralized(torch.optim.AdamW([x], lr=0.02, weight_decay=0), **options)
+
+
+@pytest.mark.parametrize(
+    ("signs", "options", "taken"),
+    [
+        (0.9, {}, ("sign", 1)),  # although the rounds that measure carry all second moments
+        (1.8, {}, ("sign", 2)),
+        (5.0, {}, ("argmax", 1)),
+        (15.0, {}, ("argmax", 3)),
+        (4.6, {"momentum_pull": 0.3}, ("sign", 5)),
+    ],
+)
+@pytest.mark.usefixtures("link")
+def test_auto_takes_the_most_exact_scheme_that_hides(signs, options, taken):
+    found = run_ranks(lambda r: steps(r, make(period="auto", **options)[1], range(18), signs), WORKERS, "loopback")
+    assert found == [taken] * WORKERS
+
+
+def there_and_back(rank):
+    x, optimizer = make(period="auto")
+    assert steps(rank, optimizer, range(20), 0.5) == ("sign", 1)
+    assert steps(rank, optimizer, range(20, 100), 5.0) == ("argmax", 1) and SQUARES not in optimizer.state[x]
+    assert steps(rank, optimizer, range(100, 200), 0.5) == ("sign", 1)
+    optimizer.close()
+    assert not optimizer.monitor.totals["average"].bytes_sent  # that would take minutes on such a link
+    return optimizer.state[x][COPY]
+
+
+@pytest.mark.usefixtures("link")
+def test_a_run_follows_its_link():
+    first, *others = run_ranks(there_and_back, WORKERS, "loopback")
+    assert all(torch.equal(first, other) for other in others) and (first - 1).abs().mean() < 0.05
+
+
+def resumed(rank, at):
+    x, optimizer = make(period="auto")
+    steps(rank, optimizer, range(at), 15.0)
+    y, again = make(period="auto")
+    again.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+    y.detach().copy_(x.detach())
+    assert steps(rank, optimizer, range(at, at + 9), 15.0) == steps(rank, again, range(at, at + 9), 15.0)
+    assert torch.equal(x, y)
+
+
+@pytest.mark.parametrize("at", [2, 3, 70])
+@pytest.mark.usefixtures("link")
+def test_it_resumes_to_the_bit(at):
+    run_ranks(resumed, WORKERS, "loopback", (at,))
+
+
+def moved(rank, rate):
+    """One step, then rounds alone, while the period changes."""
+    x = nn.Parameter(torch.zeros(3000, dtype=torch.float64))
+    options = {**SPARSE_EXCHANGE, "period": "auto", "outer_rate": rate}
+    optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **options)
+    x.grad = first = torch.randn(3000, dtype=x.dtype, generator=torch.Generator().manual_seed(rank))
+    for clock.now in range(135):
+        clock.signs = 1 if clock.now.bit_length() % 2 else 200
+        optimizer.step()
+        x.grad = torch.zeros_like(x)
+    assert optimizer.param_groups[0]["period"] == 1
+    optimizer.rounds.runner.leave_buckets()
+    common = optimizer.state[x][COPY]
+    return first, common + rate * (x.detach() - common)
+
+
+@pytest.mark.parametrize("rate", [1.0, 1.75])
+@pytest.mark.usefixtures("link")
+def test_no_move_is_lost_when_the_period_changes(rate):
+    gradients, ends = map(torch.stack, zip(*run_ranks(moved, WORKERS, "loopback", (rate,)), strict=True))
+    torch.testing.assert_close(ends.mean(dim=0), -rate * gradients.mean(dim=0))
+
+
+def masked(rank):
+    drawn = torch.Generator().manual_seed(0)
+    x, optimizer = make(torch.randn(6000, generator=drawn), **SPARSE_EXCHANGE)
+    steps(rank, optimizer, range(300), mask=(mask := torch.rand(6000, generator=drawn) < 0.5))
+    optimizer.close()
+    return optimizer.state[x][COPY][~mask].std()
+
+
+def test_the_outer_rate_of_auto_bears_weights_that_are_set_by_hand():
+    assert run_ranks(masked, WORKERS, "loopback")[0] < 0.3  # of 1 at the start; with a rate of 2 it stays there
+
+
+@pytest.mark.parametrize(
+    ("options", "sentence"),
+    [
+        ({"outer_rate": 2}, 'outer_rate: allowed is 1 without algorithm="cpd", topology="common", got 2'),
+        ({**SPARSE_EXCHANGE, "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with an outer_rate, got 0.4"),
+    ],
+)
+def test_an_outer_rate_is_refused_where_it_cannot_work(options, sentence):
+    with pytest.raises(ConfigError, match=sentence):
+        DecentConfig(**options)
