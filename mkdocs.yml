@@ -51,6 +51,7 @@ nav:
   - Start:
       - docs/start.md
       - docs/choose.md
+      - docs/sparse.md
       - docs/run.md
       - docs/recipes.md
       - docs/clusters.md

@@ -84,7 +84,7 @@ def measure(
     torch.manual_seed(0)
     model = Sleeper(1e6 * millions, compute)
     base = OPTIMIZERS[optimizer](model.parameters())
-    batch = torch.randn(1, model.width)
+    batch = torch.randn(1, model.width, generator=torch.Generator().manual_seed(rank))
 
     def steps(count: int, replica: nn.Module, stepped: torch.optim.Optimizer) -> list[float]:
         times = [time.perf_counter()]

@@ -62,7 +62,8 @@ def method_of(options: dict[str, Any]) -> tuple[str, int] | None:
     if options.get("algorithm") == "cpd":
         usual = options.get("gamma", DEFAULT_EXCHANGE["gamma"]) == DEFAULT_EXCHANGE["gamma"] and parts == period
         if options.get("topology") == "common":
-            return ("common", period) if parts == period else None
+            kind = "sparse" if options.get("compressor") == "argmax" else "common"
+            return (kind, period) if parts == period else None
         return ("signs", period) if usual and options.get("topology") == "auto" else None
     if options.get("overlap_steps"):
         return ("hidden", period) if options["overlap_steps"] == 1 and parts == period else None

@@ -38,13 +38,13 @@ class DiLoCo(Workers):
 
 
 class MuLoCo(DiLoCo):
-    """The same in two bits, with error feedback (arXiv 2505.23725). The mean counts as two bits, but is exact."""
+    """The same in two bits, with error feedback; the mean comes back in two bits, too (arXiv 2505.23725)."""
 
     def mean_of(self, D: Tensor) -> Tensor:
         self.bits += 2 * (1 - 1 / self.n) * 2
         sent = two_bits(self.error.mul_(0.9).add_(D))
         self.error -= sent
-        return sent.mean(dim=0)
+        return two_bits(sent.mean(dim=0, keepdim=True))
 
 
 class SparseLoCo(DiLoCo):

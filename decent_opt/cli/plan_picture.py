@@ -16,6 +16,7 @@ KINDS = {
     "ddp": "DDP",
     "signs": "signs",
     "common": "a common model",
+    "sparse": "sparse messages",
     "parameters": "parameters",
     "average": "exact averages",
     "powersgd": "DDP, PowerSGD",

@@ -23,6 +23,7 @@ EXCHANGE_OPTIONS = frozenset(
         "momentum_sync",
         "order",
         "outer_momentum",
+        "outer_rate",
         "overlap_steps",
         "parts",
         "period",
@@ -62,7 +63,8 @@ SPARSE_EXCHANGE: Mapping[str, Any] = {
     "outer_rate": 1.75,
 }
 """A seventh of these bytes, for `period="auto"` on links too slow for signs. Adam's moments stay each worker's own, so
-its steps are shorter than DDP's and workers stay close; the outer rate makes up for it."""
+its steps are shorter than DDP's and workers stay close; the outer rate makes up for it. From 2 on, weights that
+are set by hand after each step would swing for good."""
 
 
 def has_exchange_options(config: DecentConfig) -> bool:

@@ -100,6 +100,9 @@ class Bucket:
             return
         self._refresh()
         parts = self.split(correction)
+        if self.dtype == correction.dtype and not self.scattered:
+            torch._foreach_add_(self.pieces, parts)
+            return
         torch._foreach_add_(parts, self.pieces)
         if self.remainders:
             torch._foreach_add_(parts, self.remainders)

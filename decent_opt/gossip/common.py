@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.communication.message_thread import MessageThread
+from decent_opt.compression import Sign
 from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.compressed import CompressedGossip
@@ -154,6 +155,10 @@ class CommonGossip(CompressedGossip):
                 self.add_late(state, late)
                 pull_(moments, late)
             return state.passes.mix_late(state.bucket.pieces, messages, weights, state.copies)
+        if not (state.pulls or any(moments) or isinstance(state.compressor, Sign)):
+            if terms := self.late.get(_identity(state), []):
+                state.bucket.add(self._decoded(state, terms))
+            return True
         if not state.pulls:
             state.pulls = [torch.zeros_like(copy) for copy in state.copies]
             self.add_late(state, state.pulls)
@@ -263,12 +268,16 @@ class CommonGossip(CompressedGossip):
         """total <- total + sum_j w_j q_j"""
         if state.passes is not None:
             state.passes.absorb(total, [term.message for term in terms], [term.weight for term in terms])
-            return
+        else:
+            torch._foreach_add_(total, state.bucket.split(self._decoded(state, terms)))
+
+    def _decoded(self, state: BucketState, terms: Sequence[Term]) -> Tensor:
+        """sum_j w_j q_j, in scratch memory"""
         added, damping = self._scratch.of(state).zero_(), state.compressor.damping(state.layout)
         for sender, message, weight in terms:
             key = self._key(sender, state)
             state.compressor.decode_add_(added, state.layout, state.encoded(message), weight * damping, key)
-        torch._foreach_add_(total, state.bucket.split(added))
+        return added
 
 
 def _identity(state: BucketState) -> object:

@@ -10,6 +10,7 @@ from decent_opt.theory.time import BUCKET, Job
 MOMENTS = {"adamw": 2, "sgd": 1}  # tensors per parameter that the optimizer keeps; SGD with momentum
 LAYERS = 32  # of a model: FSDP2 holds two whole ones at a time
 ROUND = 25e6  # bytes of a round's bucket, `bucket_mb`
+SPARSE_BITS = 0.202  # per element, of `compression.ArgMax`
 
 
 def training(job: Job, sharded: bool) -> float:
@@ -39,6 +40,11 @@ def common(held: float, workers: int, adam: bool) -> float:
     owned = held / workers
     of_owned = (workers > 2) + (2 if adam else 0)
     return (1.5 if adam else 1) * held + of_owned * owned + 2 * message + min(owned, ROUND)
+
+
+def sparse(held: float, workers: int) -> float:
+    """As `common` without second moments, and with shorter messages."""
+    return common(held, workers, adam=False) - 2 * held / 32 * (1.125 - SPARSE_BITS)
 
 
 def parameters(held: float, neighbours: int, momentum: bool) -> float:

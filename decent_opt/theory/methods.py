@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, SPARSE_EXCHANGE
 from decent_opt.theory import memory
 from decent_opt.theory.collectives import Group
 from decent_opt.theory.time import Exchange, Job
@@ -26,6 +26,7 @@ TAU = 0.25  # share of the blocks of gradients, as measured
 # the transfer is taken away, at two workers per core. Outer momentum: tensors that it reads and writes, halved.
 DENSE_CODEC, SIGN_CODEC, OUTER_CODEC = 4.5, 5, 3
 BF16_HOOK_CODEC, POWERSGD_CODEC = 7, 20
+SPARSE_OVER_SIGNS = 2
 
 PERIODS = (4, 8, 16, 32, 64, 128, 256)
 PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
@@ -178,6 +179,17 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
             parts,
             mixes,
         )
+        if adam:
+            sent = leaving("common", workers, group) * job.nbytes / 32 * memory.SPARSE_BITS
+            yield Method(
+                "a common model, sparse messages" + (f" in {parts} steps" if parts > 1 else ""),
+                Exchange(sent, 2, SPARSE_OVER_SIGNS * codec * held / job.nbytes, "hides", parts, in_step=in_step),
+                memory.sparse(held, workers),
+                "sparse",
+                {**SPARSE_EXCHANGE, **in_parts},
+                parts,
+                mixes,
+            )
 
 
 def parameters(job: Job, mixes: Mixes) -> Iterator[Method]:

@@ -152,7 +152,8 @@ WAITS: dict[str, tuple[dict[str, Any], int, int]] = {
     "unasked, buffers": ({"buffers": "average"}, 0, 60),
     "auto": ({"period": 1, "gamma": "auto", "algorithm": "cpd", "compressor": "sign", "steps": 11}, 0, 60),
     "16 bits": ({"dtype": torch.bfloat16}, 0, 60),
-    "lr on the device": ({"lr on the device": True}, 0, 100),  # with Adam: a common model, and second moments
+    "lr on the device": ({"lr on the device": True, "period": 1, "averaged_moment": True, **SIGNS}, 0, 60),
+    "a common model": ({"lr on the device": True}, 0, 100),  # owners decode and encode, too, and send second moments
     "overlap": ({"period": 2, "overlap_steps": 1}, 0, 40),
     "dense": ({"period": 2}, 1, 40),
     "buffers": ({"period": 2, "buffers": "average"}, 1, 40),
