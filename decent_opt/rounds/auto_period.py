@@ -16,7 +16,6 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Sequence
 from typing import cast
 
 import torch
@@ -61,7 +60,8 @@ class AutoPeriod:
     def __init__(self, share: float, hides: bool, asked: DecentConfig | None = None) -> None:
         self._share, self._hides, self._asked = share, hides, asked
         self._rounds = 0
-        self._advised = ""
+        self._advised, self._warned = "", False
+        self._before = 0.0, 0.0  # bytes and seconds of the round by which the period was chosen
         self._measured = True  # since the last step? Then counting begins again with the next
 
     @classmethod
@@ -106,17 +106,33 @@ class AutoPeriod:
             step = (step_ended - self._since - self._exchanging) / (self._steps + 1)
             length = runner.over_usual() if isinstance(runner, CommonRunner) else 1.0
             codec, way = record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
-            everyone = ask_everyone((step, codec / length, way / length), runner.transport, inside)
-            steps, codecs, ways = zip(*cast("list[tuple[float, float, float]]", everyone), strict=True)
-            self._advise(runner, max(steps), runner.parts * max(codecs), runner.parts * max(ways), inside, length)
-            self._choose(runner, max(steps), max(codecs), ways)
+            own = step, codec / length, way / length, way, sum(record.bytes_sent.values())
+            everyone = cast("list[tuple[float, ...]]", ask_everyone(own, runner.transport, inside))
+            steps, codecs, ways, waits, sent = zip(*everyone, strict=True)
+            # With owners all wait for the slowest link, but the last one to come waits for nothing else.
+            of_link = min if isinstance(runner, CommonRunner) else max
+            step, codec, way = max(steps), max(codecs), of_link(ways)
+            self._advise(runner, step, runner.parts * codec, runner.parts * way, inside, length)
+            if way <= step or not self._is_latency(sum(sent), of_link(waits)):
+                self._before = sum(sent), of_link(waits)
+                self._choose(runner, step, codec, way)
+            elif not self._warned and in_world(runner.transport, runner.transport.rank) == 0:
+                self._warned = True
+                logger.warning(
+                    'period="auto": messages take %.2g s however short they are, and a step %.2g s, so they cannot '
+                    "hide; accumulate gradients over more batches",
+                    *(way, step),
+                )
         self._measured = True
 
-    def _choose(self, runner: RoundRunner, step: float, codec: float, ways: Sequence[float]) -> None:
-        """Write period and rule into `param_groups`; the seconds are those of one round, `ways` of every worker."""
+    def _is_latency(self, sent: float, waited: float) -> bool:
+        """Have much shorter messages taken about as long? Then a longer period would cost loss, and save no time."""
+        sent_before, waited_before = self._before
+        return sent < 0.6 * sent_before and 0.8 * waited_before < waited < 1.4 * waited_before
+
+    def _choose(self, runner: RoundRunner, step: float, codec: float, way: float) -> None:
+        """Write period and rule into `param_groups`; the seconds are those of one round."""
         now, rule = runner.parts, runner.group[RULE]
-        # With owners all wait for the slowest link, but the last one to come waits for nothing else.
-        way = min(ways) if isinstance(runner, CommonRunner) else max(ways)
         better, length = self._rule_for(runner, now * way / max(step, 1e-9))
         period = self.period(step, now * codec, now * way * length)
         # Where parts of the present size fit, smaller ones would have the same fixed cost.

@@ -26,7 +26,6 @@ TAU = 0.25  # share of the blocks of gradients, as measured
 # the transfer is taken away, at two workers per core. Outer momentum: tensors that it reads and writes, halved.
 DENSE_CODEC, SIGN_CODEC, OUTER_CODEC = 4.5, 5, 3
 BF16_HOOK_CODEC, POWERSGD_CODEC = 7, 20
-SPARSE_OVER_SIGNS = 2
 
 PERIODS = (4, 8, 16, 32, 64, 128, 256)
 PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
@@ -183,7 +182,7 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
             sent = leaving("common", workers, group) * job.nbytes / 32 * memory.SPARSE_BITS
             yield Method(
                 "a common model, sparse messages" + (f" in {parts} steps" if parts > 1 else ""),
-                Exchange(sent, 2, SPARSE_OVER_SIGNS * codec * held / job.nbytes, "hides", parts, in_step=in_step),
+                Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
                 memory.sparse(held, workers),
                 "sparse",
                 {**SPARSE_EXCHANGE, **in_parts},

@@ -26,16 +26,16 @@ def link(monkeypatch):
 
     def record_of(*args, real=runner.record_of):
         record = real(*args)
-        way = clock.signs * sum(record.bytes_sent.values()) / SIGNS
+        way = clock.latency + clock.signs * sum(record.bytes_sent.values()) / SIGNS
         return replace(record, encode_seconds=0.0, decode_seconds=0.0, wait_seconds={-1: way})
 
     monkeypatch.setattr(runner, "record_of", record_of)
     monkeypatch.setattr(auto_period, "time", SimpleNamespace(perf_counter=lambda: clock.now))
 
 
-def steps(rank, optimizer, which, signs=0.0, mask=1):
+def steps(rank, optimizer, which, signs=0.0, mask=1, latency=0.0):
     """Towards 1, with noise."""
-    (x,), clock.signs = optimizer.param_groups[0]["params"], signs
+    (x,), clock.signs, clock.latency = optimizer.param_groups[0]["params"], signs, latency
     for clock.now in which:
         noise = torch.rand(len(x), generator=torch.Generator().manual_seed(10 * clock.now + rank)) - 0.5
         x.grad = x.detach() - 1 + noise
@@ -65,10 +65,16 @@ def test_auto_takes_the_most_exact_scheme_that_hides(signs, options, taken):
     assert found == [taken] * WORKERS
 
 
+@pytest.mark.usefixtures("link")
+def test_latency_does_not_make_the_period_longer(caplog):
+    found = run_ranks(lambda r: steps(r, make(period="auto")[1], range(66), 0.01, latency=4), WORKERS, "loopback")
+    assert found == [("sign", 1)] * WORKERS and caplog.text.count("messages take 4 s however short") == 1
+
+
 def there_and_back(rank):
     x, optimizer = make(period="auto")
     assert steps(rank, optimizer, range(20), 0.5) == ("sign", 1)
-    assert steps(rank, optimizer, range(20, 100), 5.0) == ("argmax", 1) and SQUARES not in optimizer.state[x]
+    assert steps(rank, optimizer, range(20, 100), 5.5) == ("argmax", 1) and SQUARES not in optimizer.state[x]
     assert steps(rank, optimizer, range(100, 200), 0.5) == ("sign", 1)
     optimizer.close()
     assert not optimizer.monitor.totals["average"].bytes_sent  # that would take minutes on such a link
@@ -104,7 +110,7 @@ def moved(rank, rate):
     optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **options)
     x.grad = first = torch.randn(3000, dtype=x.dtype, generator=torch.Generator().manual_seed(rank))
     for clock.now in range(135):
-        clock.signs = 1 if clock.now.bit_length() % 2 else 200
+        clock.signs, clock.latency = 1 if clock.now.bit_length() % 2 else 200, 0
         optimizer.step()
         x.grad = torch.zeros_like(x)
     assert optimizer.param_groups[0]["period"] == 1
