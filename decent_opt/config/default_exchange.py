@@ -23,7 +23,6 @@ EXCHANGE_OPTIONS = frozenset(
         "momentum_sync",
         "order",
         "outer_momentum",
-        "outer_rate",
         "overlap_steps",
         "parts",
         "period",

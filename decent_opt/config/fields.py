@@ -196,8 +196,9 @@ class DecentConfig(BaseModel):
         if self.outer_rate != 1 and (self.algorithm, str(self.topology).strip()) != ("cpd", "common"):
             needs = 'algorithm="cpd", topology="common"'
             raise ConfigError(f"outer_rate: allowed is 1 without {needs}, got {self.outer_rate}")
-        if self.outer_rate != 1 and self.momentum_pull:  # the pull would feed the surplus back into the next steps
-            raise ConfigError(f"momentum_pull: allowed is 0 with an outer_rate, got {self.momentum_pull}")
+        for name in ("momentum_pull", "outer_momentum"):  # they would feed the surplus back into the next steps
+            if self.outer_rate > 1 and getattr(self, name):
+                raise ConfigError(f"{name}: allowed is 0 with an outer_rate above 1, got {getattr(self, name)}")
         self._check_algorithm()
 
     def _check_algorithm(self) -> None:

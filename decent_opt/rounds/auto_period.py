@@ -13,8 +13,8 @@ and take the numbers of the slowest one. If the planner would take another metho
 
 from __future__ import annotations
 
-import json
 import logging
+import math
 import time
 from typing import cast
 
@@ -29,10 +29,10 @@ from decent_opt.gossip import HostGossip
 from decent_opt.gossip.common import CommonGossip
 from decent_opt.rounds.claims import ask_everyone
 from decent_opt.rounds.common import CommonRunner
-from decent_opt.rounds.hyperparameters import RULE, write
+from decent_opt.rounds.hyperparameters import ROUND, RULE, write
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.second_moment import is_adam
-from decent_opt.rounds.start import rule_of_new_run
+from decent_opt.rounds.start import SPARSE, may_be_sparse, rule_of_new_run
 from decent_opt.theory.plan import sooner
 from decent_opt.theory.time import CPU_COPIES, FLOAT32, GPU_COPIES, Job, Link, Processor, with_rounds
 
@@ -42,7 +42,6 @@ LONGEST = 1000  # steps; a link that needs more is of no use
 SELDOM = 256  # rounds between two measurements, after those in rounds 2, 4, 8, ... of a process
 WORTH = 0.8  # a shorter period is taken if it is at most this share of the present one
 
-SPARSE = json.dumps(dict(SPARSE_EXCHANGE))
 SHORTER = 6.8  # times than signs with second moments
 TO_SPARSE, BACK_TO_SIGNS = 3.0, 2.0
 """Steps that signs of all of the model take. Sparse messages at every step end between signs in 3 and in 4 steps."""
@@ -60,8 +59,8 @@ class AutoPeriod:
     def __init__(self, share: float, hides: bool, asked: DecentConfig | None = None) -> None:
         self._share, self._hides, self._asked = share, hides, asked
         self._rounds = 0
-        self._advised, self._warned = "", False
-        self._before = 0.0, 0.0  # bytes and seconds of the round by which the period was chosen
+        self._advised = ""
+        self._latency = math.inf  # the least so far
         self._measured = True  # since the last step? Then counting begins again with the next
 
     @classmethod
@@ -104,36 +103,24 @@ class AutoPeriod:
         # The first round allocates and compiles.
         if self._rounds > 1 and not self._measured and record.kind == "gossip":
             step = (step_ended - self._since - self._exchanging) / (self._steps + 1)
-            length = runner.over_usual() if isinstance(runner, CommonRunner) else 1.0
             codec, way = record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
-            own = step, codec / length, way / length, way, sum(record.bytes_sent.values())
+            length = runner.over_usual() if isinstance(runner, CommonRunner) else 1.0
+            own = step, codec, way, empty_round(runner) if self._hides else 0.0, length
             everyone = cast("list[tuple[float, ...]]", ask_everyone(own, runner.transport, inside))
-            steps, codecs, ways, waits, sent = zip(*everyone, strict=True)
+            steps, codecs, ways, latencies, lengths = zip(*everyone, strict=True)
+            self._latency = latency = min(self._latency, *latencies)
             # With owners all wait for the slowest link, but the last one to come waits for nothing else.
-            of_link = min if isinstance(runner, CommonRunner) else max
-            step, codec, way = max(steps), max(codecs), of_link(ways)
+            way = max(0.0, (min(ways) if isinstance(runner, CommonRunner) else max(ways)) - latency) / max(lengths)
+            step, codec = max(*steps, 1e-9), max(codecs) / max(lengths)
             self._advise(runner, step, runner.parts * codec, runner.parts * way, inside, length)
-            if way <= step or not self._is_latency(sum(sent), of_link(waits)):
-                self._before = sum(sent), of_link(waits)
-                self._choose(runner, step, codec, way)
-            elif not self._warned and in_world(runner.transport, runner.transport.rank) == 0:
-                self._warned = True
-                logger.warning(
-                    'period="auto": messages take %.2g s however short they are, and a step %.2g s, so they cannot '
-                    "hide; accumulate gradients over more batches",
-                    *(way, step),
-                )
+            # Bytes have what latency leaves of a step. If that is little, smaller parts would save little time.
+            self._choose(runner, step, codec, way * step / max(step - latency, latency))
         self._measured = True
-
-    def _is_latency(self, sent: float, waited: float) -> bool:
-        """Have much shorter messages taken about as long? Then a longer period would cost loss, and save no time."""
-        sent_before, waited_before = self._before
-        return sent < 0.6 * sent_before and 0.8 * waited_before < waited < 1.4 * waited_before
 
     def _choose(self, runner: RoundRunner, step: float, codec: float, way: float) -> None:
         """Write period and rule into `param_groups`; the seconds are those of one round."""
         now, rule = runner.parts, runner.group[RULE]
-        better, length = self._rule_for(runner, now * way / max(step, 1e-9))
+        better, length = self._rule_for(runner, now * way / step)
         period = self.period(step, now * codec, now * way * length)
         # Where parts of the present size fit, smaller ones would have the same fixed cost.
         if better == rule and (period == now or (self.period(step, codec, way) == 1 and period > WORTH * now)):
@@ -151,7 +138,7 @@ class AutoPeriod:
     def _rule_for(self, runner: RoundRunner, steps: float) -> tuple[str | None, float]:
         """The rule for a link that takes so many steps for all messages of the present one; its bytes over these."""
         rule = runner.group[RULE]
-        if self._asked is None or rule is None or self._asked.model_fields_set & {"averaged_moment", "momentum_pull"}:
+        if self._asked is None or rule is None or not may_be_sparse(self._asked):
             return rule, 1.0
         if rule == SPARSE and steps * SHORTER < BACK_TO_SIGNS:
             return rule_of_new_run(self._asked, runner.replica), SHORTER
@@ -200,3 +187,17 @@ class AutoPeriod:
                 "on this link %s would be at DDP's loss %.2g times sooner; `decent-opt plan` says more about it",
                 *better,
             )
+
+
+def empty_round(runner: RoundRunner) -> float:
+    """Seconds that a round of CPD-SGDM would take without a payload, on the last worker to come; collective."""
+    if runner.config.message_path == "device":
+        return 0.0
+    transport, common = runner.gossip.transport, isinstance(runner, CommonRunner)
+    others = [rank for rank in range(transport.size) if rank != transport.rank]
+    peers = others if common else runner.gossip.peers_in(runner.turn_of(0)).send
+    began = time.perf_counter()
+    for _ in range(2):  # there and back: what the others have sent before is there at once
+        out, back = ({peer: torch.zeros(8, dtype=torch.uint8) for peer in peers} for _ in range(2))
+        transport.post(out, back, runner.group[ROUND] - 1).wait()
+    return (time.perf_counter() - began) / (1 if common else 2)

@@ -18,6 +18,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import (
     DEFAULT_EXCHANGE,
     DEFAULT_EXCHANGE_WITH_ADAM,
+    SPARSE_EXCHANGE,
     has_exchange_options,
     with_rule,
 )
@@ -42,6 +43,7 @@ from decent_opt.topology.factory import COMMON
 logger = logging.getLogger(__name__)
 
 Gossip: TypeAlias = PeriodicGossip | OverlappedGossip | CompressedGossip
+SPARSE = json.dumps(dict(SPARSE_EXCHANGE))  # as a rule
 _IF_MISSING = (
     ". Ranks that train another part of a model, as pipeline stages do, mix with those that train the same part: "
     "process_group=dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0], for two stages on two ranks each"
@@ -120,8 +122,14 @@ def rule_of(config: DecentConfig, replica: Replica) -> str | None:
         return None  # public copies need equal parameters at the start, and there are none of positions in the state
     if STEP in group:
         loaded: str | None = group.get(RULE)
-        return loaded
+        if loaded != SPARSE or may_be_sparse(config):
+            return loaded
     return rule_of_new_run(config, replica)
+
+
+def may_be_sparse(config: DecentConfig) -> bool:
+    """Does the config leave Adam's moments to us? Sparse messages say nothing about them."""
+    return not config.model_fields_set & {"averaged_moment", "momentum_pull"}
 
 
 def rule_of_new_run(config: DecentConfig, replica: Replica) -> str:

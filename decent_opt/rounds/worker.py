@@ -205,7 +205,7 @@ class Rounds:
             self.group[GAMMA] = None  # the user has not edited it, and the new graph has another one
         self._replace_runner(setup, transport)
         self.enter_hyperparameters()
-        self._auto_period = AutoPeriod.of(self.config, self._asked)
+        self._auto_period = AutoPeriod.of(self.config)  # the rule stays: an island's other ranks would not hear of it
         self.runner.check_loaded()
         self.runner.regroup(transport, setup.gossip, setup.matrix)
 

@@ -30,6 +30,7 @@ def link(monkeypatch):
         return replace(record, encode_seconds=0.0, decode_seconds=0.0, wait_seconds={-1: way})
 
     monkeypatch.setattr(runner, "record_of", record_of)
+    monkeypatch.setattr(auto_period, "empty_round", lambda _: clock.latency)
     monkeypatch.setattr(auto_period, "time", SimpleNamespace(perf_counter=lambda: clock.now))
 
 
@@ -66,9 +67,9 @@ def test_auto_takes_the_most_exact_scheme_that_hides(signs, options, taken):
 
 
 @pytest.mark.usefixtures("link")
-def test_latency_does_not_make_the_period_longer(caplog):
+def test_latency_does_not_make_the_period_longer():
     found = run_ranks(lambda r: steps(r, make(period="auto")[1], range(66), 0.01, latency=4), WORKERS, "loopback")
-    assert found == [("sign", 1)] * WORKERS and caplog.text.count("messages take 4 s however short") == 1
+    assert found == [("sign", 1)] * WORKERS
 
 
 def there_and_back(rank):
@@ -101,6 +102,26 @@ def resumed(rank, at):
 @pytest.mark.usefixtures("link")
 def test_it_resumes_to_the_bit(at):
     run_ranks(resumed, WORKERS, "loopback", (at,))
+
+
+@pytest.mark.usefixtures("link")
+def test_a_saved_run_goes_back_to_signs_if_it_asks_for_their_moments():
+    def train(rank):
+        (_, optimizer), (_, again) = make(period="auto"), make(momentum_pull=0.3)
+        steps(rank, optimizer, range(3), 15.0)
+        again.load_state_dict(optimizer.state_dict())
+        return steps(rank, again, range(3))
+
+    assert run_ranks(train, WORKERS, "loopback") == [("sign", 1)] * WORKERS
+
+
+@pytest.mark.usefixtures("link")
+def test_one_slow_measurement_is_made_good():
+    def train(rank):
+        _, optimizer = make(period="auto")
+        return [steps(rank, optimizer, range(4 * i, 4 * i + 4), way, latency=0.4)[0] for i, way in enumerate((9, 0.1))]
+
+    assert run_ranks(train, WORKERS, "loopback") == [["argmax", "sign"]] * WORKERS
 
 
 def moved(rank, rate):
@@ -142,7 +163,8 @@ def test_the_outer_rate_of_auto_bears_weights_that_are_set_by_hand():
     ("options", "sentence"),
     [
         ({"outer_rate": 2}, 'outer_rate: allowed is 1 without algorithm="cpd", topology="common", got 2'),
-        ({**SPARSE_EXCHANGE, "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with an outer_rate, got 0.4"),
+        ({**SPARSE_EXCHANGE, "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with an outer_rate above 1, got 0.4"),
+        ({**SPARSE_EXCHANGE, "outer_momentum": 0.5}, "outer_momentum: allowed is 0 with an outer_rate above 1"),
     ],
 )
 def test_an_outer_rate_is_refused_where_it_cannot_work(options, sentence):
