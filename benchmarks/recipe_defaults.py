@@ -28,6 +28,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.optim import LocalAdamW
+from decent_opt.recipes.labelled import FASHION
 from decent_opt.recipes.report import Run
 from decent_opt.testing import RankPool
 
@@ -166,6 +167,8 @@ def measured(task: str) -> list[dict[str, Any]]:
 
 def measure(task: str, seeds: int, only: list[tuple[str, Change]] | None = None) -> None:
     """Run what is missing of all cases, or of these."""
+    if task in ("image_classification", "plain_loop") and not FASHION.is_dir():  # the recipes would take other images
+        raise SystemExit(f"{task}: the stored runs are on Fashion-MNIST; `apt install dataset-fashion-mnist` brings it")
     done = [(row["method"], row["change"], row["seed"]) for row in measured(task)]
     with RankPool(timeout=1800) as pool:
         for seed in range(seeds):

@@ -64,6 +64,11 @@ SCRIPTS = {
         "--max_steps 150 --learning_rate 2e-3",
         f"--model_name_or_path {scripts_data.ENCODER} --max_seq_length 32 {FILES.format('topics')} {TRAINER}",
     ),
+    "run_glue_pretrained": Script(
+        "transformers", f"{EXAMPLES}/text-classification/run_glue.py", "accuracy",
+        "--model_name_or_path MiniLM --max_steps 100 --learning_rate 1e-4",
+        f"--max_seq_length 32 {FILES.format('topics')} {TRAINER}",
+    ),
     "nlp_example": Script("accelerate", "examples/nlp_example.py", "accuracy", NLP),
     "complete_nlp_example": Script("accelerate", "examples/complete_nlp_example.py", "accuracy", NLP),
     "run_summarization": Script(
@@ -177,7 +182,9 @@ def table() -> list[str]:
             seeds = sorted(scores[DDP].keys() & scores[method].keys())
             cells = compare(*([scores[m][seed] for seed in seeds] for m in (DDP, method)), SCRIPTS[name].score)
             config = "" if method == OURS else f", `--config '{method}'`"
-            lines.append([f"`{name}.py`", f"`{flags}`{config}", str(workers), *cells, str(len(seeds))])
+            lines.append(
+                [f"`{Path(SCRIPTS[name].file).name}`", f"`{flags}`{config}", str(workers), *cells, str(len(seeds))]
+            )
     return [f"| {' | '.join(line)} |" for line in lines]
 
 

@@ -18,6 +18,7 @@ from transformers import BertConfig, BertModel, PreTrainedTokenizerFast, T5Confi
 from decent_opt.recipes.labelled import load_texts
 from decent_opt.recipes.models import new_model
 from decent_opt.recipes.text import load_corpus, read_text, split
+from decent_opt.recipes.text_classification import default_model
 from decent_opt.testing import seeded
 
 Row = dict[str, Any]
@@ -47,6 +48,7 @@ def write_all(folder: Path) -> None:
         write(folder / "topics", part, ({"text": " ".join(words[:24]), "label": label} for words, label in rows))
         write(folder / PAIRS, part, islice(pairs(rows), 1000))
     (folder / PAIRS / "README.md").write_text(PAIRS_CONFIG, "utf-8")
+    (folder / "MiniLM").symlink_to(default_model())
     with seeded(0):
         write_models(folder)
 

@@ -102,7 +102,7 @@ def load_texts(train: str = "", test: str = "") -> tuple[Labelled, Labelled]:
         ConfigError: a table cannot be read, its classes do not fit together, or the default is not installed.
     """
     if bool(train) != bool(test):
-        raise ConfigError("data: give a file to train on and one for the test, or none of them")
+        raise ConfigError("data: give a file to train on and one for the test, or none of them (--data, --test)")
     rows = [read_rows(name, ("text", "label")) for name in (train, test)] if train else _reuters()
     names = class_names(*([(label, place) for place, (_, label) in part] for part in rows))
     numbers = {name: number for number, name in enumerate(names)}

@@ -122,7 +122,7 @@ def load_pairs(data: str = "", test: str = "") -> tuple[list[tuple[str, ...]], l
         ConfigError: a file is missing or has no such columns, or the default text is not installed.
     """
     if bool(data) != bool(test):
-        raise ConfigError("data: give a file to train on and one for the test, or none of them")
+        raise ConfigError("data: give a file to train on and one for the test, or none of them (--data, --test)")
     if not data:
         parts = [[line.strip() for line in part.splitlines() if len(line) > 20] for part in split(read_text())]
         pairs: list[list[tuple[str, ...]]] = [[(line.replace(" ", ""), line) for line in part] for part in parts]

@@ -40,6 +40,8 @@ def parse_flags(program: str, settings: Any, training: Any, arguments: Sequence[
     )
     if unknown:
         parser.error(f"unrecognized arguments: {' '.join(unknown)}")
+    if parsed[1].resume_from_checkpoint in ("true", "True"):  # the plain Trainer would look for a folder of this name
+        parsed[1].resume_from_checkpoint = True
     return parsed[0], parsed[1]
 
 

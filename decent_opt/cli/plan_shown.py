@@ -125,7 +125,8 @@ def comparison(best: Row, job: Job) -> str:
     options = dict(best.method.options)
     if "warmup_steps" in options:
         options["warmup_steps"] //= TRIAL
-    launch = f"torchrun --nnodes {job.hosts} --nproc-per-node {job.gpus_per_host} ... train.py"
+    script = "-m decent_opt.run train.py" if job.trainer else "train.py"
+    launch = f"torchrun --nnodes {job.hosts} --nproc-per-node {job.gpus_per_host} ... {script}"
     return (
         f"\nNo such job has been measured, so compare first on a tenth of the steps, {steps}; a warm-up averages "
         "gradients as\nDDP does. Leave config= out of the script, or it counts in place of the variable:\n\n"

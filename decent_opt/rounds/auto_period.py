@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 import math
+import statistics
 import time
 from typing import cast
 
@@ -29,7 +30,7 @@ from decent_opt.gossip import HostGossip
 from decent_opt.gossip.common import CommonGossip
 from decent_opt.rounds.claims import ask_everyone
 from decent_opt.rounds.common import CommonRunner
-from decent_opt.rounds.hyperparameters import ROUND, RULE, write
+from decent_opt.rounds.hyperparameters import ROUND, RULE, STEP, write
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.second_moment import is_adam
 from decent_opt.rounds.start import SPARSE, may_be_sparse, rule_of_new_run
@@ -60,6 +61,7 @@ class AutoPeriod:
         self._share, self._hides, self._asked = share, hides, asked
         self._rounds = 0
         self._advised = ""
+        self._since, self._steps = 0.0, list[float]()  # when this step began; seconds of those since the measurement
         self._latency = math.inf  # the least so far
         self._measured = True  # since the last step? Then counting begins again with the next
 
@@ -81,12 +83,8 @@ class AutoPeriod:
 
     def count_step(self, step_ended: float) -> None:
         """Call it after every step and its exchange; arguments as `after_round`."""
-        now = time.perf_counter()
-        if self._measured:
-            self._since, self._steps, self._exchanging, self._measured = now, 0, 0.0, False
-            return
-        self._steps += 1
-        self._exchanging += now - step_ended
+        self._steps = [] if self._measured else [*self._steps[-SELDOM:], step_ended - self._since]
+        self._since, self._measured = time.perf_counter(), False
 
     def after_round(self, runner: RoundRunner, step_ended: float, inside: Transport | None = None) -> None:
         """Measure, if it is time to, and set the period, perhaps the rule; collective.
@@ -102,7 +100,7 @@ class AutoPeriod:
         record = runner.monitor.records[-1]
         # The first round allocates and compiles.
         if self._rounds > 1 and not self._measured and record.kind == "gossip":
-            step = (step_ended - self._since - self._exchanging) / (self._steps + 1)
+            step = usual([*self._steps, step_ended - self._since])
             codec, way = record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
             length = runner.over_usual() if isinstance(runner, CommonRunner) else 1.0
             own = step, codec, way, empty_round(runner) if self._hides else 0.0, length
@@ -131,9 +129,13 @@ class AutoPeriod:
             runner.second_moments.hand_back()
         write(runner.optimizer.param_groups, {"period": period})
         runner.group[RULE] = better
-        me = in_world(runner.transport, runner.transport.rank)
-        what = " as sparse messages" if better == SPARSE else ""
-        logger.info("rank %d: from here on all of the model is exchanged in %d steps%s", me, period, what)
+        if in_world(runner.transport, runner.transport.rank) == 0:
+            what = "sparse messages about " if better == SPARSE else ""
+            logger.log(
+                logging.INFO if better == rule else logging.WARNING,
+                'period="auto": after step %d workers exchange %s%s of the model at every step',
+                *(runner.group[STEP], what, "all" if period == 1 else f"1/{period}"),
+            )
 
     def _rule_for(self, runner: RoundRunner, steps: float) -> tuple[str | None, float]:
         """The rule for a link that takes so many steps for all messages of the present one; its bytes over these."""
@@ -187,6 +189,12 @@ class AutoPeriod:
                 "on this link %s would be at DDP's loss %.2g times sooner; `decent-opt plan` says more about it",
                 *better,
             )
+
+
+def usual(steps: list[float]) -> float:
+    """The mean of these seconds, without steps that an evaluation or a save has made long."""
+    limit = 3 * statistics.median_low(steps)
+    return statistics.fmean(seconds for seconds in steps if seconds <= limit)
 
 
 def empty_round(runner: RoundRunner) -> float:

@@ -86,7 +86,7 @@ def sooner(job: Job, link: Link, processor: Processor, sign_codec: float, method
     rows = plan(job, link, processor, sign_codec)
     own = next((row for row in rows if row.method.key == method), None)
     best = rows[0]
-    if own is None or best is own or own.to_loss < WORTH_IT * best.to_loss:
+    if own is None or own.estimate is None or best is own or own.to_loss < WORTH_IT * best.to_loss:
         return None
     return best.method.name, own.to_loss / best.to_loss
 

@@ -71,6 +71,14 @@ def read_flags(name: str, flags: list[str]) -> object:
     return None
 
 
+def test_the_plain_trainer_is_told_to_resume_from_the_newest() -> None:
+    from decent_opt.recipes import seq2seq
+    from decent_opt.recipes.trainer_report import parse_flags
+
+    flags = ["--all_reduce", "--resume_from_checkpoint", "true"]
+    assert parse_flags("seq2seq", seq2seq.Settings, seq2seq.Arguments, flags)[1].resume_from_checkpoint is True
+
+
 def test_nothing_is_overwritten(tmp_path: Path) -> None:
     copy("lora", tmp_path)
     copy("seq2seq", tmp_path)  # its configs are there already, and the same

@@ -72,6 +72,12 @@ def test_latency_does_not_make_the_period_longer():
     assert found == [("sign", 1)] * WORKERS
 
 
+@pytest.mark.usefixtures("link")
+def test_a_save_does_not_count_as_a_step():
+    times = [*range(12), *range(500, 505)]
+    assert run_ranks(lambda r: steps(r, make(period="auto")[1], times, 15.0), WORKERS, "loopback")[0] == ("argmax", 3)
+
+
 def there_and_back(rank):
     x, optimizer = make(period="auto")
     assert steps(rank, optimizer, range(20), 0.5) == ("sign", 1)

@@ -110,7 +110,7 @@ BENCHMARKED = {
 
 def cells() -> list[dict[str, Any]]:
     rows = map(json.loads, SPEEDS.read_text("utf-8").splitlines())
-    return [row for row in rows if row["method"] in BENCHMARKED]
+    return [row for row in rows if row["method"] in BENCHMARKED and row["optimizer"] == "sgd"]
 
 
 def conditions(cell: dict[str, Any]) -> tuple[Job, Link]:
