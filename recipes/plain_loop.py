@@ -2,8 +2,7 @@
 
     torchrun --nproc-per-node 4 plain_loop.py --output runs/plain    # --method ddp: an all-reduce at every step
 
-A small vision transformer on images; the lines marked (*) are all that gossip needs. With 4 workers on Fashion-MNIST it
-ends at an accuracy of 80.6 %, and at 80.4 % with DDP (docs/results.md says how that was measured).
+A small vision transformer on images; the lines marked (*) are all that gossip needs. docs/results.md has its accuracy.
 """
 
 import time

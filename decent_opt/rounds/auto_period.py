@@ -44,8 +44,8 @@ SELDOM = 256  # rounds between two measurements, after those in rounds 2, 4, 8, 
 WORTH = 0.8  # a shorter period is taken if it is at most this share of the present one
 
 SHORTER = 6.8  # times than signs with second moments
-TO_SPARSE, BACK_TO_SIGNS = 3.0, 2.0
-"""Steps that signs of all of the model take. Sparse messages at every step end between signs in 3 and in 4 steps."""
+TO_SPARSE, BACK_TO_SIGNS = 6.0, 4.0
+"""Steps that signs of all of the model take. Sparse messages at every step ended like signs in 4 to 7 steps."""
 
 
 class AutoPeriod:
@@ -101,6 +101,8 @@ class AutoPeriod:
         # The first round allocates and compiles.
         if self._rounds > 1 and not self._measured and record.kind == "gossip":
             step = usual([*self._steps, step_ended - self._since])
+            if runner.replica.device.type != "cpu":  # in the other steps the host may have run ahead
+                step = max(step, step_ended - self._since)
             codec, way = record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
             length = runner.over_usual() if isinstance(runner, CommonRunner) else 1.0
             own = step, codec, way, empty_round(runner) if self._hides else 0.0, length

@@ -55,9 +55,9 @@ def make(x=None, **options):
     [
         (0.9, {}, ("sign", 1)),  # although the rounds that measure carry all second moments
         (1.8, {}, ("sign", 2)),
-        (5.0, {}, ("argmax", 1)),
+        (6.4, {}, ("argmax", 1)),
         (15.0, {}, ("argmax", 3)),
-        (4.6, {"momentum_pull": 0.3}, ("sign", 5)),
+        (6.6, {"momentum_pull": 0.3}, ("sign", 7)),
     ],
 )
 @pytest.mark.usefixtures("link")
@@ -81,7 +81,7 @@ def test_a_save_does_not_count_as_a_step():
 def there_and_back(rank):
     x, optimizer = make(period="auto")
     assert steps(rank, optimizer, range(20), 0.5) == ("sign", 1)
-    assert steps(rank, optimizer, range(20, 100), 5.5) == ("argmax", 1) and SQUARES not in optimizer.state[x]
+    assert steps(rank, optimizer, range(20, 100), 6.4) == ("argmax", 1) and SQUARES not in optimizer.state[x]
     assert steps(rank, optimizer, range(100, 200), 0.5) == ("sign", 1)
     optimizer.close()
     assert not optimizer.monitor.totals["average"].bytes_sent  # that would take minutes on such a link
