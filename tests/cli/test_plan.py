@@ -36,7 +36,8 @@ def test_a_slow_link_is_answered_with_signs_and_all_methods_are_shown() -> None:
     result = planned()
     assert result.exit_code == 0, result.output
     assert "Take decent-opt, " in result.output and "signs at every step" in result.output
-    assert len(json.loads(planned("--json").stdout)["rows"]) == len({m.key for m in methods(Job(4, 5e6, 0.275))})
+    kinds = {m.key for m in methods(Job(4, 5e6, 0.275, optimizer="sgd"))}
+    assert len(json.loads(planned("--json").stdout)["rows"]) == len(kinds)
 
 
 @pytest.mark.parametrize(("bandwidth", "answer"), [("1gbit", "signs"), ("10gbit", "signs"), ("100gbit", "plain DDP")])

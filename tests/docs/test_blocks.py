@@ -8,11 +8,13 @@ import json
 import os
 import re
 import shlex
+from argparse import ArgumentParser
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from textwrap import dedent
 from typing import Any, NamedTuple
+from unittest import mock
 
 import pytest
 import torch
@@ -274,6 +276,11 @@ def started(launcher: str, words: list[str]) -> None:
         module, *flags = words[words.index("-m") + 1 :]
         if module == "decent_opt.run":
             assert read_arguments(flags).script == "train.py"
+            return
+        if module.startswith("benchmarks."):
+            with mock.patch.object(ArgumentParser, "parse_args", autospec=True, side_effect=SystemExit) as parse:
+                pytest.raises(SystemExit, import_module(module).main)
+            parse.call_args.args[0].parse_args(flags)
             return
         assert module == "decent_opt.probe" and find_spec(module)
         probe = typer.Typer()

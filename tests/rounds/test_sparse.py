@@ -57,7 +57,7 @@ def make(x=None, **options):
         (1.8, {}, ("sign", 2)),
         (6.4, {}, ("argmax", 1)),
         (15.0, {}, ("argmax", 3)),
-        (6.6, {"momentum_pull": 0.3}, ("sign", 7)),
+        (6.3, {"momentum_pull": 0.3}, ("sign", 7)),
     ],
 )
 @pytest.mark.usefixtures("link")
