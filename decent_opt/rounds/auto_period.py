@@ -62,7 +62,7 @@ class AutoPeriod:
         self._rounds = 0
         self._advised = ""
         self._since, self._steps = 0.0, list[float]()  # when this step began; seconds of those since the measurement
-        self._latency = math.inf  # the least so far
+        self._latency = self._codec = math.inf  # the least so far; c with the present rule
         self._measured = True  # since the last step? Then counting begins again with the next
 
     @classmethod
@@ -112,6 +112,10 @@ class AutoPeriod:
             # With owners all wait for the slowest link, but the last one to come waits for nothing else.
             way = max(0.0, (min(ways) if isinstance(runner, CommonRunner) else max(ways)) - latency) / max(lengths)
             step, codec = max(*steps, 1e-9), max(codecs) / max(lengths)
+            # A part has a fixed cost, too, by which c would seem to grow with each longer period.
+            codec = min(codec, self._codec / runner.parts)
+            if max(lengths) < 1.1:
+                self._codec = runner.parts * codec
             self._advise(runner, step, runner.parts * codec, runner.parts * way, inside, length)
             # Bytes have what latency leaves of a step. If that is little, smaller parts would save little time.
             self._choose(runner, step, codec, way * step / max(step - latency, latency))
@@ -120,15 +124,17 @@ class AutoPeriod:
     def _choose(self, runner: RoundRunner, step: float, codec: float, way: float) -> None:
         """Write period and rule into `param_groups`; the seconds are those of one round."""
         now, rule = runner.parts, runner.group[RULE]
-        better, length = self._rule_for(runner, now * way / step)
+        better, length = self._rule_for(runner, step, now * codec, now * way)
         period = self.period(step, now * codec, now * way * length)
         # Where parts of the present size fit, smaller ones would have the same fixed cost.
         if better == rule and (period == now or (self.period(step, codec, way) == 1 and period > WORTH * now)):
             return
         if isinstance(runner, CommonRunner):
             runner.leave_buckets()
-        if better != rule and runner.second_moments is not None:
-            runner.second_moments.hand_back()
+        if better != rule:
+            self._codec = math.inf
+            if runner.second_moments is not None:
+                runner.second_moments.hand_back()
         write(runner.optimizer.param_groups, {"period": period})
         runner.group[RULE] = better
         if in_world(runner.transport, runner.transport.rank) == 0:
@@ -139,14 +145,14 @@ class AutoPeriod:
                 *(runner.group[STEP], what, "all" if period == 1 else f"1/{period}"),
             )
 
-    def _rule_for(self, runner: RoundRunner, steps: float) -> tuple[str | None, float]:
-        """The rule for a link that takes so many steps for all messages of the present one; its bytes over these."""
+    def _rule_for(self, runner: RoundRunner, step: float, codec: float, way: float) -> tuple[str | None, float]:
+        """The rule for this link, and its bytes over those of the present one; arguments as `period`."""
         rule = runner.group[RULE]
         if self._asked is None or rule is None or not may_be_sparse(self._asked):
             return rule, 1.0
-        if rule == SPARSE and steps * SHORTER < BACK_TO_SIGNS:
+        if rule == SPARSE and self.period(step, codec, way * SHORTER) <= BACK_TO_SIGNS:
             return rule_of_new_run(self._asked, runner.replica), SHORTER
-        if runner.second_moments is not None and steps > TO_SPARSE:
+        if runner.second_moments is not None and way > TO_SPARSE * step:
             return SPARSE, 1 / SHORTER
         return rule, 1.0
 

@@ -278,8 +278,9 @@ def started(launcher: str, words: list[str]) -> None:
             assert read_arguments(flags).script == "train.py"
             return
         if module.startswith("benchmarks."):
-            with mock.patch.object(ArgumentParser, "parse_args", autospec=True, side_effect=SystemExit) as parse:
-                pytest.raises(SystemExit, import_module(module).main)
+            stopped = mock.patch.object(ArgumentParser, "parse_args", autospec=True, side_effect=SystemExit)
+            with stopped as parse, pytest.raises(SystemExit):
+                import_module(module).main()
             parse.call_args.args[0].parse_args(flags)
             return
         assert module == "decent_opt.probe" and find_spec(module)

@@ -27,7 +27,7 @@ def link(monkeypatch):
     def record_of(*args, real=runner.record_of):
         record = real(*args)
         way = clock.latency + clock.signs * sum(record.bytes_sent.values()) / SIGNS
-        return replace(record, encode_seconds=0.0, decode_seconds=0.0, wait_seconds={-1: way})
+        return replace(record, encode_seconds=getattr(clock, "codec", 0.0), decode_seconds=0.0, wait_seconds={-1: way})
 
     monkeypatch.setattr(runner, "record_of", record_of)
     monkeypatch.setattr(auto_period, "empty_round", lambda _: clock.latency)
@@ -76,6 +76,15 @@ def test_latency_does_not_make_the_period_longer():
 def test_a_save_does_not_count_as_a_step():
     times = [*range(12), *range(500, 505)]
     assert run_ranks(lambda r: steps(r, make(period="auto")[1], times, 15.0), WORKERS, "loopback")[0] == ("argmax", 3)
+
+
+@pytest.mark.usefixtures("link")
+def test_a_fixed_cost_of_encoding_does_not_drive_the_period_up():
+    def train(rank):
+        clock.codec = 0.1  # twice of what the share allows
+        return steps(rank, make(period="auto")[1], range(66), 6.4)
+
+    assert run_ranks(train, WORKERS, "loopback")[0] == ("argmax", 2)
 
 
 def there_and_back(rank):
