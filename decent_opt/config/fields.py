@@ -64,6 +64,7 @@ ALLOWED = {
     "on_peer_loss": '"raise" or "continue"',
     "sync_init": "True or False",
     "exact_checkpoints": "True or False",
+    "host_size": f"None or an integer {_COUNT.format(1)}",
     "shard_group_size": f"None or an integer {_COUNT.format(1)}",
 }
 
@@ -170,6 +171,10 @@ class DecentConfig(BaseModel):
     exact_checkpoints: bool = True
     """What the Trainer, Accelerate and DeepSpeed save: each worker's own state, from which a run goes on to the bit, or
     with False the workers' average alone, in the room of a plain checkpoint."""
+
+    host_size: int | None = Field(default=None, ge=1, le=MOST)
+    """The Trainer, Accelerate and `decent_opt.run`, with DDP: so many consecutive ranks average their gradients, and
+    are one worker. 1: each rank is one. None: a host's ranks, unless options say how to exchange."""
 
     shard_group_size: int | None = Field(default=None, ge=1, le=MOST)
     """DeepSpeed with ZeRO stages 1 to 3: so many consecutive ranks (a host's) hold one replica together, and the rounds

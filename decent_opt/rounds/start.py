@@ -171,6 +171,12 @@ def agree(
         replica.check_not_empty()
         if config.shard_group_size is not None:
             raise ConfigError(f"shard_group_size: allowed is None without ZeRO, got {config.shard_group_size}")
+        copies = transports.inside.size if transports.inside and transports.have_copies else 1
+        if config.host_size not in (None, copies):
+            raise ConfigError(
+                f"host_size: allowed is None or {copies} here, got {config.host_size}; it is for a torch optimizer "
+                "under the DDP of the Trainer, Accelerate or decent_opt.run, and decentralize() takes hosts="
+            )
         if config.averaged_moment and not any(map(is_adam, replica.stepping)):
             kinds = " and ".join(type(stepping_optimizer(one)).__name__ for one in replica.stepping)
             raise ConfigError(f"averaged_moment: allowed is False with {kinds}, True with Adam and AdamW")

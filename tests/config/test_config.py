@@ -130,6 +130,8 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("on_nonfinite", "ignore", "'ignore'"),
     ("on_nonfinite", True, "True"),
     ("on_peer_loss", "ignore", "'ignore'"),
+    ("host_size", 0, "0"),
+    ("host_size", "8", "'8'"),
     ("shard_group_size", 0, "0"),
     ("shard_group_size", True, "True"),
     ("shard_group_size", "8", "'8'"),
