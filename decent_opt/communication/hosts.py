@@ -10,11 +10,16 @@ from __future__ import annotations
 import logging
 import os
 import socket
+from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import cache
+from inspect import signature
+from typing import Any
 
 import torch.distributed as dist
 
+from decent_opt.communication.distributed import time_limit
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -51,26 +56,50 @@ def host_groups(host_size: int | None = None) -> Hosts:
     Raises:
         ConfigError: the hosts do not have equally many ranks.
     """
-    world, rank = dist.get_world_size(), dist.get_rank()
-    if host_size is None:
-        hosts = _ranks_by_name(world)
-    elif host_size < 1 or world % host_size:
+    return groups_of(_named_hosts(dist.get_world_size()) if host_size is None else consecutive_ranks(host_size))
+
+
+def consecutive_ranks(host_size: int) -> list[list[int]]:
+    """The ranks of each host; `ConfigError` unless the size divides the world."""
+    world = dist.get_world_size()
+    if host_size < 1 or world % host_size:
         raise ConfigError(f"host_size: allowed is a divisor of the {world} ranks, got {host_size}")
-    else:
-        hosts = [list(range(first, first + host_size)) for first in range(0, world, host_size)]
+    return [list(range(first, first + host_size)) for first in range(0, world, host_size)]
+
+
+def ranks_by_name(names: Sequence[str]) -> dict[str, list[int]]:
+    """Host -> its ranks, from each rank's host."""
+    hosts: dict[str, list[int]] = {}
+    for rank, name in enumerate(names):
+        hosts.setdefault(name, []).append(rank)
+    return hosts
+
+
+def groups_of(hosts: list[list[int]]) -> Hosts:
+    """Make the groups of hosts with these ranks, which wait as long as the world does; collective over the world.
+
+    Raises:
+        ConfigError: the ranks are in an order that this torch cannot keep.
+    """
+    counterparts = [list(ranks) for ranks in zip(*hosts, strict=True)]
+    options: dict[str, Any] = {} if (limit := time_limit()) is None else {"timeout": timedelta(seconds=limit)}
+    # A host needs one number in all groups across. Of hosts [0, 3] and [1, 2] sorted groups would give each both.
+    if any(ranks != sorted(ranks) for ranks in counterparts):
+        if "sort_ranks" not in signature(dist.new_group).parameters:
+            raise ConfigError(f"hosts: allowed with this torch are ranks dealt out in blocks or in turn, got {hosts}")
+        options["sort_ranks"] = False
     # Every rank makes every group, in the same order, as torch demands; it keeps the two that it is in.
-    inside = [dist.new_group(ranks) for ranks in hosts]
-    across = [dist.new_group(list(ranks)) for ranks in zip(*hosts, strict=True)]
+    inside = [dist.new_group(ranks, **options) for ranks in hosts]
+    across = [dist.new_group(ranks, **options) for ranks in counterparts]
+    rank = dist.get_rank()
     host, place = next((host, ranks.index(rank)) for host, ranks in enumerate(hosts) if rank in ranks)
     return Hosts(inside[host], across[place])
 
 
-def _ranks_by_name(world: int) -> list[list[int]]:
+def _named_hosts(world: int) -> list[list[int]]:
     names = [""] * world
     dist.all_gather_object(names, socket.gethostname())
-    hosts: dict[str, list[int]] = {}
-    for rank, name in enumerate(names):
-        hosts.setdefault(name, []).append(rank)
+    hosts = ranks_by_name(names)
     if len({len(ranks) for ranks in hosts.values()}) > 1:
         counts = ", ".join(f"{len(ranks)} on {name}" for name, ranks in hosts.items())
         raise ConfigError(f"hosts: allowed are equally many ranks on each, got {counts}")
