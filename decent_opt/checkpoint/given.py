@@ -130,6 +130,9 @@ def collect_together(
             everyone = cast("list[Held]", transport.gather(held))
             stop_marking(path.parent, rank)
             about.exact, about.machines = exact, {other.rank: other.machine for other in everyone}
+            if len(here.replica) > 1 and not here.cuts:
+                replicas = cast("list[list[int]]", transport.gather(here.replica))
+                about.hosts = [list(ranks) for ranks in sorted(set(map(tuple, replicas)))]
             if exact:
                 entries = _share(about, held, everyone, tensors)
             else:

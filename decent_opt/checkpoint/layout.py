@@ -41,6 +41,7 @@ class About:
         options: those that were in force, as JSON.
         blocks: how tensors are cut that are cut along several dimensions, as with tensor parallelism; a rank's part
             of these opens where the same ranks hold the same blocks alone.
+        hosts: the ranks of every replica, where they hold copies and have saved together.
     """
 
     replica: list[int]
@@ -51,6 +52,7 @@ class About:
     machines: dict[int, str] = field(default_factory=dict)
     options: str = "{}"
     blocks: str = ""
+    hosts: list[list[int]] = field(default_factory=list)
 
     @classmethod
     def read(cls, saved: dict[str, Any], rank: int) -> About:
@@ -63,7 +65,7 @@ class About:
 
     def replicas(self, ranks: int) -> list[list[int]]:
         """The ranks of every saved replica."""
-        return replicas(self.replica, ranks)
+        return self.hosts or replicas(self.replica, ranks)
 
     def needs(self, rank: int) -> set[int]:
         """The ranks without whose parts this rank's own is not whole."""

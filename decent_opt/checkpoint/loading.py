@@ -21,7 +21,7 @@ from decent_opt.checkpoint.source import Source, first_there, goes_on, saved_rep
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.hyperparameters import STEP
+from decent_opt.rounds.hyperparameters import HOST_SIZE, STEP
 from decent_opt.rounds.left_alone import left_alone
 
 logger = logging.getLogger(__name__)
@@ -86,7 +86,7 @@ def _read(
 ) -> dict[str, Any]:
     """What this rank goes on from, with the tensors under some keys; collective."""
     here = Here.of(model, optimizer, transport.rank, transport.size)
-    own = goes_on(found, here)
+    own = goes_on(found, here) and all(transport.gather(_has_its_host(found, here, optimizer)))
     if not own and model is not None and left_alone(model):
         raise ConfigError(
             "model: one of which each worker has a part for itself, as DDP is told to ignore it, resumes on as many "
@@ -119,6 +119,19 @@ def _read(
     if not own and state["hook"] is not None and "workers" in state["hook"]:
         state["hook"] = {**state["hook"], "workers": here.ranks, "rank": here.rank}
     return state
+
+
+def _has_its_host(found: Found, here: Here, optimizer: torch.optim.Optimizer | None) -> bool:
+    """Do the ranks that hold copies of one replica with this one find the parts of one worker?"""
+    saved = found.about
+    if not isinstance(optimizer, Decentralized) or here.cuts or here.blocks:
+        return True
+    chosen = HOST_SIZE in optimizer.param_groups[0]  # by a framework
+    if chosen and len(saved.replica) == 1:
+        return optimizer.rounds.config.host_size is None  # then each rank becomes a worker again, when it is loaded
+    if saved.options == "{}" and len(saved.replica) == 1:  # of plain DDP, or of an earlier release, which does not say
+        return True
+    return here.replica in saved.hosts if saved.hosts else len(saved.replica) == len(here.replica)
 
 
 def _say_what_begins_anew(found: Found, here: Here) -> None:
