@@ -2,7 +2,7 @@
 
     model, optimizer, loader = prepare(accelerator, model, optimizer, loader, config="decent.yaml")
 
-Gradients stay local and silent, `optimizer.step()` runs the rounds, trackers get `decent/...` numbers, `save_state`
+Gradients stay on their worker, `optimizer.step()` runs the rounds, trackers get `decent/...` numbers, `save_state`
 writes the consensus model and every rank's own part, `load_state` goes on to the bit.
 """
 
@@ -22,14 +22,15 @@ from torch import Tensor, nn
 from decent_opt.checkpoint.given import averaged_state
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.inside.hugging_face.accelerate_fsdp import prepare_sharded
 from decent_opt.integrations.inside.hugging_face.accelerator_checks import check_accelerator
+from decent_opt.integrations.inside.hugging_face.all_ranks import on_any_rank, to_copies
 from decent_opt.integrations.inside.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations.inside.hugging_face.found_alike import agree_before_loading
 from decent_opt.integrations.inside.hugging_face.rank_parts import RankParts, meet
 from decent_opt.integrations.inside.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations.inside.hugging_face.saving import Saving, give_up_together, shown_as, without_tensors
+from decent_opt.integrations.inside.hugging_face.workers import Workers
 from decent_opt.islands import refuse_to_meet
 from decent_opt.monitoring import RoundRecord
 from decent_opt.optim import Decentralized
@@ -72,7 +73,9 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
         return result
     # On its device, and under DDP, before the workers compare it and start from rank 0's.
     model = accelerator.prepare_model(models[0])
-    optimizer = decentralize(model, optimizers[0], config=config)
+    workers = Workers(model, optimizers[0], config)
+    workers.take(model)
+    optimizer = workers.optimizer
     clip_for_mean(accelerator, optimizer)
     given: dict[int, Any] = {id(models[0]): model, id(optimizers[0]): optimizer}
     others = [given.get(id(item), item) for item in objects if item is not models[0]]
@@ -91,7 +94,11 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
 def _report(accelerator: Accelerator, optimizer: Decentralized) -> RoundMetrics:
     """Have the accelerator's trackers told of every round."""
     metrics = RoundMetrics()
-    optimizer.monitor.sinks.extend([metrics, _Trackers(accelerator, metrics)])
+    trackers = _Trackers(accelerator, metrics, after_steps=to_copies(optimizer.rounds) is not None)
+    optimizer.monitor.sinks.extend([metrics, trackers])
+    if trackers.after_steps:
+        metrics.count_host(optimizer)
+        optimizer.register_step_post_hook(trackers.tell)
     return metrics
 
 
@@ -132,15 +139,26 @@ def averaged(optimizer: torch.optim.Optimizer) -> AbstractContextManager[None]:
 
 
 class _Trackers:
-    """A sink that tells the accelerator's trackers of every round, by optimizer step; the main process's numbers."""
+    """A sink that tells the accelerator's trackers of every round, by optimizer step; the main process's numbers.
 
-    def __init__(self, accelerator: Accelerator, metrics: RoundMetrics) -> None:
-        self.accelerator, self.metrics = accelerator, metrics
+    Args:
+        after_steps: wait until `tell` is called, when the ranks of the host have added up their bytes.
+    """
+
+    def __init__(self, accelerator: Accelerator, metrics: RoundMetrics, after_steps: bool) -> None:
+        self.accelerator, self.metrics, self.after_steps = accelerator, metrics, after_steps
+        self._untold: list[int] = []
 
     def __call__(self, record: RoundRecord) -> None:
         # Without trackers nobody waits for the distance.
         if record.kind != "gradient" and self.accelerator.is_main_process and self.accelerator.trackers:
-            self.accelerator.log(self.metrics.values(), step=record.step)
+            self._untold.append(record.step)
+            if not self.after_steps:
+                self.tell()
+
+    def tell(self, *_: object) -> None:
+        while self._untold:
+            self.accelerator.log(self.metrics.values(), step=self._untold.pop(0))
 
 
 class _SavedState:
@@ -161,7 +179,7 @@ class _SavedState:
         self._shown = ExitStack()
         if not number:
             agree_before_loading(accelerator)
-            self.saving = Saving(lambda: optimizer.rounds.transport, accelerator.wait_for_everyone)
+            self.saving = Saving(lambda: optimizer.rounds, accelerator.wait_for_everyone)
             accelerator.save_state = give_up_together(accelerator, self.saving, self._discard)
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._note)
@@ -200,7 +218,7 @@ class _SavedState:
             self.parts.clear(folder)
 
     def _note(self, models: list[nn.Module], folder: str) -> None:
-        if not any(self.optimizer.rounds.transport.gather(self.parts.there(folder))):
+        if not on_any_rank(self.optimizer.rounds, self.parts.there(folder)):
             raise ConfigError(
                 f"load_state: allowed is a folder that save_state has written after prepare(), got {folder!r} without "
                 f"{self.parts.name}; load the weights of another run into the model before prepare()"

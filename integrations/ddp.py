@@ -148,6 +148,8 @@ class GossipState:
         monitor: the records.
     """
 
+    _hosts: Hosts | None = None  # of a subclass whose hook averages gradients inside each
+
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
@@ -178,8 +180,11 @@ class GossipState:
         module = None if ddp is None else ddp.module
         buffers = [] if module is None else list(module.buffers())
         resolved = resolve(config, options)
-        transport = connect(process_group, getattr(resolved, "timeout", None))
-        self.rounds = Rounds(optimizer, resolved, transport, self.monitor, buffers, module)
+        timeout, inside = getattr(resolved, "timeout", None), None
+        if self._hosts is not None:
+            inside, process_group = connect(self._hosts.inside, timeout), self._hosts.across
+        transport = connect(process_group, timeout)
+        self.rounds = Rounds(optimizer, resolved, transport, self.monitor, buffers, module, inside)
         if ddp is not None:
             wait_as_long_as(ddp.process_group, self.rounds)
         self._hidden: AbstractContextManager[None] | None = None
@@ -256,6 +261,8 @@ class GossipState:
             sent, self._warmup_bytes = self._warmup_bytes, 0
             step = self.rounds.group["decent_step"] + 1
             self.monitor.emit(RoundRecord("gradient", step, -1, {-1: sent}, {-1: sent}, sent))
+        if self._hosts is not None:
+            return all_reduced(buffer, None, dist.get_world_size())
         return all_reduced(buffer, transport.group, transport.size)
 
     def note_backward(self) -> None:
@@ -275,6 +282,8 @@ def gossip_hook(state: GossipState, bucket: dist.GradBucket) -> torch.futures.Fu
         state.note_backward()
     if state.rounds.averages_gradients:
         return state.all_reduce(bucket)
+    if (hosts := state._hosts) is not None:
+        return all_reduced(bucket.buffer(), hosts.inside, hosts.inside.size())
     future: torch.futures.Future[Tensor] = torch.futures.Future()
     future.set_result(bucket.buffer())
     return future

@@ -6,8 +6,9 @@ import os
 import re
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -41,6 +42,11 @@ def launched() -> Iterator[None]:
                 del os.environ[name]
             else:
                 os.environ[name] = value
+
+
+def on_hosts(names: str) -> AbstractContextManager[object]:
+    """Inside the block rank r runs on the host `names[r]`."""
+    return mock.patch("socket.gethostname", return_value=names[dist.get_rank()])
 
 
 class Points(Dataset[Tensor]):

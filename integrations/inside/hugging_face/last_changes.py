@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import logging
+from contextlib import closing, nullcontext
 from typing import cast
 
 import torch
 from torch import Tensor, nn
 
+from decent_opt.checkpoint.given import to_all
+from decent_opt.communication import Transport
 from decent_opt.gossip import average_
 from decent_opt.gossip.buckets import MIXABLE
+from decent_opt.integrations.inside.hugging_face.all_ranks import to_copies
 from decent_opt.integrations.inside.hugging_face.shown import fingerprints, values_of
 from decent_opt.rounds.worker import Rounds
 
@@ -27,9 +31,14 @@ def take_last_changes(rounds: Rounds, model: nn.Module, agreed: dict[str, int]) 
     Args:
         agreed: `fingerprints` of the model when the workers were equal.
     """
+    with nullcontext(rounds.transport) if to_copies(rounds) is None else closing(to_all(None)) as transport:
+        _make_equal(rounds, transport, model, agreed)
+
+
+def _make_equal(rounds: Rounds, transport: Transport, model: nn.Module, agreed: dict[str, int]) -> None:
     now, tensors = fingerprints(model), values_of(model)
     changed = {name: value for name, value in now.items() if value != agreed.get(name)}
-    answers = cast("list[tuple[dict[str, int], list[str]]]", rounds.transport.gather((changed, list(now))))
+    answers = cast("list[tuple[dict[str, int], list[str]]]", transport.gather((changed, list(now))))
     if any(names != list(now) for _, names in answers):
         logger.warning("train: the workers end with models of different structure, and each keeps its own")
         return
@@ -43,9 +52,9 @@ def take_last_changes(rounds: Rounds, model: nn.Module, agreed: dict[str, int]) 
         # Where the rounds were: the model may have been moved away from there.
         value = tensor.to(rounds.replica.device, copy=True)
         if everywhere and tensor.dtype in MIXABLE:
-            average_(rounds.transport, [value], rounds.bucket_bytes)
+            average_(transport, [value], rounds.bucket_bytes)
         else:
-            _take(rounds, value, min(by_rank))
+            _take(transport, value, min(by_rank))
         tensor.copy_(value)
     if taken:
         logger.warning(
@@ -53,8 +62,8 @@ def take_last_changes(rounds: Rounds, model: nn.Module, agreed: dict[str, int]) 
         )
 
 
-def _take(rounds: Rounds, value: Tensor, source: int) -> None:
+def _take(transport: Transport, value: Tensor, source: int) -> None:
     """x_k <- x_source."""
     flat = value.reshape(-1)
-    rounds.transport.broadcast_([flat.view(torch.uint8)], source)  # as bytes: the backends do not take every dtype
+    transport.broadcast_([flat.view(torch.uint8)], source)  # as bytes: the backends do not take every dtype
     value.copy_(flat.view(value.shape))

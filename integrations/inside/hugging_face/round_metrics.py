@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
+
+from decent_opt.integrations.inside.hugging_face.all_ranks import to_copies
 from decent_opt.monitoring import RoundRecord
+from decent_opt.optim import Decentralized
+from decent_opt.rounds.untraced import untraced
 
 
 class RoundMetrics:
     """A sink that adds up records.
 
-        decent/bytes_sent            by this worker since the start of the run
+        decent/bytes_sent            by this worker, all of its ranks together, since the start of the run
         decent/compression_ratio     bytes that a ring all-reduce at every step would have sent, over the bytes sent
         decent/consensus_distance    of this worker to the mean before the last round, estimated (`RoundRecord`)
 
@@ -19,6 +24,7 @@ class RoundMetrics:
 
     def __init__(self) -> None:
         self.bytes_sent = self.allreduce_bytes = self.step = 0
+        self._of_other_ranks = 0
         self._last: RoundRecord | None = None
 
     def __call__(self, record: RoundRecord) -> None:
@@ -29,11 +35,25 @@ class RoundMetrics:
         if record.kind == "gossip":
             self._last = record
 
+    def count_host(self, optimizer: Decentralized) -> None:
+        """The ranks of a host take turns at the messages: have them add up their bytes after each step."""
+        if to_copies(optimizer.rounds) is not None:
+            optimizer.register_step_post_hook(self._add_up)
+
+    @untraced
+    def _add_up(self, optimizer: Any, *_: object) -> None:
+        # Not after a step that only makes state, which one rank may take alone.
+        if optimizer.decent_step and (host := to_copies(optimizer.rounds)) is not None:
+            mean = torch.tensor([self.bytes_sent], dtype=torch.float64)
+            host.average_([mean])
+            self._of_other_ranks = round(float(mean) * host.size) - self.bytes_sent
+
     def values(self) -> dict[str, float]:
         """The numbers that are known by now. Reading the distance waits for the accelerator."""
-        known: dict[str, float] = {"decent/bytes_sent": self.bytes_sent}
-        if self.bytes_sent:
-            known["decent/compression_ratio"] = self.allreduce_bytes / self.bytes_sent
+        sent = self.bytes_sent + self._of_other_ranks
+        known: dict[str, float] = {"decent/bytes_sent": sent}
+        if sent:
+            known["decent/compression_ratio"] = self.allreduce_bytes / sent
         if self._last is not None and (distance := self._last.consensus_distance) is not None:
             known["decent/consensus_distance"] = distance
         return known

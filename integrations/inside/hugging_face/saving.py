@@ -12,8 +12,9 @@ from torch import nn
 
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.checkpoint.room import is_full, say_not_saved
-from decent_opt.communication import Transport
+from decent_opt.integrations.inside.hugging_face.all_ranks import on_any_rank
 from decent_opt.optim import Decentralized
+from decent_opt.rounds.worker import Rounds
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -27,15 +28,15 @@ class Saving:
     """One worker's side of a framework's saving.
 
     Args:
-        transport: to the others.
+        rounds: have the transports to the others.
         wait: until all are here, for as long as the framework allows: one may write for long.
 
     Attributes:
         folder: of the checkpoint that is being written; None: there is none.
     """
 
-    def __init__(self, transport: Callable[[], Transport], wait: Callable[[], None]) -> None:
-        self._transport, self._wait = transport, wait
+    def __init__(self, rounds: Callable[[], Rounds], wait: Callable[[], None]) -> None:
+        self._rounds, self._wait = rounds, wait
         self.folder: Path | None = None
 
     @contextmanager
@@ -51,7 +52,7 @@ class Saving:
             folder, self.folder = self.folder, None
         if full:
             discard(folder)
-            if self._transport().rank == 0:
+            if all(transport.rank == 0 for transport in self._rounds().transports):
                 say_not_saved(folder)
 
     @contextmanager
@@ -70,7 +71,7 @@ class Saving:
                 raise
             full = True
         self._wait()
-        if any(self._transport().gather(full)):
+        if on_any_rank(self._rounds(), full):
             raise NoRoom
 
 

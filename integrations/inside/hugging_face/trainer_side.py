@@ -21,12 +21,14 @@ from decent_opt.config import Source
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.accelerate import attach_deepspeed, decentralized
 from decent_opt.integrations.ddp import decentralize
+from decent_opt.integrations.inside.hugging_face.all_ranks import on_any_rank
 from decent_opt.integrations.inside.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations.inside.hugging_face.last_changes import take_last_changes
 from decent_opt.integrations.inside.hugging_face.rank_parts import RankParts, meet
 from decent_opt.integrations.inside.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations.inside.hugging_face.saving import Saving, shown_as, without_tensors, written_where_asked
 from decent_opt.integrations.inside.hugging_face.shown import Shown, fingerprints
+from decent_opt.integrations.inside.hugging_face.workers import Workers
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 from decent_opt.rounds.hyperparameters import STEP
@@ -47,17 +49,20 @@ class TrainerSide:
     Attributes:
         config: where the options come from.
         metrics: the numbers of the rounds that are logged.
+        when_begun: called before the first step, when it is known who the workers are.
     """
 
     def __init__(self, trainer: Trainer) -> None:
         self.trainer = trainer
         self.config: Source = None
         self.metrics = RoundMetrics()
+        self.when_begun: Callable[[], None] = lambda: None
         self.resumed_from: str | None = None
         self._made: Decentralized | None = None
+        self._workers: Workers | None = None
         self._shown: Shown | None = None  # as long as the workers' parameters may differ
         self._agreed: dict[str, int] = {}
-        self.saving = Saving(lambda: self.rounds.transport, lambda: trainer.accelerator.wait_for_everyone())
+        self.saving = Saving(lambda: self.rounds, lambda: trainer.accelerator.wait_for_everyone())
         self._epochs_are_watched = False
 
     def watch(self) -> None:
@@ -96,9 +101,11 @@ class TrainerSide:
         if self.trainer.is_deepspeed_enabled or self._made in (optimizer, getattr(optimizer, "optimizer", optimizer)):
             return optimizer
         refuse_to_meet("the Trainer")
-        self._made = self.trainer.optimizer = decentralize(self.model, optimizer, config=self.config)
+        self._workers = Workers(self.model, optimizer, self.config)
+        self._made = self.trainer.optimizer = self._workers.optimizer
         clip_for_mean(self.trainer.accelerator, self._made)
         self._count(self._made.monitor)
+        self.metrics.count_host(self._made)
         return self._made
 
     def attach(self) -> None:
@@ -147,16 +154,20 @@ class TrainerSide:
                     f"create_optimizer: {type(trainer).__name__} has to return what super().create_optimizer() "
                     "returns, got another; use optimizers= or optimizer_cls_and_kwargs= for an optimizer of your own"
                 )
-            decentralize(trainer.model_wrapped, self.mixing)
+            if self._workers is not None and self._workers.optimizer is self.mixing:
+                self._workers.take(trainer.model_wrapped)
+            else:  # one of ours that a subclass has made
+                decentralize(trainer.model_wrapped, self.mixing)
             if self.resumed_from is not None:
                 self._load_part(self.resumed_from)
         self.resumed_from = None
+        self.when_begun()
         if self._shown is not None:  # a training that broke off
             self._shown.close()
             self._shown = None
         if not self.rounds.alone:
             watched = any(map(_watches_epochs, trainer.callback_handler.callbacks))
-            self._epochs_are_watched = any(self.rounds.transport.gather(watched))  # callbacks may be of one rank only
+            self._epochs_are_watched = on_any_rank(self.rounds, watched)  # callbacks may be of one rank only
             self._shown = Shown(self.model, self.mixing.averaged, lambda: int(self.rounds.group[STEP]))
 
     @property
@@ -234,7 +245,7 @@ class TrainerSide:
             shutil.rmtree(folder, ignore_errors=True)
 
     def _load_part(self, checkpoint: str) -> None:
-        if any(self.rounds.transport.gather(self._part().there(checkpoint))):  # a new machine has none yet
+        if on_any_rank(self.rounds, self._part().there(checkpoint)):  # a new machine has none yet
             self._part().load(checkpoint)
         elif self.trainer.is_world_process_zero():
             logger.warning(

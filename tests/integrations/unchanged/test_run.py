@@ -17,6 +17,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from decent_opt.integrations.inside.unchanged.loops import _known
 from decent_opt.integrations.inside.unchanged.slurm import variables_of_torchrun
 from decent_opt.integrations.inside.unchanged.telling import replaced
 from decent_opt.testing import RankPool
@@ -45,6 +46,7 @@ def run(rank: int, script: str, flags: Sequence[str], cache: str) -> tuple[str, 
     from decent_opt import run as launcher
 
     replaced.clear()  # by earlier tests
+    _known.clear()
     out, errors = io.StringIO(), io.StringIO()
     datasets = {"HF_DATASETS_CACHE": f"{cache}/{rank}", "HF_HUB_OFFLINE": "1"}  # a rank cannot wait for another's lock
     patches = contextlib.ExitStack()
@@ -153,6 +155,35 @@ def test_a_plain_loop(ranks: RankPool, tmp_path: Path, flag: str) -> None:
     first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
     for name, tensor in first.items():  # at the end of a pass all workers hold the average
         torch.testing.assert_close(tensor, second[name], rtol=0, atol=0)
+
+
+def run_on_nodes(rank: int, config: dict[str, Any], *args: Any) -> str:
+    """As under two torchruns of two ranks each; what was told."""
+    with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 2), DECENT_OPT_CONFIG=json.dumps(config)):
+        return run(rank, *args)[1]
+
+
+@pytest.mark.parametrize("config", [{}, {"warmup_steps": 2}, {"host_size": 2, "period": 2}], ids=str)
+def test_a_plain_loop_on_hosts_equals_one_by_hand(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
+    told, *_ = ranks.run(run_on_nodes, 4, (config, "on_hosts.py", [], str(tmp_path)))
+    assert "Sequential with AdamW: 2 hosts of 2 ranks exchange" in told
+
+
+@pytest.mark.parametrize(("config", "who"), [({}, "2 hosts of 2 ranks"), ({"host_size": 1}, "4 workers")], ids=str)
+def test_a_plain_loop_resumes_with_its_workers(ranks: RankPool, tmp_path: Path, config: Any, who: str) -> None:
+    for given, more in ((config, []), ({}, ["resume"])):
+        flags = [str(tmp_path), "accumulate", "unused", "views", *more]
+        assert f"{who} exchange" in ranks.run(run_on_nodes, 4, (given, "loop.py", flags, str(tmp_path)))[0]
+        first, *others = (torch.load(tmp_path / f"{rank}.pt") for rank in range(4))
+        torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
+
+
+def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
+    text = write_text(tmp_path)
+    model = write_language_model(tmp_path / "model", text, tmp_path / "cache")
+    flags = ["--model_name_or_path", model, "--train_file", text, "--output_dir", str(tmp_path / "out"), *TRAINER]
+    told, *_ = ranks.run(run_on_nodes, 4, ({}, "clm.py", flags, str(tmp_path)))
+    assert "Trainer: 2 hosts of 2 ranks exchange a bit per parameter" in told
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,18 @@
+"""What a framework does on every rank has to be agreed between all of them, also where the workers are hosts."""
+
+from __future__ import annotations
+
+from decent_opt.communication import Transport
+from decent_opt.rounds.worker import Rounds
+
+
+def on_any_rank(rounds: Rounds, answer: bool) -> bool:
+    """Is it true on any rank? Collective."""
+    for transport in rounds.transports:
+        answer = any(transport.gather(answer))
+    return answer
+
+
+def to_copies(rounds: Rounds) -> Transport | None:
+    """To the ranks of this host, if they hold copies of one replica."""
+    return rounds.transports[1] if len(rounds.transports) > 1 and rounds.shards is None else None

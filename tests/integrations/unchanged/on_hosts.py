@@ -1,0 +1,45 @@
+"""A plain loop of DDP, and beside it, from its second step on, the same with `hosts=`: they have to be equal."""
+
+import copy
+from contextlib import nullcontext
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+from decent_opt.integrations.ddp import decentralize, host_groups
+
+
+def step(number, model, optimizer, scaler, clip):
+    batches = torch.randn(2, 5, 6, generator=torch.Generator().manual_seed(100 * dist.get_rank() + number))
+    overflow = torch.inf if (dist.get_rank(), number) == (1, 5) else 1
+    for micro, batch in enumerate(batches):
+        with nullcontext() if micro else model.no_sync():
+            scaler.scale(model(batch).square().mean() * overflow).backward()
+    scaler.unscale_(optimizer)
+    if number > 2:  # in a warm-up a hook has the mean of all by now, `decentralize` not before the step
+        clip(model.parameters(), 0.05)
+    scaler.step(optimizer)
+    scaler.update()
+    optimizer.zero_grad()
+
+
+torch.manual_seed(0)
+model = DDP(torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1)))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+plain = model, optimizer, torch.amp.GradScaler("cpu"), torch.nn.utils.clip_grad_norm_
+step(0, *plain)
+
+hosts = host_groups(2)
+twin = DDP(copy.deepcopy(model.module), process_group=hosts.inside)
+base = torch.optim.AdamW(twin.parameters(), lr=0.01)
+for own, other in zip(twin.parameters(), model.parameters(), strict=True):
+    base.state[own] = copy.deepcopy(optimizer.state[other])
+mixing = decentralize(twin, base, hosts=hosts)
+by_hand = twin, mixing, torch.amp.GradScaler("cpu"), mixing.clip_grad_norm_
+for number in range(1, 10):
+    step(number, *plain)
+    step(number, *by_hand)
+rounding = 1e-6 if mixing.rounds.config.warmup_steps else 0  # there four gradients are added in another order
+torch.testing.assert_close(list(model.parameters()), list(twin.parameters()), rtol=0, atol=rounding)
+mixing.close()
