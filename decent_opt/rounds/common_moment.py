@@ -75,11 +75,12 @@ class CommonMoment:
         """Change v so that the next step uses the common one. Gradients are unscaled; `found_inf`: is it skipped?"""
         self._undo, self._workers = [], workers
         mixed = {id(p) for p in self._replica.trainable().values()}
+        own = self._own_state(optimizer)
         for group, moments in groups_of_adam(optimizer):
             beta2, state = float(group["betas"][1]), optimizer.state
             stepped = [p for p in group["params"] if p.grad is not None and id(p) in mixed]
             found = [(p, moments.second_of(state, p)) for p in stepped]
-            known = [(p, v, state[p][SQUARES]) for p, v in found if v is not None and SQUARES in state[p]]
+            known = [(p, v, own[p][SQUARES]) for p, v in found if v is not None and SQUARES in own[p]]
             if not known:
                 continue
             parameters, v, a = (list(column) for column in zip(*known, strict=True))
@@ -111,17 +112,18 @@ class CommonMoment:
     @torch.no_grad()
     def after_step(self, optimizer: torch.optim.Optimizer, found_inf: Tensor | None) -> None:
         """Begin a where v has begun. If the step was skipped, restore v."""
+        own = self._own_state(optimizer)
         for group, moments in groups_of_adam(optimizer):
             if moments.checks:
                 moments.after_step(optimizer.state, group, found_inf)  # does v follow Adam's rule?
             for p in group["params"]:
-                if p.grad is None or p.grad.is_sparse or SQUARES in optimizer.state.get(p, {}):
+                if p.grad is None or p.grad.is_sparse or SQUARES in own.get(p, {}):
                     continue
                 if (v := moments.second_of(optimizer.state, p)) is None:
                     continue
-                optimizer.state[p].pop(WINDOWS, None)
+                own[p].pop(WINDOWS, None)
                 # With an earlier v, as from a warm-up, S and M are both v, and the owners compute the same v from them.
-                optimizer.state[p][SQUARES] = v.to(torch.bfloat16, copy=True)
+                own[p][SQUARES] = v.to(torch.bfloat16, copy=True)
         for v_of_all, changes in self._undo if found_inf is not None else ():
             back = torch._foreach_mul(v_of_all, changes)
             skipped = found_inf.to(v_of_all[0].device).reshape(()) != 0  # type: ignore[union-attr]
@@ -137,6 +139,11 @@ class CommonMoment:
                     a, v = optimizer.state.get(p, {}).pop(SQUARES, None), moments.second_of(optimizer.state, p)
                     if a is not None and v is not None:
                         v.copy_(a)
+
+    def _own_state(self, optimizer: torch.optim.Optimizer) -> dict[Tensor, Any]:
+        """Where a is kept: beside v, or with DeepSpeed in the state of what stands for its optimizer."""
+        mixed = self._replica.optimizer
+        return mixed.state if stepping_optimizer(mixed) is optimizer else optimizer.state
 
     @property
     def _group(self) -> dict[str, Any]:
@@ -251,10 +258,9 @@ def adam_steps(optimizer: torch.optim.Optimizer, parameter: Tensor) -> float:
 
 
 def can_have_common_moments(replica: Replica) -> bool:
-    """Do the optimizers step the mixed parameters themselves? Not if these are shards, or copies, as with DeepSpeed."""
+    """Are the parameters plain tensors, and no DTensors?"""
     parameters = [p for one in replica.stepping for group in one.param_groups for p in group["params"]]
-    steps_itself = all(stepping_optimizer(one) is one for one in replica.stepping)
-    return steps_itself and not any(hasattr(p, "to_local") for p in parameters)
+    return not any(hasattr(p, "to_local") for p in parameters)
 
 
 def _are_plain(*columns: Sequence[Tensor]) -> bool:
@@ -272,6 +278,9 @@ def _are_plain(*columns: Sequence[Tensor]) -> bool:
 
 def groups_of_adam(optimizer: torch.optim.Optimizer) -> Iterator[tuple[dict[str, Any], GroupMoments]]:
     """The groups whose v is a mean of the gradients' squares alone."""
-    for group, moments in moments_of(optimizer):
-        if not group.get("weight_decay") or group.get("decoupled_weight_decay", True):
-            yield group, moments
+    stepping = stepping_optimizer(optimizer)
+    own = dict(zip(map(id, stepping.param_groups), optimizer.param_groups, strict=True))
+    decoupled = getattr(stepping, "adam_w_mode", True)  # as DeepSpeed's optimizers say it
+    for group, moments in moments_of(stepping):
+        if not group.get("weight_decay") or group.get("decoupled_weight_decay", decoupled):
+            yield own[id(group)], moments

@@ -1,7 +1,7 @@
 """Finds the moments that `gossip/momentum_pull.py` works on.
 
-Only those of torch's Adam and AdamW: the pull needs to know the step that follows from them. Other optimizers keep the
-same moments and take steps of another length, as LAMB does, and the pull would overshoot.
+Only those of Adam and AdamW, torch's or DeepSpeed's: the pull needs to know the step that follows from them. Other
+optimizers keep the same moments and take steps of another length, as LAMB does, and the pull would overshoot.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from decent_opt.native.calls import Moments
 from decent_opt.rounds.common_moment import adam_steps, can_have_common_moments, groups_of_adam, on_accelerator
 from decent_opt.rounds.hyperparameters import PERIOD
 from decent_opt.rounds.replica import Replica
+from decent_opt.rounds.second_moment import stepping_optimizer
 
 FIRST_STEPS = 32
 """In these nothing is pulled: the workers' second moments still differ, so their pulls would not sum to 0."""
@@ -60,7 +61,7 @@ class FirstMoment:
     def is_idle(self, state: BucketState) -> bool:
         """Has the last step left out a parameter of this bucket?"""
         parameters = (self._mixed[index] for index, _, _ in state.bucket.spans)
-        return any(group is not None and self._left_out.get(id(p), True) for p, group in parameters)
+        return any(group is not None and self._left_out.get(id(p), False) for p, group in parameters)
 
     def _moments(self, parameter: Tensor, group: dict[str, Any] | None, elements: slice) -> Moments | None:
         optimizer = self._replica.optimizer
@@ -91,7 +92,7 @@ class FirstMoment:
 
 def pulled_groups(replica: Replica) -> list[dict[str, Any]]:
     """The parameter groups whose first moments can be pulled."""
-    adams = [one for one in replica.stepping if isinstance(one, torch.optim.Adam)]
+    adams = filter(_steps_as_adam, replica.stepping)
     return [group for one in adams for group, _ in groups_of_adam(one)] if can_have_common_moments(replica) else []
 
 
@@ -101,3 +102,7 @@ def is_like(moment: Any, parameter: Tensor) -> bool:
         return False
     mine, its = ((t.shape, t.is_contiguous() or t.stride(), t.dtype, t.device) for t in (moment, parameter))
     return mine == its
+
+
+def _steps_as_adam(optimizer: torch.optim.Optimizer) -> bool:
+    return isinstance(stepping_optimizer(optimizer), torch.optim.Adam) or getattr(optimizer, "steps_as_adam", False)

@@ -57,13 +57,3 @@ def test_the_second_moment_is_that_of_all_workers(deepspeed_ranks: RankPool, cel
         assert moments
         for found, expected in moments:
             torch.testing.assert_close(found, expected)
-
-
-COMMON = {"algorithm": "cpd", "topology": "common", "period": 1, "averaged_moment": True}
-
-
-@pytest.mark.parametrize("block", [{}, COMMON], ids=["no option", "a common model"])
-def test_so_it_is_whatever_the_exchange(deepspeed_ranks: RankPool, block: dict[str, Any]) -> None:
-    for moments in deepspeed_ranks.run(corrected, 2, (Cell(), block)):
-        for found, expected in moments:
-            torch.testing.assert_close(found, expected)

@@ -60,6 +60,7 @@ class Checkpoints:
         if not exact:
             carrier["state"] = []
         part = {**self._whose(), "run": self._run, "exact": exact, "carrier": carrier}
+        part["padding"] = [padding.clone() for padding in self.decent.masters.padding()]
         with nullcontext() if exact else average_of_all(self.decent), written_by(engine, writes, folder) as full:
             path = _part(folder, tag, engine.global_rank if exact else self._shard)
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -127,6 +128,8 @@ class Checkpoints:
             answer = load(0)
         elif saved["replicas"] == transport.size:
             answer = load(transport.rank)
+            for padding, values in zip(self.decent.masters.padding(), saved.get("padding", ()), strict=False):
+                padding.copy_(values)
         else:
             answer = load_mean(self.decent, saved["replicas"], load)
         if answer[0] is not None:

@@ -10,79 +10,24 @@ still takes part in the round.
 from __future__ import annotations
 
 import time
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, cast
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
 from torch.utils.data import DistributedSampler
 
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
 from decent_opt.gossip import average_, broadcast_
-from decent_opt.integrations.inside.deepspeed.private import Masters, before_update, silence, unsilence
+from decent_opt.integrations.inside.deepspeed.carrier import Carrier
+from decent_opt.integrations.inside.deepspeed.private import Masters, before_update, scale_first, silence, unsilence
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.rounds.hyperparameters import DUE, OURS, ROUND
+from decent_opt.rounds.hyperparameters import DUE, ROUND
 from decent_opt.rounds.local_step import Scaling
 from decent_opt.rounds.records import exact_mixing
-from decent_opt.rounds.replica import OWN_PREFIX
 from decent_opt.rounds.worker import Rounds
-
-
-class Carrier:
-    """The masters as an optimizer's groups, for `Rounds`; the state is ours alone, and DeepSpeed never sees it.
-
-    Attributes:
-        stands_for: DeepSpeed's optimizer.
-        param_groups: the masters, with our hyperparameters and counters.
-        state: our entries, and references to the moments of DeepSpeed's optimizer.
-    """
-
-    def __init__(self, masters: Masters) -> None:
-        self.stands_for: Any = masters.engine.basic_optimizer
-        self.param_groups: list[dict[str, Any]] = [
-            {"params": list(group.values()), "param_names": list(group)} for group in masters.groups
-        ]
-        self.state: defaultdict[Tensor, dict[str, Any]] = defaultdict(dict)
-        self.follow()
-
-    def follow(self) -> None:
-        """Take over what schedulers and steps have changed: learning rates and moments."""
-        for group, of_base in zip(self.param_groups, self.stands_for.param_groups, strict=True):
-            if "lr" in of_base:
-                group["lr"] = of_base["lr"]
-            for master in group["params"]:
-                if moments := self.stands_for.state.get(master):
-                    self.state[master].update(moments)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Our entries and counters: numbers, strings, None and tensors."""
-        groups = [{k: v for k, v in g.items() if k not in ("params", "param_names", "lr")} for g in self.param_groups]
-        own = [
-            {k: v for k, v in self.state.get(master, {}).items() if k.startswith(OWN_PREFIX)}
-            for group in self.param_groups
-            for master in group["params"]
-        ]
-        return {"groups": groups, "state": own}
-
-    def load_state_dict(self, state_dict: dict[str, Any] | None) -> None:
-        """Take over what `state_dict` of the same rank said; with None begin from 0."""
-        self.state.clear()
-        for group in self.param_groups:
-            for name in OURS:
-                group.pop(name, None)
-        if state_dict is not None:
-            for group, saved in zip(self.param_groups, state_dict["groups"], strict=True):
-                group.update(saved)
-            masters = [master for group in self.param_groups for master in group["params"]]
-            states = state_dict["state"] or [{} for _ in masters]  # of an average nothing is a worker's own
-            for master, entries in zip(masters, states, strict=True):
-                if entries:
-                    self.state[master] = {k: v.to(master.device, copy=True) for k, v in entries.items()}
-        self.follow()
 
 
 class DecentEngine:
@@ -130,6 +75,7 @@ class DecentEngine:
         if isinstance(base := engine.basic_optimizer, torch.optim.Optimizer):
             base.register_step_pre_hook(self._before_update)
             base.register_step_post_hook(self._after_update)
+            scale_first(engine, lambda: self.rounds.config.averaged_moment)
         if masters.shares:
             before_update(engine, self._average_gradients)
             self._loader, engine.deepspeed_io = engine.deepspeed_io, self.deepspeed_io
@@ -146,6 +92,7 @@ class DecentEngine:
         """DeepSpeed's step; where it was an optimizer step, it is counted, and a round runs if one is due."""
         before = self.engine.global_steps
         self.rounds.before_step()
+        self.carrier.follow_schedule()
         result = self._step(*args, **kwargs)
         if self.engine.global_steps != before:
             self._after_step()
@@ -153,7 +100,7 @@ class DecentEngine:
 
     def _after_step(self) -> None:
         rounds, group = self.rounds, self.rounds.group
-        self.carrier.follow()
+        self.carrier.follow_moments()
         warming = rounds.averages_gradients
         if warming and not self.masters.shares:
             self._record_all_reduce()

@@ -55,6 +55,10 @@ class Masters:
     def clean(self) -> None:
         """Zero what is in the masters and their moments, and belongs to no parameter."""
 
+    def padding(self) -> list[Tensor]:
+        """Views of the masters that DeepSpeed does not save. Signs move them, and they count in the signs' scales."""
+        return []
+
     def refresh(self) -> None:
         """Make the model follow its masters, after they were mixed; collective inside a shard group."""
 
@@ -103,7 +107,13 @@ class Partitions(Masters):
     """ZeRO stages 1 and 2: of each group this rank's part of one flat float32 copy."""
 
     shares = True
-    needs = ("single_partition_of_fp32_groups", "averaged_gradients", "cpu_offload", "update_lp_params")
+    needs = (
+        "single_partition_of_fp32_groups",
+        "averaged_gradients",
+        "cpu_offload",
+        "update_lp_params",
+        "groups_padding",
+    )
 
     def find(self) -> list[dict[str, Tensor]]:
         flats = self.engine.optimizer.single_partition_of_fp32_groups
@@ -111,6 +121,11 @@ class Partitions(Masters):
 
     def frozen(self) -> list[Tensor]:
         return [p.detach() for p in self.engine.module.parameters() if not p.requires_grad]
+
+    def padding(self) -> list[Tensor]:
+        optimizer = self.engine.optimizer
+        pairs = zip(optimizer.single_partition_of_fp32_groups, optimizer.groups_padding, strict=True)
+        return [flat.detach()[len(flat) - count :] for flat, count in pairs]
 
     def refresh(self) -> None:
         self.engine.optimizer.update_lp_params()  # own part to 16 bits, then all parts to everybody in the group
@@ -285,6 +300,12 @@ def before_update(engine: Any, function: Callable[[], None]) -> None:
         return update(*args, **kwargs)
 
     engine._take_model_step = prepared
+
+
+def scale_first(engine: Any, wanted: Callable[[], bool]) -> None:
+    """While `wanted`, ZeRO 3 clips and unscales gradients before the step, and not unseen inside CPUAdam's kernel."""
+    if (factor := getattr(engine.optimizer, "_grad_scale_for_cpu_adam", None)) is not None:
+        engine.optimizer._grad_scale_for_cpu_adam = lambda *args: None if wanted() else factor(*args)
 
 
 @contextmanager

@@ -44,7 +44,7 @@ def load_mean(decent: DecentEngine, saved: int, load: Callable[[int], Any]) -> A
     for turn in reversed(range(-(-saved // transport.size))):  # as often on all: DeepSpeed waits for all ranks
         number = transport.rank + turn * transport.size
         answer = load(number % saved)
-        decent.carrier.follow()
+        decent.carrier.follow_moments()
         weight = 1.0 if number < saved else 0.0
         values = [tensor.float() * weight for tensor in _held(decent)]
         total = [one + other for one, other in zip(total, values, strict=True)] if total else values
