@@ -17,26 +17,27 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
 from functools import partial
-from importlib import import_module
-from typing import Any, NoReturn
+from typing import Any, overload
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.tensor import DTensor
 
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import agreement, connect
 from decent_opt.config import Source
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.inside.fsdp.groups import mesh_of, shard_groups
+from decent_opt.integrations.inside.fsdp.muon import orthogonalize_whole
+from decent_opt.integrations.inside.fsdp.shards import Shard as Shard  # was here
+from decent_opt.integrations.inside.fsdp.shards import ShardedModel
 from decent_opt.integrations.inside.fsdp.whole import WholeModel, free_gathered
 from decent_opt.integrations.inside.patience import wait_as_long_as
 from decent_opt.islands import VARIABLE, decentralize_shards
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.left_alone import is_left_alone, leave_alone
+from decent_opt.optim.together import together
 
 __all__ = ["ShardedModel", "decentralize", "shard_groups"]
 
@@ -46,6 +47,7 @@ _BY_ELEMENT = {"SGD", "Adam", "AdamW", "NAdam", "RAdam", "Adamax", "Adadelta", "
 _BY_MATRIX = {"Adafactor", "Muon", "LBFGS", "SparseAdam"}
 
 
+@overload
 def decentralize(
     model: nn.Module,
     optimizer: torch.optim.Optimizer | Callable[..., Decentralized],
@@ -54,13 +56,33 @@ def decentralize(
     meet: str | None = None,
     config: Source = None,
     **options: Any,
-) -> Decentralized:
+) -> Decentralized: ...
+@overload
+def decentralize(
+    model: nn.Module,
+    optimizer: Sequence[torch.optim.Optimizer],
+    *,
+    mesh: DeviceMesh | None = None,
+    meet: str | None = None,
+    config: Source = None,
+    **options: Any,
+) -> list[Decentralized]: ...
+def decentralize(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer | Callable[..., Decentralized] | Sequence[torch.optim.Optimizer],
+    *,
+    mesh: DeviceMesh | None = None,
+    meet: str | None = None,
+    config: Source = None,
+    **options: Any,
+) -> Decentralized | list[Decentralized]:
     """Train replicas that FSDP2 shards with gossip; collective over all ranks.
 
     Args:
         model: after `fully_shard(..., mesh=mesh)` of its layers and of itself; a compiled one is unwrapped.
-        optimizer: a torch optimizer on the model's parameters, of a kind that takes every element for itself, as SGD
-            and Adam do: from here on it steps shards. Or what makes one of decent_opt's own from parameters:
+        optimizer: a torch optimizer on the model's parameters, Muon or one that takes every element for itself, as SGD
+            and Adam do: from here on it steps shards. Or a list of them, which are returned in their order; the round
+            runs in the last one's step. Or what makes one of decent_opt's own from parameters:
             `functools.partial(LocalAdamW, lr=1e-3, warmup_steps=300)`.
         mesh: of all ranks, with named dimensions: one across replicas, and those over which the model is sharded, as
             by tensor parallelism. None: what the model was sharded over.
@@ -90,23 +112,28 @@ def decentralize(
         with agreement(transport) as claims:
             mesh = mesh_of(model) if mesh is None else mesh
             groups = shard_groups(model, mesh)
-            check_optimizer(optimizer)
+            bases = _checked_bases(optimizer)
             claims["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
             shards = ShardedModel(model)
-            if isinstance(optimizer, torch.optim.Optimizer):
-                shards.take_over(optimizer)
+            for base in bases:
+                shards.take_over(base)
+                if isinstance(base, torch.optim.Muon):
+                    orthogonalize_whole(base)
     finally:
         transport.close()
     own: dict[str, Any] = {"model": shards, "process_group": groups, "config": config, **options}
-    if isinstance(optimizer, torch.optim.Optimizer):
-        decentral = Decentralized(optimizer, **own)
+    if isinstance(optimizer, Sequence):
+        made = together(optimizer, **own)
+    elif isinstance(optimizer, torch.optim.Optimizer):
+        made = [Decentralized(optimizer, **own)]
     else:
-        decentral = optimizer(list(shards.named_parameters()), **own)
-    wait_as_long_as(groups.inside, decentral.rounds)
-    decentral.register_step_pre_hook(_refuse_scaling)
-    decentral.after_change = partial(free_gathered, model)
-    watch(model, decentral)
-    return decentral
+        made = [optimizer(list(shards.named_parameters()), **own)]
+    for decentral in made:
+        decentral.register_step_pre_hook(_refuse_scaling)
+        decentral.after_change = partial(free_gathered, model)
+    wait_as_long_as(groups.inside, made[-1].rounds)
+    watch(model, made[-1])
+    return made if isinstance(optimizer, Sequence) else made[0]
 
 
 def check_optimizer(optimizer: Any) -> None:
@@ -115,6 +142,8 @@ def check_optimizer(optimizer: Any) -> None:
     Raises:
         ConfigError: says what to use instead.
     """
+    if isinstance(optimizer, torch.optim.Muon):
+        return
     name = type(optimizer).__name__
     if isinstance(optimizer, Decentralized):
         raise ConfigError(
@@ -126,97 +155,24 @@ def check_optimizer(optimizer: Any) -> None:
             raise ConfigError(f"optimizer: a torch optimizer, or a function that makes one of ours, got {name}")
     elif name in _BY_MATRIX:
         raise ConfigError(
-            f"optimizer: {name} looks at whole parameters, and a rank holds shards; allowed are optimizers that take "
-            f"every element for itself: {', '.join(sorted(_BY_ELEMENT))}"
+            f"optimizer: {name} looks at whole parameters, and a rank holds shards; allowed are torch.optim.Muon and "
+            f"optimizers that take every element for itself: {', '.join(sorted(_BY_ELEMENT))}"
         )
     elif name not in _BY_ELEMENT:
         logger.warning("%s steps this rank's shards: right if it takes every element for itself, as Adam does", name)
 
 
-class Shard(nn.Parameter):
-    """This rank's part of a sharded parameter, as an optimizer steps it; memory and gradient are the parameter's."""
-
-    whole: DTensor
-
-    @classmethod
-    def of(cls, whole: DTensor) -> Shard:
-        with torch.no_grad():
-            shard = cls(whole.to_local(), whole.requires_grad)
-        shard.whole = whole
-        if is_left_alone(whole):
-            leave_alone(shard)
-        return shard
-
-    @property
-    def requires_grad(self) -> bool:  # type: ignore[override]
-        return bool(self.whole.requires_grad)
-
-    @property
-    def grad(self) -> Tensor | None:
-        gradient = self.whole.grad
-        if not isinstance(gradient, DTensor):
-            return None
-        with torch.no_grad():
-            return gradient.to_local()
-
-    @grad.setter
-    def grad(self, value: Tensor | None) -> None:
-        whole = self.whole
-        if value is not None:
-            value = DTensor.from_local(
-                value, whole.device_mesh, whole.placements, run_check=False, shape=whole.shape, stride=whole.stride()
-            )
-        whole.grad = value
-
-    def __deepcopy__(self, memo: Any) -> NoReturn:
-        raise TypeError("an optimizer of shards cannot be copied: it belongs to its model; save it with state_dict()")
-
-    def __reduce_ex__(self, protocol: Any) -> NoReturn:
-        raise TypeError("an optimizer of shards cannot be pickled: it belongs to its model; save its state_dict()")
-
-
-# On a GPU torch's optimizers step all parameters of a group at once only where the class of each is in this list.
-getattr(import_module("torch.optim.optimizer"), "_foreach_supported_types", []).append(Shard)
-
-
-class ShardedModel(nn.Module):
-    """This rank's part of a model that FSDP2 shards: its parameters are plain tensors, `Shard`s, under their names."""
-
-    def __init__(self, model: nn.Module) -> None:
-        super().__init__()
-        self._shards = {name: Shard.of(p) for name, p in model.named_parameters() if isinstance(p, DTensor)}
-        self._buffers_of = model.buffers
-
-    def named_parameters(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
-        yield from self._shards.items()
-
-    def parameters(self, recurse: bool = True) -> Iterator[nn.Parameter]:
-        yield from self._shards.values()
-
-    def buffers(self, recurse: bool = True) -> Iterator[Tensor]:
-        yield from self._buffers_of()
-
-    def take_over(self, optimizer: torch.optim.Optimizer) -> None:
-        """Put shards in the place of the parameters in an optimizer's groups and state.
-
-        Raises:
-            ConfigError: it has a parameter that the model has not. Nothing was changed then.
-        """
-        shard_of = {id(shard.whole): shard for shard in self._shards.values()}
-        for index, group in enumerate(optimizer.param_groups):
-            for place, parameter in enumerate(group["params"]):
-                if id(parameter) not in shard_of:
-                    raise ConfigError(
-                        f"optimizer: parameter {place} of group {index} is none of the model's; make the optimizer "
-                        "after fully_shard, from model.parameters()"
-                    )
-        for parameter in list(optimizer.state):
-            moments = optimizer.state.pop(parameter)
-            optimizer.state[shard_of[id(parameter)]] = {
-                name: value.to_local() if isinstance(value, DTensor) else value for name, value in moments.items()
-            }
-        for group in optimizer.param_groups:
-            group["params"] = [shard_of[id(parameter)] for parameter in group["params"]]
+def _checked_bases(optimizer: Any) -> list[torch.optim.Optimizer]:
+    """The torch optimizers that were given: none with a function that makes one of ours."""
+    several = isinstance(optimizer, Sequence) and not isinstance(optimizer, str)
+    given = list(optimizer) if several else [optimizer]
+    bases = [one for one in given if isinstance(one, torch.optim.Optimizer) and not isinstance(one, Decentralized)]
+    if several and (not bases or bases != given):
+        kinds = ", ".join(type(one).__name__ for one in given)
+        raise ConfigError(f"optimizer: allowed in a list are plain torch ones, at least one, got [{kinds}]")
+    for one in given:
+        check_optimizer(one)
+    return bases
 
 
 def _refuse_scaling(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:

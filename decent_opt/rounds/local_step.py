@@ -195,7 +195,10 @@ class LocalStep:
         if not self.runner.recovery.is_recovering():
             return base.step(closure)
         with torch.enable_grad():
-            return None if closure is None else closure()
+            loss = None if closure is None else closure()
+        if hasattr(base, "sit_out"):  # its step is collective among the ranks of a replica, as Muon's on shards
+            base.sit_out()
+        return loss
 
     @untraced
     def _mean_gradient_is_due(self) -> bool:

@@ -18,6 +18,7 @@ TESTS = {
     "on one GPU": "integrations/test_ddp.py::test_complete_graph_at_period_one_and_the_warmup_equal_ddp",
     "on each GPU of a host": "integrations/test_hosts.py::test_two_by_two_equals_the_twin_of_two_hosts",
     "sharded by FSDP2 inside": "integrations/test_fsdp_layouts.py::test_a_model_over_replicas_and_shards_trains_as_one",
+    "sharded by FSDP2, with Muon": "integrations/test_fsdp_muon.py::test_shards_train_as_whole_replicas",
     "cut by tensor": "integrations/test_fsdp_layouts.py::test_tensor_parallelism_inside_a_replica",
     "sharded by FSDP2 over all": "integrations/test_fsdp_layouts.py::test_what_has_no_replicas_is_told_which_mesh",
     "sharded by FSDP2 with `CPUOffloadPolicy`": "integrations/test_fsdp.py::test_what_cannot_work_is_refused",

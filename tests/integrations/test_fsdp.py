@@ -492,7 +492,7 @@ ROWS: dict[str, str] = {
     "DistributedDataParallel": "ddp",
     "a mesh without": "names",
     "parameters on another device": "meta",
-    "Muon": "adafactor",
+    "Adafactor": "adafactor",
     "an optimizer of decent_opt": "mixes already",
     "GradScaler": "scaler",
     "on_peer_loss": "on_peer_loss",
@@ -516,8 +516,8 @@ def test_an_optimizer_of_another_kind_is_warned_of(caplog: pytest.LogCaptureFixt
 
     check_optimizer(Lion([nn.Parameter(torch.zeros(1))], lr=0.1))
     assert "Lion steps this rank's shards" in caplog.text
-    with pytest.raises(ConfigError, match="Muon"):
-        check_optimizer(torch.optim.Muon([nn.Parameter(torch.zeros(2, 2))], lr=0.1))
+    with pytest.raises(ConfigError, match=r"allowed are torch\.optim\.Muon"):
+        check_optimizer(type("Muon", (Lion,), {})([nn.Parameter(torch.zeros(2, 2))], lr=0.1))
 
 
 class Output(NamedTuple):

@@ -1,0 +1,102 @@
+"""This rank's part of a model that FSDP2 shards, as plain tensors: what optimizers step and rounds mix."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib import import_module
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from decent_opt.errors import ConfigError
+from decent_opt.rounds.left_alone import is_left_alone, leave_alone
+
+
+class Shard(nn.Parameter):
+    """This rank's part of a sharded parameter, as an optimizer steps it; memory and gradient are the parameter's."""
+
+    whole: DTensor
+
+    @classmethod
+    def of(cls, whole: DTensor) -> Shard:
+        with torch.no_grad():
+            shard = cls(whole.to_local(), whole.requires_grad)
+        shard.whole = whole
+        if is_left_alone(whole):
+            leave_alone(shard)
+        return shard
+
+    @property
+    def requires_grad(self) -> bool:  # type: ignore[override]
+        return bool(self.whole.requires_grad)
+
+    @property
+    def grad(self) -> Tensor | None:
+        gradient = self.whole.grad
+        if not isinstance(gradient, DTensor):
+            return None
+        with torch.no_grad():
+            return gradient.to_local()
+
+    @grad.setter
+    def grad(self, value: Tensor | None) -> None:
+        self.whole.grad = None if value is None else self.as_part(value)
+
+    def as_part(self, value: Tensor) -> DTensor:
+        """The tensor that is sharded like the parameter, and of which this rank holds `value`."""
+        whole = self.whole
+        return DTensor.from_local(
+            value, whole.device_mesh, whole.placements, run_check=False, shape=whole.shape, stride=whole.stride()
+        )
+
+    def __deepcopy__(self, memo: Any) -> NoReturn:
+        raise TypeError("an optimizer of shards cannot be copied: it belongs to its model; save it with state_dict()")
+
+    def __reduce_ex__(self, protocol: Any) -> NoReturn:
+        raise TypeError("an optimizer of shards cannot be pickled: it belongs to its model; save its state_dict()")
+
+
+# On a GPU torch's optimizers step all parameters of a group at once only where the class of each is in this list.
+getattr(import_module("torch.optim.optimizer"), "_foreach_supported_types", []).append(Shard)
+
+
+class ShardedModel(nn.Module):
+    """This rank's part of a model that FSDP2 shards: its parameters are plain tensors, `Shard`s, under their names."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self._shards = {name: Shard.of(p) for name, p in model.named_parameters() if isinstance(p, DTensor)}
+        self._buffers_of = model.buffers
+
+    def named_parameters(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
+        yield from self._shards.items()
+
+    def parameters(self, recurse: bool = True) -> Iterator[nn.Parameter]:
+        yield from self._shards.values()
+
+    def buffers(self, recurse: bool = True) -> Iterator[Tensor]:
+        yield from self._buffers_of()
+
+    def take_over(self, optimizer: torch.optim.Optimizer) -> None:
+        """Put shards in the place of the parameters in an optimizer's groups and state.
+
+        Raises:
+            ConfigError: it has a parameter that the model has not. Nothing was changed then.
+        """
+        shard_of = {id(shard.whole): shard for shard in self._shards.values()}
+        for index, group in enumerate(optimizer.param_groups):
+            for place, parameter in enumerate(group["params"]):
+                if id(parameter) not in shard_of:
+                    raise ConfigError(
+                        f"optimizer: parameter {place} of group {index} is none of the model's; make the optimizer "
+                        "after fully_shard, from model.parameters()"
+                    )
+        for parameter in list(optimizer.state):
+            moments = optimizer.state.pop(parameter)
+            optimizer.state[shard_of[id(parameter)]] = {
+                name: value.to_local() if isinstance(value, DTensor) else value for name, value in moments.items()
+            }
+        for group in optimizer.param_groups:
+            group["params"] = [shard_of[id(parameter)] for parameter in group["params"]]
