@@ -1,199 +1,23 @@
-"""All of DeepSpeed that is not its public interface: which tensors are mixed, and how the model follows them.
+"""What we need of DeepSpeed's engine beyond its public interface.
 
-DeepSpeed keeps the parameters that its optimizer steps, the masters, in places that depend on ZeRO's stage.
-`masters_of` finds them. What has no public name stands in this file only, and is looked for before it is used.
+What has no public name stands in this file and in `masters.py` only, and is looked for before it is used.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
-from torch import Tensor
 
 from decent_opt.errors import ConfigError
+from decent_opt.integrations.inside.deepspeed.masters import TESTED, Fused, Partitions, Unfused, Weights, look_for
+from decent_opt.integrations.inside.deepspeed.masters import Masters as Masters
 
 logger = logging.getLogger(__name__)
-
-TESTED = ("0.19.8", "0.20.3")
-"""Versions of DeepSpeed that the tests of this package were run with."""
-
-
-class Masters:
-    """Stage 0 in float32: the model's own parameters, which nothing has to follow.
-
-    Attributes:
-        engine: the DeepSpeed engine.
-        groups: for each group of the optimizer, name -> the tensor that it steps.
-    """
-
-    shares = False
-    """Do the ranks of a shard group hold one replica together?"""
-
-    needs: tuple[str, ...] = ()
-    """Names without which this class cannot work; looked up in `engine.optimizer`."""
-
-    def __init__(self, engine: Any) -> None:
-        self.engine = engine
-        _look_for(type(engine.optimizer).__name__, engine.optimizer, self.needs)
-        self.groups: list[dict[str, Tensor]] = self.find()
-
-    def find(self) -> list[dict[str, Tensor]]:
-        """The groups."""
-        groups = self.engine.optimizer.param_groups
-        return [self._named(group["params"], group["params"]) for group in groups]
-
-    def frozen(self) -> list[Tensor]:
-        """What DeepSpeed has made equal inside a shard group only, besides masters and buffers."""
-        return []
-
-    def clean(self) -> None:
-        """Zero what is in the masters and their moments, and belongs to no parameter."""
-
-    def padding(self) -> list[Tensor]:
-        """Views of the masters that DeepSpeed does not save. Signs move them, and they count in the signs' scales."""
-        return []
-
-    def refresh(self) -> None:
-        """Make the model follow its masters, after they were mixed; collective inside a shard group."""
-
-    def gradients(self) -> list[Tensor]:
-        """With ZeRO: this rank's share of the gradient of a step that is about to be taken."""
-        return []
-
-    def _named(self, parameters: Sequence[Tensor], masters: Sequence[Tensor]) -> dict[str, Tensor]:
-        names = self.engine.param_names
-        return {names.get(p, f"parameter {i}"): m for i, (p, m) in enumerate(zip(parameters, masters, strict=True))}
-
-
-class Unfused(Masters):
-    """Stage 0 in 16 bits: a float32 copy of each parameter."""
-
-    needs = ("fp16_groups", "fp32_groups", "overflow_checker")
-
-    def find(self) -> list[dict[str, Tensor]]:
-        optimizer = self.engine.optimizer
-        return [self._named(*pair) for pair in zip(optimizer.fp16_groups, optimizer.fp32_groups, strict=True)]
-
-    @torch.no_grad()
-    def refresh(self) -> None:
-        optimizer = self.engine.optimizer
-        for narrow, wide in zip(optimizer.fp16_groups, optimizer.fp32_groups, strict=True):
-            torch._foreach_copy_(list(narrow), list(wide))
-
-
-class Fused(Masters):
-    """Stage 0 in 16 bits with one of DeepSpeed's fused optimizers: one flat float32 copy of each group."""
-
-    needs = ("fp16_groups", "fp32_groups_flat", "overflow_checker")
-
-    def find(self) -> list[dict[str, Tensor]]:
-        return [{f"group {i}": flat} for i, flat in enumerate(self.engine.optimizer.fp32_groups_flat)]
-
-    @torch.no_grad()
-    def refresh(self) -> None:
-        optimizer = self.engine.optimizer
-        for narrow, flat in zip(optimizer.fp16_groups, optimizer.fp32_groups_flat, strict=True):
-            parts = flat.split([p.numel() for p in narrow])
-            torch._foreach_copy_(list(narrow), [part.view_as(p) for part, p in zip(parts, narrow, strict=True)])
-
-
-class Partitions(Masters):
-    """ZeRO stages 1 and 2: of each group this rank's part of one flat float32 copy."""
-
-    shares = True
-    needs = (
-        "single_partition_of_fp32_groups",
-        "averaged_gradients",
-        "cpu_offload",
-        "update_lp_params",
-        "groups_padding",
-    )
-
-    def find(self) -> list[dict[str, Tensor]]:
-        flats = self.engine.optimizer.single_partition_of_fp32_groups
-        return [{f"shard of group {i}": flat} for i, flat in enumerate(flats)]
-
-    def frozen(self) -> list[Tensor]:
-        return [p.detach() for p in self.engine.module.parameters() if not p.requires_grad]
-
-    def padding(self) -> list[Tensor]:
-        optimizer = self.engine.optimizer
-        pairs = zip(optimizer.single_partition_of_fp32_groups, optimizer.groups_padding, strict=True)
-        return [flat.detach()[len(flat) - count :] for flat, count in pairs]
-
-    def refresh(self) -> None:
-        self.engine.optimizer.update_lp_params()  # own part to 16 bits, then all parts to everybody in the group
-
-    def gradients(self) -> list[Tensor]:
-        if self.engine.optimizer.cpu_offload:  # they are with their masters already
-            return _gradients_of(self.groups)
-        averaged: Mapping[int, Sequence[Tensor | None] | None] = self.engine.optimizer.averaged_gradients
-        return [g for index in sorted(averaged) for g in averaged[index] or () if g is not None]
-
-
-class Weights(Masters):
-    """ZeRO stage 3: this rank's part of each sub-group of parameters, a group in several flat pieces."""
-
-    shares = True
-    needs = (
-        "fp16_groups",
-        "fp32_partitioned_groups_flat",
-        "sub_group_to_group_id",
-        "averaged_gradients",
-        "offload_optimizer",
-        "checkpoint_event_prologue",
-        "checkpoint_event_epilogue",
-        "_reassign_or_swap_out_partitioned_parameters",
-    )
-
-    def find(self) -> list[dict[str, Tensor]]:
-        optimizer = self.engine.optimizer
-        groups: list[dict[str, Tensor]] = [{} for _ in optimizer.param_groups]
-        for index, flat in enumerate(optimizer.fp32_partitioned_groups_flat):
-            groups[optimizer.sub_group_to_group_id[index]][f"shard of sub-group {index}"] = flat
-        return groups
-
-    @torch.no_grad()
-    def clean(self) -> None:
-        # Shards of parameters that cannot be divided by the ranks are filled up with what is never initialised.
-        optimizer, rank = self.engine.optimizer, dist.get_rank(self.engine.mpu.inside)
-        for parameters, flat in zip(optimizer.fp16_groups, optimizer.fp32_partitioned_groups_flat, strict=True):
-            sizes = [p.partition_numel() for p in parameters]
-            if sum(sizes) != flat.numel():
-                raise ConfigError(f"deepspeed: allowed are {', '.join(TESTED)}; this one lays shards out differently")
-            moments = [m for m in self.engine.basic_optimizer.state.get(flat, {}).values() if torch.is_tensor(m)]
-            for tensor in (flat, *(m for m in moments if m.shape == flat.shape)):
-                for parameter, part in zip(parameters, tensor.split(sizes), strict=True):
-                    part[max(parameter.ds_numel - rank * part.numel(), 0) :].zero_()
-
-    def frozen(self) -> list[Tensor]:
-        return [p.ds_tensor for p in self.engine.module.parameters() if not p.requires_grad]
-
-    @torch.no_grad()
-    def refresh(self) -> None:
-        optimizer = self.engine.optimizer
-        # Small parameters stay whole on every rank. Given up first and gathered last, they do not keep old values.
-        optimizer.checkpoint_event_prologue()
-        for index in range(len(optimizer.fp32_partitioned_groups_flat)):
-            optimizer._reassign_or_swap_out_partitioned_parameters(index)
-        optimizer.checkpoint_event_epilogue()
-
-    def gradients(self) -> list[Tensor]:
-        if self.engine.optimizer.offload_optimizer:
-            return _gradients_of(self.groups)
-        averaged: Mapping[int, Sequence[Tensor]] = self.engine.optimizer.averaged_gradients
-        return [g for index in sorted(averaged) for g in averaged[index]]
-
-
-def _gradients_of(groups: list[dict[str, Tensor]]) -> list[Tensor]:
-    return [master.grad for group in groups for master in group.values() if master.grad is not None]
-
 
 _KINDS: dict[str, type[Masters]] = {
     "FP16_UnfusedOptimizer": Unfused,
@@ -236,24 +60,13 @@ def check_engine(engine: Any) -> None:
     """Raise `ConfigError` if the engine has not what we need; say so, once, if the tests never saw its version."""
     import deepspeed
 
-    _look_for("DeepSpeedEngine", engine, _OF_THE_ENGINE)
+    look_for("DeepSpeedEngine", engine, _OF_THE_ENGINE)
     if deepspeed.__version__ not in TESTED and deepspeed.__version__ not in _warned:
         _warned.add(deepspeed.__version__)
         logger.warning("deepspeed %s: tested are %s", deepspeed.__version__, ", ".join(TESTED))
 
 
 _warned: set[str] = set()
-
-
-def _look_for(owner: str, place: Any, names: Sequence[str]) -> None:
-    import deepspeed
-
-    missing = [name for name in names if not hasattr(place, name)]
-    if missing:
-        raise ConfigError(
-            f"deepspeed: allowed are {', '.join(TESTED)} and versions like them, got {deepspeed.__version__}, whose "
-            f"{owner} has no {missing[0]}"
-        )
 
 
 def settings_of(config: Any, args: Any = None) -> dict[str, Any] | None:
@@ -277,7 +90,7 @@ def silence(engine: Any) -> None:
     # With 16 bits it all-reduces whether any gradient has overflowed, unless it knows of no engine. With its own Lamb
     # or "legacy_fusion" it looks at the norms of gradients instead, and all-reduces that unless it is told not to.
     if (checker := getattr(engine.optimizer, "overflow_checker", None)) is not None:
-        _look_for(type(checker).__name__, checker, ("deepspeed", "check_using_norm"))
+        look_for(type(checker).__name__, checker, ("deepspeed", "check_using_norm"))
         checker.deepspeed = None
         checker.check_using_norm = partial(type(checker).check_using_norm, checker, reduce_overflow=False)
 
