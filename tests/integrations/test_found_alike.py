@@ -137,7 +137,7 @@ def with_deepspeed(rank: int, base: str) -> tuple[list[Any], list[str]]:
         )
         carrier = SimpleNamespace(state_dict=lambda: {"groups": [{"decent_step": 3}], "state": []})
         decent: Any = SimpleNamespace(
-            engine=engine, rounds=rounds, carrier=carrier, masters=SimpleNamespace(shares=False),
+            engine=engine, rounds=rounds, carrier=carrier, masters=SimpleNamespace(shares=False, padding=list),
             enter_loaded=lambda saved: None, config=DecentConfig(),
         )  # fmt: skip
         return Checkpoints(decent)
