@@ -74,7 +74,8 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
     # On its device, and under DDP, before the workers compare it and start from rank 0's.
     model = accelerator.prepare_model(models[0])
     workers = Workers(model, optimizers[0], config)
-    workers.take(model)
+    if workers.hosts is not None:
+        workers.take(model)
     optimizer = workers.optimizer
     clip_for_mean(accelerator, optimizer)
     given: dict[int, Any] = {id(models[0]): model, id(optimizers[0]): optimizer}

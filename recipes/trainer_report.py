@@ -62,6 +62,10 @@ def run_of_trainer(trainer: Any, group: str) -> Run:
         config = optimizer.rounds.config
         before = steps - optimizer.decent_step  # from a plain Trainer's checkpoint the optimizer counts anew
         records = [replace(record, step=before + record.step) for record in optimizer.monitor.records]
+        for host in optimizer.rounds.transports[1:]:  # with host_size a worker's ranks take turns at the messages
+            run.workers //= host.size
+            shares: Any = host.gather([sum(record.bytes_sent.values()) for record in records])
+            records = [replace(r, bytes_sent={-1: sum(sizes)}) for r, *sizes in zip(records, *shares, strict=True)]
         compressor = f" {config.compressor}" if config.algorithm == "cpd" else ""
         run.name = f"{config.algorithm.upper()}{compressor}, {config.topology}, p={config.period}"
         run.warmup_steps = before + config.warmup_steps

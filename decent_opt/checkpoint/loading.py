@@ -21,7 +21,7 @@ from decent_opt.checkpoint.source import Source, first_there, goes_on, saved_rep
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.hyperparameters import HOST_SIZE, STEP
+from decent_opt.rounds.hyperparameters import STEP
 from decent_opt.rounds.left_alone import left_alone
 
 logger = logging.getLogger(__name__)
@@ -126,11 +126,8 @@ def _has_its_host(found: Found, here: Here, optimizer: torch.optim.Optimizer | N
     saved = found.about
     if not isinstance(optimizer, Decentralized) or here.cuts or here.blocks:
         return True
-    chosen = HOST_SIZE in optimizer.param_groups[0]  # by a framework
-    if chosen and len(saved.replica) == 1:
-        return optimizer.rounds.config.host_size is None  # then each rank becomes a worker again, when it is loaded
     if saved.options == "{}" and len(saved.replica) == 1:  # of plain DDP, or of an earlier release, which does not say
-        return True
+        return optimizer.rounds.config.host_size in (None, 1)
     return here.replica in saved.hosts if saved.hosts else len(saved.replica) == len(here.replica)
 
 

@@ -19,7 +19,6 @@ from typing import Any
 
 import torch.distributed as dist
 
-from decent_opt.communication.distributed import time_limit
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -75,14 +74,14 @@ def ranks_by_name(names: Sequence[str]) -> dict[str, list[int]]:
     return hosts
 
 
-def groups_of(hosts: list[list[int]]) -> Hosts:
-    """Make the groups of hosts with these ranks, which wait as long as the world does; collective over the world.
+def groups_of(hosts: list[list[int]], limit: float | None = None) -> Hosts:
+    """Make the groups of hosts with these ranks, which wait `limit` seconds if given; collective over the world.
 
     Raises:
         ConfigError: the ranks are in an order that this torch cannot keep.
     """
     counterparts = [list(ranks) for ranks in zip(*hosts, strict=True)]
-    options: dict[str, Any] = {} if (limit := time_limit()) is None else {"timeout": timedelta(seconds=limit)}
+    options: dict[str, Any] = {} if limit is None else {"timeout": timedelta(seconds=limit)}
     # A host needs one number in all groups across. Of hosts [0, 3] and [1, 2] sorted groups would give each both.
     if any(ranks != sorted(ranks) for ranks in counterparts):
         if "sort_ranks" not in signature(dist.new_group).parameters:

@@ -30,6 +30,6 @@ ALLOWED = {
     "on_peer_loss": '"raise" or "continue"',
     "sync_init": "True or False",
     "exact_checkpoints": "True or False",
-    "host_size": f"None or an integer {_COUNT.format(1)}",
+    "host_size": f'None, "auto" or an integer {_COUNT.format(1)}',
     "shard_group_size": f"None or an integer {_COUNT.format(1)}",
 }

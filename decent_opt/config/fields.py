@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
@@ -138,9 +138,9 @@ class DecentConfig(BaseModel):
     """What the Trainer, Accelerate and DeepSpeed save: each worker's own state, from which a run goes on to the bit, or
     with False the workers' average alone, in the room of a plain checkpoint."""
 
-    host_size: int | None = Field(default=None, ge=1, le=MOST)
-    """The Trainer, Accelerate and `decent_opt.run`, with DDP: so many consecutive ranks average their gradients, and
-    are one worker. 1: each rank is one. None: a host's ranks, unless options say how to exchange."""
+    host_size: Annotated[int, Field(ge=1, le=MOST)] | Literal["auto"] | None = None
+    """The Trainer, Accelerate and `decent_opt.run`, with DDP: so many consecutive ranks, or with "auto" those of a
+    host, average their gradients and are one worker. None and 1: each rank is one."""
 
     shard_group_size: int | None = Field(default=None, ge=1, le=MOST)
     """DeepSpeed with ZeRO stages 1 to 3: so many consecutive ranks (a host's) hold one replica together, and the rounds

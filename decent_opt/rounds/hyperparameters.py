@@ -36,7 +36,6 @@ AUTO = "decent_auto"  # what gamma="auto" has seen so far, as text; None without
 RULE = "decent_rule"  # how to exchange if no option says it (`start.rule_of`); else None
 MATRIX = "decent_matrix"  # digest of the W that the public copies in the state were made for; None with PD-SGDM
 DRAWS = "decent_draws"  # how random compressors of CPD-SGDM draw, see `compression.Key`
-HOST_SIZE = "decent_host_size"  # ranks a worker, where a framework's workers are hosts; else there is no entry
 SHOWN = "decent_shown"  # JSON: option -> what we have written under its own name, if the base does not use that
 
 HYPERPARAMETERS = {
@@ -161,7 +160,7 @@ def check_alike(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None
 
 def without_ours(group: dict[str, Any]) -> dict[str, Any]:
     """A copy of a group with nothing but the base optimizer's entries."""
-    names = {*OURS, HOST_SIZE} - (HYPERPARAMETERS.keys() - _shown(group.get(SHOWN, "{}")).keys())
+    names = set(OURS) - (HYPERPARAMETERS.keys() - _shown(group.get(SHOWN, "{}")).keys())
     return {name: value for name, value in group.items() if name not in names}
 
 

@@ -172,9 +172,10 @@ def agree(
         if config.shard_group_size is not None:
             raise ConfigError(f"shard_group_size: allowed is None without ZeRO, got {config.shard_group_size}")
         copies = transports.inside.size if transports.inside and transports.have_copies else 1
-        if config.host_size not in (None, copies):
+        found = config.host_size == "auto" and (copies > 1 or transports.across.size == 1)
+        if config.host_size not in (None, copies) and not found:
             raise ConfigError(
-                f"host_size: allowed is None or {copies} here, got {config.host_size}; it is for a torch optimizer "
+                f"host_size: allowed is None or {copies} here, got {config.host_size!r}; it is for a torch optimizer "
                 "under the DDP of the Trainer, Accelerate or decent_opt.run, and decentralize() takes hosts="
             )
         if config.averaged_moment and not any(map(is_adam, replica.stepping)):

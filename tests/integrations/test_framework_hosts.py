@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from inspect import signature
 from pathlib import Path
 from typing import Any
@@ -13,22 +14,27 @@ from unittest import mock
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 from transformers import TrainerCallback
 
-from decent_opt import ConfigError, Disagreement, checkpoint
+from decent_opt import PDSGDM, ConfigError, Disagreement, checkpoint
 from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.integrations.inside.ddp import host_choice
+from decent_opt.integrations.inside.hugging_face.workers import Workers
+from decent_opt.recipes.trainer_report import run_of_trainer
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face import flat, launched, net, on_hosts
 from tests.integrations.test_trainer import Texts, arguments, gpt2
 
 CLIP = 0.05
+AUTO = {"host_size": "auto"}
 MIXED = "abba" if "sort_ranks" in signature(torch.distributed.new_group).parameters else "abab"  # hosts, by rank
 Result = dict[str, Any]
 
 
 def on(rank: int, names: str, train: Callable[..., Result], options: dict[str, Any]) -> Result:
+    host_choice._suggest.cache_clear()
     with launched(), on_hosts(names), mock.patch.object(host_choice.logger, "warning") as warning:
         try:
             result = train(rank, **options)
@@ -85,9 +91,14 @@ def accelerated(
         network.spare = nn.Parameter(torch.ones(3))
     if does == "buffers":
         network.insert(1, nn.BatchNorm1d(16))
+    if does == "sparse":
+        network.append(nn.Embedding(3, 3, sparse=True))
+    if does == "expert":
+        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(network, ["0.bias"])
     network[0].requires_grad_(does != "unfreezes")
     config = config[rank] if isinstance(config, list) else config
-    model, optimizer = prepare(accelerator, network, torch.optim.AdamW(network.parameters(), lr=0.01), config=config)
+    kind = {"LBFGS": torch.optim.LBFGS, "ours": partial(PDSGDM, config=config)}.get(does, torch.optim.AdamW)
+    model, optimizer = prepare(accelerator, network, kind(network.parameters(), lr=0.01), config=config)
     inner = decentralized(optimizer)
     copy.deepcopy(model)
     if load and does == "own checkpoint":
@@ -98,9 +109,12 @@ def accelerated(
         for step in range(4 if load else 0, steps - rank * (does == "joins")):
             if step == 5:
                 network.requires_grad_(True)
+            if (does, rank, step) == ("changes", 3, 6):
+                network[0].bias.data.add_(1)
             for micro in range(2):
                 with accelerator.accumulate(model):
-                    accelerator.backward(loss_of(network if does == "bypasses" else model, rank, step, micro))
+                    if (does, rank, step, micro) != ("skips", 3, 6, 1):
+                        accelerator.backward(loss_of(network if does == "bypasses" else model, rank, step, micro))
                     if accelerator.sync_gradients:
                         accelerator.scaler.unscale_(inner)  # which Accelerate does for fp16 on a GPU only
                         accelerator.clip_grad_norm_(model.parameters(), CLIP)
@@ -121,16 +135,16 @@ def accelerated(
 @pytest.mark.parametrize(
     ("names", "config"),
     [
-        (MIXED, None),
-        pytest.param("aabb", None, marks=pytest.mark.long),
-        pytest.param("abab", {"warmup_steps": 4}, marks=pytest.mark.long),
+        (MIXED, AUTO),
+        pytest.param("aabb", AUTO, marks=pytest.mark.long),
+        pytest.param("abab", {**AUTO, "warmup_steps": 4}, marks=pytest.mark.long),
         pytest.param("aabb", {"host_size": 2, "period": 3}, marks=pytest.mark.long),
     ],
     ids=str,
 )
 def test_accelerate_equals_the_loop_by_hand(ranks: RankPool, names: str, config: Any) -> None:
-    # From round 64 on messages travel during the next step.
-    found, wanted = (run(ranks, names, train, steps=70, config=config) for train in (accelerated, by_hand))
+    # From round 64 on messages travel during the next step; after 100 steps the ranks of a host compare.
+    found, wanted = (run(ranks, names, train, steps=102, config=config) for train in (accelerated, by_hand))
     assert same(found, wanted) and same(found, wanted, "average")
     other = names.rindex("a")
     assert torch.equal(found[0]["model"], found[other]["model"])
@@ -140,54 +154,91 @@ def test_accelerate_equals_the_loop_by_hand(ranks: RankPool, names: str, config:
 
 
 @pytest.mark.parametrize(
-    ("names", "config", "workers"),
+    ("names", "config", "workers", "lines"),
     [
-        ("aaaa", None, 4),
-        ("abcd", None, 4),
-        ("aabb", {"host_size": 1}, 4),
-        ("aabb", {"overlap_steps": 1}, 4),
-        ("aabb", {"on_peer_loss": "continue"}, 4),
-        ("aabb", {"period": "auto"}, 2),
-        ("aaaa", {"host_size": 2}, 2),
-        ("aaaa", {"host_size": 4}, 1),
+        ("aabb", None, 4, 1),
+        ("aabb", {"period": 2}, 4, 1),
+        ("aaaa", None, 4, 0),
+        ("abcd", None, 4, 0),
+        ("aaab", None, 4, 0),
+        ("aabb", {"host_size": 1}, 4, 0),
+        ("aabb", {"overlap_steps": 1}, 4, 0),
+        ("aabb", {"on_peer_loss": "continue"}, 4, 0),
+        ("aabb", {**AUTO, "period": "auto"}, 2, 0),
+        ("abcd", AUTO, 4, 0),
+        ("a", AUTO, 1, 0),
+        ("aaaa", {"host_size": 2}, 2, 0),
     ],
     ids=str,
 )
-def test_who_the_workers_are(ranks: RankPool, names: str, config: Any, workers: int) -> None:
-    for one in run(ranks, names, accelerated, config=config):
-        assert (one["workers"], one["told"]) == (workers, [])
-
-
-def test_uneven_hosts_get_one_line(ranks: RankPool) -> None:
-    (line,) = (line for one in run(ranks, "aaab", accelerated) for line in one["told"])
-    assert "each rank is a worker" in line and "different numbers of ranks (3, 1)" in line
+def test_who_the_workers_are(ranks: RankPool, names: str, config: Any, workers: int, lines: int) -> None:
+    first, *others = run(ranks, names, accelerated, config=config)
+    assert first["workers"] == workers and not any(one["told"] for one in others)
+    assert ['"auto" sends 2 times fewer bytes' in line for line in first["told"]] == [True] * lines
 
 
 def test_the_average_has_one_value_of_buffers(ranks: RankPool) -> None:
-    found = run(ranks, "aabb", accelerated, does="buffers")
+    found = run(ranks, "aabb", accelerated, config=AUTO, does="buffers")
     assert found[0]["workers"] == 2 and same(found, found[:1] * 4, "average")
 
 
-@pytest.mark.parametrize("does", ["unused", "bypasses", "joins", "unfreezes"])
-def test_what_ddp_does_not_bear_goes_on_with_ranks(ranks: RankPool, does: str) -> None:
-    found = run(ranks, "aabb", accelerated, does=does)
-    assert found[0]["workers"] == 4 and len(found[0]["told"]) == 1 and same(found, found[:1] * 4, "average")
-    if does != "unfreezes":  # whose first steps were those of hosts
-        assert same(found, run(ranks, "aaaa", accelerated, does=does))
+@pytest.mark.parametrize("does", ["unused", "bypasses", "joins", "unfreezes", "skips"])
+def test_without_the_option_hosts_change_nothing(ranks: RankPool, does: str) -> None:
+    assert same(run(ranks, "aabb", accelerated, does=does), run(ranks, "aaaa", accelerated, does=does))
 
 
 @pytest.mark.parametrize(
     ("config", "does", "sentence"),
     [
         ({"host_size": 3}, "", "host_size: allowed is a divisor of the 4 ranks, got 3"),
-        ([{"host_size": 0}, {}, {}, {}], "", "host_size: allowed is None or an integer from 1 to 10**15, got 0"),
+        ({"host_size": 4}, "", "host_size: allowed is None or 1 where all ranks would be one worker, got 4"),
+        ([{"host_size": 0}, AUTO, AUTO, AUTO], "", 'allowed is None, "auto" or an integer from 1 to 10**15, got 0'),
         ([{"host_size": 2}, {}, {}, {}], "", "every rank needs the same"),
-        ({"host_size": 2, "overlap_steps": 1}, "", "overlap_steps: allowed is 0 with hosts, got 1"),
-        ({"host_size": 2}, "joins", "host_size: allowed is 1 where join() lets ranks take different numbers of steps"),
+        ({**AUTO, "overlap_steps": 1}, "", "overlap_steps: allowed is 0 with hosts, got 1"),
+        ({**AUTO, "on_peer_loss": "continue"}, "", 'on_peer_loss: "continue" works on processes without hosts'),
+        ({**AUTO, "message_path": "device"}, "", "message_path: allowed is"),
+        (AUTO, "joins", "where join() lets ranks take different numbers of steps, got 'auto'"),
+        (AUTO, "LBFGS", "where LBFGS steps by each rank's own loss"),
+        (AUTO, "ours", "host_size: allowed is None or 1 here, got 'auto'; it is for a torch optimizer"),
+        (AUTO, "sparse", "where the model has sparse gradients"),
+        (AUTO, "expert", "where each rank has a part of the model for itself"),
+        (AUTO, "unfreezes", "where the ranks of a host differ in the gradient of 0.weight"),
+        (AUTO, "bypasses", "where the ranks of a host differ in the gradient of 0.weight"),
+        (AUTO, "changes", "where the ranks of a host differ in 0."),
     ],
 )
 def test_every_rank_refuses(ranks: RankPool, config: Any, does: str, sentence: str) -> None:
-    assert all(sentence in one["error"] for one in run(ranks, "aabb", accelerated, config=config, does=does))
+    for one in run(ranks, "aabb", accelerated, steps=101 if does == "changes" else 6, config=config, does=does):
+        assert sentence in one["error"]
+
+
+def test_uneven_hosts_are_refused(ranks: RankPool) -> None:
+    for one in run(ranks, "aaab", accelerated, config=AUTO):
+        assert "where the hosts have different numbers of ranks, [3, 1], got 'auto'" in one["error"]
+
+
+def with_other_ddp(rank: int, has: str) -> Result:
+    model = DistributedDataParallel(net(), process_group=host_groups().across if has == "a process group" else None)
+    if has == "a hook":
+        model.register_comm_hook(None, allreduce_hook)
+    Workers(model, torch.optim.AdamW(model.parameters()), AUTO).take(model)
+    with model.join():
+        return {}
+
+
+@pytest.mark.parametrize("has", ["a process group", "a hook", "join()"])
+def test_another_ddp_is_refused(ranks: RankPool, has: str) -> None:
+    assert all(has in one["error"] for one in run(ranks, "aabb", with_other_ddp, has=has))
+
+
+def with_unused(rank: int) -> Result:
+    with pytest.raises(RuntimeError, match="Expected to have finished reduction"):
+        accelerated(rank, config=AUTO, does="unused")
+    return {}
+
+
+def test_unused_parameters_get_the_error_of_ddp(ranks: RankPool) -> None:
+    assert all("error" not in one for one in run(ranks, "aabb", with_unused))
 
 
 def test_a_loop_of_ones_own_is_told_of_hosts() -> None:
@@ -220,11 +271,13 @@ def trained(rank: int, config: Any = None, save: Path | None = None, load: Path 
     trainer = trainer_on(save or load, config, save_strategy="steps", save_steps=4)
     trainer.add_callback(ChangesLast())
     trainer.train(load and str(load / "checkpoint-4"))
-    return {"model": flat(trainer.model), "workers": trainer.decent.rounds.transport.size}
+    result = {"model": flat(trainer.model), "sent": trainer.decent.metrics.values()["decent/bytes_sent"]}
+    report = run_of_trainer(trainer, "")
+    return {**result, "workers": report.workers, "reported": report.bytes_sent}
 
 
 def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
-    trainer = trainer_on(folder, ddp_find_unused_parameters=finds_unused)
+    trainer = trainer_on(folder, AUTO, ddp_find_unused_parameters=finds_unused)
     with mock.patch.object(trainer, "training_step", wraps=trainer.training_step) as steps:
         trainer.train()
     log = {name: value for entry in trainer.state.log_history for name, value in entry.items()}
@@ -266,26 +319,42 @@ def with_own_checkpoint(rank: int, **options: Any) -> Result:
 def test_a_run_resumes_to_the_bit_with_the_workers_it_had(
     ranks: RankPool, tmp_path: Path, train: Any, before: str, after: str, workers: int
 ) -> None:
-    whole = run(ranks, before, train, save=tmp_path)
-    resumed = run(ranks, after, train, load=tmp_path)
+    config = AUTO if workers == 2 else None
+    whole = run(ranks, before, train, config=config, save=tmp_path)
+    resumed = run(ranks, after, train, config=config, load=tmp_path)
     assert same(whole, resumed) and resumed[0]["workers"] == workers
-    assert train is not trained or same(whole, whole[:1] * 4)
+    assert train is not trained or (same(whole, whole[:1] * 4) and whole[0]["reported"] == whole[0]["sent"])
 
 
 @pytest.mark.long
 def test_three_ranks_a_host_resume_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
-    assert same(run(ranks, "aaabbb", accelerated, save=tmp_path), run(ranks, "aaabbb", accelerated, load=tmp_path))
+    assert same(
+        run(ranks, "aaabbb", accelerated, config=AUTO, save=tmp_path),
+        run(ranks, "aaabbb", accelerated, config=AUTO, load=tmp_path),
+    )
 
 
 @pytest.mark.parametrize(
-    ("before", "exact", "size"), [("aaaa", True, 2), (MIXED, True, None), ("aabb", True, 1), ("aabb", False, None)]
+    ("before", "exact", "size"),
+    [("abcd", True, 2), (MIXED, True, 2), ("aabb", True, None), ("abcd", False, 2), ("aabb", False, None)],
 )
 def test_other_workers_resume_from_the_mean(
     ranks: RankPool, tmp_path: Path, before: str, exact: bool, size: int | None
 ) -> None:
-    saved = run(ranks, before, accelerated, steps=4, save=tmp_path, config={"exact_checkpoints": exact})
+    saved = run(ranks, before, accelerated, steps=4, save=tmp_path, config={**AUTO, "exact_checkpoints": exact})
     for one in run(ranks, "aabb", accelerated, steps=4, load=tmp_path, config={"host_size": size}):
         torch.testing.assert_close(one["model"], saved[0]["average"])  # a mean of equal values may be rounded
     first, second, *_ = run(ranks, "aabb", accelerated, load=tmp_path, config={"host_size": size})
-    assert first["workers"] == (4 if size == 1 else 2)
-    assert size == 1 or (torch.equal(first["model"], second["model"]) and first["scale"] == second["scale"])
+    assert first["workers"] == (2 if size else 4)
+    assert size is None or (torch.equal(first["model"], second["model"]) and first["scale"] == second["scale"])
+
+
+@pytest.mark.parametrize("train", [trained, with_own_checkpoint])
+@pytest.mark.parametrize(("before", "after"), [(None, AUTO), (AUTO, None)], ids=str)
+def test_the_option_may_change_at_a_resume(
+    ranks: RankPool, tmp_path: Path, train: Any, before: Any, after: Any
+) -> None:
+    run(ranks, "aabb", train, config=before, save=tmp_path)
+    first, second, *_ = run(ranks, "aabb", train, config=after, load=tmp_path)
+    assert first["workers"] == (2 if after else 4) and first["model"].isfinite().all()
+    assert not after or same([first], [second])

@@ -1,123 +1,99 @@
-"""Who the workers are where a framework or an unchanged script makes the DDP model: the hosts, or each rank.
-
-`host_size` says it. Without it they are the hosts, if there are several with equally many ranks, and if nothing that
-was asked for would be refused with hosts, or mean something else.
-"""
+"""The hosts that `host_size` asks for, where a framework or an unchanged script makes the DDP model."""
 
 from __future__ import annotations
 
 import logging
 import os
 import socket
-from collections.abc import Mapping
 from contextlib import closing
-from typing import Any, cast
+from functools import cache
+from typing import Any, NoReturn, cast
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt.checkpoint.given import to_all
-from decent_opt.communication import Hosts, agreement
+from decent_opt.checkpoint.layout import bare
+from decent_opt.communication import Hosts, Transport, agreement
+from decent_opt.communication.distributed import time_limit
 from decent_opt.communication.hosts import consecutive_ranks, groups_of, ranks_by_name
-from decent_opt.config import DecentConfig, Source
-from decent_opt.config.default_exchange import has_exchange_options
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.hyperparameters import HOST_SIZE, STEP
 from decent_opt.rounds.left_alone import left_alone
 from decent_opt.rounds.local_step import needs_closure
+from decent_opt.rounds.worker import Rounds
 
 logger = logging.getLogger(__name__)
 
-DIFFERENT = "the ranks of a host have different gradients or parameters in spite of DDP"
-SAVED_BY_RANKS = "the run was saved with each rank as a worker"
+JOIN = "join() lets ranks take different numbers of steps"
 
 # By world: folds and trials make many trainers, and each group has threads and open files.
 _groups: WeakKeyDictionary[Any, dict[str, Hosts]] = WeakKeyDictionary()
 
 
-def choose_hosts(model: nn.Module, optimizer: Optimizer, source: Source, obstacle: str | None = None) -> Hosts | None:
-    """The hosts, or None where each rank is a worker; collective over the world.
-
-    Args:
-        model, optimizer: the bare ones.
-        obstacle: what the caller knows against hosts.
+def choose_hosts(model: nn.Module, optimizer: Optimizer, size: int | str | None) -> tuple[Hosts | None, dict[str, Any]]:
+    """The hosts, or None where each rank is a worker, and options for the rounds; collective if hosts are asked for.
 
     Raises:
-        ConfigError, Disagreement: on every rank: `host_size` cannot be had, or is not the same on all.
+        ConfigError, Disagreement: on every rank: this `host_size` cannot be had, or is not the same on all.
     """
-    if not dist.is_initialized() or dist.get_world_size() == 1:
-        return None
+    if size in (None, 1) or not dist.is_initialized():
+        return None, {}
     with closing(to_all(None)) as world:
-        with agreement(world) as claims:
-            config = DecentConfig.load(source)
-            claims["host_size"] = repr(config.host_size)
-        own = (_host_name(), _leaves_it_to_us(config), obstacle or _obstacle(model, optimizer))
-        names, free, obstacles = zip(*cast("list[tuple[str, bool, str | None]]", world.gather(own)), strict=True)
-    if config.host_size is not None:
-        hosts = consecutive_ranks(config.host_size)
-    elif all(free) and len(set(names)) > 1:
-        hosts = list(ranks_by_name(names).values())
-    else:
-        return None
-    if len(hosts) == len(names):
-        return None
-    obstacle = next(filter(None, obstacles), None)
-    if len({len(ranks) for ranks in hosts}) > 1:
-        obstacle = f"the hosts have different numbers of ranks ({', '.join(str(len(ranks)) for ranks in hosts)})"
-    if obstacle is None:
-        try:
-            return _groups_of(hosts)
-        except ConfigError:
-            obstacle = "this torch cannot group ranks that are numbered in this order"
-    tell_or_refuse(config, obstacle)
-    return None
-
-
-def tell_or_refuse(config: DecentConfig, obstacle: str) -> None:
-    """Say, on the first rank, why each rank is a worker; raise `ConfigError` if the user has asked for hosts."""
-    if config.host_size is not None:
-        raise ConfigError(f"host_size: allowed is 1 where {obstacle}, got {config.host_size}")
-    if dist.get_rank() == 0:
-        logger.warning("hosts: each rank is a worker and sends for itself, since %s", obstacle)
-
-
-def saved_by_ranks(group: Mapping[str, Any]) -> bool:
-    """Is this parameter group of a run in which each rank was a worker?"""
-    return bool(group.get(STEP)) and HOST_SIZE not in group
-
-
-def note_hosts(optimizer: Optimizer, hosts: Hosts | None) -> None:
-    """Have the optimizer's state say who the workers are."""
-    for group in optimizer.param_groups:
-        if hosts is None:
-            group.pop(HOST_SIZE, None)
-        else:
-            group[HOST_SIZE] = hosts.inside.size()
-
-
-def _groups_of(hosts: list[list[int]]) -> Hosts:
+        with agreement(world) as claims:  # a rank without the option answers from the agreement of its rounds
+            claims["host_size"] = repr(size)
+        hosts, obstacle = _survey(world, model, optimizer, size)
+    if len(hosts) == dist.get_world_size():
+        return None, {"host_size": 1}
+    if obstacle is not None:
+        refuse(size, obstacle)
     made = _groups.setdefault(dist.group.WORLD, {})
     if repr(hosts) not in made:
-        made[repr(hosts)] = groups_of(hosts)
-    return made[repr(hosts)]
+        made[repr(hosts)] = groups_of(hosts, time_limit())
+    return made[repr(hosts)], {}
 
 
-def _host_name() -> str:
-    """With torchrun's node: containers on different machines may have one name."""
-    return f"{socket.gethostname()} {os.environ.get('GROUP_RANK', '')}"
+def suggest_hosts(model: nn.Module, rounds: Rounds) -> None:
+    """Without `host_size`: rank 0 says what "auto" would save, if it could be had; collective."""
+    config, transport = rounds.config, rounds.transport
+    needs_ranks = config.overlap_steps or config.on_peer_loss == "continue" or config.message_path == "device"
+    if config.host_size is None and not needs_ranks and dist.is_initialized():
+        hosts, obstacle = _survey(transport, model, rounds.optimizer, "auto")
+        if obstacle is None and len(hosts[0]) > 1 and transport.rank == 0:
+            _suggest(len(hosts[0]))
 
 
-def _leaves_it_to_us(config: DecentConfig) -> bool:
-    of_ranks = config.on_peer_loss == "continue" or config.message_path == "device" or not config.sync_init
-    return not (of_ranks or has_exchange_options(config))
+def refuse(size: object, obstacle: str) -> NoReturn:
+    """Raise the `ConfigError` that says why hosts cannot be the workers."""
+    raise ConfigError(f"host_size: allowed is None or 1 where {obstacle}, got {size!r}")
+
+
+@cache  # once, however many optimizers a script makes
+def _suggest(ranks: int) -> None:
+    logger.warning('host_size: "auto" sends %d times fewer bytes over each host\'s link; 1 silences this line', ranks)
+
+
+def _survey(world: Transport, model: nn.Module, base: Optimizer, size: object) -> tuple[list[list[int]], str | None]:
+    """The ranks of each host, and what any rank knows against them as workers."""
+    name = f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}"  # containers of two nodes may have one name
+    names, obstacles = zip(*cast("list[Any]", world.gather((name, _obstacle(model, base)))), strict=True)
+    hosts = consecutive_ranks(size) if isinstance(size, int) else list(ranks_by_name(names).values())
+    if len(hosts) == 1:
+        return hosts, "all ranks would be one worker"
+    if len(set(counts := [len(ranks) for ranks in hosts])) > 1:
+        return hosts, f"the hosts have different numbers of ranks, {counts}"
+    return hosts, next(filter(None, obstacles), None)
 
 
 def _obstacle(model: nn.Module, optimizer: Optimizer) -> str | None:
-    if saved_by_ranks(optimizer.param_groups[0]):
-        return SAVED_BY_RANKS
-    if left_alone(model):
+    if isinstance(ddp := getattr(model, "_orig_mod", model), DistributedDataParallel):
+        if ddp.process_group.size() != dist.get_world_size():
+            return "DDP has a process group of its own"
+        if ddp._join_config.enable:
+            return JOIN
+    if left_alone(bare(model)):
         return "each rank has a part of the model for itself"
     if needs_closure(optimizer):
         return f"{type(optimizer).__name__} steps by each rank's own loss"

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt.integrations.inside.ddp.silence import refuse_join
+from decent_opt.integrations.inside.ddp.host_choice import JOIN, refuse
+from decent_opt.rounds.checksums import checksums
+from decent_opt.rounds.local_step import is_state_probe
+from decent_opt.rounds.untraced import untraced
+from decent_opt.rounds.worker import Rounds
+
+FIRST_STEPS, EVERY = 3, 100  # more than one at first: a run often begins with a learning rate of 0
 
 
 def average_inside(ddp: DistributedDataParallel, inside: dist.ProcessGroup) -> None:
@@ -16,7 +23,6 @@ def average_inside(ddp: DistributedDataParallel, inside: dist.ProcessGroup) -> N
     # The reducer's group alone: a DDP whose own is not the world cannot be copied.
     ddp.reducer._update_process_group(inside)
     ddp.broadcast_buffers = False
-    refuse_join(ddp)
 
 
 def settle_buckets(ddp: Any) -> None:
@@ -38,10 +44,38 @@ def settle_buckets(ddp: Any) -> None:
     ddp.reducer._rebuild_buckets()
 
 
-def misses_gradients(ddp: DistributedDataParallel) -> bool:
-    """Has the last backward pass left out parameters that DDP waits for? Its next forward pass would raise."""
-    try:
-        ddp.reducer._check_reducer_finalized()
-    except RuntimeError:
-        return True
-    return False
+class DriftGuard:
+    """Raises on every rank if the ranks of any host differ in parameters or gradients, and refuses DDP's `join`.
+
+    They compare checksums before the first steps, again when a parameter is trained for the first time (DDP averages
+    only those that were trained when it was made), and then seldom, since it waits for the accelerator and all hosts.
+    """
+
+    def __init__(self, ddp: DistributedDataParallel, rounds: Rounds) -> None:
+        self._ddp, self._rounds = ddp, rounds
+        self._seen, self._steps = set[int](), 0
+        ddp.join_hook = partial(_refuse_join, rounds.config.host_size)  # type: ignore[method-assign]
+
+    @untraced
+    def before_step(self) -> None:
+        """Collective, but for a step that only makes state."""
+        if is_state_probe(self._rounds.optimizer, None):
+            return
+        trained = {name: p for name, p in self._ddp.module.named_parameters() if p.requires_grad}
+        self._steps = self._steps + 1 if self._seen.issuperset(map(id, trained.values())) else 0
+        self._seen.update(map(id, trained.values()))
+        if self._steps >= FIRST_STEPS and self._steps % EVERY:
+            return
+        self._ddp.reducer._check_reducer_finalized()  # DDP's own error about unused parameters says more than ours
+        trained |= {f"the gradient of {name}": p.grad for name, p in trained.items() if p.grad is not None}
+        own = checksums({name: tensor.detach() for name, tensor in trained.items()})
+        across, inside = self._rounds.transports
+        first, *others = cast("list[dict[str, int]]", inside.gather(own))
+        differ = (name for other in others for name in first | other if first.get(name) != other.get(name))
+        for name in filter(None, across.gather(next(differ, None))):
+            causes = "unfrozen after DDP was made, computed without DDP, or changed or loaded by each rank"
+            refuse(self._rounds.config.host_size, f"the ranks of a host differ in {name} ({causes})")
+
+
+def _refuse_join(size: object, **_: object) -> None:
+    refuse(size, JOIN)

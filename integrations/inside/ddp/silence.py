@@ -18,16 +18,11 @@ def silence(ddp: DistributedDataParallel) -> None:
         # A static graph queues one delayed all-reduce in its first backward pass, without asking the switches above,
         # and fails on the reducer that they kept from preparing it. Say that it is queued already.
         ddp._static_graph_delay_allreduce_enqueued = True
-    refuse_join(ddp)
+    ddp.join_hook = _no_join  # type: ignore[method-assign]
     if ddp.gradient_as_bucket_view and ddp.mixed_precision is None:
         # Gradients become views of the buckets in a synchronised backward pass only. The buckets would stay beside
         # them, as large as the model, for somebody who has set this because memory is short.
         ddp.reducer, ddp.logger = NoReducer(), None  # type: ignore[assignment]
-
-
-def refuse_join(ddp: DistributedDataParallel) -> None:
-    """DDP's `join` raises from here on."""
-    ddp.join_hook = _no_join  # type: ignore[method-assign]
 
 
 class NoReducer:

@@ -49,14 +49,12 @@ class TrainerSide:
     Attributes:
         config: where the options come from.
         metrics: the numbers of the rounds that are logged.
-        when_begun: called before the first step, when it is known who the workers are.
     """
 
     def __init__(self, trainer: Trainer) -> None:
         self.trainer = trainer
         self.config: Source = None
         self.metrics = RoundMetrics()
-        self.when_begun: Callable[[], None] = lambda: None
         self.resumed_from: str | None = None
         self._made: Decentralized | None = None
         self._workers: Workers | None = None
@@ -154,14 +152,13 @@ class TrainerSide:
                     f"create_optimizer: {type(trainer).__name__} has to return what super().create_optimizer() "
                     "returns, got another; use optimizers= or optimizer_cls_and_kwargs= for an optimizer of your own"
                 )
-            if self._workers is not None and self._workers.optimizer is self.mixing:
+            if self._workers is not None and self._workers.hosts and self._workers.optimizer is self.mixing:
                 self._workers.take(trainer.model_wrapped)
-            else:  # one of ours that a subclass has made
+            else:
                 decentralize(trainer.model_wrapped, self.mixing)
             if self.resumed_from is not None:
                 self._load_part(self.resumed_from)
         self.resumed_from = None
-        self.when_begun()
         if self._shown is not None:  # a training that broke off
             self._shown.close()
             self._shown = None

@@ -60,11 +60,9 @@ def _prepare(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair]) -> A
         given = (model, optimizer, *(rest if optimizer is pairs[-1][1] else ()))
         ready |= zip(map(id, given), prepare(accelerator, *given), strict=True)
         engine = ready[id(model)]
-        mixing = engine if hasattr(engine, "decent") else decentralized(ready[id(optimizer)])
-        will_meet(mixing)
-    rounds = getattr(mixing, "decent", mixing).rounds
+        will_meet(engine if hasattr(engine, "decent") else decentralized(ready[id(optimizer)]))
     names = [f"{type(getattr(m, 'module', m)).__name__} with {type(o).__name__}" for m, o in pairs]
-    tell_replaced(" and ".join(names), accelerator.num_processes, [type(item).__name__ for item in alone], rounds)
+    tell_replaced(" and ".join(names), accelerator.num_processes, [type(item).__name__ for item in alone])
     result = tuple(ready[id(item)] for item in objects)
     return result if len(result) > 1 else result[0]
 

@@ -8,32 +8,27 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from contextlib import closing
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from decent_opt.checkpoint.given import to_all
-from decent_opt.communication import Hosts
-from decent_opt.config import DecentConfig
+from decent_opt.config import resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.ddp import GossipState, gossip_hook, silence
-from decent_opt.integrations.inside.ddp.host_choice import DIFFERENT, choose_hosts, note_hosts, tell_or_refuse
-from decent_opt.integrations.inside.ddp.inside_host import average_inside
+from decent_opt.integrations.inside.ddp.host_choice import choose_hosts, suggest_hosts
+from decent_opt.integrations.inside.ddp.inside_host import DriftGuard, average_inside
 from decent_opt.integrations.inside.unchanged.advice import engines, lines_to_add
 from decent_opt.integrations.inside.unchanged.meeting import will_meet
 from decent_opt.integrations.inside.unchanged.telling import replaced, tell, tell_replaced, workers
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 from decent_opt.rounds import clipping
-from decent_opt.rounds.checksums import checksums
 from decent_opt.rounds.local_step import needs_closure
 
 _models: WeakSet[DistributedDataParallel] = WeakSet()
@@ -60,22 +55,20 @@ def watch_loops() -> None:
 class InPlace(GossipState):
     """`GossipState` for any DDP model: after the warm-up it is silenced, so that it sends no map of used parameters.
 
-    Where the workers are hosts, it goes on to average gradients inside each.
+    With `host_size` it goes on to average gradients inside each host.
     """
 
     def __init__(self, optimizer: Optimizer, model: DistributedDataParallel) -> None:
         self.model = model
-        self._hosts = choose_hosts(model.module, optimizer, None, _obstacle(model))
-        if self._hosts is not None and _differ_inside(self._hosts, model):
-            tell_or_refuse(DecentConfig.load(), DIFFERENT)
-            self._hosts = None
-        note_hosts(optimizer, self._hosts)
+        self._hosts, options = choose_hosts(model, optimizer, getattr(resolve(None, {}), "host_size", None))
         maps, model.find_unused_parameters = model.find_unused_parameters, False  # GossipState alone could not have it
         try:
-            super().__init__(optimizer, ddp=model)
+            super().__init__(optimizer, ddp=model, **options)
         finally:
             model.find_unused_parameters = maps
         model.register_comm_hook(self, gossip_hook)
+        self._guard = None if self._hosts is None else DriftGuard(model, self.rounds)
+        suggest_hosts(model, self.rounds)
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """A closure is called here: the gradients have to be there when the second moment is corrected."""
@@ -84,6 +77,8 @@ class InPlace(GossipState):
             with torch.enable_grad():
                 loss = closure()
             args, kwargs = (args[0], lambda: loss), {}
+        if self._guard is not None:
+            self._guard.before_step()
         super()._before_step(optimizer, args, kwargs)
         return args, kwargs
 
@@ -102,23 +97,6 @@ class InPlace(GossipState):
     def consensus_(self) -> None:
         """All workers take their average; collective."""
         self.rounds.consensus_()
-
-
-def _obstacle(model: DistributedDataParallel) -> str | None:
-    """What speaks against hosts as workers, after DDP's own first step."""
-    if model.process_group.size() != workers():
-        return "DDP has a process group of its own"
-    if model._join_config.enable:
-        return "join() lets ranks take different numbers of steps"
-    return None
-
-
-def _differ_inside(hosts: Hosts, model: DistributedDataParallel) -> bool:
-    """Has the first step left the ranks of any host with different parameters? Collective."""
-    own = checksums({name: p.detach() for name, p in model.named_parameters() if p.requires_grad})
-    with closing(to_all(None)) as world:
-        found = world.gather(own)
-        return any(world.gather(any(found[rank] != own for rank in dist.get_process_group_ranks(hosts.inside))))
 
 
 def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
@@ -166,9 +144,9 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
 
 def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     if (model := _in_first_step.pop(optimizer, None)) is not None:
-        will_meet(state := InPlace(optimizer, model))
+        will_meet(InPlace(optimizer, model))
         names = f"{type(model.module).__name__} with {type(optimizer).__name__}"
-        tell_replaced(names, workers(), [], state.rounds)
+        tell_replaced(names, workers(), [])
 
 
 def _check(model: DistributedDataParallel, optimizer: Optimizer) -> None:

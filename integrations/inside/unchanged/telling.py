@@ -9,8 +9,6 @@ import torch.distributed as dist
 
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import has_exchange_options
-from decent_opt.rounds.hyperparameters import HOST_SIZE
-from decent_opt.rounds.worker import Rounds
 
 replaced: list[str] = []  # what trains by gossip in this process
 
@@ -28,18 +26,14 @@ def tell(sentence: str) -> None:
         print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
 
 
-def tell_replaced(what: str, among: int, left_alone: list[str], rounds: Rounds) -> None:
+def tell_replaced(what: str, among: int, left_alone: list[str]) -> None:
     """Say what trains by gossip from here on, how, and what was found besides."""
     replaced.append(what)
     if among == 1:
         tell(f"{what} trains as ever, since there is one worker; torchrun --nproc-per-node 4 starts four")
         return
     rest = f"; left alone: {', '.join(left_alone)}" if left_alone else ""
-    size = rounds.group.get(HOST_SIZE)
-    if size == among:
-        tell(f"{what} trains by DDP as ever, since host_size={size} makes all ranks one worker")
-        return
-    who = f"{among // size} hosts of {size} ranks" if size else f"{among} workers"
+    who = f"{among} workers" if DecentConfig.load().host_size in (None, 1) else f"the hosts of {among} ranks"
     tell(f"{what}: {who} exchange {_how()} in place of the all-reduce of gradients{rest}")
 
 

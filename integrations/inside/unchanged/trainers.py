@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 
 from decent_opt.integrations.inside.unchanged.after_import import after_import
-from decent_opt.integrations.inside.unchanged.telling import replaced, tell_replaced
+from decent_opt.integrations.inside.unchanged.telling import tell_replaced
 
 
 def watch_trainers() -> None:
@@ -40,10 +40,7 @@ def _with_gossip(trainer: type) -> type:
             accelerator: Any = self.accelerator
             if hasattr(type(accelerator).prepare, "plain"):
                 accelerator.prepare = type(accelerator).prepare.plain.__get__(accelerator)
-            replaced.append(trainer.__name__)
-            self.decent.when_begun = lambda: tell_replaced(
-                trainer.__name__, self.args.world_size, [], self.decent.rounds
-            )
+            tell_replaced(trainer.__name__, self.args.world_size, [])
 
     names = {"__module__": trainer.__module__, "__qualname__": trainer.__qualname__, "__doc__": trainer.__doc__}
     return type(trainer.__name__, (Unchanged, trainer), names)

@@ -15,6 +15,7 @@ def main(output, *flags):
     points = torch.randn(128, 6)
     data = TensorDataset(points, (points[:, :1] > 0).float())
     model = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))
+    model[0].requires_grad_("unfreeze" not in flags)
     ddp = DDP(model, find_unused_parameters="unused" in flags, gradient_as_bucket_view="views" in flags)
     optimizer = torch.optim.AdamW(ddp.parameters(), lr=0.02)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
@@ -26,6 +27,8 @@ def main(output, *flags):
     lengths = []
     for epoch in range(2):
         sampler.set_epoch(epoch)
+        if epoch:
+            model.requires_grad_(True)
         for number, (x, y) in enumerate(loader):
             ddp.require_backward_grad_sync = number % 2 == 1 or "accumulate" not in flags
 

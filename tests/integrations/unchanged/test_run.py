@@ -157,23 +157,35 @@ def test_a_plain_loop(ranks: RankPool, tmp_path: Path, flag: str) -> None:
         torch.testing.assert_close(tensor, second[name], rtol=0, atol=0)
 
 
+AUTO = {"host_size": "auto"}
+
+
 def run_on_nodes(rank: int, config: dict[str, Any], *args: Any) -> str:
     """As under two torchruns of two ranks each; what was told."""
     with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 2), DECENT_OPT_CONFIG=json.dumps(config)):
         return run(rank, *args)[1]
 
 
-@pytest.mark.parametrize("config", [{}, {"warmup_steps": 2}, {"host_size": 2, "period": 2}], ids=str)
+@pytest.mark.parametrize("config", [AUTO, {**AUTO, "warmup_steps": 2}, {"host_size": 2, "period": 2}], ids=str)
 def test_a_plain_loop_on_hosts_equals_one_by_hand(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
     told, *_ = ranks.run(run_on_nodes, 4, (config, "on_hosts.py", [], str(tmp_path)))
-    assert "Sequential with AdamW: 2 hosts of 2 ranks exchange" in told
+    assert "Sequential with AdamW: the hosts of 4 ranks exchange" in told
 
 
-@pytest.mark.parametrize(("config", "who"), [({}, "2 hosts of 2 ranks"), ({"host_size": 1}, "4 workers")], ids=str)
-def test_a_plain_loop_resumes_with_its_workers(ranks: RankPool, tmp_path: Path, config: Any, who: str) -> None:
-    for given, more in ((config, []), ({}, ["resume"])):
+def test_late_unfreezing_is_refused_with_hosts_only(ranks: RankPool, tmp_path: Path) -> None:
+    script = "loop.py", [str(tmp_path), "unfreeze"], str(tmp_path)
+    assert "allowed is" not in "".join(ranks.run(run_on_nodes, 4, ({}, *script)))
+    for told in ranks.run(run_on_nodes, 4, (AUTO, *script)):
+        assert "host_size: allowed is None or 1 where the ranks of a host differ in the gradient of 0.weight" in told
+
+
+@pytest.mark.parametrize(("before", "after"), [(AUTO, AUTO), ({}, AUTO), (AUTO, {})], ids=str)
+def test_a_plain_loop_resumes_with_any_workers(ranks: RankPool, tmp_path: Path, before: Any, after: Any) -> None:
+    for given, more in ((before, []), (after, ["resume"])):
+        who = "the hosts of 4 ranks" if given else "4 workers"
         flags = [str(tmp_path), "accumulate", "unused", "views", *more]
-        assert f"{who} exchange" in ranks.run(run_on_nodes, 4, (given, "loop.py", flags, str(tmp_path)))[0]
+        told = ranks.run(run_on_nodes, 4, (given, "loop.py", flags, str(tmp_path)))[0]
+        assert f"{who} exchange" in told and "allowed is" not in told
         first, *others = (torch.load(tmp_path / f"{rank}.pt") for rank in range(4))
         torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
 
@@ -182,8 +194,8 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
     text = write_text(tmp_path)
     model = write_language_model(tmp_path / "model", text, tmp_path / "cache")
     flags = ["--model_name_or_path", model, "--train_file", text, "--output_dir", str(tmp_path / "out"), *TRAINER]
-    told, *_ = ranks.run(run_on_nodes, 4, ({}, "clm.py", flags, str(tmp_path)))
-    assert "Trainer: 2 hosts of 2 ranks exchange a bit per parameter" in told
+    told, *_ = ranks.run(run_on_nodes, 4, (AUTO, "clm.py", flags, str(tmp_path)))
+    assert "Trainer: the hosts of 4 ranks exchange a bit per parameter" in told
 
 
 @pytest.mark.parametrize(
