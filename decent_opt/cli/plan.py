@@ -81,7 +81,7 @@ def plan(
     pretrained: Annotated[bool, typer.Option("--pretrained", help="The model is fine-tuned.")] = False,
     trainer: Annotated[
         bool,
-        typer.Option("--trainer", help="Only what the Trainer, Accelerate and decent_opt.run do: a GPU is a worker."),
+        typer.Option("--trainer", help="Only what the Trainer, Accelerate and decent_opt.run do."),
     ] = False,
     row: Annotated[str, typer.Option(help="The row that --write takes.")] = "1",
     write: Annotated[

@@ -29,8 +29,8 @@ WORKERS = {
 }
 INSIDE = {"ranks": "", "hosts": ", DDP inside", "shards": ", sharded"}
 TRAINER = """\
-That takes a training loop of your own. With the Hugging Face Trainer, Accelerate and decent_opt.run each GPU is a
-worker: `decent-opt plan --trainer` says what to do there."""
+That takes a training loop of your own. With the Hugging Face Trainer, Accelerate and decent_opt.run
+`decent-opt plan --trainer` says what to do."""
 TRIAL = 10  # the whole run over the part of it that methods are compared on
 
 
@@ -53,7 +53,7 @@ def show(rows: Sequence[Row], job: Job | None = None, memory: float = math.inf) 
         f"beyond {FAR:g} a loss is a guess, and `to loss` a range.\n"
     )
     typer.echo(answer(rows))
-    if rows[0].method.options and rows[0].method.mixes != "ranks":
+    if rows[0].method.options and rows[0].method.mixes != "ranks" and "host_size" not in rows[0].method.options:
         typer.echo(TRAINER)
     if job is not None and (advice := comparison(rows[0], job)):
         typer.echo(advice)
@@ -110,9 +110,10 @@ def answer(rows: Sequence[Row]) -> str:
         why = "what would be sooner does not fit into a GPU" if no_room else "nothing else is worth the trouble here"
         return f"Take plain DDP{inside * (best.method.name == SHARDED_DDP)}: {why}."
     ours = "decent-opt, " if best.method.options else ""
+    who = " between hosts, with `host_size`" if "host_size" in best.method.options else WORKERS[best.method.mixes]
     guess = "perhaps " if best.between else ""
     return (
-        f"Take {ours}{best.method.name}{WORKERS[best.method.mixes]}: "
+        f"Take {ours}{best.method.name}{who}: "
         f"it reaches plain DDP's loss {guess}{rounded(1 / best.to_loss)} times sooner."
     )
 

@@ -7,7 +7,7 @@ best of each. Formulas and constants: `time`; memory: `memory`; losses: `evidenc
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, SPARSE_EXCHANGE
@@ -107,12 +107,21 @@ def methods(job: Job, sign_codec: float = SIGN_CODEC) -> list[Method]:
     found = [*ddp(job), *gradients(job, sign_codec)]
     if job.trainer:  # it takes no hook of DDP's
         found = [method for method in found if method.key == "ddp"]
-    for mixes in ("ranks", "hosts", "shards") if job.gpus_per_host > 1 and not job.trainer else ("ranks",):
+    for mixes in ("ranks", "hosts", "shards") if job.gpus_per_host > 1 else ("ranks",):
         found += signs(job, mixes, sign_codec)
         if mixes != "hosts":  # where a host's ranks hold copies, rounds of parameters wait
             found += hidden_parameters(job, mixes)
         found += parameters(job, mixes)
-    return found
+    return list(_for_trainer(found)) if job.trainer else found
+
+
+def _for_trainer(found: list[Method]) -> Iterator[Method]:
+    """A Trainer mixes no shards. It has hosts as workers by `host_size`, which needs an optimizer of torch."""
+    for method in found:
+        if method.mixes == "ranks" or not method.options:
+            yield method
+        elif method.mixes == "hosts" and not method.name.startswith("LocalAdamW"):
+            yield replace(method, options={**method.options, "host_size": "auto"})
 
 
 def ddp(job: Job) -> Iterator[Method]:

@@ -77,17 +77,18 @@ def test_the_manual_shows_what_its_command_prints() -> None:
 
 @pytest.mark.parametrize("parameters", ["1B", "7B"])
 def test_a_trainers_user_is_told_what_a_trainer_can_do(parameters: str, tmp_path: Path) -> None:
-    """There each GPU is a worker, and holds the whole model."""
+    """There each GPU holds the whole model, and hosts are workers by `host_size`."""
     job = {**HOSTS, "parameters": parameters, "bandwidth": "1gbit", "workers": None}
     loop = planned(**job).output
     assert " between hosts, with " in loop and "plan --trainer" in loop
     rows = json.loads(planned("--trainer", "--json", **job).stdout)["rows"]
-    assert all(row["workers"] == "gpus" for row in rows if row["config"])
+    assert all((row["workers"] == "hosts") == ("host_size" in row["config"]) for row in rows if row["config"])
+    assert all(row["workers"] == "gpus" for row in rows if "LocalAdamW" in row["method"])
     assert any("FSDP2" in row["method"] for row in rows) == (parameters == "7B")
     result = planned("--trainer", f"--write={tmp_path / 'run.yaml'}", **job).output
     if parameters == "1B":
-        assert "Take decent-opt, " in result and "between hosts" not in result and "--decent_opt " in result
-        assert DecentConfig.load(tmp_path / "run.yaml").shard_group_size is None
+        assert "Take decent-opt, " in result and "loop of your own" not in result and "--decent_opt " in result
+        assert DecentConfig.load(tmp_path / "run.yaml").host_size == "auto"
     else:
         assert "what would fit: a loop of your own, with the model in shards" in result
         assert "Take plain DDP, with the model in shards" in result and "does not fit into a GPU" in result
