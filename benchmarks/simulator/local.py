@@ -26,12 +26,13 @@ class Workers:
     def step(self, G: Tensor, lr: float) -> None:
         self.t, self.lr = self.t + 1, lr
         G /= self.norms(G).clamp(min=1)
+        self.before_step(G)
         self.m.lerp_(G, 1 - B1)
         if self.optimizer == "sgd":
             self.X.sub_(self.m, alpha=lr / (1 - B1))
         else:
             self.a.mul_(B2).addcmul_(G, G, value=1 - B2)
-            self.root = self.second_moments().sqrt_().add_(1e-8)
+            self.root = (self.a / (1 - B2**self.t)).sqrt_().add_(1e-8)
             move = (self.m / self.root).div_(1 - B1**self.t)
             if self.optimizer == "muon":
                 moves, ahead = tensors(move), tensors(G.lerp(self.m, B1))
@@ -43,8 +44,8 @@ class Workers:
     def norms(self, G: Tensor) -> Tensor:
         return G.norm(dim=1, keepdim=True)
 
-    def second_moments(self) -> Tensor:
-        return self.a / (1 - B2**self.t)
+    def before_step(self, G: Tensor) -> None:
+        """With the gradients that it will take."""
 
     def exchange(self) -> None:
         """After each step."""

@@ -10,15 +10,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from benchmarks.simulator.local import B2, Workers
+from benchmarks.simulator.local import B1, B2, Workers
 from benchmarks.simulator.task import HIDDEN, SIZES
 from decent_opt.compression import ArgMax, Key, Layout
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, SPARSE_EXCHANGE
-from decent_opt.gossip.common_moment import EVERY, OptimizerInfo, OwnedMoment, span, turns_since
-from decent_opt.rounds.clipping import DOUBT, SPIKE
+from decent_opt.gossip.common_moment import span
+from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
 from decent_opt.rounds.common import MOST_GAIN, WAITING_ROUNDS
-from decent_opt.rounds.common_moment import FLOOR
-from decent_opt.rounds.first_moment import FIRST_STEPS
+from decent_opt.rounds.first_moment import MOST
+from decent_opt.rounds.mean_square import prepare_, weights
 from decent_opt.topology import make_topology
 
 CHUNK = 256
@@ -62,13 +62,12 @@ class Sparse(Workers):
             self.mix(*self.late.pop())
         part = self.parts[(self.t - 1) % self.period]
         q, bits = self.compressed(self.X[:, part] - self.C[part])
-        mean = q.mean(dim=0)
-        self.s[part] += self.outer_rate * mean
+        self.s[part] += self.outer_rate * q.mean(dim=0)
         b = self.s[part].clone() if self.n == 2 else self.gain * self.compressed(self.s[None, part])[0][0]
         self.s[part] -= b
         self.C[part] += b
         self.late.append((part, b - q))
-        self.bits += 2 * (1 - 1 / self.n) * (bits + self.send_moments(part, mean)) / len(self.C)
+        self.bits += 2 * (1 - 1 / self.n) * (bits + self.send_moments(part)) / len(self.C)
         if self.t <= WAITING_ROUNDS:
             self.mix(*self.late.pop())
 
@@ -79,7 +78,7 @@ class Sparse(Workers):
             argmax.decode_add_(q, layout, argmax.compress(d), 1.0, Key())
         return Q, 8 * argmax.nbytes(layout, D.dtype)
 
-    def send_moments(self, part: slice, mean: Tensor) -> int:
+    def send_moments(self, part: slice) -> int:
         """Return the bits that they add to a message."""
         return 0
 
@@ -100,8 +99,6 @@ class Common(Sparse):
 
     def __init__(self, *args: Any, period: int = 1) -> None:
         super().__init__(*args, period=period, outer_rate=1.0)
-        self.v = torch.zeros_like(self.C)
-        self.owned = {part.start: OwnedMoment(part.stop - part.start, self.C.device) for part in self.parts}
         self.heard: list[tuple[Tensor, Tensor]] = []
         self.of_adam = [self.optimizer == "adamw" or i not in HIDDEN for i in range(len(SIZES))]
         pulls = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] * torch.tensor(self.of_adam)
@@ -119,26 +116,24 @@ class Common(Sparse):
         self.norm = norm
         return norm[:, None]
 
-    def second_moments(self) -> Tensor:
-        floor = FLOOR / self.n if self.t - 1 > EVERY * self.period / 4 else 1.0
-        return (self.a * (floor / (1 - B2**self.t))).clamp_(min=self.v)
+    def before_step(self, G: Tensor) -> None:
+        if self.t > 1:
+            pull = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] / self.period
+            rows = ([row for piece in whole.split(SIZES, dim=1) for row in piece] for whole in (self.a, self.m, G))
+            prepare_(*rows, weights(self.n, self.t - 1, (B1, B2), pull, G.dtype), None)
 
-    def send_moments(self, part: slice, mean: Tensor) -> int:
+    def send_moments(self, part: slice) -> int:
         if self.heard:
-            Tensor.copy_(*self.heard.pop())
-        turn = (self.t - 1) // self.period
-        some, since = span(turn, len(mean)), turns_since(turn) * self.period
-        v = self.v[part][some]
-        info = OptimizerInfo([(len(mean), self.lr)], some, [(len(v), max(since, self.t), since)], v, B2)
-        self.owned[part.start].add_moves_(mean, info)
-        if len(v):
-            squares = self.a[:, part][:, some].mean(dim=0) / (1 - B2**self.t)
-            v.copy_(self.root[0, part][some] ** 2)  # as the owner has it
-            self.heard.append((v, self.owned[part.start].update(squares, info, self.n)))
-        return 8 * len(v)
+            Tensor.add_(*self.heard.pop(), alpha=B2).clamp_(min=0)
+        v = self.a[:, part][:, span((self.t - 1) // self.period, part.stop - part.start)]
+        if self.t <= WAITING_ROUNDS:
+            v.copy_(v.mean(dim=0))
+        else:
+            self.heard.append((v, v.mean(dim=0) - v))
+        return 8 * v.shape[1]
 
     def mix(self, part: slice, late: Tensor) -> None:
         super().mix(part, late)
-        if self.t > FIRST_STEPS:
-            apart = late.div_(self.lr * self.period).clamp_(-(self.n**0.5), self.n**0.5)
-            self.m[:, part].addcmul_(apart.mul_(self.pull[part]), self.root[:, part], value=-1)
+        apart = late.div_(self.lr * self.period).clamp_(-(self.n**0.5), self.n**0.5)
+        pull = self.pull[part].clamp(max=MOST * (1 - B1**self.t))
+        self.m[:, part].addcmul_(apart.mul_(pull), self.root[:, part], value=-1)

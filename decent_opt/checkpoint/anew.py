@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from decent_opt.rounds.own_state import COPY, CORRECTION, HEARD, IDLE, NORM, OWED, PLACES, PULL, REMAINDER, SQUARES
+from decent_opt.rounds.own_state import COPY, CORRECTION, IDLE, MOMENTS, NORM, OWED, PLACES, PULL, REMAINDER, RETIRED
 
-OF_ONE_RUN = frozenset([COPY, PULL, CORRECTION, OWED, PLACES, HEARD, IDLE, NORM])
+OF_ONE_RUN = RETIRED | {COPY, PULL, CORRECTION, OWED, PLACES, MOMENTS, IDLE, NORM}
 """Entries that only fit the others' of the same run."""
 
-OF_ONE_WORKER = OF_ONE_RUN | {REMAINDER, SQUARES}
+OF_ONE_WORKER = OF_ONE_RUN | {REMAINDER}
 """The same, and what a worker keeps more exactly than an average is needed."""
 
 

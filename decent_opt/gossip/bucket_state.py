@@ -55,6 +55,10 @@ class BucketState:
         """What the compressor writes into a message; in a round about a common model more may follow."""
         return payload(message)[: self.compressor.nbytes(self.layout, self.bucket.wide)]
 
+    def appended(self, message: Tensor) -> Tensor:
+        """What follows."""
+        return payload(message)[self.compressor.nbytes(self.layout, self.bucket.wide) :]
+
 
 def cut(mixables: Sequence[Mixable], bucket_bytes: int, turn: Turn = ALL) -> list[BucketState]:
     """Cut the parameters into buckets: those of one compressor together, small ones last.

@@ -26,7 +26,7 @@ from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.compressed import CompressedGossip
 from decent_opt.gossip.exchange import Mixing
-from decent_opt.gossip.host_copy import HostCopy, host_buffer, taken_over, to_device, wait_for_copies
+from decent_opt.gossip.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
 from decent_opt.gossip.message import address, flag_idle
 from decent_opt.gossip.momentum_pull import FirstMoments, pull_
 from decent_opt.gossip.owners import BucketOwners
@@ -43,12 +43,8 @@ class SecondMoments(Protocol):
         """Fill `out` with this worker's message about a bucket."""
         ...
 
-    def info(self, state: BucketState, turn: int) -> common_moment.OptimizerInfo:
-        """What the owner of a bucket needs to know of its own optimizer."""
-        ...
-
-    def receive(self, state: BucketState, turn: int, v: Tensor) -> None:
-        """Replace the second moments of the elements that this turn was about by the common ones."""
+    def receive(self, state: BucketState, turn: int, sent: Tensor, mean: Tensor, since: int) -> None:
+        """Put the workers' mean in the place of what this one has sent `since` steps ago."""
         ...
 
 
@@ -65,11 +61,11 @@ class CommonGossip(CompressedGossip):
 
     Attributes:
         first_moments: Adam's, which are pulled to their mean; None: they are left alone.
-        second_moments: Adam's, which are to be the same on all workers; None: there are none.
+        second_moments: Adam's, which are averaged now and then; None: there are none.
         parts: the number of rounds in which all of the model is exchanged once.
         late: late_k of the last round, as the messages that it consists of, by bucket. If other parameters are mixed
             now, a bucket's is left out: it stays in x_k - C, and so in the next message.
-        received_moments: (bucket, v) from the owners in the last round; the caller passes them to `second_moments`.
+        received_moments: of the last round: (bucket, what this worker has sent, the answer), for `average_moments`.
     """
 
     first_moments: FirstMoments | None = None
@@ -85,7 +81,7 @@ class CommonGossip(CompressedGossip):
         self._sent = list[tuple[BucketState, Tensor, HostCopy]]()  # (bucket, q_k, its copy for the host)
         self._means = list[Tensor]()
         self.late = dict[object, list[Term]]()
-        self.received_moments = list[tuple[BucketState, Tensor]]()
+        self.received_moments = list[tuple[BucketState, Tensor, Tensor]]()
         self._asked = -1  # the round for which the optimizer was asked
         self._idle = set[int]()  # places of the buckets in which this worker has left out a parameter
 
@@ -99,16 +95,15 @@ class CommonGossip(CompressedGossip):
         return self._round if self._sent or self._absorbing is not None else None
 
     def forget(self) -> None:
-        """Forget what is late, the residuals and the second moments, those of owned buckets and received ones."""
+        """Forget what is late, the residuals and the second moments that were received."""
         self.late = {}
         self.owners.residuals.clear()
-        self.owners.moments.clear()
         self.owners.idle.clear()
         self.received_moments.clear()
         self._asked = -1
 
     def run_in_thread(self, states: Sequence[BucketState], round: int, gamma: float) -> bool:
-        self._ask_optimizer(states, round)  # not in the thread, while which a scheduler may change learning rates
+        self._ask_optimizer(states, round)  # not in the thread, while which the next step may begin
         return super().run_in_thread(states, round, gamma)
 
     def send(self, states: Sequence[BucketState], round: int, gamma: float = 0.0) -> Mixing:
@@ -120,17 +115,10 @@ class CommonGossip(CompressedGossip):
         return super().send(states, round)
 
     def _ask_optimizer(self, states: Sequence[BucketState], round: int) -> None:
-        """Note where this worker was idle, and what second moments need for the buckets that it owns."""
+        """Note where this worker was idle."""
         self._asked = round
         if self.first_moments is not None:
             self._idle = {state.place for state in states if self.first_moments.is_idle(state)}
-        if (moments := self.second_moments) is None:
-            return
-        for state in self.owners.own(states):
-            self.owners.infos[state.place] = moments.info(state, round // self.parts)
-            owned, numel = self.owners.moments.get(state.place), state.bucket.numel
-            if owned is None or owned.rows.shape[1] != numel:
-                self.owners.moments[state.place] = common_moment.OwnedMoment(numel, state.bucket.device)
 
     def mix_parameters(self, states: Sequence[BucketState]) -> None:
         """x_k <- x_k + late_k alone, for an exact average that may be undone."""
@@ -184,12 +172,18 @@ class CommonGossip(CompressedGossip):
             if (device := state.bucket.device).type != "cpu":
                 wait_for_copies(device)
                 self._absorb(state, message, mean)
-            if self.second_moments is not None and (length := self._moment_bytes(state)):
-                own = self.owners.sent_moments.get(state.place)  # the owner itself has it without rounding
-                v = common_moment.decode(mean[-length:]) if own is None else taken_over(own)
-                self.received_moments.append((state, v))
+            if self._moment_bytes(state):
+                self.received_moments.append((state, state.appended(message), state.appended(mean)))
         self._sent = []
         return mixing
+
+    def average_moments(self, turn: int, since: int) -> None:
+        """Hand `received_moments` to the optimizer, before the next round writes over them."""
+        received, self.received_moments = self.received_moments, []
+        for state, *messages in received if self.second_moments is not None else ():
+            sent, answer = map(common_moment.decode, messages)
+            mean = answer.lerp_(sent, 0.5) if self.owners.in_pair else answer
+            self.second_moments.receive(state, turn, sent, mean, since)  # type: ignore[union-attr]
 
     def _moment_bytes(self, state: BucketState) -> int:
         """Bytes about second moments at the end of a message about a bucket."""

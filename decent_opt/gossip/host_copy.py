@@ -61,10 +61,3 @@ def wait_for_copies(device: torch.device) -> None:
     """Have the device finish the copies before it begins what it is given from here on; the host does not wait."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).wait_stream(copies(device))
-
-
-def taken_over(tensor: Tensor) -> Tensor:
-    """One that was made while `copying`: its memory is not used again before this thread's stream is done with it."""
-    if tensor.device.type == "cuda":
-        tensor.record_stream(torch.cuda.current_stream(tensor.device))
-    return tensor

@@ -24,7 +24,7 @@ from decent_opt.native import calls as native
 from decent_opt.topology import Peers
 
 HEADER_BYTES = 40
-_MAGIC = 0x4445434E54_03  # "DECNT", version 3 of what is sent
+_MAGIC = 0x4445434E54_04  # "DECNT", version 4 of what is sent
 _EMPTY = _MAGIC + (1 << 48)
 _COMPARES = _MAGIC + (2 << 48)
 _IDLE = 4 << 48

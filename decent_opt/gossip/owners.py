@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import reduce
 
 import torch
 from torch import Tensor
@@ -22,7 +21,6 @@ from decent_opt.communication import Pending, Traffic, Transport
 from decent_opt.compression import Compressor, Key, Sign
 from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
-from decent_opt.gossip.common_moment import OptimizerInfo, OwnedMoment
 from decent_opt.gossip.host_copy import copying
 from decent_opt.gossip.message import check, flag_idle, is_empty, is_idle, say_the_same, seal, stamp
 from decent_opt.gossip.passes import SignPasses
@@ -40,19 +38,15 @@ class BucketOwners:
         residuals: of the buckets that this worker owns: place of the bucket -> s, (numel,); 0 if it is missing.
         rate: the outer rate.
         gain: of signs that this worker sends as an owner.
-        moments, infos: place of an owned bucket -> its second moments, and what the optimizer knows about them. Both
-            are set before a round that is to send second moments.
-        sent_moments: place of an owned bucket -> the second moments that were sent in the last round.
         empty_from: workers whose values in this worker's buckets were not finite in the last round.
         idle: places of all buckets in which a worker had not stepped every parameter before the last round.
     """
 
     def __init__(self, transport: Transport, key: Callable[[int, BucketState], Key]) -> None:
         self._transport, self._key, self.empty_from, self._equal = transport, key, list[int](), list[bool]()
-        self.residuals, self.moments = dict[int, Tensor](), dict[int, OwnedMoment]()
+        self.residuals = dict[int, Tensor]()
         self.rate, self.gain = 1.0, 1.0
         self.idle = set[int]()
-        self.infos, self.sent_moments = dict[int, OptimizerInfo](), dict[int, Tensor]()
         # (number of the bucket, sender) -> message. Kept from round to round, since new memory costs page faults.
         self._buffers: dict[tuple[int, int], Tensor] = {}
 
@@ -85,7 +79,6 @@ class BucketOwners:
             PeerLost: a peer did not answer in time, or sent something else.
         """
         n, me, traffic = self._transport.size, self._transport.rank, Traffic()
-        self.sent_moments = {}
         self.empty_from, self._equal = [], []
         # In a wave each owner has one bucket.
         waves = [range(first, min(first + n, len(states))) for first in range(0, len(states), n)]
@@ -118,59 +111,53 @@ class BucketOwners:
 
     def _answer(self, state: BucketState, received: dict[int, Tensor], answer: Tensor, round: int) -> None:
         """s <- s + (rate / n) sum_k q_k;  b = Q(s);  s <- s - b; in a pair b is this worker's q_k."""
-        n, me, device = self._transport.size, self._transport.rank, state.bucket.device
+        me, device = self._transport.rank, state.bucket.device
         self.empty_from += [sender for sender, message in received.items() if is_empty(message)]
-        # In the order of the ranks, so that a repeated run gives the same bits.
-        finite = {k: received[k] for k in sorted(received) if k not in self.empty_from}
-        with copying(device):
-            mean = self._mean(state, {k: message.to(device) for k, message in finite.items()})
-            if round == 0 and mean.any():  # later rounds say nothing about the workers' data
-                self._equal.append(all(bool(say_the_same(message, received[me])) for message in received.values()))
-            if (info := self.infos.get(state.place)) is not None:
-                moment = self.moments[state.place]
-                moment.add_moves_(mean, info)
-            there = torch.empty_like(answer, device=device) if device.type != "cpu" else answer
-            if self.in_pair:
-                there.copy_(received[me])
-            else:
-                residual = self._residual(state).add_(mean, alpha=self.rate)
-                residual.sub_(self._encode(state, residual, there, mean.zero_()))
-            if info is not None and (length := common_moment.nbytes(info.span)):
-                v = info.v
-                if finite:
-                    squares = reduce(torch.add, (common_moment.decode(m[-length:]) for m in finite.values()))
-                    v = moment.update(squares.div_(len(finite)).to(device), info, n)
-                self.sent_moments[state.place] = v
-                common_moment.encode(v, there[-length:])
-            answer.copy_(there)
+        if round == 0 and self._has_moved(state, received[me]):  # later rounds say nothing about the workers' data
+            self._equal.append(all(bool(say_the_same(message, received[me])) for message in received.values()))
+        if self.in_pair:
+            answer.copy_(received[me])
+        else:
+            with copying(device):
+                # In the order of the ranks, so that a repeated run gives the same bits.
+                finite = {k: received[k].to(device) for k in sorted(received) if k not in self.empty_from}
+                there = torch.empty_like(answer, device=device) if device.type != "cpu" else answer
+                self._encode_mean(state, finite, there)
+                if len(moments := state.appended(there)):
+                    common_moment.encode_mean(list(map(state.appended, finite.values())), moments, round)
+                answer.copy_(there)
         stamp(answer, round, me)
         if any(map(is_idle, received.values())):
             flag_idle(answer)
         seal(answer)
 
-    def _mean(self, state: BucketState, messages: dict[int, Tensor]) -> Tensor:
-        """(1/n) sum_k q_k"""
-        n, bucket = self._transport.size, state.bucket
-        mean = torch.zeros(bucket.numel, dtype=bucket.wide, device=bucket.device)
-        if (passes := _passes(state, state.compressor)) is not None:
-            passes.absorb([mean], list(messages.values()), [1 / n] * len(messages))
-            return mean
-        damping = state.compressor.damping(state.layout)
-        for k, message in messages.items():
-            state.compressor.decode_add_(mean, state.layout, state.encoded(message), damping / n, self._key(k, state))
-        return mean
+    def _has_moved(self, state: BucketState, message: Tensor) -> bool:
+        with copying(device := state.bucket.device):
+            q = torch.zeros(state.bucket.numel, dtype=state.bucket.wide, device=device)
+            self._add(state, state.compressor, q, {self._transport.rank: message.to(device)}, 1.0)
+            return bool(q.any())
 
-    def _encode(self, state: BucketState, residual: Tensor, out: Tensor, b: Tensor) -> Tensor:
-        """Fill `out` with b = Q(s), and return b, which is passed as zeros."""
-        key, compressor = self._key(self._transport.size, state), state.compressor
+    def _encode_mean(self, state: BucketState, messages: dict[int, Tensor], out: Tensor) -> None:
+        n, s, compressor = self._transport.size, self._residual(state), state.compressor
+        self._add(state, compressor, s, messages, self.rate / n)
         if isinstance(compressor, Sign):
             compressor = replace(compressor, gain=self.gain)
         if (passes := _passes(state, compressor)) is not None:
-            passes.send([residual], [residual], 0.0, [b], out, key)
-            return b
-        compressor.encode(residual, state.layout, state.encoded(out), key)
-        compressor.decode_add_(b, state.layout, state.encoded(out), compressor.damping(state.layout), key)
-        return b
+            passes.send([s], [], 0.0, [torch.zeros_like(s)], out, self._key(n, state), moves=False)
+        else:
+            compressor.encode(s, state.layout, state.encoded(out), self._key(n, state))
+        self._add(state, compressor, s, {n: out}, -1.0)
+
+    def _add(
+        self, state: BucketState, compressor: Compressor, total: Tensor, messages: dict[int, Tensor], weight: float
+    ) -> None:
+        """total <- total + weight sum_k q_k"""
+        if (passes := _passes(state, compressor)) is not None:
+            passes.absorb([total], list(messages.values()), [weight] * len(messages))
+            return
+        weight *= compressor.damping(state.layout)
+        for k, message in messages.items():
+            compressor.decode_add_(total, state.layout, state.encoded(message), weight, self._key(k, state))
 
     def _residual(self, state: BucketState) -> Tensor:
         residual = self.residuals.get(state.place)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable, Sequence
-from ctypes import byref, c_double, c_float, c_int, c_int64, c_uint32, c_uint64, c_void_p
+from ctypes import byref, c_double, c_float, c_int, c_int64, c_uint64, c_void_p
 from typing import Any, NamedTuple
 
 import torch
@@ -175,27 +175,10 @@ def pull_moments_(moments: Sequence[Moments | None], pulls: Sequence[Tensor]) ->
     _function("pull_moments", None)(*_vector(pulls), _pointers(pulls), _moments(moments, pulls))
 
 
-def hold_(
-    gradients: Sequence[Tensor],
-    squares: Sequence[Tensor],
-    v: Sequence[Tensor],
-    grow: Sequence[float],
-    floors: Sequence[float],
-    beta2: float,
-    dither: int,
-) -> None:
-    """What `rounds.common_moment` does before a step of Adam, on dense tensors of one memory order.
-
-    Args:
-        squares: bfloat16.
-        grow, floors: for each tensor, by how much v grows, and what it is at least, over the squares.
-        dither: added to the squares' bits before the lower 16 are cut off.
-    """
-    _check_lengths(gradients, squares, v)
-    _function("hold", None)(
-        *_vector(v), _pointers(gradients), _pointers(squares), _pointers(v), _floats(grow), _floats(floors),
-        c_float(beta2), c_uint32(dither),
-    )  # fmt: skip
+def add_squares_(v: Sequence[Tensor], m: Sequence[Tensor], g: Sequence[Tensor], weights: Sequence[float]) -> None:
+    """`rounds.mean_square.prepare_` on dense tensors of one memory order."""
+    _check_lengths(v, m, g)
+    _function("add_squares", None)(*_vector(v), _pointers(v), _pointers(m), _pointers(g), *map(c_float, weights))
 
 
 def _function(name: str, returns: type[ctypes._SimpleCData[Any]] | None) -> Callable[..., Any]:

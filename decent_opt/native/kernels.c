@@ -321,21 +321,35 @@ double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengt
     return total;
 }
 
-/* ---- Adam's second moment where all workers have one: rounds/common_moment.py ---------------------------------- */
+/* ---- Adam's second moment with a common model: rounds/mean_square.py -------------------------------------------- */
 
-/* a <- b2 a + (1 - b2) g^2; v <- (max(grow v, floor a) - (1 - b2) g^2) / b2. Of a the upper 16 bits are kept. */
-void hold(int64_t pieces, const int64_t *lengths, const float *const *gradient, uint16_t *const *squares,
-          float *const *v, const float *grow, const float *floor, float beta2, uint32_t dither) {
+/* NaN if one of the two is 0. */
+static double cosine(int64_t n, const float *restrict g, const float *restrict m) {
+    double gm = 0, gg = 0, mm = 0;
+    int64_t k = 0;
+    while (k + 16 <= n) {
+        float sums[3][16] = {{0}};
+        for (int64_t end = least(k + 4096, n); k + 16 <= end; k += 16)
+            for (int j = 0; j < 16; j++) {
+                sums[0][j] += g[k + j] * m[k + j];
+                sums[1][j] += g[k + j] * g[k + j];
+                sums[2][j] += m[k + j] * m[k + j];
+            }
+        for (int j = 0; j < 16; j++) gm += sums[0][j], gg += sums[1][j], mm += sums[2][j];
+    }
+    for (; k < n; k++) gm += g[k] * m[k], gg += g[k] * g[k], mm += m[k] * m[k];
+    return gm / __builtin_sqrt(gg * mm);
+}
+
+void add_squares(int64_t pieces, const int64_t *lengths, float *const *second, const float *const *first,
+                 const float *const *gradient, float of_v, float of_m, float of_g, float of_swing, float most,
+                 float factor, float chance, float sign) {
     for (int64_t p = 0; p < pieces; p++) {
-        const float *restrict g = gradient[p];
-        float *restrict b = v[p];
-        uint16_t *restrict a = squares[p];
-        for (int64_t k = 0; k < lengths[p]; k++) {
-            float own = (1 - beta2) * g[k] * g[k], square = beta2 * float_of((uint32_t)a[k] << 16) + own;
-            a[k] = (bits_of(square) + dither) >> 16;
-            float held = grow[p] * b[k], least = floor[p] * square;
-            b[k] = ((held > least ? held : least) - own) / beta2;
-        }
+        const float *restrict m = first[p], *restrict g = gradient[p];
+        float *restrict v = second[p];
+        float along = sign * cosine(lengths[p], g, m), swing = factor * (along * along - chance / lengths[p]);
+        float weight = of_g + (along < 0 && swing > 0 ? of_swing * (swing < most ? swing : most) : 0);
+        for (int64_t k = 0; k < lengths[p]; k++) v[k] = of_v * v[k] + (weight * g[k] * g[k] + of_m * m[k] * m[k]);
     }
 }
 

@@ -43,7 +43,7 @@ LONGEST = 1000  # steps; a link that needs more is of no use
 SELDOM = 256  # rounds between two measurements, after those in rounds 2, 4, 8, ... of a process
 WORTH = 0.8  # a shorter period is taken if it is at most this share of the present one
 
-SHORTER = 6.8  # times than signs with second moments
+SHORTER = 6.2  # times than signs with second moments
 TO_SPARSE, BACK_TO_SIGNS = 6.0, 4.0
 """Steps that signs of all of the model take. Sparse messages at every step ended like signs in 4 to 7 steps."""
 

@@ -27,12 +27,13 @@ from torch import Tensor
 from torch.nn import utils
 
 from decent_opt.gossip.buckets import flatten
-from decent_opt.rounds.first_moment import FIRST_STEPS, is_like, pulled_groups
+from decent_opt.rounds.first_moment import is_like, pulled_groups
 from decent_opt.rounds.hyperparameters import STEP
 from decent_opt.rounds.own_state import NORM
 from decent_opt.rounds.untraced import untraced
 from decent_opt.rounds.worker import Rounds
 
+FIRST_STEPS = 32
 DOUBT = 0.95
 SPIKE = 3.0
 

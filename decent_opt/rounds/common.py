@@ -14,15 +14,14 @@ from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState, cut_alike
 from decent_opt.gossip.buckets import Turn
 from decent_opt.gossip.common import CommonGossip
-from decent_opt.gossip.common_moment import OwnedMoment
 from decent_opt.monitoring import Monitor
 from decent_opt.rounds.checksums import Checksums
 from decent_opt.rounds.common_moment import CommonMoment, can_have_common_moments
 from decent_opt.rounds.compressed import CompressedRunner
 from decent_opt.rounds.compressed_setup import ModelBuckets
 from decent_opt.rounds.first_moment import FirstMoment
-from decent_opt.rounds.hyperparameters import ROUND
-from decent_opt.rounds.own_state import COPY, HEARD, IDLE, OWED, PLACES, PULL, like
+from decent_opt.rounds.hyperparameters import ROUND, period_now
+from decent_opt.rounds.own_state import COPY, IDLE, MOMENTS, OWED, PLACES, PULL, like
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.start import ExchangeSetup, Gossip
@@ -46,44 +45,38 @@ class CommonRunner(CompressedRunner):
         super().__init__(*args)
         self.own.keeps_pulls = False
         if self.config.averaged_moment and can_have_common_moments(self.replica):
-            self.second_moments = CommonMoment(self.replica)
+            self.second_moments = CommonMoment(self.replica, self.config.momentum_pull)
         self._set_owners(self.gossip)
 
     def store_corrections(self) -> None:
         """Keep what is late, and the state of the buckets that this worker owns."""
         super().store_corrections()
         self._store_late()
-        residuals, moments = self.gossip.owners.residuals, self.gossip.owners.moments
-        owned, places = [], sorted({*residuals, *moments})
-        for place in places:
-            kept = [moments[place].rows] if place in moments else []
-            # There is no residual after an exact average, nor between two workers.
-            owned.append(
-                torch.cat([residuals[place][None] if place in residuals else torch.zeros_like(kept[0][:1]), *kept])
-            )
-        if owned:
-            self._first_entries()[OWED] = torch.cat(owned, dim=1)
-            sizes = [(place, rows.shape[1]) for place, rows in zip(places, owned, strict=True)]
+        if residuals := sorted(self.gossip.owners.residuals.items()):
+            self._first_entries()[OWED] = torch.cat([s for _, s in residuals])[None]
+            sizes = [(place, len(s)) for place, s in residuals]
             self._first_entries().pop(PLACES, None)
             if self._begins_anew(self.replica.mixed) or sizes != self._owned_sizes():
                 self._first_entries()[PLACES] = torch.tensor(sizes)
         if received := self.gossip.received_moments:
-            self._first_entries()[HEARD] = torch.cat([v for _, v in received])
+            self._first_entries()[MOMENTS] = torch.cat([torch.stack(both) for _, *both in received], dim=1)
         if idle := self.gossip.owners.idle:
             self._first_entries()[IDLE] = torch.tensor(sorted(idle))
 
     def check_loaded(self, fresh: bool = False) -> None:
         super().check_loaded(fresh)
         self.gossip.forget()  # what owners know belongs to another state
+        if self.second_moments is not None:
+            self.second_moments.check_loaded()
 
     def are_equal(self, surely: bool = True) -> None:
-        """Nothing is late, and no residual is left. Owners still know how far the workers have moved."""
+        """Nothing is late, and no residual is left."""
         super().are_equal(surely)
-        self._restore_owned()
         self.gossip.late = {}
         self.gossip.owners.residuals.clear()
         self.gossip.received_moments = []  # the next round would take them for those of an exact average
-        self._first_entries().pop(HEARD, None)
+        for key in (MOMENTS, OWED, PLACES):
+            self._first_entries().pop(key, None)
         for entries in self._entries():
             entries.pop(PULL, None)
 
@@ -141,13 +134,14 @@ class CommonRunner(CompressedRunner):
         if (idle := self._first_entries().pop(IDLE, None)) is not None:
             self.gossip.owners.idle = set(idle.tolist())
         if self._begins_anew(tensors):  # parameters were unfrozen, or have other rows, so the buckets are others
+            self._first_entries().pop(MOMENTS, None)
             self.gossip.forget()
         else:
             self._restore_owned()
             if self.gossip.owners.in_pair:  # that was saved with residuals, which this worker sends with its own moves
                 self._add_residuals(1 / self.config.outer_rate)
                 self.gossip.owners.residuals.clear()
-            self._use_received_moments(round - 1)
+            self._use_received_moments(round - 1, since=max(1, period_now(self.group) // self.parts))
             if not self._waits(round):
                 self._find_late(round - 1)
         for entries in self._entries():
@@ -156,6 +150,7 @@ class CommonRunner(CompressedRunner):
         super()._gossip(tensors, round, looked)
         if self._waits(round):
             self.gossip.late = {}  # it has been added
+            self._use_received_moments(round)
 
     def _waits(self, round: int) -> bool:
         return round < WAITING_ROUNDS or super()._waits(round)
@@ -205,25 +200,20 @@ class CommonRunner(CompressedRunner):
         if sum(sizes.values()) == stored.shape[-1]:
             for place, kept in zip(sizes, stored.split(list(sizes.values()), dim=-1), strict=True):
                 device = devices.get(place, kept.device)
-                owners.residuals[place] = kept[0].to(device, copy=True)
-                if len(kept) > 1:  # earlier releases kept v, too
-                    owners.moments[place] = moment = OwnedMoment(sizes[place], device)
-                    moment.rows.copy_(kept[1:3])
+                owners.residuals[place] = kept[0].to(device, copy=True)  # earlier releases have more rows
 
-    def _use_received_moments(self, round: int) -> None:
-        """Use the second moments that the owners have sent in the last round, or that were saved."""
-        received, stored = self.gossip.received_moments, self._first_entries().pop(HEARD, None)
-        if stored is not None and not received and self.second_moments is not None:
-            states = self._buckets.of(self.turn_of(round))
-            spans = [common_moment.span(round // self.parts, state.bucket.numel) for state in states]
-            sizes = [span.stop - span.start for span in spans]
-            if sum(sizes) == len(stored):
-                received = list(zip(states, stored.split(sizes), strict=True))
-        now = {id(state) for state in self._buckets.of(self.turn_of(round))}
-        if all(id(state) in now for state, _ in received):  # else other parameters are mixed now
-            for state, v in received:
-                self.second_moments.receive(state, round // self.parts, v)  # type: ignore[union-attr]
-        self.gossip.received_moments = []
+    def _use_received_moments(self, round: int, since: int = 0) -> None:
+        """Average the second moments that this round, `since` steps ago, was about; its messages may be saved ones."""
+        gossip, stored = self.gossip, self._first_entries().pop(MOMENTS, None)
+        states, turn = self._buckets.of(self.turn_of(round)), round // self.parts
+        if stored is not None and not gossip.received_moments:
+            sizes = [common_moment.nbytes(common_moment.span(turn, state.bucket.numel)) for state in states]
+            if sum(sizes) == stored.shape[1]:
+                for state, both in zip(states, stored.split(sizes, dim=1), strict=True):
+                    gossip.received_moments.append((state, *both.to(state.bucket.device, torch.uint8)))
+        if not {id(state) for state, _, _ in gossip.received_moments} <= set(map(id, states)):
+            gossip.received_moments = []  # other parameters are mixed now
+        gossip.average_moments(turn, since)
 
     def _first_entries(self) -> dict[str, Any]:
         first = next(iter(self.replica.mixed.values()), None)

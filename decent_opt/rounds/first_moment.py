@@ -14,17 +14,20 @@ from torch import Tensor
 
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import flatten
-from decent_opt.gossip.common_moment import LEAST_RATE
 from decent_opt.native.calls import Moments
-from decent_opt.rounds.common_moment import adam_steps, can_have_common_moments, groups_of_adam, on_accelerator
-from decent_opt.rounds.hyperparameters import PERIOD
+from decent_opt.rounds.common_moment import (
+    adam_steps,
+    can_have_common_moments,
+    groups_of_adam,
+    on_accelerator,
+    steps_as_adam,
+)
+from decent_opt.rounds.hyperparameters import period_now
 from decent_opt.rounds.replica import Replica
-from decent_opt.rounds.second_moment import stepping_optimizer
 
-FIRST_STEPS = 32
-"""In these nothing is pulled: the workers' second moments still differ, so their pulls would not sum to 0."""
+LEAST_RATE = 1e-30  # a learning rate below counts as 0: an exponential decay comes to some whose inverse is no float32
 
-MOST = 0.6
+MOST = 0.5
 """Of the first moment without the bias of its start, which lasts long with a large beta1. With more moments swing."""
 
 _PLAIN = (Tensor,)
@@ -65,12 +68,12 @@ class FirstMoment:
 
     def _moments(self, parameter: Tensor, group: dict[str, Any] | None, elements: slice) -> Moments | None:
         optimizer = self._replica.optimizer
-        entries, steps = optimizer.state.get(parameter, {}), adam_steps(optimizer, parameter)
+        entries, steps = optimizer.state.get(parameter, {}), adam_steps(self._replica, parameter)
         m, v = entries.get("exp_avg"), entries.get("exp_avg_sq")
-        if group is None or steps <= FIRST_STEPS or not (is_like(m, parameter) and is_like(v, parameter)):
+        if group is None or not steps or not (is_like(m, parameter) and is_like(v, parameter)):
             return None
         lr, factor = self._rate(group, parameter.device)
-        rate = lr * int(optimizer.param_groups[0][PERIOD])
+        rate = lr * period_now(optimizer.param_groups[0])
         if rate <= LEAST_RATE:
             return None
         bias_of_m, bias_of_v = (1 - float(beta) ** steps for beta in group["betas"])
@@ -92,7 +95,7 @@ class FirstMoment:
 
 def pulled_groups(replica: Replica) -> list[dict[str, Any]]:
     """The parameter groups whose first moments can be pulled."""
-    adams = filter(_steps_as_adam, replica.stepping)
+    adams = filter(steps_as_adam, replica.stepping)
     return [group for one in adams for group, _ in groups_of_adam(one)] if can_have_common_moments(replica) else []
 
 
@@ -102,7 +105,3 @@ def is_like(moment: Any, parameter: Tensor) -> bool:
         return False
     mine, its = ((t.shape, t.is_contiguous() or t.stride(), t.dtype, t.device) for t in (moment, parameter))
     return mine == its
-
-
-def _steps_as_adam(optimizer: torch.optim.Optimizer) -> bool:
-    return isinstance(stepping_optimizer(optimizer), torch.optim.Adam) or getattr(optimizer, "steps_as_adam", False)

@@ -191,6 +191,13 @@ def _refusal(entry: object) -> ConfigError:
     )
 
 
+def period_now(group: dict[str, Any]) -> int:
+    """p of the last step, also where periods follow a schedule."""
+    if isinstance(entry := group[PERIOD], str):
+        return next(p for start, p in reversed(_segments(entry)) if start < max(1, group[STEP]))
+    return max(1, int(entry))  # `round_is_due` refuses less
+
+
 def round_is_due(step: int, entry: int | str, warmup_steps: int, parts: int = 1) -> bool:
     """Is there a round after this step (counted from 1)?  step > warm-up and (step - start) mod p = 0.
 

@@ -172,6 +172,10 @@ class GroupMoments:
                     continue  # no step was taken
             yield one
 
+    def first_of(self, state: dict[Tensor, Any], parameter: Tensor) -> Tensor:
+        """m, of a parameter that has a `second_of`."""
+        return real(state[parameter][self._names[0]])
+
     def second_of(self, state: dict[Tensor, Any], parameter: Tensor) -> Tensor | None:
         """v as a plain tensor of the parameter's shape; None if there is none, or none of enough bits."""
         if self._refuted:

@@ -5,9 +5,8 @@
     decent_correction                        of a round in flight, if the state is saved before it is applied
     decent_public_copy, decent_pull          CPD-SGDM: xhat, and z = sum_j w_kj (xhat_j - xhat_k). With a common
                                              model: C, and late_k while that is saved
-    decent_own_squares                       with a common model: the second moment that Adam alone would have
-    decent_owed, decent_heard                the same, in the first parameter's state while that is saved: `residuals`
-                                             and `moments` of `BucketOwners`; second moments that the next round uses
+    decent_owed, decent_second_moments       with a common model, in the first parameter's state while that is saved:
+                                             the owner's residuals; the last round's messages about second moments
     decent_owed_places                       there too: (place, elements) of the buckets in `decent_owed`, if they are
                                              not the owned ones: before all parts had a turn, or after freezing
     decent_idle                              there too: the buckets in which the next round pulls no first moment
@@ -39,14 +38,14 @@ REMAINDER = OWN_PREFIX + "remainder"
 CORRECTION = OWN_PREFIX + "correction"
 COPY = OWN_PREFIX + "public_copy"
 PULL = OWN_PREFIX + "pull"
-SQUARES = OWN_PREFIX + "own_squares"
-WINDOWS = OWN_PREFIX + "squares"  # of the first release with a common model, which kept the squares of a few steps
 OWED = OWN_PREFIX + "owed"
 PLACES = OWN_PREFIX + "owed_places"
-HEARD = OWN_PREFIX + "heard"
+MOMENTS = OWN_PREFIX + "second_moments"
 IDLE = OWN_PREFIX + "idle"
 NORM = OWN_PREFIX + "gradient_norm"
-OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, PULL, SQUARES, outer.X_PREV, outer.VELOCITY])
+OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, PULL, outer.X_PREV, outer.VELOCITY])
+# From these earlier releases computed Adam's second moment, which is saved beside them and is all that a run needs.
+RETIRED = frozenset(OWN_PREFIX + name for name in ("squares", "own_squares", "heard"))
 _NOTHING = nullcontext()
 
 
@@ -68,8 +67,8 @@ class OwnState:
         """Remove entries that were made for another parameter, or for one of another shape, dtype or memory order."""
         for parameter in trainable.values():
             entries = self.optimizer.state.get(parameter, {})
-            if SQUARES in entries:  # earlier releases had them in float32
-                entries[SQUARES] = entries[SQUARES].to(torch.bfloat16)
+            for key in RETIRED:
+                entries.pop(key, None)
             ours = OF_ROUNDS & entries.keys()
             known = self._made_for.get(parameter) == parameter.shape
             if ours and not (known and all(_fits(entries[key], key, parameter) for key in ours)):
@@ -147,7 +146,7 @@ def _fits(entry: Tensor, key: str, parameter: Tensor) -> bool:
     """Does it have the shape, dtype, device and memory order that `like` gives it?"""
     if key == REMAINDER and parameter.dtype.itemsize != 2:
         return False
-    wide = torch.bfloat16 if key == SQUARES else torch.promote_types(parameter.dtype, torch.float32)
+    wide = torch.promote_types(parameter.dtype, torch.float32)
     if (entry.shape, entry.dtype, entry.device) != (parameter.shape, wide, parameter.device):
         return False
     order = sorted(_order(parameter)) if flatten(parameter)[1] else _order(parameter)

@@ -41,7 +41,10 @@ class Replica(Mixer):
         positions: entries of the state that are mixed with the parameters.
         recomputed: does the optimizer undo what rounds do to the parameters alone?
         on_change: called with the trainable parameters when these, or the memory of one, have changed.
+        earlier_steps: those that the optimizer had taken before this run, where it counts on an accelerator.
     """
+
+    earlier_steps = 0.0
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module | None = None) -> None:
         super().__init__(optimizer)

@@ -93,7 +93,7 @@ def _correct_(stepped: SteppedParameters, group: dict[str, Any], workers: int, s
     if skipped is None:
         torch._foreach_add_(v, change)
     else:
-        _add_unless_(v, change, skipped)
+        add_unless_(v, change, skipped)
     if v[0].dtype.itemsize < 4:
         torch._foreach_clamp_min_(v, 0.0)  # rounding
 
@@ -121,7 +121,7 @@ def _either(found_inf: Tensor | None, doubt: Tensor | None, device: torch.device
     return torch.stack(flags).any().float() if flags else None
 
 
-def _add_unless_(targets: list[Tensor], changes: Sequence[Tensor], skipped: Tensor) -> None:
+def add_unless_(targets: list[Tensor], changes: Sequence[Tensor], skipped: Tensor) -> None:
     """x <- x + change unless `skipped` is 1, when a change may not be finite: fused SGD then skips its step."""
     torch._fused_sgd_(
         targets,

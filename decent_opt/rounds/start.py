@@ -266,8 +266,8 @@ def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | No
     common = isinstance(config.topology, str) and config.topology == COMMON
     if config.momentum_pull and not (common and config.averaged_moment and pulled_groups(replica)):
         logger.warning(
-            'momentum_pull: %g does nothing here; it is for the Adam and AdamW of torch, with topology="common" and '
-            "averaged_moment=True",
+            "momentum_pull: %g does nothing here; it is for Adam and AdamW of torch or DeepSpeed, with "
+            'topology="common" and averaged_moment=True',
             config.momentum_pull,
         )
     if replica.recomputed and config.momentum_sync != "average":

@@ -5,9 +5,9 @@
 
 Two workers know the mean of their Q_k exactly, b = rate mean_k Q_k, and s stays 0.
 
-With AdamW and a `momentum_pull`, whenever late is added after the first 32 steps, p steps after the last round:
+With AdamW and a `momentum_pull`, whenever late is added, p steps after the last round:
 
-    M <- M - min(momentum_pull, 0.6 (1 - b1^t)) sqrt(V^) clamp(late / (p lr), -sqrt(n), sqrt(n))
+    M <- M - min(momentum_pull, 0.5 (1 - b1^t)) sqrt(V^) clamp(late / (p lr), -sqrt(n), sqrt(n))
 
 C begins at x_0, and again at X where all rows are equal: at the end of the warm-up and after an exact average.
 """
@@ -51,10 +51,10 @@ class CommonTwin(CompressedTwin):
 
     def pull(self, W: Tensor) -> Tensor:
         """What came of the last round; it pulls the first moments, too."""
-        if self.momentum_pull and isinstance(self.rule, AdamW) and self.steps > 32:
+        if self.momentum_pull and isinstance(self.rule, AdamW):
             bound, p = len(W) ** 0.5, self.steps - self._last_round
             apart = self.rule.corrected_v().sqrt() * (self.late / (p * self.rule.lr)).clamp(-bound, bound)
-            share = min(self.momentum_pull, 0.6 * (1 - self.rule.betas[0] ** self.steps))
+            share = min(self.momentum_pull, 0.5 * (1 - self.rule.betas[0] ** self.steps))
             self.rule.state["m"] = self.rule.state["m"] - share * apart
         return self.late
 

@@ -31,15 +31,17 @@ def signs(held: float, neighbours: int) -> float:
 
 
 def common(held: float, workers: int, adam: bool) -> float:
-    """The common model, two messages and room for a bucket; with Adam the squares of gradients in 16 bits.
+    """The common model, two messages and room for a bucket.
 
-    For the n-th of the parameters that it owns a worker keeps what it owes, with Adam two tensors more. Two workers
-    owe nothing.
+    For the n-th of the parameters that it owns a worker keeps what it owes. Two workers owe nothing.
     """
-    message = held / 32 * (1.375 if adam else 1.125)
     owned = held / workers
-    of_owned = (workers > 2) + (2 if adam else 0)
-    return (1.5 if adam else 1) * held + of_owned * owned + 2 * message + min(owned, ROUND)
+    return held + (workers > 2) * owned + 2 * held / 32 * sign_bits(adam) + min(owned, ROUND)
+
+
+def sign_bits(adam: bool) -> float:
+    """Per element with a common model: a sign, a scale for 256 and, with Adam, a 64th of v in 8 bits."""
+    return 1.25 if adam else 1.125
 
 
 def sparse(held: float, workers: int) -> float:

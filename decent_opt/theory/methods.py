@@ -176,8 +176,7 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
             parts,
             mixes,
         )
-        # Beside 32 signs go a scale of 256 elements and, with Adam, a 32nd of the second moments in 8 bits each.
-        sent = leaving("common", workers, group) * job.nbytes / 32 * (1.375 if adam else 1.125)
+        sent = leaving("common", workers, group) * job.nbytes / 32 * memory.sign_bits(adam)
         yield Method(
             f"a common model, {name} at every step",
             Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),

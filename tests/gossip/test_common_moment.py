@@ -6,17 +6,13 @@ import pytest
 import torch
 
 from decent_opt.gossip import common_moment
-from decent_opt.gossip.common_moment import OptimizerInfo, OwnedMoment
 
 
-def test_every_element_has_its_turn_and_knows_when_it_had_the_last_one() -> None:
-    last = torch.zeros(1000, dtype=torch.long)
-    for turn in range(200):
-        span = common_moment.span(turn, 1000)
-        gaps = (turn + 1 - last[span]).unique().tolist()
-        assert gaps in ([], [common_moment.turns_since(turn)])
-        last[span] = turn + 1
-    assert int((200 - last).max()) < common_moment.EVERY
+def test_every_element_has_one_turn_in_a_cycle() -> None:
+    turns = torch.zeros(1000)
+    for turn in range(70, 70 + common_moment.EVERY):
+        turns[common_moment.span(turn, 1000)] += 1
+    assert turns.tolist() == [1] * 1000
 
 
 @pytest.mark.parametrize("largest", [1e-30, 1.0, 1e30])
@@ -38,15 +34,16 @@ def test_zeros_alone_come_back_as_zeros() -> None:
     assert common_moment.decode(message).tolist() == [0.0] * 5
 
 
-@pytest.mark.parametrize(("mean", "noise"), [(0.0, 1.0), (1.0, 0.0), (1.0, 2.0)])
-def test_an_owner_finds_the_second_moment_of_the_mean_gradient(mean: float, noise: float) -> None:
-    """In a state that lasts: v = mu^2 + s^2 / n, and C moves by mu / sqrt(v) a step, over the learning rate."""
-    workers, steps, beta2 = 8, 32, 0.99
-    right = torch.full((4,), mean**2 + noise**2 / workers)
-    told, found = OwnedMoment(4, right.device), right
-    for _ in range(40):
-        known = OptimizerInfo([(4, 0.1)], slice(0, 4), [(4, 10000.0, float(steps))], found, beta2)
-        told.add_moves_(torch.full((4,), 0.1 * steps * mean) / found.sqrt(), known)
-        # What stands for the noise in the moves is none here.
-        found = told.update(torch.full((4,), mean**2 + noise**2), known, workers)
-    assert torch.allclose(found, right, rtol=0.02)
+def encoded(values: torch.Tensor, grid: int) -> torch.Tensor:
+    message = torch.empty(common_moment.nbytes(slice(0, len(values))), dtype=torch.uint8)
+    common_moment.encode(values, message, grid)
+    return message
+
+
+def test_rounding_errors_of_an_element_cancel_over_its_turns() -> None:
+    values, total = torch.rand(3, 500, generator=torch.Generator().manual_seed(0)) + 0.1, torch.zeros(500)
+    for turn in range(0, 100 * common_moment.EVERY, common_moment.EVERY):
+        answer = torch.empty_like(encoded(total, 0))
+        common_moment.encode_mean([encoded(own, turn) for own in values], answer, turn)
+        total += common_moment.decode(answer) / 100
+    torch.testing.assert_close(total, values.mean(0), rtol=0.01, atol=0)  # on one grid up to 0.09

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
-from decent_opt.rounds import clipping, common, first_moment
+from decent_opt.rounds import clipping, common
 from decent_opt.testing import run_ranks
 from tests.gpu.fake import Log, Mode, catch_up, to_cuda
 from tests.gpu.test_fake import path as path
@@ -23,7 +23,7 @@ def train(rank: int, device: str, pull: float, lr_there: bool = False) -> tuple[
     move = to_cuda if device == "cuda" else torch.clone
     generator, stops = torch.Generator().manual_seed(rank), Counter[str]()
     with Mode() if device == "cuda" else nullcontext():
-        parameters = [nn.Parameter(move(torch.ones(SIZE))) for _ in range(2)]
+        parameters = [nn.Parameter(move(torch.full((SIZE,), 0.01))) for _ in range(2)]
         lr = move(torch.tensor(0.01)) if lr_there else 0.01
         optimizer = Decentralized(torch.optim.AdamW(parameters, lr=lr, capturable=lr_there), momentum_pull=pull)
         for step in range(STEPS):
@@ -47,8 +47,7 @@ def test_both_are_as_on_the_cpu_and_the_host_does_not_wait(
     path: str, lr_there: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(common, "WAITING_ROUNDS", WAITING_ROUNDS)
-    for module in (first_moment, clipping):
-        monkeypatch.setattr(module, "FIRST_STEPS", FIRST_STEPS)
+    monkeypatch.setattr(clipping, "FIRST_STEPS", FIRST_STEPS)
     alone, expected = (run_ranks(train, 2, "loopback", ("cpu", pull)) for pull in (0.0, 0.4))
     found = run_ranks(train, 2, "loopback", ("cuda", 0.4, lr_there))
     for (moments, share, stops), (same, same_share, _) in zip(found, expected, strict=True):

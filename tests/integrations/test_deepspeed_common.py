@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.rounds.hyperparameters import RULE
-from decent_opt.rounds.own_state import SQUARES
 from decent_opt.testing import RankPool
 from tests.combinations import quick
 from tests.integrations import small_deepspeed as small
@@ -117,8 +116,7 @@ def resumed(rank: int, cell: Cell, offload: bool, folder: str) -> None:
     expected = train(engine, range(SAVED, STEPS))
     assert json.loads(engine.decent.rounds.group[RULE]) == DEFAULT_EXCHANGE_WITH_ADAM
     assert engine.skipped_steps == (3 if cell.dtype == "fp16" and rank < 2 else 0)
-    assert all(SQUARES in entries for entries in engine.decent.carrier.state.values())
-    assert not any(SQUARES in entries for entries in engine.basic_optimizer.state.values())
+    assert len(engine.decent.rounds.runner.second_moments.by_name()) == len(engine.decent.carrier.state)
     engine.decent.close()
     engine = engine_of(cell, {}, offload)
     engine.load_checkpoint(folder)

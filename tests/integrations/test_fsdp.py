@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt import ConfigError, DecentError, Decentralized, LocalAdamW, checkpoint
 from decent_opt.integrations import ddp
 from decent_opt.integrations.fsdp import decentralize
-from decent_opt.rounds.first_moment import FIRST_STEPS
+from decent_opt.rounds.clipping import FIRST_STEPS
 from decent_opt.testing import RankPool, run_ranks, seeded
 from tests.combinations import quick
 from tests.integrations.hugging_face import diff_of, side, table

@@ -1,4 +1,4 @@
-"""With a common model all workers have one second moment: that of DDP's Adam."""
+"""With a common model second moments are near that of DDP's Adam."""
 
 from __future__ import annotations
 
@@ -10,17 +10,19 @@ import torch
 from torch import Tensor
 
 from decent_opt import Decentralized
+from decent_opt.rounds import mean_square
 from decent_opt.testing import run_ranks
 from tests.native.in_torch import in_torch
 
 SIZE, WORKERS, STEPS = 3000, 8, 70
-STARTED = 32  # steps, after which v is no longer held up
+STARTED = 32  # steps, after which the start is over
 COMMON = {
     "algorithm": "cpd",
     "compressor": "sign:chunk=64,gain=1.35",
     "topology": "common",
     "period": 1,
     "averaged_moment": True,
+    "momentum_pull": 0.4,
 }
 
 
@@ -59,15 +61,14 @@ def under_ddp(mean: float, options: dict[str, Any]) -> Tensor:
     ("mean", "options"),
     [(0.0, {"betas": (0.9, 0.999)}), (1.0, {"betas": (0.9, 0.999)}), (0.3, {"betas": (0.9, 0.95), "foreach": True})],
 )
-def test_the_workers_have_the_second_moment_of_ddp(mean: float, options: dict[str, Any]) -> None:
+def test_the_workers_have_the_second_moment_of_ddp(mean: float, options: dict[str, Any], monkeypatch) -> None:
+    monkeypatch.setattr(mean_square, "POWER", 1)
     found, right = run_ranks(train, WORKERS, "loopback", (mean, options), timeout=60), under_ddp(mean, options)
     for v, x in found:
         # Each worker's own squares would be mean^2 + 1, up to eight times as much.
         assert float(v.mean()) == pytest.approx(float(right[0].mean()), rel=0.12)
         assert float(x.std()) == pytest.approx(float(right[1].std()), rel=0.2) or mean
         assert float(x.mean()) == pytest.approx(float(right[1].mean()), rel=0.1, abs=0.001)
-    apart = [(v / found[0][0] - 1).abs().max() for v, _ in found]
-    assert max(apart) < 0.2  # an answer is rounded to steps of 9 %, but on its owner; floors add to it
 
 
 def of_many_sizes(rank: int) -> Tensor:
@@ -128,24 +129,64 @@ def test_no_leap_comes_of_what_is_seldom_or_set_by_hand(how: str, options: dict[
         assert float((other - 1).abs().max()) < (1.1 if how == "seldom" else 0.4)  # after 22 steps
 
 
-def kept_squares(rank: int) -> tuple[Tensor, Tensor]:
-    """The squares of gradients that a worker keeps in 16 bits, and what they are in float64."""
-    x, gradient, right = torch.nn.Parameter(torch.zeros(SIZE)), gradients(0.3, rank), torch.zeros(SIZE).double()
-    optimizer = Decentralized(torch.optim.AdamW([x], lr=1e-3), **{**COMMON, "period": 10_000})
-    for step in range(1500):
-        x.grad = gradient() * 0.998**step
-        right = 0.999 * right + 0.001 * x.grad.double() ** 2
+def second_moment(rank: int, steps: int, size: Any, dtype: torch.dtype = torch.float32) -> Tensor:
+    """v, without the bias of its start, after noise of this size."""
+    x, noise = torch.nn.Parameter(torch.zeros(SIZE, dtype=dtype)), gradients(0.0, rank)
+    optimizer = Decentralized(torch.optim.AdamW([x], lr=1e-3))
+    for step in range(steps):
+        x.grad = (size(rank, step) * noise()).to(dtype)
         optimizer.step()
-    return optimizer.state[x]["decent_own_squares"], right
+    optimizer.close()
+    return optimizer.state[x]["exp_avg_sq"].float() / (1 - 0.999**steps)
+
+
+@pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.parametrize(("seen", "steps"), [(10, 32), (70, 140)])
+def test_what_one_worker_has_seen_comes_to_all(workers: int, seen: int, steps: int) -> None:
+    """Also of the elements whose message was on its way just then."""
+    size = lambda rank, step: 1000.0 if (rank, step) == (0, seen) else 1.0  # noqa: E731
+    v = torch.stack(run_ranks(second_moment, workers, "loopback", (steps, size), timeout=60))
+    noise = gradients(0.0, 0)
+    spike = [1000 * noise() for _ in range(seen + 1)][-1]
+    expected = spike**2 / workers**2.125 * 0.001 * 0.999 ** (steps - seen) / (1 - 0.999**steps)
+    ratios = (v / expected)[:, spike.abs() > 500]
+    assert 0.7 < float(ratios.min()) < float(ratios.max()) < 1.4  # three roundings, and m^2 of the steps after it
 
 
 @pytest.mark.parametrize("compiled", [True, False])
-def test_squares_in_16_bits_follow_slow_changes(compiled: bool) -> None:
-    # Rounded to the nearest they would be several times too large.
+def test_it_follows_growing_gradients_without_a_message(compiled: bool) -> None:
     with nullcontext() if compiled else in_torch():
-        found = run_ranks(kept_squares, 2, "loopback", timeout=60)
-    for kept, right in found:
-        assert kept.dtype == torch.bfloat16
-        ratio = kept.double() / right
-        assert float(ratio.mean()) == pytest.approx(1, abs=0.03)
-        assert float(ratio.std()) < 0.06
+        found = run_ranks(second_moment, 4, "loopback", (60, lambda _, step: 30.0 if step >= 40 else 1.0), timeout=60)
+    assert [float(v.mean()) for v in found] == pytest.approx([(20 * 30**2 + 40) / 60 / 4**1.125] * 4, rel=0.1)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("workers", [2, 64, 1024])
+def test_rounding_leaves_no_second_moment_below_0(dtype: torch.dtype, workers: int) -> None:
+    g = gradients(0.0, 0)().to(dtype)
+    v, m = torch.zeros_like(g), torch.zeros_like(g)
+    mean_square.prepare_([v], [m], [g], mean_square.weights(workers, 100, (0.9, 0.999), 0.4, dtype), None)
+    assert float(v.mul_(0.999).addcmul_(g, g, value=0.001).min()) > 0
+
+
+@pytest.mark.parametrize("steps", [3, 100])
+def test_a_skipped_step_changes_nothing_and_another_as_much_as_without_a_scaler(steps: int) -> None:
+    noise, weights = gradients(0.0, 0), mean_square.weights(8, steps, (0.9, 0.999), 0.4, torch.float32)
+    v, m, g = noise() ** 2, noise(), noise()
+    found = v.clone()
+    mean_square.prepare_([found], [m], [g * torch.inf], weights, torch.ones(()))
+    assert torch.equal(found, v)
+    mean_square.prepare_([found], [m], [g], weights, torch.zeros(()))
+    mean_square.prepare_([v], [m], [g], weights, None)
+    torch.testing.assert_close(found, v)
+
+
+@pytest.mark.parametrize("compiled", [True, False])
+@pytest.mark.parametrize("sign", [1, -1])
+@pytest.mark.parametrize(("cosine", "swing"), [(0.9, 0), (-0.01, 0), (-0.3, 4 * (0.09 - 4 / 5002)), (-0.9, 0.75)])
+def test_a_gradient_against_the_moment_counts_as_one_of_all(compiled: bool, sign: int, cosine: float, swing: float):
+    v, m = torch.zeros(5002), sign * torch.ones(5002)
+    g = cosine + (1 - cosine**2) ** 0.5 * (-1) ** torch.arange(5002)
+    with nullcontext() if compiled else in_torch():
+        mean_square.prepare_([v], [m], [g], mean_square.Weights(1, 0, 0, 1, 0.75), None, sign)
+    torch.testing.assert_close(v, swing * g**2, rtol=1e-4, atol=0)

@@ -32,22 +32,27 @@ def steps(rank, parameters, optimizer, numbers, is_used=lambda step: True, clips
         optimizer.step()
 
 
-def first_moment(rank, options):
+def first_moment(rank, options, count):
     parameters, optimizer = make(**options)
-    steps(rank, parameters, optimizer, range(100))
+    steps(rank, parameters, optimizer, range(count))
     optimizer.close()
     return optimizer.state[parameters[0]]["exp_avg"].float()
 
 
-def moments(**options):
-    return torch.stack(run_ranks(first_moment, WORKERS, "loopback", (options,), timeout=60))
+def moments(count=100, **options):
+    return torch.stack(run_ranks(first_moment, WORKERS, "loopback", (options, count), timeout=60))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_moments_come_together_and_their_mean_stays(dtype):
-    pulled = moments(dtype=dtype)
+    pulled = moments(500, dtype=dtype)  # at first a worker with large gradients has a larger v, and counts for less
     # In a step an offset d of 1 becomes 0.9 (1 - 0.4) d + 0.1, in the end 0.22; after the pull 0.6 of that is left.
     assert pulled.mean(1).tolist() == pytest.approx([0.3 + 0.13, 0.3 - 0.13] * 2, abs=0.03)
+
+
+def test_periods_may_follow_a_schedule():
+    common = {"algorithm": "cpd", "topology": "common", "averaged_moment": True, "momentum_pull": 0.4}
+    assert torch.equal(moments(20, **common, period=[(0, 2), (50, 4)]), moments(20, **common, period=2))
 
 
 def test_moments_of_a_long_memory_do_not_swing():
@@ -87,7 +92,7 @@ def head_of_one(rank, pull):
 def test_what_one_worker_trains_alone_is_not_held_back():
     alone, pulled = (run_ranks(head_of_one, WORKERS, "loopback", (pull,), timeout=60)[0] for pull in (0.0, 0.4))
     assert float(alone.mean()) < 0.7
-    assert torch.equal(alone, pulled)
+    assert float(1 - pulled.mean()) == pytest.approx(float(1 - alone.mean()), rel=0.03)  # v expects less noise in m
 
 
 def resumed(rank, at):

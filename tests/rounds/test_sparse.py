@@ -12,11 +12,11 @@ from torch import nn
 from decent_opt import ConfigError, DecentConfig, Decentralized
 from decent_opt.config.default_exchange import SPARSE_EXCHANGE
 from decent_opt.rounds import auto_period, runner
-from decent_opt.rounds.own_state import COPY, SQUARES
+from decent_opt.rounds.own_state import COPY
 from decent_opt.testing import run_ranks
 
 SIZE, WORKERS = 48_000, 3
-SIGNS = 2 * (1 - 1 / WORKERS) * 1.375 * SIZE / 8  # bytes that a worker sends about all of the model
+SIGNS = 2 * (1 - 1 / WORKERS) * 1.25 * SIZE / 8  # bytes that a worker sends about all of the model
 clock = threading.local()
 
 
@@ -90,7 +90,7 @@ def test_a_fixed_cost_of_encoding_does_not_drive_the_period_up():
 def there_and_back(rank):
     x, optimizer = make(period="auto")
     assert steps(rank, optimizer, range(20), 0.5) == ("sign", 1)
-    assert steps(rank, optimizer, range(20, 100), 6.4) == ("argmax", 1) and SQUARES not in optimizer.state[x]
+    assert steps(rank, optimizer, range(20, 100), 6.4) == ("argmax", 1)
     assert steps(rank, optimizer, range(100, 200), 0.5) == ("sign", 1)
     optimizer.close()
     assert not optimizer.monitor.totals["average"].bytes_sent  # that would take minutes on such a link

@@ -25,7 +25,6 @@ from decent_opt.integrations.inside.hugging_face.all_ranks import to_copies
 from decent_opt.integrations.inside.hugging_face.round_metrics import RoundMetrics
 from decent_opt.optim import Decentralized
 from decent_opt.rounds.hyperparameters import ask_again
-from decent_opt.rounds.own_state import SQUARES
 
 logger = logging.getLogger(__name__)
 
@@ -76,15 +75,13 @@ class OwnValues:
 def meet(optimizer: Decentralized) -> None:
     """All workers take their average, and go on from it; collective.
 
-    So do Adam's second moments where a common model has one for all: then a checkpoint has them once.
+    So do Adam's second moments with a common model: then a checkpoint has them once.
     """
     optimizer.consensus_()
-    state, rounds = optimizer.state, optimizer.rounds
-    parameters = [p for group in optimizer.param_groups for p in group["params"] if SQUARES in state.get(p, {})]
-    places = [(p, key) for p in parameters for key in (SQUARES, "exp_avg_sq") if key in state[p]]
-    shapes = [(key, tuple(state[p][key].shape)) for p, key in places]
-    if all(other == shapes for other in rounds.transport.gather(shapes)):  # one may never have used a parameter
-        average_(rounds.transport, [state[p][key] for p, key in places], rounds.bucket_bytes)
+    rounds = optimizer.rounds
+    moments = {} if rounds.runner.second_moments is None else rounds.runner.second_moments.by_name()
+    if all(names == list(moments) for names in rounds.transport.gather(list(moments))):  # one may never have been used
+        average_(rounds.transport, list(moments.values()), rounds.bucket_bytes)
 
 
 class RankParts:
