@@ -50,8 +50,8 @@ DEFAULT_EXCHANGE_WITH_ADAM: Mapping[str, Any] = {
     "averaged_moment": True,
     "momentum_pull": 0.4,
 }
-"""The same with one common model, second moments of the mean gradient, and first moments that stay near their mean. Pulls
-from 0.3 to 0.6 ended alike; with 0.9, which comes a round late, the moments swing."""
+"""The same with one common model, second moments of the mean gradient, and first moments that stay near their mean.
+Pulls from 0.3 to 0.6 ended alike; with 0.9, which comes a round late, the moments swing."""
 
 SPARSE_EXCHANGE: Mapping[str, Any] = {
     "algorithm": "cpd",

@@ -44,7 +44,7 @@ SELDOM = 256  # rounds between two measurements, after those in rounds 2, 4, 8, 
 WORTH = 0.8  # a shorter period is taken if it is at most this share of the present one
 
 SHORTER = 6.2  # times than signs with second moments
-TO_SPARSE, BACK_TO_SIGNS = 6.0, 4.0
+TO_SPARSE, BACK_TO_SIGNS = 5.5, 4.0
 """Steps that signs of all of the model take. Sparse messages at every step ended like signs in 4 to 7 steps."""
 
 
@@ -125,7 +125,8 @@ class AutoPeriod:
         """Write period and rule into `param_groups`; the seconds are those of one round."""
         now, rule = runner.parts, runner.group[RULE]
         better, length = self._rule_for(runner, step, now * codec, now * way)
-        period = self.period(step, now * codec, now * way * length)
+        # What another rule costs the processor is not known yet.
+        period = self.period(step, now * codec if better == rule else 0.0, now * way * length)
         # Where parts of the present size fit, smaller ones would have the same fixed cost.
         if better == rule and (period == now or (self.period(step, codec, way) == 1 and period > WORTH * now)):
             return

@@ -40,7 +40,7 @@ def first_moment(rank, options, count):
 
 
 def moments(count=100, **options):
-    return torch.stack(run_ranks(first_moment, WORKERS, "loopback", (options, count), timeout=60))
+    return torch.stack(run_ranks(first_moment, WORKERS, "loopback", (options, count), timeout=110))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

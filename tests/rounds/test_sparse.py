@@ -55,8 +55,8 @@ def make(x=None, **options):
     [
         (0.9, {}, ("sign", 1)),  # although the rounds that measure carry all second moments
         (1.8, {}, ("sign", 2)),
-        (6.4, {}, ("argmax", 1)),
-        (15.0, {}, ("argmax", 3)),
+        (5.8, {}, ("argmax", 1)),
+        (13.6, {}, ("argmax", 3)),
         (6.3, {"momentum_pull": 0.3}, ("sign", 7)),
     ],
 )
@@ -75,14 +75,14 @@ def test_latency_does_not_make_the_period_longer():
 @pytest.mark.usefixtures("link")
 def test_a_save_does_not_count_as_a_step():
     times = [*range(12), *range(500, 505)]
-    assert run_ranks(lambda r: steps(r, make(period="auto")[1], times, 15.0), WORKERS, "loopback")[0] == ("argmax", 3)
+    assert run_ranks(lambda r: steps(r, make(period="auto")[1], times, 13.6), WORKERS, "loopback")[0] == ("argmax", 3)
 
 
 @pytest.mark.usefixtures("link")
 def test_a_fixed_cost_of_encoding_does_not_drive_the_period_up():
     def train(rank):
         clock.codec = 0.1  # twice of what the share allows
-        return steps(rank, make(period="auto")[1], range(66), 6.4)
+        return steps(rank, make(period="auto")[1], range(66), 5.8)
 
     assert run_ranks(train, WORKERS, "loopback")[0] == ("argmax", 2)
 
@@ -90,7 +90,7 @@ def test_a_fixed_cost_of_encoding_does_not_drive_the_period_up():
 def there_and_back(rank):
     x, optimizer = make(period="auto")
     assert steps(rank, optimizer, range(20), 0.5) == ("sign", 1)
-    assert steps(rank, optimizer, range(20, 100), 6.4) == ("argmax", 1)
+    assert steps(rank, optimizer, range(20, 100), 5.8) == ("argmax", 1)
     assert steps(rank, optimizer, range(100, 200), 0.5) == ("sign", 1)
     optimizer.close()
     assert not optimizer.monitor.totals["average"].bytes_sent  # that would take minutes on such a link
@@ -105,11 +105,11 @@ def test_a_run_follows_its_link():
 
 def resumed(rank, at):
     x, optimizer = make(period="auto")
-    steps(rank, optimizer, range(at), 15.0)
+    steps(rank, optimizer, range(at), 13.6)
     y, again = make(period="auto")
     again.load_state_dict(copy.deepcopy(optimizer.state_dict()))
     y.detach().copy_(x.detach())
-    assert steps(rank, optimizer, range(at, at + 9), 15.0) == steps(rank, again, range(at, at + 9), 15.0)
+    assert steps(rank, optimizer, range(at, at + 9), 13.6) == steps(rank, again, range(at, at + 9), 13.6)
     assert torch.equal(x, y)
 
 
@@ -123,7 +123,7 @@ def test_it_resumes_to_the_bit(at):
 def test_a_saved_run_goes_back_to_signs_if_it_asks_for_their_moments():
     def train(rank):
         (_, optimizer), (_, again) = make(period="auto"), make(momentum_pull=0.3)
-        steps(rank, optimizer, range(3), 15.0)
+        steps(rank, optimizer, range(3), 13.6)
         again.load_state_dict(optimizer.state_dict())
         return steps(rank, again, range(3))
 
