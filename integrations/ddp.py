@@ -34,7 +34,7 @@ from decent_opt.optim import Decentralized
 from decent_opt.optim.decentralized import is_state_probe
 from decent_opt.optim.together import together
 from decent_opt.rounds.gradients import LearnsFromAverages
-from decent_opt.rounds.local_step import Scaling
+from decent_opt.rounds.local_step import Scaling, called
 from decent_opt.rounds.own_state import restore_own_entries
 from decent_opt.rounds.worker import Rounds
 
@@ -199,7 +199,7 @@ class GossipState:
         optimizer.register_state_dict_pre_hook(self._before_save)
         optimizer.register_load_state_dict_pre_hook(self._before_load)
         optimizer.register_load_state_dict_post_hook(self._after_load)
-        optimizer.register_step_pre_hook(self._before_step)
+        self._hooks = [optimizer.register_step_pre_hook(hook).id for hook in (self._call_closure, self._before_step)]
         optimizer.register_step_post_hook(self._after_step)
 
     def _before_save(self, _: torch.optim.Optimizer) -> None:
@@ -213,6 +213,13 @@ class GossipState:
         restore_own_entries(optimizer, self._loading)
         self._loading = {}
         self.rounds.enter_loaded()
+
+    def _call_closure(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is None or not self.rounds.local_step.corrects(optimizer):
+            return None
+        closure = called(closure)
+        return ((args[0], closure, *args[2:]), kwargs) if len(args) > 1 else (args, {**kwargs, "closure": closure})
 
     def _before_step(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
@@ -244,6 +251,8 @@ class GossipState:
         self._hidden.__exit__(None, None, None)
         if self._corrects:
             self.rounds.local_step.complete(optimizer, self._found_inf)
+            for key in self._hooks:  # after those of others, which may change gradients
+                optimizer._optimizer_step_pre_hooks.move_to_end(key)  # type: ignore[attr-defined]
         for parameter, gradient in self._overflowed:
             parameter.grad = gradient
         self._overflowed = []

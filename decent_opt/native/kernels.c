@@ -349,7 +349,10 @@ void add_squares(int64_t pieces, const int64_t *lengths, float *const *second, c
         float *restrict v = second[p];
         float along = sign * cosine(lengths[p], g, m), swing = factor * (along * along - chance / lengths[p]);
         float weight = of_g + (along < 0 && swing > 0 ? of_swing * (swing < most ? swing : most) : 0);
-        for (int64_t k = 0; k < lengths[p]; k++) v[k] = of_v * v[k] + (weight * g[k] * g[k] + of_m * m[k] * m[k]);
+        for (int64_t k = 0; k < lengths[p]; k++) {
+            float change = weight * g[k] * g[k] + 1e-37f;
+            v[k] = of_v * v[k] + ((change > 0 ? 0 : change) + of_m * m[k] * m[k]);
+        }
     }
 }
 

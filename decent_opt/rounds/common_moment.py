@@ -69,6 +69,9 @@ class CommonMoment:
         is_pulled = steps_as_adam(optimizer) or steps_as_adam(replica.optimizer)
         pull = is_pulled * self._pull / period_now(replica.optimizer.param_groups[0])
         for group, moments in groups_of_adam(optimizer):
+            if group.get("max_grad_norm"):  # less would be added to v than is taken away here
+                moments.left = "it clips gradients in its step (max_grad_norm)"
+                continue
             alike = defaultdict[tuple[float, torch.dtype, torch.device], list[tuple[Tensor, ...]]](list)
             for p in group["params"]:
                 if p.grad is None or p.grad.is_sparse or id(p) not in mixed:

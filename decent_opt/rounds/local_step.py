@@ -9,6 +9,7 @@ import logging
 import sys
 import time
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from inspect import signature
 from typing import Any
@@ -32,6 +33,13 @@ def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
     """Does its `step` need a closure, as that of LBFGS?"""
     closure = signature(optimizer.step).parameters.get("closure")
     return closure is not None and closure.default is closure.empty
+
+
+def called(closure: Closure) -> Closure:
+    """Call it now, and return one that gives this loss the first time. `LocalStep.prepare` needs the gradients."""
+    with torch.enable_grad():
+        losses = [closure()]
+    return lambda: losses.pop() if losses else closure()
 
 
 @untraced
@@ -142,9 +150,13 @@ class LocalStep:
         if self._learner is not None and group[STEP] >= group[WARMUP]:
             self._learner.end_warmup(self.runner.transport.size)
 
+    def corrects(self, base: torch.optim.Optimizer) -> bool:
+        """Is its second moment corrected in steps on own gradients?"""
+        return self.runner.config.averaged_moment and self.workers() > 1 and is_adam(base)
+
     def prepare(self, base: torch.optim.Optimizer, scaling: Scaling) -> bool:
         """Call it right before a step on own gradients, which it unscales. True: call `complete` after the step."""
-        if not (self.runner.config.averaged_moment and self.workers() > 1 and is_adam(base)):
+        if not self.corrects(base):
             return False
         scaling.unscale_(p for group in base.param_groups for p in group["params"])
         if self.runner.second_moments is not None:
@@ -171,11 +183,26 @@ class LocalStep:
     def __call__(self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None) -> Any:
         """Take the step, unless the gradients have overflowed."""
         averages = self._mean_gradient_is_due()
-        corrects = not (averages or self.runner.recovery.is_recovering()) and self.prepare(base, scaling)
-        result = self._stepped(base, scaling, closure, averages)
-        if corrects:
-            self.complete(base, scaling.found_inf)
+        if averages or self.runner.recovery.is_recovering() or not self.corrects(base):
+            return self._stepped(base, scaling, closure, averages)
+        closure = closure and called(closure)
+        with self._prepared(base, scaling):
+            result = self._stepped(base, scaling, closure, averages)
+        self.complete(base, scaling.found_inf)
         return result
+
+    def _prepared(self, base: torch.optim.Optimizer, scaling: Scaling) -> AbstractContextManager[object]:
+        """`prepare`; if the base has hooks, which may change gradients, then after the last of them."""
+        if self.runner.second_moments is None or not getattr(base, "_optimizer_step_pre_hooks", None):
+            return nullcontext(self.prepare(base, scaling))
+        scaling.unscale_(self._parameters(base).values())
+        due = [base]  # a subclass that calls its parent's `step` runs the hooks twice
+
+        def hook(*_: object) -> None:
+            if due:
+                self.prepare(due.pop(), scaling)
+
+        return base.register_step_pre_hook(hook)
 
     def _stepped(self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None, averages: bool) -> Any:
         if averages:

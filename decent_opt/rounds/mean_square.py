@@ -38,6 +38,7 @@ POWER = 1.125
 """1 would be exact on average. But a worker's large gradients shorten its own steps, which are then those that count
 least in the mean; with 1 runs ended as if their learning rate were lower than DDP's."""
 
+_LEAST = 1e-37  # a float32 that no processor takes for 0; as in kernels.c
 _AT_ONCE = 2**26  # elements that are changed together, which takes a copy of them
 
 
@@ -90,6 +91,9 @@ def prepare_(
         of_g = weights.of_g + weights.of_swing * _swings(g[some], m[some], sign).clamp(0, weights.most)
         change = list(torch._foreach_mul(g[some], of_g.unbind()))
         torch._foreach_mul_(change, g[some])
+        # Near 0 rounding errors are not relative, so a little less is taken away.
+        torch._foreach_add_(change, 4 * torch.finfo(v[0].dtype).eps * torch.finfo(v[0].dtype).tiny + _LEAST)
+        torch._foreach_clamp_max_(change, 0.0)
         torch._foreach_addcmul_(change, m[some], m[some], value=weights.of_m)
         if weights.of_v != 1:
             torch._foreach_add_(change, v[some], alpha=weights.of_v - 1)

@@ -123,6 +123,10 @@ def _either(found_inf: Tensor | None, doubt: Tensor | None, device: torch.device
 
 def add_unless_(targets: list[Tensor], changes: Sequence[Tensor], skipped: Tensor) -> None:
     """x <- x + change unless `skipped` is 1, when a change may not be finite: fused SGD then skips its step."""
+    if skipped.device.type == "cpu":  # where fused SGD leaves bfloat16 as it is
+        if not skipped:
+            torch._foreach_add_(targets, list(changes))
+        return
     torch._fused_sgd_(
         targets,
         [change.to(target.dtype) for target, change in zip(targets, changes, strict=True)],

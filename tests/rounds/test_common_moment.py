@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from decent_opt import Decentralized
+from decent_opt.integrations.ddp import GossipState, gossip_hook
 from decent_opt.rounds import mean_square
 from decent_opt.testing import run_ranks
 from tests.native.in_torch import in_torch
@@ -160,19 +161,21 @@ def test_it_follows_growing_gradients_without_a_message(compiled: bool) -> None:
     assert [float(v.mean()) for v in found] == pytest.approx([(20 * 30**2 + 40) / 60 / 4**1.125] * 4, rel=0.1)
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("b2", [0.9, 0.95, 0.999])
 @pytest.mark.parametrize("workers", [2, 64, 1024])
-def test_rounding_leaves_no_second_moment_below_0(dtype: torch.dtype, workers: int) -> None:
-    g = gradients(0.0, 0)().to(dtype)
+def test_rounding_leaves_no_second_moment_below_0(dtype: torch.dtype, workers: int, b2: float) -> None:
+    g = torch.logspace(-25, 1, 20_000).to(dtype)
     v, m = torch.zeros_like(g), torch.zeros_like(g)
-    mean_square.prepare_([v], [m], [g], mean_square.weights(workers, 100, (0.9, 0.999), 0.4, dtype), None)
-    assert float(v.mul_(0.999).addcmul_(g, g, value=0.001).min()) > 0
+    mean_square.prepare_([v], [m], [g], mean_square.weights(workers, 100, (0.9, b2), 0.4, dtype), None)
+    assert float(v.mul_(b2).addcmul_(g, g, value=1 - b2).min()) >= 0
 
 
 @pytest.mark.parametrize("steps", [3, 100])
-def test_a_skipped_step_changes_nothing_and_another_as_much_as_without_a_scaler(steps: int) -> None:
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_skipped_step_changes_nothing_and_another_as_much_as_without_a_scaler(steps: int, dtype) -> None:
     noise, weights = gradients(0.0, 0), mean_square.weights(8, steps, (0.9, 0.999), 0.4, torch.float32)
-    v, m, g = noise() ** 2, noise(), noise()
+    v, m, g = torch.stack([noise() ** 2, noise(), noise()]).to(dtype)
     found = v.clone()
     mean_square.prepare_([found], [m], [g * torch.inf], weights, torch.ones(()))
     assert torch.equal(found, v)
@@ -188,5 +191,59 @@ def test_a_gradient_against_the_moment_counts_as_one_of_all(compiled: bool, sign
     v, m = torch.zeros(5002), sign * torch.ones(5002)
     g = cosine + (1 - cosine**2) ** 0.5 * (-1) ** torch.arange(5002)
     with nullcontext() if compiled else in_torch():
-        mean_square.prepare_([v], [m], [g], mean_square.Weights(1, 0, 0, 1, 0.75), None, sign)
-    torch.testing.assert_close(v, swing * g**2, rtol=1e-4, atol=0)
+        mean_square.prepare_([v], [m], [g], mean_square.Weights(1, 0, -1, 1, 0.75), None, sign)
+    torch.testing.assert_close(v, (swing - 1) * g**2, rtol=1e-4, atol=0)
+
+
+def with_late_gradients(rank: int, how: str, by_hooks: bool) -> Tensor:
+    torch.manual_seed(0)
+    model, noise = torch.nn.Linear(SIZE, 1, bias=False), gradients(0.0, rank)
+    x, adamw = model.weight, torch.optim.AdamW(model.parameters())
+    if by_hooks:
+        model = torch.nn.parallel.DistributedDataParallel(model)
+        model.register_comm_hook(ours := GossipState(adamw, ddp=model), gossip_hook)
+    optimizer = adamw if by_hooks else (ours := Decentralized(adamw))
+
+    def closure() -> float:
+        adamw.zero_grad()
+        model(noise() * (4 if how == "hook" else 1)).backward()
+        return 7.0
+
+    def shrink(*_: object) -> None:
+        x.grad /= 4
+
+    if how == "hook":
+        adamw.register_step_pre_hook(shrink)
+    for _ in range(12):
+        if how == "closure":
+            assert optimizer.step(closure) == 7.0
+        else:
+            closure()
+            optimizer.step()
+    ours.rounds.close()
+    return x.detach()
+
+
+@pytest.mark.parametrize("by_hooks", [False, True])
+def test_closures_and_hooks_may_set_gradients_inside_the_step(ranks, by_hooks: bool) -> None:
+    plain, *others = (ranks.run(with_late_gradients, 2, (how, by_hooks))[0] for how in ("plain", "closure", "hook"))
+    assert all(torch.equal(plain, other) for other in others)
+
+
+class Clipping(torch.optim.AdamW):
+    def step(self, closure: None = None) -> None:
+        torch.nn.utils.clip_grad_norm_(self.param_groups[0]["params"], self.param_groups[0]["max_grad_norm"])
+        super().step()
+
+
+def test_an_optimizer_that_clips_keeps_its_own_squares(caplog) -> None:
+    def train(rank: int) -> float:
+        x, noise = torch.nn.Parameter(torch.zeros(SIZE)), gradients(0.0, rank)
+        optimizer = Decentralized(Clipping([{"params": [x], "max_grad_norm": 1.0}]))
+        for _ in range(6):
+            x.grad = noise()
+            optimizer.step()
+        return float(optimizer.state[x]["exp_avg_sq"].sum()) / (1 - 0.999**6)
+
+    assert run_ranks(train, 2, "loopback", timeout=60) == pytest.approx([1, 1], rel=0.01)
+    assert "it clips gradients in its step" in caplog.text

@@ -33,7 +33,7 @@ def tell_replaced(what: str, among: int, left_alone: list[str]) -> None:
         tell(f"{what} trains as ever, since there is one worker; torchrun --nproc-per-node 4 starts four")
         return
     rest = f"; left alone: {', '.join(left_alone)}" if left_alone else ""
-    who = f"{among} workers" if DecentConfig.load().host_size in (None, 1) else f"the hosts of {among} ranks"
+    who = f"{among} workers" if DecentConfig.load().host_size in (None, 1) else f"hosts with {among} ranks in all"
     tell(f"{what}: {who} exchange {_how()} in place of the all-reduce of gradients{rest}")
 
 

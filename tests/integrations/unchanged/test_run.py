@@ -169,7 +169,7 @@ def run_on_nodes(rank: int, config: dict[str, Any], *args: Any) -> str:
 @pytest.mark.parametrize("config", [AUTO, {**AUTO, "warmup_steps": 2}, {"host_size": 2, "period": 2}], ids=str)
 def test_a_plain_loop_on_hosts_equals_one_by_hand(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
     told, *_ = ranks.run(run_on_nodes, 4, (config, "on_hosts.py", [], str(tmp_path)))
-    assert "Sequential with AdamW: the hosts of 4 ranks exchange" in told
+    assert "Sequential with AdamW: hosts with 4 ranks in all exchange" in told
 
 
 def test_late_unfreezing_is_refused_with_hosts_only(ranks: RankPool, tmp_path: Path) -> None:
@@ -182,7 +182,7 @@ def test_late_unfreezing_is_refused_with_hosts_only(ranks: RankPool, tmp_path: P
 @pytest.mark.parametrize(("before", "after"), [(AUTO, AUTO), ({}, AUTO), (AUTO, {})], ids=str)
 def test_a_plain_loop_resumes_with_any_workers(ranks: RankPool, tmp_path: Path, before: Any, after: Any) -> None:
     for given, more in ((before, []), (after, ["resume"])):
-        who = "the hosts of 4 ranks" if given else "4 workers"
+        who = "hosts with 4 ranks in all" if given else "4 workers"
         flags = [str(tmp_path), "accumulate", "unused", "views", *more]
         told = ranks.run(run_on_nodes, 4, (given, "loop.py", flags, str(tmp_path)))[0]
         assert f"{who} exchange" in told and "allowed is" not in told
@@ -195,7 +195,7 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
     model = write_language_model(tmp_path / "model", text, tmp_path / "cache")
     flags = ["--model_name_or_path", model, "--train_file", text, "--output_dir", str(tmp_path / "out"), *TRAINER]
     told, *_ = ranks.run(run_on_nodes, 4, (AUTO, "clm.py", flags, str(tmp_path)))
-    assert "Trainer: the hosts of 4 ranks exchange a bit per parameter" in told
+    assert "Trainer: hosts with 4 ranks in all exchange a bit per parameter" in told
 
 
 @pytest.mark.parametrize(
