@@ -22,6 +22,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import jsonl
+from benchmarks.workers import RATES
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.theory.evidence import Study
 from decent_opt.theory.time import steps_to_equal_loss
@@ -121,7 +122,7 @@ def fine_tuning() -> Iterator[Run]:
 def virtual_workers() -> Iterator[Run]:
     """`workers.py` and `adam_gap.py`: small GPTs."""
     for row in jsonl.read(jsonl.RESULTS / "workers.jsonl"):
-        if row["clip"] != 1:
+        if row["clip"] != 1 or row["lr"] != RATES[row["optimizer"]]:
             continue
         options = row["options"]
         asked = {} if options == DDP else json.loads(options) or dict(DEFAULT_EXCHANGE)
