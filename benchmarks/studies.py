@@ -6,6 +6,8 @@ A method that ends higher than DDP after equal steps is given more of them. How 
 one worker alone ends at, which has seen a part of the data: with n times the steps it would be where DDP is.
 
 What `decent-opt plan` prints changes with it, and a table in docs/choose.md: `tests/cli/test_plan.py` compares them.
+The file's runs with a common model are of commit 28e33ba. Run `python -m benchmarks.workers --workers 16 32` before you
+write it anew, or the planner does not know that many workers cost loss.
 """
 
 from __future__ import annotations
