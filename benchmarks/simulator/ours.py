@@ -93,7 +93,7 @@ class Sparse(Workers):
 
 
 class Common(Sparse):
-    """A common model with signs, one second moment for all, and first moments that are pulled: no option, with Adam."""
+    """A common model with signs, second moments that are averaged, and first ones pulled: no option, with Adam."""
 
     gain = MOST_GAIN
 
