@@ -17,7 +17,7 @@ from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import flatten
 from decent_opt.rounds import mean_square
-from decent_opt.rounds.hyperparameters import STEP, period_now
+from decent_opt.rounds.hyperparameters import FIRST_LR, STEP, period_now
 from decent_opt.rounds.moments import GroupMoments, moments_of
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.second_moment import stepping_optimizer
@@ -65,6 +65,7 @@ class CommonMoment:
     def before_step(self, optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> None:
         """Change v for the next step. Gradients are unscaled; `found_inf`: is it skipped?"""
         self._workers, replica = workers, self._replica
+        self._watch_learning_rate()
         mixed = {id(p) for p in replica.trainable().values()}
         is_pulled = steps_as_adam(optimizer) or steps_as_adam(replica.optimizer)
         pull = is_pulled * self._pull / period_now(replica.optimizer.param_groups[0])
@@ -81,8 +82,24 @@ class CommonMoment:
             b1, b2 = map(float, group["betas"])
             for (steps, dtype, _), rows in alike.items() if b2 else ():
                 second, first, gradients = map(list, zip(*rows, strict=True))
-                weights = mean_square.weights(workers, steps, (b1, b2), pull, dtype)
+                weights = mean_square.weights(workers, steps, (b1, b2), pull, dtype, self._ramp)
                 mean_square.prepare_(second, first, gradients, weights, found_inf, -1 if group.get("maximize") else 1)
+
+    def _watch_learning_rate(self) -> None:
+        """Keep the first one until a warm-up shows. Schedulers are of too many makers to ask them."""
+        group = self._replica.optimizer.param_groups[0]
+        if group[STEP] > 2 * mean_square.LONG_RAMP or on_accelerator(group.get("lr", 0)):  # Adam may have skipped steps
+            group.pop(FIRST_LR, None)
+            return
+        lr = float(group.get("lr") or 0)
+        if group[STEP] == 0 and lr:
+            group[FIRST_LR] = lr
+        elif lr > group.get(FIRST_LR, lr):
+            del group[FIRST_LR]
+
+    @property
+    def _ramp(self) -> int:
+        return mean_square.LONG_RAMP if FIRST_LR in self._replica.optimizer.param_groups[0] else mean_square.RAMP
 
     def after_step(self, optimizer: torch.optim.Optimizer, found_inf: Tensor | None) -> None:
         """In the first steps: check that v follows Adam's rule."""
@@ -95,7 +112,7 @@ class CommonMoment:
         """v <- v / w: Adam goes on with about the second moment that it would have alone."""
         for p in self._parameters():
             if (v := self._v_of(p)) is not None:
-                v.div_(mean_square.share(self._workers, adam_steps(self._replica, p) - 1))
+                v.div_(mean_square.share(self._workers, adam_steps(self._replica, p) - 1, self._ramp))
 
     def by_name(self) -> dict[str, Tensor]:
         """v by the name of each parameter that is mixed, if it has one."""

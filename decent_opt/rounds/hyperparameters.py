@@ -36,6 +36,7 @@ AUTO = "decent_auto"  # what gamma="auto" has seen so far, as text; None without
 RULE = "decent_rule"  # how to exchange if no option says it (`start.rule_of`); else None
 MATRIX = "decent_matrix"  # digest of the W that the public copies in the state were made for; None with PD-SGDM
 DRAWS = "decent_draws"  # how random compressors of CPD-SGDM draw, see `compression.Key`
+FIRST_LR = "decent_first_lr"  # only in the first steps with a common model, until the learning rate has risen above it
 SHOWN = "decent_shown"  # JSON: option -> what we have written under its own name, if the base does not use that
 
 HYPERPARAMETERS = {
@@ -160,7 +161,7 @@ def check_alike(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None
 
 def without_ours(group: dict[str, Any]) -> dict[str, Any]:
     """A copy of a group with nothing but the base optimizer's entries."""
-    names = set(OURS) - (HYPERPARAMETERS.keys() - _shown(group.get(SHOWN, "{}")).keys())
+    names = {*OURS, FIRST_LR} - (HYPERPARAMETERS.keys() - _shown(group.get(SHOWN, "{}")).keys())
     return {name: value for name, value in group.items() if name not in names}
 
 

@@ -14,9 +14,10 @@ g points against its m, further than by chance:
 
     swing = SWING (cos(g, m)^2 - CHANCE / elements),  from 0 to 1 - w;    0 if the cosine is positive
 
-At first nobody can tell noise from mu, so w falls from 1 in RAMP steps, and what v has taken in is weighed anew.
+At first nobody can tell noise from mu, so w falls from 1 in RAMP steps, and what v has taken in is weighed anew. Without
+a warm-up of the learning rate it takes LONG_RAMP: gradients then turn faster than m follows, and would pass for noise.
 
-v is changed before Adam's own step, by so much that this step ends at the estimate. There is no state.
+v is changed before Adam's own step, by so much that this step ends at the estimate.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from decent_opt.gossip.buckets import flatten
 from decent_opt.native import calls as native
 from decent_opt.rounds.second_moment import add_unless_
 
-RAMP = 8  # steps
+RAMP, LONG_RAMP = 8, 24  # steps
 SWING, CHANCE = 4.0, 4.0
 
 POWER = 1.125
@@ -52,24 +53,26 @@ class Weights(NamedTuple):
     most: float
 
 
-def share(workers: int, steps: float) -> float:
+def share(workers: int, steps: float, ramp: int = RAMP) -> float:
     """w in the step that follows so many."""
-    return float(workers ** (-POWER * min(1, steps / RAMP)))
+    return float(workers ** (-POWER * min(1, steps / ramp)))
 
 
-def weights(workers: int, steps: float, betas: tuple[float, float], pull: float, dtype: torch.dtype) -> Weights:
+def weights(
+    workers: int, steps: float, betas: tuple[float, float], pull: float, dtype: torch.dtype, ramp: int = RAMP
+) -> Weights:
     """For a parameter that Adam has stepped `steps` times, once at least.
 
     Args:
         pull: the share of the way to the workers' mean that m goes in a step.
         dtype: of v. Adam adds again what is taken away here, and rounding must not leave less than 0.
     """
-    (b1, b2), w = betas, share(workers, steps)
+    (b1, b2), w = betas, share(workers, steps, ramp)
     of_mean, of_own = ((1 - b1) ** 2 / (1 - kept**2) for kept in (b1, b1 * (1 - pull)))
     noise = of_mean / workers + of_own * (1 - 1 / workers)
     c = min(1 - w, w / (2 * noise))
     of_g = max(w - c * noise, 4 * torch.finfo(dtype).eps)
-    of_v = w / share(workers, steps - 1)
+    of_v = w / share(workers, steps - 1, ramp)
     anew = (1 - of_v) * (1 - b2**steps) / (1 - b1**steps) ** 2
     added = (1 - b2) / b2
     return Weights(of_v, c * (anew + added), (of_g - 1) * added, added, 1 - w)
