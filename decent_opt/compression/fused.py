@@ -81,8 +81,8 @@ class Fused(Compressor):
         return _kernels(self, layout, device)
 
     def _sections(self, layout: Layout, dtype: torch.dtype) -> tuple[tuple[int, torch.dtype], ...]:
-        packed = sum(s.segments * self._bytes(s.size) for s in stretches(layout, self.chunk))
-        return (count(layout, self.chunk), torch.promote_types(dtype, torch.float32)), (packed, torch.uint8)
+        scales, packed = _lengths(self, layout)
+        return (scales, torch.promote_types(dtype, torch.float32)), (packed, torch.uint8)
 
     def _bytes(self, elements: int) -> int:
         """Bytes of the codes of one segment."""
@@ -207,3 +207,10 @@ def _addresses(pieces: Sequence[Tensor] | None) -> Tensor | None:
     begins = accumulate(map(len, pieces), initial=0)
     found = tuple(piece.data_ptr() - 4 * begin for piece, begin in zip(pieces, begins, strict=False))
     return gpu.table(found, torch.int64, pieces[0].device)
+
+
+@lru_cache(maxsize=4096)
+def _lengths(compressor: Fused, layout: Layout) -> tuple[int, int]:
+    """The number of scales, and the bytes of the codes. A round asks a dozen times for each bucket."""
+    packed = sum(s.segments * compressor._bytes(s.size) for s in stretches(layout, compressor.chunk))
+    return count(layout, compressor.chunk), packed

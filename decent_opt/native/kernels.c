@@ -279,6 +279,11 @@ void signs_encode(int64_t stretches, const Stretch *stretch, const int64_t *leng
     }
 }
 
+/* Have memory read while signs are decoded, which needs none. */
+static inline void prefetch(const float *x, int64_t n) {
+    for (int64_t k = 0; k < n; k += 16) __builtin_prefetch(x + k);
+}
+
 /* sum <- sum + sum_j w_j q_j; returns its new ||sum||^2. With `copy` sum is x, and moves as in `mix`;
    `moments`, if there are any, are pulled by the same. */
 double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengths, float *const *sum, int64_t terms,
@@ -295,7 +300,14 @@ double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengt
                 for (int64_t left = s->width, n; left; left -= n, place.at += n, element += n) {
                     n = least(together(&place, lengths, least(left, BLOCK - filled)), K - element % K);
                     float *z = sum[place.piece] + place.at, square = 0;
-                    if (copy) z = memset(pull + filled, 0, n * sizeof(float));
+                    if (copy) {
+                        prefetch(z, n);
+                        if (moments && moments[place.piece].m) {
+                            prefetch(moments[place.piece].m + place.at, n);
+                            prefetch(moments[place.piece].v + place.at, n);
+                        }
+                        z = memset(pull + filled, 0, n * sizeof(float));
+                    }
                     for (int64_t j = 0; j < terms; j += 4) {
                         const uint8_t *some[4];
                         float value[4];
@@ -327,15 +339,13 @@ double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengt
 static double cosine(int64_t n, const float *restrict g, const float *restrict m) {
     double gm = 0, gg = 0, mm = 0;
     int64_t k = 0;
-    while (k + 16 <= n) {
-        float sums[3][16] = {{0}};
-        for (int64_t end = least(k + 4096, n); k + 16 <= end; k += 16)
-            for (int j = 0; j < 16; j++) {
-                sums[0][j] += g[k + j] * m[k + j];
-                sums[1][j] += g[k + j] * g[k + j];
-                sums[2][j] += m[k + j] * m[k + j];
-            }
-        for (int j = 0; j < 16; j++) gm += sums[0][j], gg += sums[1][j], mm += sums[2][j];
+    while (k + LANES <= n) {
+        Lanes both = {0}, of_g = {0}, of_m = {0};
+        for (int64_t end = least(k + BLOCK, n); k + LANES <= end; k += LANES) {
+            Lanes a = load(g + k), b = load(m + k);
+            both += a * b, of_g += a * a, of_m += b * b;
+        }
+        for (int j = 0; j < LANES; j++) gm += both[j], gg += of_g[j], mm += of_m[j];
     }
     for (; k < n; k++) gm += g[k] * m[k], gg += g[k] * g[k], mm += m[k] * m[k];
     return gm / __builtin_sqrt(gg * mm);
@@ -351,7 +361,8 @@ void add_squares(int64_t pieces, const int64_t *lengths, float *const *second, c
         float weight = of_g + (along < 0 && swing > 0 ? of_swing * (swing < most ? swing : most) : 0);
         for (int64_t k = 0; k < lengths[p]; k++) {
             float change = weight * g[k] * g[k] + 1e-37f;
-            v[k] = of_v * v[k] + ((change > 0 ? 0 : change) + of_m * m[k] * m[k]);
+            uint32_t kept = bits_of(change) & ((change > 0) - 1u); /* with a branch the loop is not vectorised */
+            v[k] = of_v * v[k] + (float_of(kept) + of_m * m[k] * m[k]);
         }
     }
 }
