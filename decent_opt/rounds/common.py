@@ -52,6 +52,8 @@ class CommonRunner(CompressedRunner):
         """Keep what is late, and the state of the buckets that this worker owns."""
         super().store_corrections()
         self._store_late()
+        if self.second_moments is not None:
+            self.second_moments.store_verdicts()
         if residuals := sorted(self.gossip.owners.residuals.items()):
             self._first_entries()[OWED] = torch.cat([s for _, s in residuals])[None]
             sizes = [(place, len(s)) for place, s in residuals]

@@ -16,8 +16,10 @@ from torch import Tensor
 from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import flatten
+from decent_opt.gossip.host_copy import HostCopy
 from decent_opt.rounds import mean_square
-from decent_opt.rounds.hyperparameters import FIRST_LR, STEP, period_now
+from decent_opt.rounds.gradient_watch import GradientWatch
+from decent_opt.rounds.hyperparameters import FIRST_LR, OWN_MOMENT, STEP, period_now
 from decent_opt.rounds.moments import GroupMoments, moments_of
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.second_moment import stepping_optimizer
@@ -51,6 +53,8 @@ class CommonMoment:
         self._trainable: dict[str, Tensor] = {}
         self._groups: dict[int, tuple[dict[str, Any], GroupMoments]] = {}  # by the parameter's id
         self._workers = 1
+        self._watches: dict[GroupMoments, GradientWatch] = {}  # during a step
+        self._written: dict[GroupMoments, HostCopy] = {}  # what they have found
 
     def check_loaded(self) -> None:
         """Call it when the state may be another one. The host waits for one count that is on an accelerator."""
@@ -70,9 +74,11 @@ class CommonMoment:
         is_pulled = steps_as_adam(optimizer) or steps_as_adam(replica.optimizer)
         pull = is_pulled * self._pull / period_now(replica.optimizer.param_groups[0])
         for group, moments in groups_of_adam(optimizer):
-            if group.get("max_grad_norm"):  # less would be added to v than is taken away here
-                moments.left = "it clips gradients in its step (max_grad_norm)"
+            self._judge(group, moments)
+            if moments.refuted:
                 continue
+            if moments.checks and not type(optimizer).__module__.startswith("torch."):
+                self._watches[moments] = GradientWatch(group)
             alike = defaultdict[tuple[float, torch.dtype, torch.device], list[tuple[Tensor, ...]]](list)
             for p in group["params"]:
                 if p.grad is None or p.grad.is_sparse or id(p) not in mixed:
@@ -88,13 +94,13 @@ class CommonMoment:
     def _watch_learning_rate(self) -> None:
         """Keep the first one until a warm-up shows. Schedulers are of too many makers to ask them."""
         group = self._replica.optimizer.param_groups[0]
-        if group[STEP] > 2 * mean_square.LONG_RAMP or on_accelerator(group.get("lr", 0)):  # Adam may have skipped steps
+        step, lr = group[STEP], group.get("lr")
+        if lr is None or step > 2 * mean_square.LONG_RAMP:  # Adam may have skipped some
             group.pop(FIRST_LR, None)
-            return
-        lr = float(group.get("lr") or 0)
-        if group[STEP] == 0 and lr:
-            group[FIRST_LR] = lr
-        elif lr > group.get(FIRST_LR, lr):
+        elif step == 0 and lr:
+            group[FIRST_LR] = float(lr)
+        # The host waits for a rate on an accelerator, so that is read twice only.
+        elif FIRST_LR in group and (step == 1 or not on_accelerator(lr)) and float(lr) > group[FIRST_LR]:
             del group[FIRST_LR]
 
     @property
@@ -104,8 +110,29 @@ class CommonMoment:
     def after_step(self, optimizer: torch.optim.Optimizer, found_inf: Tensor | None) -> None:
         """In the first steps: check that v follows Adam's rule."""
         for group, moments in groups_of_adam(optimizer):
+            if (watch := self._watches.pop(moments, None)) is not None:
+                self._written[moments] = watch.after_step()
             if moments.checks:
                 moments.after_step(optimizer.state, group, found_inf)
+
+    def store_verdicts(self) -> None:
+        """Call it before a state is saved: after loading, v is changed before any step could be checked."""
+        for optimizer in self._replica.stepping:
+            for group, moments in groups_of_adam(optimizer):
+                self._judge(group, moments)
+
+    def _judge(self, group: dict[str, Any], moments: GroupMoments) -> None:
+        """Leave v alone for good if a step may add less to it than is taken away before."""
+        moments.read_answers()
+        written = self._written.pop(moments, None)
+        if group.get("max_grad_norm"):  # perhaps a copy, and only above that norm, which no first step would show
+            group[OWN_MOMENT] = "it clips gradients in its step (max_grad_norm)"
+        elif written is not None and written.read():
+            group[OWN_MOMENT] = "it changes gradients in its step"
+        elif moments.refuted:
+            group[OWN_MOMENT] = moments.left
+        if OWN_MOMENT in group:
+            moments.refuted, moments.left = True, group[OWN_MOMENT]
 
     @torch.no_grad()
     def hand_back(self) -> None:

@@ -37,6 +37,7 @@ RULE = "decent_rule"  # how to exchange if no option says it (`start.rule_of`); 
 MATRIX = "decent_matrix"  # digest of the W that the public copies in the state were made for; None with PD-SGDM
 DRAWS = "decent_draws"  # how random compressors of CPD-SGDM draw, see `compression.Key`
 FIRST_LR = "decent_first_lr"  # only in the first steps with a common model, until the learning rate has risen above it
+OWN_MOMENT = "decent_own_moment"  # only in groups whose second moment a common model must not touch: the reason
 SHOWN = "decent_shown"  # JSON: option -> what we have written under its own name, if the base does not use that
 
 HYPERPARAMETERS = {
@@ -49,6 +50,7 @@ HYPERPARAMETERS = {
 """Option -> the entry that holds what is in force."""
 
 OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, RULE, DRAWS, SHOWN)
+OURS += (FIRST_LR,)  # not OWN_MOMENT, which has to go wherever the moments go
 
 
 def in_force(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
@@ -161,7 +163,7 @@ def check_alike(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None
 
 def without_ours(group: dict[str, Any]) -> dict[str, Any]:
     """A copy of a group with nothing but the base optimizer's entries."""
-    names = {*OURS, FIRST_LR} - (HYPERPARAMETERS.keys() - _shown(group.get(SHOWN, "{}")).keys())
+    names = set(OURS) - (HYPERPARAMETERS.keys() - _shown(group.get(SHOWN, "{}")).keys())
     return {name: value for name, value in group.items() if name not in names}
 
 

@@ -14,8 +14,8 @@ g points against its m, further than by chance:
 
     swing = SWING (cos(g, m)^2 - CHANCE / elements),  from 0 to 1 - w;    0 if the cosine is positive
 
-At first nobody can tell noise from mu, so w falls from 1 in RAMP steps, and what v has taken in is weighed anew. Without
-a warm-up of the learning rate it takes LONG_RAMP: gradients then turn faster than m follows, and would pass for noise.
+At first nobody can tell noise from mu, so w falls from 1 in RAMP steps, and what v has taken in is weighed anew.
+Without a warm-up of the learning rate it takes LONG_RAMP: gradients turn faster than m follows, and pass for noise.
 
 v is changed before Adam's own step, by so much that this step ends at the estimate.
 """

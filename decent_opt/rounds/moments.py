@@ -94,6 +94,7 @@ class GroupMoments:
 
     Attributes:
         left: why some second moments cannot be corrected; None if all can.
+        refuted: is it known that they do not follow Adam's rule?
     """
 
     def __init__(self) -> None:
@@ -102,7 +103,7 @@ class GroupMoments:
         self._marks: list[Any] | None = None
         self._old: dict[Tensor, list[Tensor]] = {}
         self._equal: defaultdict[object, EqualCounts] = defaultdict(EqualCounts)
-        self._looks, self._refuted = _LOOKS, False
+        self._looks, self.refuted = _LOOKS, False
         self._answers: list[HostCopy] = []
         self._plain: dict[int, int] = {}  # ids of parameters -> of their v, if that is a plain tensor of enough bits
 
@@ -113,21 +114,21 @@ class GroupMoments:
 
     def before_step(self, state: dict[Tensor, Any], group: dict[str, Any]) -> None:
         """Remember what the coming step changes."""
-        self._read_answers()
+        self.read_answers()
         self._marks = _marks(state, group)
         if self._looks:
             found = ((p, self._moments(state, p)) for p in group["params"])
-            self._old = {p: [_sample(m).clone() for m in moments] for p, moments in found if _exact(moments)}
+            self._old = {p: [sample_of(m).clone() for m in moments] for p, moments in found if _exact(moments)}
 
     def after_step(
         self, state: dict[Tensor, Any], group: dict[str, Any], found_inf: Tensor | None
     ) -> list[SteppedParameters]:
         """The parameters whose second moment can be corrected; none if no step was taken."""
-        self._read_answers()
+        self.read_answers()
         marks, self._marks = self._marks, None
         if group.get("weight_decay") and not group.get("decoupled_weight_decay", True):
             self.left = "weight decay goes into it"
-        elif not self._refuted and marks != _marks(state, group):
+        elif not self.refuted and marks != _marks(state, group):
             found = list(self._stepped(state, group))
             if self._looks and found:
                 self._looks -= 1
@@ -178,7 +179,7 @@ class GroupMoments:
 
     def second_of(self, state: dict[Tensor, Any], parameter: Tensor) -> Tensor | None:
         """v as a plain tensor of the parameter's shape; None if there is none, or none of enough bits."""
-        if self._refuted:
+        if self.refuted:
             return None
         kept = (state.get(parameter) or {}).get(self._names[1]) if self._names else None
         if kept is not None and self._plain.get(id(parameter)) == id(kept):
@@ -220,11 +221,11 @@ class GroupMoments:
         places = [place for place, count in counts if noted or (isinstance(count, float) and count == 1)]
         if not places:
             return
-        g = torch.cat([_sample(stepped.gradients[place]) for place in places])
+        g = torch.cat([sample_of(stepped.gradients[place]) for place in places])
         g = g.to(torch.promote_types(g.dtype, torch.float32)) * (-1 if group.get("maximize") else 1)
         answers = []
         for which, (moments, beta) in enumerate(zip((stepped.first, stepped.second), group["betas"], strict=True)):
-            new = torch.cat([_sample(moments[place]) for place in places])
+            new = torch.cat([sample_of(moments[place]) for place in places])
             old = torch.cat([self._old_of(stepped.parameters[place], which, moments[place]) for place in places])
             answers.append(_compare(new, old, g.square() if which else g, float(beta)))
         (wrong, _), (wrong_too, told) = answers
@@ -236,13 +237,14 @@ class GroupMoments:
 
     def _old_of(self, parameter: Tensor, which: int, now: Tensor) -> Tensor:
         """The sample of a moment before the step; 0 if there was none."""
-        return self._old[parameter][which] if parameter in self._old else torch.zeros_like(_sample(now))
+        return self._old[parameter][which] if parameter in self._old else torch.zeros_like(sample_of(now))
 
-    def _read_answers(self) -> None:
+    def read_answers(self) -> None:
+        """Set `refuted` by the steps that were checked."""
         answers, self._answers = [answer.read().tolist() for answer in self._answers], []
         if any(wrong for wrong, _ in answers):
-            self._refuted, self.left = True, "it does not follow the squares of the gradients"
-        if self._refuted or any(told for _, told in answers):
+            self.refuted, self.left = True, "it does not follow the squares of the gradients"
+        if self.refuted or any(told for _, told in answers):
             self._looks, self._old = 0, {}
 
 
@@ -283,7 +285,7 @@ def _exact(moments: list[Tensor]) -> bool:
     return bool(moments) and all(m.is_floating_point() and not is_traceable_wrapper_subclass(m) for m in moments)
 
 
-def _sample(tensor: Tensor) -> Tensor:
+def sample_of(tensor: Tensor) -> Tensor:
     """The first elements of the first row; a view if possible."""
     # A rank's shard may be empty, and has no row then.
     row = tensor[(0,) * (tensor.dim() - 1)] if tensor.dim() > 1 and tensor.numel() else tensor.reshape(-1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import pytest
@@ -267,6 +268,48 @@ class Clipping(torch.optim.AdamW):
     def step(self, closure: None = None) -> None:
         torch.nn.utils.clip_grad_norm_(self.param_groups[0]["params"], self.param_groups[0]["max_grad_norm"])
         super().step()
+
+
+class Changing(torch.optim.AdamW):
+    """Does something to the gradient in its step."""
+
+    def __init__(self, params: Any, change: Any) -> None:
+        super().__init__(params)
+        self.change = change
+
+    def step(self, closure: None = None) -> None:
+        (x,) = self.param_groups[0]["params"]
+        given = x.grad
+        x.grad = self.change(given)
+        super().step()
+        x.grad = given
+
+
+OTHER_RULES = {
+    "clips a later spike": partial(Changing, change=lambda g: g.clamp_(-10, 10)),
+    "centres .data": partial(Changing, change=lambda g: g.data.sub_(g.mean())),
+    "normalises a copy": partial(Changing, change=lambda g: g / g.norm()),
+    "Adamax": torch.optim.Adamax,
+}
+
+
+@pytest.mark.parametrize("saved_at", [None, 1, 4])
+@pytest.mark.parametrize("rule", OTHER_RULES)
+def test_nothing_is_taken_from_a_second_moment_that_the_step_would_not_add_again(rule: str, saved_at) -> None:
+    def train(rank: int, wrap: Any = Decentralized) -> Tensor:
+        x, noise = torch.nn.Parameter(torch.zeros(SIZE)), gradients(1.0, rank)
+        optimizer = wrap(OTHER_RULES[rule]([x]))
+        for step in range(7):
+            if step == saved_at:
+                state, x = deepcopy(optimizer.state_dict()), torch.nn.Parameter(x.detach().clone())
+                optimizer = wrap(OTHER_RULES[rule]([x]))
+                optimizer.load_state_dict(state)
+            x.grad = noise() * (100 if step == 4 else 1)
+            optimizer.step()
+        assert x.isfinite().all()
+        return optimizer.state[x]["exp_inf" if rule == "Adamax" else "exp_avg_sq"]
+
+    assert torch.equal(run_ranks(train, 2, "loopback", timeout=60)[0], train(0, lambda base: base))
 
 
 def test_an_optimizer_that_clips_keeps_its_own_squares(caplog) -> None:

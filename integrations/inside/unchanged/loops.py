@@ -70,17 +70,10 @@ class InPlace(GossipState):
         self._guard = None if self._hosts is None else DriftGuard(model, self.rounds)
         suggest_hosts(model, self.rounds)
 
-    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """A closure is called here: the gradients have to be there when the second moment is corrected."""
-        (closure,) = args[1:] or [kwargs.get("closure")]
-        if closure is not None:
-            with torch.enable_grad():
-                loss = closure()
-            args, kwargs = (args[0], lambda: loss), {}
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if self._guard is not None:
             self._guard.before_step()
         super()._before_step(optimizer, args, kwargs)
-        return args, kwargs
 
     def _after_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         super()._after_step(optimizer, args, kwargs)

@@ -40,5 +40,8 @@ def tell_replaced(what: str, among: int, left_alone: list[str]) -> None:
 def _how() -> str:
     config = DecentConfig.load()
     given = ", ".join(f"{name}={getattr(config, name)}" for name in sorted(config.model_fields_set))
-    unasked = "" if has_exchange_options(config) else "a bit per parameter at every step"
-    return " with ".join(part for part in (unasked or "parameters", given) if part)
+    if has_exchange_options(config):
+        what = "compressed changes of the parameters" if config.algorithm == "cpd" else "parameters"
+    else:
+        what = "as much as the link hides" if isinstance(config.period, str) else "a bit per parameter at every step"
+    return f"{what} with {given}" if given else what

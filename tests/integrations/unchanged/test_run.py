@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 from decent_opt.integrations.inside.unchanged.loops import _known
 from decent_opt.integrations.inside.unchanged.slurm import variables_of_torchrun
-from decent_opt.integrations.inside.unchanged.telling import replaced
+from decent_opt.integrations.inside.unchanged.telling import _how, replaced
 from decent_opt.testing import RankPool
 from tests.combinations import quick
 from tests.integrations.hugging_face import launched
@@ -243,3 +243,16 @@ def test_srun_says_what_torchrun_would(hosts: str, tasks: str, first: str, here:
         "MASTER_PORT": "23456",
     }  # fmt: skip
     assert variables_of_torchrun(SRUN) == {}  # a batch script, outside of any step
+
+
+@pytest.mark.parametrize(
+    ("config", "said"),
+    [
+        ({"period": 8}, "parameters with period=8"),
+        ({"period": "auto"}, "as much as the link hides with period=auto"),
+        ({"algorithm": "cpd"}, "compressed changes of the parameters with algorithm=cpd"),
+    ],
+)
+def test_the_first_line_says_what_is_sent(config: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DECENT_OPT_CONFIG", json.dumps(config))
+    assert _how() == said
