@@ -92,7 +92,9 @@ def main() -> None:
                 megabytes = sum(file.stat().st_size for file in Path(folder).rglob("*") if file.is_file()) / 1e6
             row = {**vars(given), "way": way, "megabytes": round(megabytes, 1), "seconds": round(seconds, 1)}
             jsonl.append(RESULTS, row)
-            print(row, flush=True)
+    for row in jsonl.read(RESULTS):
+        if vars(given).items() <= row.items():
+            print(row)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
     python benchmarks/recipe_defaults.py seq2seq lora                          # what is in the file is not run again
     python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --defaults     # the recipes as they are, three seeds
     python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --unasked      # gossip without an option, next to DDP
+    python benchmarks/recipe_defaults.py lora --seeds 3 --show                 # means of the stored runs alone
     python benchmarks/recipe_defaults.py                                       # the table of what was measured
 
 4 workers on CPUs, each recipe's own data and steps. Results go to `benchmarks/results/recipe_defaults.jsonl`, a line a
@@ -185,6 +186,21 @@ def measure(task: str, seeds: int, only: list[tuple[str, Change]] | None = None)
                 print(row, flush=True)
 
 
+def means(task: str, seeds: int, only: list[tuple[str, Change]] | None = None) -> list[str]:
+    """A line for each stored case, of all or of these: test loss and accuracy, as means of the first seeds."""
+    stored = [row for row in measured(task) if row["seed"] < seeds]
+    lines = []
+    for method, change in only or cases(task):
+        rows = [row for row in stored if (row["method"], row["change"]) == (method, change)]
+        if not rows:
+            continue
+        scores = f"loss {statistics.mean(row['loss'] for row in rows):.3f}"
+        if rows[0]["accuracy"] is not None:
+            scores += f", accuracy {100 * statistics.mean(row['accuracy'] for row in rows):.2f} %"
+        lines.append(f"{task}: {scores}, {len(rows)} of {seeds} seeds: {method} {json.dumps(change)}")
+    return lines
+
+
 def table() -> list[str]:
     """Markdown: test losses, and paired differences to the defaults with their standard errors."""
     names = {"ddp": "all-reduce", "pd": "PD", "cpd": "CPD"}
@@ -223,6 +239,7 @@ def main() -> None:
         "tasks", nargs="*", choices=[[], *TASKS], help="what is measured; without any the table is shown"
     )
     parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--show", action="store_true", help="only print the means of what is stored")
     some = parser.add_mutually_exclusive_group()
     some.add_argument("--defaults", action="store_true", help="only the recipes as they are")
     some.add_argument("--unasked", action="store_true", help="only DDP, and gossip as it is without an option")
@@ -233,7 +250,9 @@ def main() -> None:
             only = [("ddp", {}), ("pd", {}), ("cpd", {})]
         elif options.unasked:
             only = [("ddp", {}), ("cpd", UNASKED_COLD if task == "plain_loop" else UNASKED)]
-        measure(task, options.seeds, only)
+        if not options.show:
+            measure(task, options.seeds, only)
+        print("\n".join(means(task, options.seeds, only)))
     if not options.tasks:
         print("\n".join(table()))
 
