@@ -66,6 +66,7 @@ def method_of(options: dict[str, Any]) -> tuple[str, int] | None:
         usual = options.get("gamma", DEFAULT_EXCHANGE["gamma"]) == DEFAULT_EXCHANGE["gamma"] and parts == period
         if options.get("topology") == "common":
             kind = "sparse" if options.get("compressor") == "argmax" else "common"
+            kind = "momentum" if options.get("owner_momentum") else kind
             return (kind, period) if parts == period else None
         return ("signs", period) if usual and options.get("topology") == "auto" else None
     if options.get("overlap_steps"):

@@ -1,7 +1,7 @@
 """Loss against bits and workers, with all workers as rows of one array: 2 ms for a worker's step on one core.
 
     python -m benchmarks.simulator --workers 2 4 8 16 32 64 --steps 400 2000 --seeds 0 1 2
-    python -m benchmarks.simulator --steps 4000 --methods sparse:period=8,outer_rate=3 sparseloco:H=32
+    python -m benchmarks.simulator --steps 4000 --methods slow:period=40 sparseloco:H=32
     python -m benchmarks.simulator table
 
 The task is in task.py, with the schedule of benchmarks/workers.py, which runs the package itself. Methods are in
@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import json
 
 import torch
 from rich.console import Console
@@ -22,12 +21,15 @@ from benchmarks import jsonl
 from benchmarks.simulator import ours, rivals
 from benchmarks.simulator.local import Workers
 from benchmarks.simulator.task import Task
+from benchmarks.studies import number
 from benchmarks.workers import DDP, Case, rate, table
 
 RESULTS = jsonl.RESULTS / "simulator.jsonl"
 RATES = {"adamw": 0.006, "muon": 0.006, "sgd": 0.3}
 METHODS = {
     "default": ours.Common,
+    "exact": ours.Exact,
+    "slow": ours.Slow,
     "sparse": ours.Sparse,
     "diloco": rivals.DiLoCo,
     "muloco": rivals.MuLoCo,
@@ -41,7 +43,7 @@ def make(case: Case, start: torch.Tensor) -> Workers:
     name, _, text = case.options.partition(":")
     if name == DDP:
         return Workers(start, 1, case.optimizer)
-    options = {key: json.loads(value) for key, value in (pair.split("=") for pair in text.split(",") if pair)}
+    options = {key: number(value) for key, value in (pair.split("=") for pair in text.split(",") if pair)}
     kind = ours.Neighbours if (name, case.optimizer) == ("default", "sgd") else METHODS[name]
     return kind(start, case.workers, case.optimizer, **options)
 

@@ -12,11 +12,17 @@ from torch import Tensor
 
 from benchmarks.simulator.local import B1, B2, Workers
 from benchmarks.simulator.task import HIDDEN, SIZES
-from decent_opt.compression import ArgMax, Key, Layout
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, SPARSE_EXCHANGE
+from decent_opt.compression import ArgMax, Key, Layout, make_compressor
+from decent_opt.config.default_exchange import (
+    DEFAULT_EXCHANGE,
+    DEFAULT_EXCHANGE_WITH_ADAM,
+    SPARSE_EXCHANGE,
+    slow_exchange,
+)
 from decent_opt.gossip.common_moment import span
+from decent_opt.gossip.momentum_pull import AHEAD
 from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
-from decent_opt.rounds.common import MOST_GAIN, WAITING_ROUNDS
+from decent_opt.rounds.common import MOMENTUM_RAMP, MOST_GAIN, WAITING_ROUNDS
 from decent_opt.rounds.first_moment import MOST
 from decent_opt.rounds.mean_square import prepare_, weights
 from decent_opt.topology import make_topology
@@ -47,14 +53,14 @@ class Neighbours(Workers):
 class Sparse(Workers):
     """A common model and argmax; a part of the model at each step, all of it in `period` steps."""
 
-    gain = 1.0
+    gain, momentum, order = 1.0, 0.0, "paper"
 
     def __init__(self, *args: Any, period: int = 1, outer_rate: float = SPARSE_EXCHANGE["outer_rate"]) -> None:
         super().__init__(*args)
         self.period, self.outer_rate, self.C = period, outer_rate, self.X[0].clone()
         ends = [len(self.C) // CHUNK * part // period * CHUNK for part in range(period + 1)]
         self.parts = list(map(slice, ends, ends[1:]))
-        self.s = torch.zeros_like(self.C)
+        self.s, self.u = torch.zeros_like(self.C), torch.zeros_like(self.C)
         self.late: list[tuple[slice, Tensor]] = []
 
     def exchange(self) -> None:
@@ -62,14 +68,19 @@ class Sparse(Workers):
             self.mix(*self.late.pop())
         part = self.parts[(self.t - 1) % self.period]
         q, bits = self.compressed(self.X[:, part] - self.C[part])
-        self.s[part] += self.outer_rate * q.mean(dim=0)
-        b = self.s[part].clone() if self.n == 2 else self.gain * self.compressed(self.s[None, part])[0][0]
+        d, mu = self.outer_rate * q.mean(dim=0), self.momentum * min(1, self.t / MOMENTUM_RAMP)
+        self.s[part] += d + mu * self.u[part].mul_(mu).add_(d)
+        b = self.s[part].clone() if self.n == 2 and not mu else self.gain * self.compressed(self.s[None, part])[0][0]
         self.s[part] -= b
         self.C[part] += b
         self.late.append((part, b - q))
         self.bits += 2 * (1 - 1 / self.n) * (bits + self.send_moments(part)) / len(self.C)
-        if self.t <= WAITING_ROUNDS:
+        if self.waits:
             self.mix(*self.late.pop())
+
+    @property
+    def waits(self) -> bool:
+        return self.order == "fresh" or self.t <= WAITING_ROUNDS
 
     def compressed(self, D: Tensor) -> tuple[Tensor, float]:
         """Q of each row, and the bits of one message."""
@@ -92,20 +103,35 @@ class Sparse(Workers):
         return x
 
 
-class Common(Sparse):
+class Signs(Sparse):
+    """The same with signs."""
+
+    def compressed(self, D: Tensor) -> tuple[Tensor, float]:
+        return signs(D), D.shape[1] * (1 + 32 / CHUNK)
+
+
+class Slow(Signs):
+    """With the owners' momentum: what `period="auto"` takes on slow links."""
+
+    def __init__(self, *args: Any, period: int = 8, momentum: float | None = None) -> None:
+        super().__init__(*args, period=period, outer_rate=1.0)
+        rule = slow_exchange(self.n)
+        self.gain = make_compressor(rule["compressor"]).gain
+        self.momentum = rule["owner_momentum"] if momentum is None else momentum
+
+
+class Common(Signs):
     """A common model with signs, second moments that are averaged, and first ones pulled: no option, with Adam."""
 
     gain = MOST_GAIN
 
-    def __init__(self, *args: Any, period: int = 1) -> None:
+    def __init__(self, *args: Any, period: int = 1, order: str = "paper") -> None:
         super().__init__(*args, period=period, outer_rate=1.0)
+        self.order = order
         self.heard: list[tuple[Tensor, Tensor]] = []
         self.of_adam = [self.optimizer == "adamw" or i not in HIDDEN for i in range(len(SIZES))]
         pulls = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] * torch.tensor(self.of_adam)
         self.pull = pulls.repeat_interleave(torch.tensor(SIZES))
-
-    def compressed(self, D: Tensor) -> tuple[Tensor, float]:
-        return signs(D), D.shape[1] * (1 + 32 / CHUNK)
 
     def norms(self, G: Tensor) -> Tensor:
         pairs = zip(G.split(SIZES, dim=1), self.m.split(SIZES, dim=1), self.of_adam, strict=True)
@@ -126,7 +152,7 @@ class Common(Sparse):
         if self.heard:
             Tensor.add_(*self.heard.pop(), alpha=B2).clamp_(min=0)
         v = self.a[:, part][:, span((self.t - 1) // self.period, part.stop - part.start)]
-        if self.t <= WAITING_ROUNDS:
+        if self.waits:
             v.copy_(v.mean(dim=0))
         else:
             self.heard.append((v, v.mean(dim=0) - v))
@@ -135,5 +161,16 @@ class Common(Sparse):
     def mix(self, part: slice, late: Tensor) -> None:
         super().mix(part, late)
         apart = late.div_(self.lr * self.period).clamp_(-(self.n**0.5), self.n**0.5)
-        pull = self.pull[part].clamp(max=MOST * (1 - B1**self.t))
-        self.m[:, part].addcmul_(apart.mul_(pull), self.root[:, part], value=-1)
+        move = apart.mul_(self.pull[part].clamp(max=MOST * (1 - B1**self.t)))
+        self.m[:, part].addcmul_(move, self.root[:, part], value=-1)
+        if not self.waits:
+            self.X[:, part].add_(move, alpha=AHEAD * B1 * self.lr)
+
+
+class Exact(Common):
+    """The default without compression: what is left of its distance to DDP comes of messages that are a step late."""
+
+    gain = 1.0
+
+    def compressed(self, D: Tensor) -> tuple[Tensor, float]:
+        return D.clone(), 32 * D.shape[1]

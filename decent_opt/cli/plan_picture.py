@@ -16,6 +16,7 @@ KINDS = {
     "ddp": "DDP",
     "signs": "signs",
     "common": "a common model",
+    "momentum": "a common model with momentum",
     "sparse": "sparse messages",
     "parameters": "parameters",
     "average": "exact averages",

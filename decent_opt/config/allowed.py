@@ -10,6 +10,7 @@ ALLOWED = {
     "global_every": f"None or an integer {_COUNT.format(1)}",
     "outer_momentum": "a number >= 0 and < 1",
     "outer_rate": "a number > 0 and <= 4",
+    "owner_momentum": "a number from 0 to 0.8",
     "momentum_sync": '"local" or "average"',
     "averaged_moment": "True or False",
     "momentum_pull": "a number from 0 to 0.6",

@@ -1,8 +1,7 @@
 """How workers exchange where the user gives no option about it.
 
-A config with one of `EXCHANGE_OPTIONS` gets the fields' own defaults for the others. One without gets
-`DEFAULT_EXCHANGE`; with Adam and no warm-up, `DEFAULT_EXCHANGE_WITH_ADAM`. Of all that was measured these come nearest
-to the loss of plain DDP in the shortest time.
+A config that does not replace the default (`kinds.py`) gets `DEFAULT_EXCHANGE`; with Adam and no warm-up,
+`DEFAULT_EXCHANGE_WITH_ADAM`. Of all that was measured these come nearest to the loss of plain DDP in the shortest time.
 """
 
 from __future__ import annotations
@@ -11,25 +10,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from decent_opt.config.fields import DecentConfig
-
-EXCHANGE_OPTIONS = frozenset(
-    {
-        "algorithm",
-        "compressor",
-        "dense",
-        "gamma",
-        "global_every",
-        "message_dtype",
-        "momentum_sync",
-        "order",
-        "outer_momentum",
-        "overlap_steps",
-        "parts",
-        "period",
-        "seed",
-        "topology",
-    }
-)
+from decent_opt.config.kinds import EXCHANGE_OPTIONS as EXCHANGE_OPTIONS
+from decent_opt.config.kinds import replaces_default
 
 DEFAULT_EXCHANGE: Mapping[str, Any] = {
     "algorithm": "cpd",
@@ -61,15 +43,24 @@ SPARSE_EXCHANGE: Mapping[str, Any] = {
     "topology": "common",
     "outer_rate": 1.75,
 }
-"""A seventh of these bytes, for `period="auto"` on links too slow for signs. Adam's moments stay each worker's own, so
-its steps are shorter than DDP's and workers stay close; the outer rate makes up for it. From 2 on, weights that
-are set by hand after each step would swing for good."""
+"""A seventh of these bytes. Earlier releases took it for `period="auto"` on slow links, and their runs go on with it.
+From an outer rate of 2 on, weights that are set by hand after each step would swing for good."""
+
+
+def slow_exchange(workers: int) -> dict[str, Any]:
+    """For Adam on links where signs of all of the model take many steps; `period="auto"` finds the period.
+
+    Adam's moments stay each worker's own. So its steps are about sqrt(n) times shorter than DDP's, and workers stay
+    close for long. The owners' momentum makes up for it; with 32 workers 0.86 ended higher than 0.75.
+    """
+    momentum = min(0.75, round(1 - workers**-0.6, 2))
+    signs = {"algorithm": "cpd", "compressor": "sign:chunk=256,gain=1.2", "gamma": 1.0, "period": 1}
+    return {**signs, "topology": "common", "owner_momentum": momentum}
 
 
 def has_exchange_options(config: DecentConfig) -> bool:
-    """Is any of `EXCHANGE_OPTIONS` given? `period="auto"` does not count."""
-    given = EXCHANGE_OPTIONS & config.model_fields_set
-    return any(name != "period" or not isinstance(config.period, str) for name in given)
+    """Does the config replace the default exchange?"""
+    return replaces_default(config.model_fields_set, config.period)
 
 
 def with_rule(config: DecentConfig, rule: Mapping[str, Any]) -> DecentConfig:

@@ -17,6 +17,7 @@ import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from decent_opt.config.allowed import ALLOWED as ALLOWED
+from decent_opt.config.kinds import replaces_default
 from decent_opt.config.sources import as_written, read, shown, unknown
 from decent_opt.config.values import (
     COMPRESSOR_SCHEMA,
@@ -67,6 +68,9 @@ class DecentConfig(BaseModel):
 
     outer_rate: float = Field(default=1.0, gt=0, le=4)
     """A common model moves by this multiple of the workers' mean move."""
+
+    owner_momentum: float = Field(default=0.0, ge=0, le=0.8)
+    """Nesterov's momentum of a common model's moves, reached after 256 steps; an n-th of a tensor of state."""
 
     momentum_sync: Literal["local", "average"] = "local"
     """"local" keeps the momentum on its worker (the paper); "average" mixes it with the same W."""
@@ -164,16 +168,23 @@ class DecentConfig(BaseModel):
         if self.momentum_sync == "average" and (self.overlap_steps or self.parts > 1 or isinstance(self.period, str)):
             with_what = "overlap_steps" if self.overlap_steps else "parts" if self.parts > 1 else 'period="auto"'
             raise ConfigError(f"momentum_sync: allowed is \"local\" with {with_what}, got 'average'")
-        if self.outer_rate != 1 and (self.algorithm, str(self.topology).strip()) != ("cpd", "common"):
-            needs = 'algorithm="cpd", topology="common"'
-            raise ConfigError(f"outer_rate: allowed is 1 without {needs}, got {self.outer_rate}")
-        for name in ("momentum_pull", "outer_momentum"):  # they would feed the surplus back into the next steps
-            if self.outer_rate > 1 and getattr(self, name):
-                raise ConfigError(f"{name}: allowed is 0 with an outer_rate above 1, got {getattr(self, name)}")
+        self._check_owners()
         self._check_algorithm()
+
+    def _check_owners(self) -> None:
+        """The owners' step needs a common model, and no option that feeds its surplus back into the next steps."""
+        common = (self.algorithm, str(self.topology).strip()) == ("cpd", "common")
+        for name, plain, words in (("outer_rate", 1, "an outer_rate above 1"), ("owner_momentum", 0, "owner_momentum")):
+            if (value := getattr(self, name)) != plain and not common:
+                raise ConfigError(f'{name}: allowed is {plain} without algorithm="cpd", topology="common", got {value}')
+            for other in ("momentum_pull", "outer_momentum") if value > plain else ():
+                if getattr(self, other):
+                    raise ConfigError(f"{other}: allowed is 0 with {words}, got {getattr(self, other)}")
 
     def _check_algorithm(self) -> None:
         """Nothing that the algorithm does not have may be asked of it."""
+        if not replaces_default(self.model_fields_set, self.period):
+            return  # the algorithm is found when the optimizer is known
         if self.algorithm == "pd" and self.overlap_steps and isinstance(self.gamma, str):
             raise ConfigError(f"gamma: allowed with overlap_steps is None or a number > 0 and <= 1, got {self.gamma!r}")
         foreign = ["compressor", "order", "dense", "seed", *([] if self.overlap_steps else ["gamma"])]

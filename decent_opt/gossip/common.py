@@ -4,8 +4,8 @@
     send:     q_k   = Q(x_k - C)                         to the owners, who send back the encoded mean b (owners.py)
     absorb:   C    <- C + b                              while the next steps compute
 
-What Q leaves out stays in x_k - C, and is sent later. So the workers' average moves by their steps alone, times the
-outer rate, up to the owners' residuals. A worker sends 2 (n - 1) / n messages for each bucket, whatever n.
+What Q leaves out stays in x_k - C, and is sent later. So the workers' average moves by their steps alone, with the
+owners' rate and momentum, up to their residuals. A worker sends 2 (n - 1) / n messages for each bucket, whatever n.
 
 A round runs as one of CPD-SGDM (compressed.py) in its order "paper", with C as the public copy and late_k as the pull.
 But the pull is decoded from the two messages when it is added, and stored only where a state is saved.
@@ -95,9 +95,9 @@ class CommonGossip(CompressedGossip):
         return self._round if self._sent or self._absorbing is not None else None
 
     def forget(self) -> None:
-        """Forget what is late, the residuals and the second moments that were received."""
+        """Forget what is late, what owners keep, and the second moments that were received."""
         self.late = {}
-        self.owners.residuals.clear()
+        self.owners.forget()
         self.owners.idle.clear()
         self.received_moments.clear()
         self._asked = -1
@@ -137,12 +137,14 @@ class CommonGossip(CompressedGossip):
             terms = self.late.get(_identity(state), [])
             messages, weights = [term.message for term in terms], [term.weight for term in terms]
             if isinstance(state.passes, SignPasses):
-                return state.passes.mix_late(state.bucket.pieces, messages, weights, state.copies, moments)
-            if any(moments):
-                late = state.bucket.split(self._scratch.of(state).zero_())
-                self.add_late(state, late)
-                pull_(moments, late)
-            return state.passes.mix_late(state.bucket.pieces, messages, weights, state.copies)
+                return state.passes.mix_late(state.bucket.pieces, messages, weights, state.copies, moments, self.slack)
+            if not any(moments):
+                return state.passes.mix_late(state.bucket.pieces, messages, weights, state.copies)
+            late = state.bucket.split(self._scratch.of(state).zero_())
+            self.add_late(state, late)
+            torch._foreach_add_(state.bucket.pieces, late)
+            pull_(moments, late, state.bucket)
+            return True
         if not (state.pulls or any(moments) or isinstance(state.compressor, Sign)):
             if terms := self.late.get(_identity(state), []):
                 state.bucket.add(self._decoded(state, terms))
@@ -150,9 +152,10 @@ class CommonGossip(CompressedGossip):
         if not state.pulls:
             state.pulls = [torch.zeros_like(copy) for copy in state.copies]
             self.add_late(state, state.pulls)
+        finite = super()._mix(state, gamma)
         if any(moments):
-            pull_(moments, state.pulls)
-        finite, state.pulls = super()._mix(state, gamma), []
+            pull_(moments, state.pulls, state.bucket)
+        state.pulls = []
         return finite
 
     def add_late(self, state: BucketState, pulls: list[Tensor]) -> None:

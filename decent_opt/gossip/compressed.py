@@ -66,6 +66,7 @@ class CompressedGossip:
     """
 
     moves_copies = True  # does `send`? With a common model `absorb` does
+    slack = 1.0  # for elements that stay 0, see `passes.py`
 
     def __init__(self, transport: Transport, topology: Topology, bucket_bytes: int, seed: int = 0) -> None:
         self.transport, self.bucket_bytes, self.seed, self.draws = transport, bucket_bytes, seed, PHILOX
@@ -105,9 +106,9 @@ class CompressedGossip:
     def _mix(self, state: BucketState, gamma: float) -> bool:
         bucket, self_weight = state.bucket, self.peers.self_weight
         if isinstance(state.passes, SignPasses):
-            return state.passes.mix(bucket.pieces, state.pulls, gamma, state.copies, self_weight)
+            return state.passes.mix(bucket.pieces, state.pulls, gamma, state.copies, self_weight, self.slack)
         if isinstance(state.compressor, Sign):
-            mix_but_zeros_(bucket, self._scratch.of(state), state.copies, state.pulls, gamma, self_weight)
+            mix_but_zeros_(bucket, self._scratch.of(state), state.copies, state.pulls, gamma, self_weight, self.slack)
         elif bucket.dtype == bucket.wide and not bucket.scattered:
             torch._foreach_add_(bucket.pieces, state.pulls, alpha=gamma)
         else:

@@ -6,7 +6,12 @@ But late_k = b - q_k says how far the mean step was from the own one, and a step
 
     mbar - m_k = -sqrt(v) late_k / (p lr)
 
-    m_k <- m_k - pull sqrt(v) clamp(late_k / (p lr), sqrt(n))            whenever late_k is added to x_k
+    move = pull clamp(late_k / (p lr), sqrt(n));    m_k <- m_k - sqrt(v) move            after late_k is added to x_k
+
+While messages travelled the worker has taken another step, with a moment that was not pulled yet. It would take its
+next gradient that far off, and hear of it a step late again. So x goes where the pulled moment would have led it:
+
+    x_k <- x_k + AHEAD beta1 lr move            not in rounds that wait, and not where x is 0 (`passes.py`)
 
 The late_k sum to 0 over the workers, but for what owners owe, so their mean moment stays that of DDP. The bound is the
 size of one gradient. It is for a late_k that no step has made: of weights that were set by hand, or of rounding where
@@ -18,15 +23,21 @@ step. Its message says so (`message.flag_idle`), and in this round nobody pulls 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import compress
 from typing import Protocol
 
 import torch
 from torch import Tensor
 
 from decent_opt.gossip.bucket_state import BucketState
+from decent_opt.gossip.buckets import Bucket
 from decent_opt.native import calls as native
 from decent_opt.native.calls import Moments
+
+AHEAD = 1.7
+"""1 makes good the step that was taken. The loss ended lower with more, which takes some of the next step's noise, too.
+With the largest pull, 2 would send workers back by twice their distance from the mean, so that they swing for good."""
 
 
 class FirstMoments(Protocol):
@@ -41,20 +52,40 @@ class FirstMoments(Protocol):
         ...
 
 
-def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor]) -> None:
-    """m <- m - sqrt(v) clamp(rate late, bound), piece by piece; one at least has moments."""
-    found = [(*one, piece) for one, piece in zip(moments, late, strict=True) if one is not None]
-    m, v, rates, bounds, factors, pieces = (list(column) for column in zip(*found, strict=True))
-    if m[0].device.type == "cpu" and m[0].dtype == torch.float32 and native.available():
-        native.pull_moments_(moments, late)
+def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Bucket) -> None:
+    """Pull m and move x ahead, piece by piece; one at least has moments."""
+    if bucket.is_native:
+        native.pull_moments_(moments, late, bucket.pieces)
         return
-    moves = torch._foreach_mul(pieces, rates)
-    for factor in {id(one): one for one in factors if one is not None}.values():
-        torch._foreach_mul_([move for move, its in zip(moves, factors, strict=True) if its is factor], factor)
+    found = [(*one, piece) for one, piece in zip(moments, late, strict=True) if one is not None]
+    m, v, rates, bounds, factors, aheads, pieces = (list(column) for column in zip(*found, strict=True))
+    moves = list(torch._foreach_mul(pieces, rates))
+    for factor, its_moves in _by_factor(factors, moves):
+        torch._foreach_mul_(its_moves, factor)
     torch._foreach_clamp_max_(moves, bounds)
     torch._foreach_clamp_min_(moves, [-bound for bound in bounds])
+    narrow = moves
     if m[0].dtype != moves[0].dtype:  # with two dtypes an accelerator would take a kernel for each piece
-        moves = torch.cat(moves).to(m[0].dtype).split([len(piece) for piece in m])
+        narrow = torch.cat(moves).to(m[0].dtype).split([len(piece) for piece in m])
     roots = torch._foreach_abs(v)
     torch._foreach_sqrt_(roots)
-    torch._foreach_addcmul_(m, roots, moves, value=-1)
+    torch._foreach_addcmul_(m, roots, narrow, value=-1)
+    if any(aheads):
+        torch._foreach_mul_(moves, aheads)
+        for factor, its_moves in _by_factor(factors, moves):
+            torch._foreach_div_(its_moves, factor.masked_fill(factor == 0, 1))
+        _add_but_to_zeros_(bucket, moves, [one is not None for one in moments])
+
+
+def _by_factor(factors: list[Tensor | None], moves: list[Tensor]) -> Iterator[tuple[Tensor, list[Tensor]]]:
+    for factor in {id(one): one for one in factors if one is not None}.values():
+        yield factor, [move for move, its in zip(moves, factors, strict=True) if its is factor]
+
+
+def _add_but_to_zeros_(bucket: Bucket, moves: list[Tensor], moved: list[bool]) -> None:
+    """`moves`: one for each piece that is `moved`."""
+    x = moves[0].new_empty(bucket.numel)
+    bucket.read(x)
+    zeros = x == 0
+    torch._foreach_add_(list(compress(bucket.split(x), moved)), moves)
+    bucket.write(x.masked_fill_(zeros, 0))

@@ -2,8 +2,9 @@
 
 All send their message q_k about a bucket to its owner, and the owner sends b, the encoded mean, to all:
 
-    s <- s + (rate / n) sum_k q_k;    b = Q(s);    s <- s - b
+    d = (rate / n) sum_k q_k;    u <- mu u + d;    s <- s + d + mu u;    b = Q(s);    s <- s - b
 
+u is Nesterov's momentum, as in DiLoCo's outer step (arXiv 2311.08105), but only the owner keeps it.
 The residual s is sent later: error feedback on both sides, as in DoubleSqueeze (arXiv 1905.05957). A worker sends
 2 (n - 1) / n messages about each bucket, however many workers there are. Messages are sent from and received in host
 memory; the arithmetic is done where the parameters are.
@@ -36,7 +37,9 @@ class BucketOwners:
 
     Attributes:
         residuals: of the buckets that this worker owns: place of the bucket -> s, (numel,); 0 if it is missing.
+        velocities: the same for u.
         rate: the outer rate.
+        momentum: mu of the next round; None: there is no u.
         gain: of signs that this worker sends as an owner.
         empty_from: workers whose values in this worker's buckets were not finite in the last round.
         idle: places of all buckets in which a worker had not stepped every parameter before the last round.
@@ -44,11 +47,17 @@ class BucketOwners:
 
     def __init__(self, transport: Transport, key: Callable[[int, BucketState], Key]) -> None:
         self._transport, self._key, self.empty_from, self._equal = transport, key, list[int](), list[bool]()
-        self.residuals = dict[int, Tensor]()
+        self.residuals, self.velocities = dict[int, Tensor](), dict[int, Tensor]()
         self.rate, self.gain = 1.0, 1.0
+        self.momentum: float | None = None
         self.idle = set[int]()
         # (number of the bucket, sender) -> message. Kept from round to round, since new memory costs page faults.
         self._buffers: dict[tuple[int, int], Tensor] = {}
+
+    def forget(self) -> None:
+        """s <- 0, u <- 0"""
+        self.residuals.clear()
+        self.velocities.clear()
 
     def own(self, states: Sequence[BucketState]) -> list[BucketState]:
         """The buckets of a round that this worker owns."""
@@ -61,11 +70,11 @@ class BucketOwners:
 
     @property
     def in_pair(self) -> bool:
-        """Are there two workers? Then each gets the other's q_k in place of b, which has as many bytes.
+        """Are there two workers, without momentum? Then each gets the other's q_k in place of b, which is as long.
 
         So they know the exact mean, and there is no residual.
         """
-        return self._transport.size == 2
+        return self._transport.size == 2 and self.momentum is None
 
     def exchange(
         self, states: Sequence[BucketState], messages: Sequence[Tensor], round: int
@@ -110,7 +119,7 @@ class BucketOwners:
         return means, traffic
 
     def _answer(self, state: BucketState, received: dict[int, Tensor], answer: Tensor, round: int) -> None:
-        """s <- s + (rate / n) sum_k q_k;  b = Q(s);  s <- s - b; in a pair b is this worker's q_k."""
+        """Fill `answer` with b; in a pair with this worker's q_k."""
         me, device = self._transport.rank, state.bucket.device
         self.empty_from += [sender for sender, message in received.items() if is_empty(message)]
         if round == 0 and self._has_moved(state, received[me]):  # later rounds say nothing about the workers' data
@@ -138,8 +147,14 @@ class BucketOwners:
             return bool(q.any())
 
     def _encode_mean(self, state: BucketState, messages: dict[int, Tensor], out: Tensor) -> None:
-        n, s, compressor = self._transport.size, self._residual(state), state.compressor
-        self._add(state, compressor, s, messages, self.rate / n)
+        n, s, compressor = self._transport.size, _of_bucket(self.residuals, state), state.compressor
+        if self.momentum is None:
+            self._add(state, compressor, s, messages, self.rate / n)
+        else:
+            u = _of_bucket(self.velocities, state)
+            s.sub_(u.mul_(self.momentum))  # d is what u grows by in the next line
+            self._add(state, compressor, u, messages, self.rate / n)
+            s.add_(u, alpha=1 + self.momentum)
         if isinstance(compressor, Sign):
             compressor = replace(compressor, gain=self.gain)
         if (passes := _passes(state, compressor)) is not None:
@@ -159,14 +174,6 @@ class BucketOwners:
         for k, message in messages.items():
             compressor.decode_add_(total, state.layout, state.encoded(message), weight, self._key(k, state))
 
-    def _residual(self, state: BucketState) -> Tensor:
-        residual = self.residuals.get(state.place)
-        if residual is None or len(residual) != state.bucket.numel:
-            residual = self.residuals[state.place] = torch.zeros(
-                state.bucket.numel, dtype=state.bucket.wide, device=state.bucket.device
-            )
-        return residual
-
     def _buffers_for(self, wave: range, messages: Sequence[Tensor]) -> dict[int, Tensor]:
         """Buffers for the others' messages about this worker's bucket in a wave."""
         n, me = self._transport.size, self._transport.rank
@@ -180,6 +187,14 @@ class BucketOwners:
         if buffer is None or buffer.numel() != message.numel():
             buffer = self._buffers[bucket, sender] = torch.empty(message.numel(), dtype=torch.uint8)
         return buffer
+
+
+def _of_bucket(kept: dict[int, Tensor], state: BucketState) -> Tensor:
+    """What is kept for this bucket, at first 0."""
+    bucket = state.bucket
+    if state.place not in kept or len(kept[state.place]) != bucket.numel:
+        kept[state.place] = torch.zeros(bucket.numel, dtype=bucket.wide, device=bucket.device)
+    return kept[state.place]
 
 
 def _passes(state: BucketState, compressor: Compressor) -> SignPasses | None:

@@ -13,6 +13,8 @@ would carry that into x. What a worker knows of its neighbours' values is their 
 An element that is 0 here stays 0 while this mean is at most `FEW` times the mean |x - xhat| of the elements around it,
 which is how far copies are off. If the neighbours train it, the mean soon gets larger, and the element follows. That
 needs no message and no state, so a run that is resumed decides alike. Other compressors encode 0 as 0.
+
+Owners with a rate or a momentum amplify the ups and downs of a common model. `slack` times as much is allowed then.
 """
 
 from __future__ import annotations
@@ -51,11 +53,12 @@ class SignPasses:
         return cls(compressor, layout) if type(compressor) is Sign and bucket.is_native else None
 
     def mix(
-        self, x: Sequence[Tensor], pulls: Sequence[Tensor], gamma: float, copies: Sequence[Tensor], self_weight: float
-    ) -> bool:
+        self, x: Sequence[Tensor], pulls: Sequence[Tensor], gamma: float, copies: Sequence[Tensor], self_weight: float,
+        slack: float = 1.0,
+    ) -> bool:  # fmt: skip
         """x <- x + gamma z; return whether x is finite."""
         reach = 1 / (1 - self_weight) if self_weight < 1 else 0.0
-        return isfinite(native.mix_(x, pulls, gamma, copies, FEW, reach))
+        return isfinite(native.mix_(x, pulls, gamma, copies, FEW * slack, reach))
 
     def mix_late(
         self,
@@ -64,10 +67,11 @@ class SignPasses:
         weights: Sequence[float],
         copies: Sequence[Tensor],
         moments: Sequence[native.Moments | None] = (),
+        slack: float = 1.0,
     ) -> bool:
         """`mix` with z = sum_j w_j q_j, which is not stored; and pull these moments by z (`momentum_pull.py`)."""
         cuts = [self._cut(message) for message in messages]
-        return bool(native.signs_add_(self._stretches, x, cuts, weights, copies, FEW, moments).isfinite())
+        return bool(native.signs_add_(self._stretches, x, cuts, weights, copies, FEW * slack, moments).isfinite())
 
     def send(
         self, x: Sequence[Tensor], pulls: Sequence[Tensor], gamma: float, copies: Sequence[Tensor], message: Tensor,
@@ -150,22 +154,23 @@ class GpuPasses:
 
 
 def mix_but_zeros_(
-    bucket: Bucket, scratch: Tensor, copies: list[Tensor], pulls: list[Tensor], gamma: float, self_weight: float
-) -> None:
+    bucket: Bucket, scratch: Tensor, copies: list[Tensor], pulls: list[Tensor], gamma: float, self_weight: float,
+    slack: float = 1.0,
+) -> None:  # fmt: skip
     """x <- x + gamma z, but for the elements that stay 0; in torch. `scratch`: (numel,), in the dtype to compute in."""
     bucket.read(scratch)
     copy, pull = torch.cat([*copies, *pulls]).view(2, -1)
     # Piece by piece, as in compiled code; on an accelerator all at once, in few kernels.
     vectors = map(bucket.split, (scratch, copy, pull)) if scratch.device.type == "cpu" else ([scratch], [copy], [pull])
     for x, xhat, z in zip(*vectors, strict=True):
-        moves_(x, xhat, z, self_weight)
+        moves_(x, xhat, z, self_weight, slack)
     if bucket.dtype == bucket.wide and not bucket.scattered:
         torch._foreach_addcmul_(bucket.pieces, pulls, bucket.split(scratch), value=gamma)
     else:
         bucket.add(scratch.mul_(pull).mul_(gamma))
 
 
-def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float) -> None:
+def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float, slack: float = 1.0) -> None:
     """x <- 0 where an element stays 0, and 1 elsewhere; for x, xhat and z of shape (n,), in few kernels.
 
     `native/kernels.c` does the same. Triton's kernels do not: float32 parameters on a GPU move everywhere.
@@ -176,5 +181,5 @@ def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float) -> None:
     for start, stop, row in ((0, whole, AROUND), (whole, len(x), len(x) - whole)):
         if start < stop:
             sums = torch.linalg.vector_norm(off[start:stop].view(-1, row), 1, dim=1, keepdim=True)
-            mean[start:stop].view(-1, row).gt_(sums.mul_(FEW / row))
+            mean[start:stop].view(-1, row).gt_(sums.mul_(FEW * slack / row))
     torch.logical_or(x, mean, out=x)

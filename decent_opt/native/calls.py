@@ -20,17 +20,21 @@ from decent_opt.native.build import library
 
 
 class Moments(NamedTuple):
-    """Adam's moments of one piece, which z pulls: m <- m - sqrt(v) clamp(rate z, -bound, bound)."""
+    """Adam's moments of one piece, which z pulls.
+
+    move = clamp(rate z, -bound, bound);    m <- m - sqrt(v) move;    x <- x + ahead move
+    """
 
     m: Tensor
     v: Tensor
     rate: float
     bound: float
-    factor: Tensor | None = None  # (), of the rate; only on an accelerator
+    factor: Tensor | None = None  # (), of the rate, and its inverse of `ahead`; only on an accelerator
+    ahead: float = 0.0
 
 
 class _Moments(ctypes.Structure):
-    _fields_ = (("m", c_void_p), ("v", c_void_p), ("rate", c_float), ("bound", c_float))
+    _fields_ = (("m", c_void_p), ("v", c_void_p), ("rate", c_float), ("bound", c_float), ("ahead", c_float))
 
 
 def available() -> bool:
@@ -170,9 +174,11 @@ def signs_add_(
     return torch.tensor(square**0.5, dtype=torch.float32)
 
 
-def pull_moments_(moments: Sequence[Moments | None], pulls: Sequence[Tensor]) -> None:
-    """What `signs_add_` does to moments, with a sum that is stored."""
-    _function("pull_moments", None)(*_vector(pulls), _pointers(pulls), _moments(moments, pulls))
+def pull_moments_(moments: Sequence[Moments | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
+    """What `signs_add_` does after it has added the sum to x, with a sum that is stored."""
+    _check_lengths(x, pulls)
+    _function("pull_moments", None)(*_vector(x), _pointers(x), _pointers(pulls), _moments(moments, pulls))
+    torch.autograd.graph.increment_version(x)
 
 
 def add_squares_(v: Sequence[Tensor], m: Sequence[Tensor], g: Sequence[Tensor], weights: Sequence[float]) -> None:
@@ -201,7 +207,7 @@ def _moments(moments: Sequence[Moments | None], pieces: Sequence[Tensor]) -> cty
     for place, (one, piece) in enumerate(zip(moments, pieces, strict=True)):
         if one is not None:
             _check_lengths([piece], [one.m], [one.v])
-            found[place] = _Moments(*_pointers([one.m, one.v]), one.rate, one.bound)
+            found[place] = _Moments(*_pointers([one.m, one.v]), one.rate, one.bound, one.ahead)
     return found
 
 

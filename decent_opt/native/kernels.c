@@ -206,26 +206,30 @@ double mix(int64_t pieces, const int64_t *lengths, float *const *x, const float 
     return total;
 }
 
-typedef struct { float *m; const float *v; float rate, bound; } Moments; /* of a piece; m is NULL if it has none */
+typedef struct { float *m; const float *v; float rate, bound, ahead; } Moments; /* of a piece; m is NULL without any */
 
-/* m <- m - sqrt(v) clamp(rate pull, bound), from `begin` on: see gossip/momentum_pull.py. Both callers run this very
-   code on the same blocks, so that a resumed run has the same bits. */
-static __attribute__((noinline)) void pull_block(Moments of, int64_t begin, const float *restrict pull, int64_t n) {
+/* move = clamp(rate pull, bound);  m <- m - sqrt(v) move;  x <- x + ahead move unless x is 0; from `begin` on: see
+   gossip/momentum_pull.py. Both callers run this very code on the same blocks, so a resumed run has the same bits. */
+static __attribute__((noinline)) void pull_block(Moments of, float *piece, int64_t begin, const float *restrict pull,
+                                                 int64_t n) {
     if (!of.m) return;
-    float *restrict m = of.m + begin;
+    float *restrict m = of.m + begin, *restrict x = piece + begin;
     const float *restrict v = of.v + begin;
     uint32_t bound = bits_of(of.bound);
     for (int64_t k = 0; k < n; k++) {
         uint32_t move = bits_of(of.rate * pull[k]), size = move & 0x7FFFFFFF; /* as bits it needs no branch */
-        m[k] -= sqrtf(fabsf(v[k])) * float_of((size < bound ? size : bound) | (move & 0x80000000));
+        move = (size < bound ? size : bound) | (move & 0x80000000);
+        m[k] -= sqrtf(fabsf(v[k])) * float_of(move);
+        x[k] += of.ahead * float_of(move & ((x[k] == 0) - 1u));
     }
 }
 
 /* The same for all pieces. */
-void pull_moments(int64_t pieces, const int64_t *lengths, const float *const *pull, const Moments *moments) {
+void pull_moments(int64_t pieces, const int64_t *lengths, float *const *x, const float *const *pull,
+                  const Moments *moments) {
     for (int64_t p = 0; p < pieces; p++)
         for (int64_t i = 0; i < lengths[p]; i += BLOCK)
-            pull_block(moments[p], i, pull[p] + i, least(BLOCK, lengths[p] - i));
+            pull_block(moments[p], x[p], i, pull[p] + i, least(BLOCK, lengths[p] - i));
 }
 
 /* q = Q(x - copy) into (scales, bits); copy <- copy + q if it moves. norms: ||x - copy||^2 before, ||x||^2.
@@ -325,7 +329,7 @@ double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengt
                     } else if ((filled += n) == BLOCK || place.at + n == lengths[place.piece]) {
                         int64_t begin = place.at + n - filled;
                         total += mix_block(sum[place.piece] + begin, pull, copy[place.piece] + begin, filled, 1, few, 1);
-                        if (moments) pull_block(moments[place.piece], begin, pull, filled);
+                        if (moments) pull_block(moments[place.piece], sum[place.piece], begin, pull, filled);
                         filled = 0;
                     }
                 }

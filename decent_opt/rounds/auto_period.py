@@ -5,7 +5,7 @@
     s  seconds of a step with exchanges, by `theory.time.with_rounds`, as in `decent-opt plan`
     p  the smallest with  s - t <= share s;  a p-th of the model is exchanged at every step
 
-With Adam and no other option the kind of messages is chosen, too: signs, or on slower links `SPARSE_EXCHANGE`.
+With Adam and no other option the rule is chosen, too: the default, or for long periods `slow_exchange`.
 
 In a few rounds, ever more rarely, the workers measure: they wait for their messages at once, which changes no value,
 and take the numbers of the slowest one. If the planner would take another method on such a link, rank 0 logs it.
@@ -13,6 +13,7 @@ and take the numbers of the slowest one. If the planner would take another metho
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import statistics
@@ -24,7 +25,7 @@ import torch
 from decent_opt.communication import Transport, in_world
 from decent_opt.communication.host_transport import HostTransport
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import SPARSE_EXCHANGE
+from decent_opt.config.default_exchange import slow_exchange
 from decent_opt.config.values import share_of_pace
 from decent_opt.gossip import HostGossip
 from decent_opt.gossip.common import CommonGossip
@@ -33,7 +34,8 @@ from decent_opt.rounds.common import CommonRunner
 from decent_opt.rounds.hyperparameters import ROUND, RULE, STEP, write
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.second_moment import is_adam
-from decent_opt.rounds.start import SPARSE, may_be_sparse, rule_of_new_run
+from decent_opt.rounds.start import SPARSE, is_for_slow_links, leaves_moments_open, rule_of_new_run
+from decent_opt.theory.memory import SPARSE_BITS, sign_bits
 from decent_opt.theory.plan import sooner
 from decent_opt.theory.time import CPU_COPIES, FLOAT32, GPU_COPIES, Job, Link, Processor, with_rounds
 
@@ -43,9 +45,8 @@ LONGEST = 1000  # steps; a link that needs more is of no use
 SELDOM = 256  # rounds between two measurements, after those in rounds 2, 4, 8, ... of a process
 WORTH = 0.8  # a shorter period is taken if it is at most this share of the present one
 
-SHORTER = 6.2  # times than signs with second moments
-TO_SPARSE, BACK_TO_SIGNS = 5.5, 4.0
-"""Steps that signs of all of the model take. Sparse messages at every step ended like signs in 4 to 7 steps."""
+TO_SLOW, BACK_TO_SIGNS = 5.5, 4.0
+"""Steps that signs of all of the model take. With 3 the default ended lower than `slow_exchange`, with 6 higher."""
 
 
 class AutoPeriod:
@@ -54,7 +55,7 @@ class AutoPeriod:
     Args:
         share: of the training time that exchanges may take.
         hides: are messages sent during the next steps?
-        asked: the user's options, if the kind of messages may be chosen.
+        asked: the user's options, if the rule may be chosen.
     """
 
     def __init__(self, share: float, hides: bool, asked: DecentConfig | None = None) -> None:
@@ -62,7 +63,7 @@ class AutoPeriod:
         self._rounds = 0
         self._advised = ""
         self._since, self._steps = 0.0, list[float]()  # when this step began; seconds of those since the measurement
-        self._latency = self._codec = math.inf  # the least so far; c with the present rule
+        self._latency = self._codec = math.inf  # the least so far; the second is c
         self._measured = True  # since the last step? Then counting begins again with the next
 
     @classmethod
@@ -125,36 +126,34 @@ class AutoPeriod:
         """Write period and rule into `param_groups`; the seconds are those of one round."""
         now, rule = runner.parts, runner.group[RULE]
         better, length = self._rule_for(runner, step, now * codec, now * way)
-        # What another rule costs the processor is not known yet.
-        period = self.period(step, now * codec if better == rule else 0.0, now * way * length)
+        period = self.period(step, now * codec, now * way * length)
         # Where parts of the present size fit, smaller ones would have the same fixed cost.
         if better == rule and (period == now or (self.period(step, codec, way) == 1 and period > WORTH * now)):
             return
         if isinstance(runner, CommonRunner):
             runner.leave_buckets()
-        if better != rule:
-            self._codec = math.inf
-            if runner.second_moments is not None:
-                runner.second_moments.hand_back()
+        if better != rule and runner.second_moments is not None:
+            runner.second_moments.hand_back()
         write(runner.optimizer.param_groups, {"period": period})
         runner.group[RULE] = better
         if in_world(runner.transport, runner.transport.rank) == 0:
-            what = "sparse messages about " if better == SPARSE else ""
+            how = ", with a momentum of the common model" if better != rule and is_for_slow_links(better) else ""
             logger.log(
                 logging.INFO if better == rule else logging.WARNING,
-                'period="auto": after step %d workers exchange %s%s of the model at every step',
-                *(runner.group[STEP], what, "all" if period == 1 else f"1/{period}"),
+                'period="auto": after step %d workers exchange %s of the model at every step%s',
+                *(runner.group[STEP], "all" if period == 1 else f"1/{period}", how),
             )
 
     def _rule_for(self, runner: RoundRunner, step: float, codec: float, way: float) -> tuple[str | None, float]:
         """The rule for this link, and its bytes over those of the present one; arguments as `period`."""
         rule = runner.group[RULE]
-        if self._asked is None or rule is None or not may_be_sparse(self._asked):
+        if self._asked is None or rule is None or not leaves_moments_open(self._asked):
             return rule, 1.0
-        if rule == SPARSE and self.period(step, codec, way * SHORTER) <= BACK_TO_SIGNS:
-            return rule_of_new_run(self._asked, runner.replica), SHORTER
-        if runner.second_moments is not None and way > TO_SPARSE * step:
-            return SPARSE, 1 / SHORTER
+        longer = sign_bits(adam=True) / (SPARSE_BITS if rule == SPARSE else sign_bits(adam=False))
+        if is_for_slow_links(rule) and self.period(step, codec, way * longer) <= BACK_TO_SIGNS:
+            return rule_of_new_run(self._asked, runner.replica), longer
+        if runner.second_moments is not None and way > TO_SLOW * step:
+            return json.dumps(slow_exchange(runner.transport.size)), 1 / longer
         return rule, 1.0
 
     def period(self, step: float, codec: float, way: float) -> int:
@@ -189,8 +188,8 @@ class AutoPeriod:
         processor = Processor(CPU_COPIES if runner.replica.device.type == "cpu" else GPU_COPIES)
         signs = codec * processor.copies / (FLOAT32 * numel)
         key = "common" if isinstance(runner.gossip, CommonGossip) else "signs" if self._hides else "parameters"
-        if key == "common" and runner.codec == SPARSE_EXCHANGE["compressor"]:
-            key = "sparse"
+        if is_for_slow_links(runner.group[RULE]):
+            key = "sparse" if runner.group[RULE] == SPARSE else "momentum"
         better = sooner(job, Link(sent / max(way, 1e-9), latency=0.0), processor, signs, key)
         if better is not None and better[0] != self._advised:
             self._advised = better[0]

@@ -22,6 +22,7 @@ COMMON = (
     "averaged_moment",
     "momentum_pull",
     "outer_rate",
+    "owner_momentum",
     "message_path",
     "parts",
     "bucket_mb",

@@ -20,8 +20,8 @@ from decent_opt.rounds.common_moment import CommonMoment, can_have_common_moment
 from decent_opt.rounds.compressed import CompressedRunner
 from decent_opt.rounds.compressed_setup import ModelBuckets
 from decent_opt.rounds.first_moment import FirstMoment
-from decent_opt.rounds.hyperparameters import ROUND, period_now
-from decent_opt.rounds.own_state import COPY, IDLE, MOMENTS, OWED, PLACES, PULL, like
+from decent_opt.rounds.hyperparameters import ROUND, STEP, period_now
+from decent_opt.rounds.own_state import COPY, IDLE, MOMENTS, OWED, PLACES, PULL, VELOCITIES, like
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.start import ExchangeSetup, Gossip
@@ -35,15 +35,19 @@ WAITING_ROUNDS = 64
 """The first rounds wait for their messages. Adam's steps are large there, and each worker's go elsewhere: short runs
 end higher if the mean comes a step late. A long run loses little time by it."""
 
+MOMENTUM_RAMP = 256
+"""Steps in which the owners' momentum rises from 0. It makes up for workers whose steps go apart; at first they agree,
+and a new model that overshoots then does not recover in hundreds of steps."""
+
 
 class CommonRunner(CompressedRunner):
     """`RoundRunner` for `topology="common"`."""
 
     gossip: CommonGossip
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.own.keeps_pulls = False
+    def __init__(self, replica: Replica, setup: ExchangeSetup, *args: Any) -> None:
+        super().__init__(replica, setup, *args)
+        self.own.keeps_pulls, self._shards = False, setup.shards
         if self.config.averaged_moment and can_have_common_moments(self.replica):
             self.second_moments = CommonMoment(self.replica, self.config.momentum_pull)
         self._set_owners(self.gossip)
@@ -56,6 +60,9 @@ class CommonRunner(CompressedRunner):
             self.second_moments.store_verdicts()
         if residuals := sorted(self.gossip.owners.residuals.items()):
             self._first_entries()[OWED] = torch.cat([s for _, s in residuals])[None]
+            if velocities := self.gossip.owners.velocities:
+                found = [velocities[place] if place in velocities else torch.zeros_like(s) for place, s in residuals]
+                self._first_entries()[VELOCITIES] = torch.cat(found)
             sizes = [(place, len(s)) for place, s in residuals]
             self._first_entries().pop(PLACES, None)
             if self._begins_anew(self.replica.mixed) or sizes != self._owned_sizes():
@@ -72,12 +79,12 @@ class CommonRunner(CompressedRunner):
             self.second_moments.check_loaded()
 
     def are_equal(self, surely: bool = True) -> None:
-        """Nothing is late, and no residual is left."""
+        """Nothing is late, no residual is left, and the owners' momentum begins anew."""
         super().are_equal(surely)
         self.gossip.late = {}
-        self.gossip.owners.residuals.clear()
+        self.gossip.owners.forget()
         self.gossip.received_moments = []  # the next round would take them for those of an exact average
-        for key in (MOMENTS, OWED, PLACES):
+        for key in (MOMENTS, OWED, PLACES, VELOCITIES):
             self._first_entries().pop(key, None)
         for entries in self._entries():
             entries.pop(PULL, None)
@@ -123,6 +130,8 @@ class CommonRunner(CompressedRunner):
     def _set_owners(self, gossip: CommonGossip) -> None:
         """Each worker owns equally many buckets. Signs have their gain only in the owners' messages."""
         gossip.second_moments, gossip.owners.rate = self.second_moments, self.config.outer_rate
+        gossip.owners.momentum = self.config.owner_momentum or None
+        gossip.slack = max(1, self.config.outer_rate) * (1 + self.config.owner_momentum)
         workers, compressor = gossip.transport.size, self.compressor
         if self.second_moments is not None and self.config.momentum_pull:
             gossip.first_moments = self.first_moments = FirstMoment(self.replica, self.config.momentum_pull, workers)
@@ -132,7 +141,11 @@ class CommonRunner(CompressedRunner):
 
     def _gossip(self, tensors: dict[str, Tensor], round: int, looked: Checksums | None) -> None:
         if self.first_moments is not None:
-            self.first_moments.look()
+            self.first_moments.look(hidden=not self._waits(round))
+        if round == 0 and self.second_moments is not None:
+            self.second_moments.compare_first_gradients(self.transport, self._shards)
+        if momentum := self.config.owner_momentum:
+            self.gossip.owners.momentum = momentum * min(1, self.group[STEP] / MOMENTUM_RAMP)
         if (idle := self._first_entries().pop(IDLE, None)) is not None:
             self.gossip.owners.idle = set(idle.tolist())
         if self._begins_anew(tensors):  # parameters were unfrozen, or have other rows, so the buckets are others
@@ -194,15 +207,16 @@ class CommonRunner(CompressedRunner):
     def _restore_owned(self) -> None:
         """Restore the state of owned buckets that was saved, if it is known which they were."""
         entries, owners = self._first_entries(), self.gossip.owners
-        stored, places = entries.pop(OWED, None), entries.pop(PLACES, None)
+        stored, places, velocities = (entries.pop(key, None) for key in (OWED, PLACES, VELOCITIES))
         if stored is None or owners.residuals:
             return
         sizes = dict(self._owned_sizes() if places is None else places.tolist())
         devices = {state.place: state.bucket.device for state in self._owned()}
-        if sum(sizes.values()) == stored.shape[-1]:
-            for place, kept in zip(sizes, stored.split(list(sizes.values()), dim=-1), strict=True):
-                device = devices.get(place, kept.device)
-                owners.residuals[place] = kept[0].to(device, copy=True)  # earlier releases have more rows
+        # Earlier releases have stored more rows than that of the residuals.
+        for kept, row in ((owners.residuals, stored[0]), (owners.velocities, velocities if owners.momentum else None)):
+            if row is not None and sum(sizes.values()) == len(row):
+                for place, piece in zip(sizes, row.split(list(sizes.values())), strict=True):
+                    kept[place] = piece.to(devices.get(place, piece.device), copy=True)
 
     def _use_received_moments(self, round: int, since: int = 0) -> None:
         """Average the second moments that this round, `since` steps ago, was about; its messages may be saved ones."""

@@ -13,11 +13,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from decent_opt.communication import Transport
 from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import flatten
 from decent_opt.gossip.host_copy import HostCopy
 from decent_opt.rounds import mean_square
+from decent_opt.rounds.first_gradients import are_noise
 from decent_opt.rounds.gradient_watch import GradientWatch
 from decent_opt.rounds.hyperparameters import FIRST_LR, OWN_MOMENT, STEP, period_now
 from decent_opt.rounds.moments import GroupMoments, moments_of
@@ -102,6 +104,13 @@ class CommonMoment:
         # The host waits for a rate on an accelerator, so that is read twice only.
         elif FIRST_LR in group and (step == 1 or not on_accelerator(lr)) and float(lr) > group[FIRST_LR]:
             del group[FIRST_LR]
+
+    def compare_first_gradients(self, transport: Transport, shards: Transport | None) -> None:
+        """Take the short ramp if they are noise, which has nothing to turn; collective, before the first round."""
+        state, parameters = self._replica.optimizer.state, self._parameters()
+        first = [None if self._v_of(p) is None else self._groups[id(p)][1].first_of(state, p) for p in parameters]
+        if parameters and are_noise(parameters, first, transport, shards):
+            self._replica.optimizer.param_groups[0].pop(FIRST_LR, None)
 
     @property
     def _ramp(self) -> int:

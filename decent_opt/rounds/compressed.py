@@ -277,6 +277,8 @@ class CompressedRunner(RoundRunner):
             name, value, smaller = "gamma", self.group[GAMMA], self.group[GAMMA] / 3
             if self.config.outer_rate > 1:
                 name, value, smaller = "outer_rate", self.config.outer_rate, (1 + self.config.outer_rate) / 2
+            elif self.config.owner_momentum:
+                name, value, smaller = "owner_momentum", self.config.owner_momentum, self.config.owner_momentum / 2
             logger.warning(
                 "rank %d, round %d: the public copies do not follow, and training will explode: %s; make %s smaller "
                 "(it is %g, try %g), or compress less than %s",

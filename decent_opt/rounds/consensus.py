@@ -29,7 +29,7 @@ class Consensus:
 
     def __init__(self, runner: RoundRunner, transports: Transports, surviving: Surviving) -> None:
         self.runner, self._surviving = runner, surviving
-        self._inside = transports.inside if transports.sharded else None
+        self._inside = transports.shards
 
     @torch.no_grad()
     def reach_(self) -> None:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import flatten
+from decent_opt.gossip.momentum_pull import AHEAD
 from decent_opt.native.calls import Moments
 from decent_opt.rounds.common_moment import (
     adam_steps,
@@ -46,13 +47,19 @@ class FirstMoment:
         self._mixed: list[tuple[Tensor, dict[str, Any] | None]] = []
         self._left_out: dict[int, bool] = {}  # by the parameter's id
         self._rates: dict[object, tuple[float, Tensor | None]] = {}  # of this round, by group and device
+        self._hidden = False
 
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Note what has no gradient. Of several optimizers the first may have cleared its own when the round comes."""
         self._left_out |= {id(p): p.grad is None for group in optimizer.param_groups for p in group["params"]}
 
-    def look(self) -> None:
-        """Call it at the start of a round: parameters, and after loading their groups, may be others."""
+    def look(self, hidden: bool = False) -> None:
+        """Call it at the start of a round: parameters, and after loading their groups, may be others.
+
+        Args:
+            hidden: did the worker step while the messages that it mixes now were sent?
+        """
+        self._hidden = hidden
         group_of = {id(p): group for group in pulled_groups(self._replica) for p in group["params"]}
         self._mixed = [(p, group_of.get(id(p))) for p in self._replica.mixed.values()]
         self._rates = {}
@@ -79,7 +86,8 @@ class FirstMoment:
         bias_of_m, bias_of_v = (1 - float(beta) ** steps for beta in group["betas"])
         pull = min(self._pull, MOST * bias_of_m) / math.sqrt(bias_of_v)
         bound = pull * math.sqrt(self._workers)
-        return Moments(flatten(m)[0][elements], flatten(v)[0][elements], pull / rate, bound, factor)
+        ahead = self._hidden * AHEAD * float(group["betas"][0]) * lr * math.sqrt(bias_of_v)
+        return Moments(flatten(m)[0][elements], flatten(v)[0][elements], pull / rate, bound, factor, ahead)
 
     def _rate(self, group: dict[str, Any], device: torch.device) -> tuple[float, Tensor | None]:
         """(lr, None); or (1, 1 / lr) if lr is on this accelerator, so that the host does not wait for it."""

@@ -36,7 +36,7 @@ AUTO = "decent_auto"  # what gamma="auto" has seen so far, as text; None without
 RULE = "decent_rule"  # how to exchange if no option says it (`start.rule_of`); else None
 MATRIX = "decent_matrix"  # digest of the W that the public copies in the state were made for; None with PD-SGDM
 DRAWS = "decent_draws"  # how random compressors of CPD-SGDM draw, see `compression.Key`
-FIRST_LR = "decent_first_lr"  # only in the first steps with a common model, until the learning rate has risen above it
+FIRST_LR = "decent_first_lr"  # only in the first steps with a common model, while `mean_square.LONG_RAMP` holds
 OWN_MOMENT = "decent_own_moment"  # only in groups whose second moment a common model must not touch: the reason
 SHOWN = "decent_shown"  # JSON: option -> what we have written under its own name, if the base does not use that
 

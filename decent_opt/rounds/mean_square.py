@@ -16,6 +16,7 @@ g points against its m, further than by chance:
 
 At first nobody can tell noise from mu, so w falls from 1 in RAMP steps, and what v has taken in is weighed anew.
 Without a warm-up of the learning rate it takes LONG_RAMP: gradients turn faster than m follows, and pass for noise.
+Not so if the first ones are noise indeed (`first_gradients.py`).
 
 v is changed before Adam's own step, by so much that this step ends at the estimate.
 """

@@ -7,6 +7,7 @@
                                              model: C, and late_k while that is saved
     decent_owed, decent_second_moments       with a common model, in the first parameter's state while that is saved:
                                              the owner's residuals; the last round's messages about second moments
+    decent_owner_momentum                    there too: the owner's momentum, cut as its residuals
     decent_owed_places                       there too: (place, elements) of the buckets in `decent_owed`, if they are
                                              not the owned ones: before all parts had a turn, or after freezing
     decent_idle                              there too: the buckets in which the next round pulls no first moment
@@ -39,6 +40,7 @@ CORRECTION = OWN_PREFIX + "correction"
 COPY = OWN_PREFIX + "public_copy"
 PULL = OWN_PREFIX + "pull"
 OWED = OWN_PREFIX + "owed"
+VELOCITIES = OWN_PREFIX + "owner_momentum"
 PLACES = OWN_PREFIX + "owed_places"
 MOMENTS = OWN_PREFIX + "second_moments"
 IDLE = OWN_PREFIX + "idle"

@@ -68,6 +68,11 @@ class Transports(NamedTuple):
         """Do the ranks of a host hold the same values?"""
         return self.inside is not None and not self.sharded
 
+    @property
+    def shards(self) -> Transport | None:
+        """To the ranks that hold the other shards of this replica; None if it has none."""
+        return self.inside if self.sharded else None
+
 
 @dataclass(frozen=True)
 class ExchangeSetup:
@@ -79,6 +84,7 @@ class ExchangeSetup:
         matrix: the digest of the graph.
         compressor: of CPD-SGDM, else None.
         gamma: the share of the way to their mean that workers move in a round; None: all of it.
+        shards: as `Transports.shards`.
     """
 
     config: DecentConfig
@@ -87,6 +93,7 @@ class ExchangeSetup:
     gossip: Gossip
     compressor: Compressor | None
     gamma: float | None
+    shards: Transport | None = None
 
 
 def make_setup(replica: Replica, asked: DecentConfig, transports: Transports) -> ExchangeSetup:
@@ -96,6 +103,8 @@ def make_setup(replica: Replica, asked: DecentConfig, transports: Transports) ->
         ConfigError: a value is not allowed here.
     """
     rule = rule_of(asked, replica)
+    if rule is None and not has_exchange_options(asked):
+        with_rule(asked, {"algorithm": "pd"})  # refuses what would adjust the default, which this run cannot have
     config = asked if rule is None else with_rule(asked, json.loads(rule))
     compressor, gamma = None, None
     _check_positions(replica, config)
@@ -107,7 +116,7 @@ def make_setup(replica: Replica, asked: DecentConfig, transports: Transports) ->
         late = config.overlap_steps / min(periods_of(config.period))
         gamma = config.gamma if isinstance(config.gamma, float) else late_gamma(topology, late)
     gossip = make_gossip(config, transports, topology)
-    return ExchangeSetup(config, rule, digest_of(topology), gossip, compressor, gamma)
+    return ExchangeSetup(config, rule, digest_of(topology), gossip, compressor, gamma, transports.shards)
 
 
 def rule_of(config: DecentConfig, replica: Replica) -> str | None:
@@ -122,14 +131,22 @@ def rule_of(config: DecentConfig, replica: Replica) -> str | None:
         return None  # public copies need equal parameters at the start, and there are none of positions in the state
     if STEP in group:
         loaded: str | None = group.get(RULE)
-        if loaded != SPARSE or may_be_sparse(config):
+        if not is_for_slow_links(loaded) or leaves_moments_open(config):
             return loaded
     return rule_of_new_run(config, replica)
 
 
-def may_be_sparse(config: DecentConfig) -> bool:
-    """Does the config leave Adam's moments to us? Sparse messages say nothing about them."""
+def is_for_slow_links(rule: str | None) -> bool:
+    """Is it one that `period="auto"` has changed to?"""
+    return rule is not None and (rule == SPARSE or "owner_momentum" in json.loads(rule))
+
+
+def leaves_moments_open(config: DecentConfig) -> bool:
+    """Does the config leave Adam's moments to us? On slow links they stay each worker's own."""
     return not config.model_fields_set & {"averaged_moment", "momentum_pull"}
+
+
+may_be_sparse = leaves_moments_open  # its earlier name
 
 
 def rule_of_new_run(config: DecentConfig, replica: Replica) -> str:

@@ -146,7 +146,7 @@ class Rounds:
     @property
     def shards(self) -> Transport | None:
         """To the ranks that hold the other shards of this replica; None if it has none."""
-        return self._transports.inside if self._transports.sharded else None
+        return self._transports.shards
 
     @property
     def bucket_bytes(self) -> int:

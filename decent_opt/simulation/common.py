@@ -1,13 +1,15 @@
 """The matrix twin of rounds about a common model: all workers' rows X in one array, and one row C that all hold.
 
-    X <- X + late;    outer momentum;    Q_k = Q(X_k - C);    s <- s + rate mean_k Q_k;    b = Q(s);    s <- s - b;
+    X <- X + late;    outer momentum;    Q_k = Q(X_k - C);    d = rate mean_k Q_k;
+    u <- mu u + d;    s <- s + d + mu u;    b = Q(s);    s <- s - b;    mu = owner_momentum min(1, t / 256)
     C <- C + b;    late_k = b - Q_k                          added at the next round, in the first 64 at once
 
-Two workers know the mean of their Q_k exactly, b = rate mean_k Q_k, and s stays 0.
+Two workers without `owner_momentum` know the mean of their Q_k exactly, b = d, and s stays 0.
 
 With AdamW and a `momentum_pull`, whenever late is added, p steps after the last round:
 
-    M <- M - min(momentum_pull, 0.5 (1 - b1^t)) sqrt(V^) clamp(late / (p lr), -sqrt(n), sqrt(n))
+    move = min(momentum_pull, 0.5 (1 - b1^t)) clamp(late / (p lr), -sqrt(n), sqrt(n));    M <- M - sqrt(V^) move
+    X <- X + 1.7 b1 lr move                                  if late is that of the round before
 
 C begins at x_0, and again at X where all rows are equal: at the end of the warm-up and after an exact average.
 """
@@ -26,17 +28,19 @@ class CommonTwin(CompressedTwin):
 
     Attributes:
         waiting: the number of first rounds in which nothing is late.
-        momentum_pull, outer_rate: as the options.
+        momentum_pull, outer_rate, owner_momentum: as the options.
     """
 
     waiting = 64
     momentum_pull = 0.0
     outer_rate = 1.0
+    owner_momentum = 0.0
     _last_round = 0  # the step after which it was
 
     def restart(self, X: Tensor) -> None:
         """C <- X; nobody owes anything."""
         self.copies, self.late, self.owed = X, torch.zeros_like(X), torch.zeros_like(X[0])
+        self.u = torch.zeros_like(X[0])
 
     def mix(self, W: Tensor) -> None:
         """As there; what is late, or owed, belongs to an exact average, too."""
@@ -53,15 +57,19 @@ class CommonTwin(CompressedTwin):
         """What came of the last round; it pulls the first moments, too."""
         if self.momentum_pull and isinstance(self.rule, AdamW):
             bound, p = len(W) ** 0.5, self.steps - self._last_round
-            apart = self.rule.corrected_v().sqrt() * (self.late / (p * self.rule.lr)).clamp(-bound, bound)
-            share = min(self.momentum_pull, 0.5 * (1 - self.rule.betas[0] ** self.steps))
-            self.rule.state["m"] = self.rule.state["m"] - share * apart
+            b1, lr = self.rule.betas[0], self.rule.lr
+            move = min(self.momentum_pull, 0.5 * (1 - b1**self.steps)) * (self.late / (p * lr)).clamp(-bound, bound)
+            self.rule.state["m"] = self.rule.state["m"] - self.rule.corrected_v().sqrt() * move
+            if self.order == "paper":
+                return self.late + 1.7 * b1 * lr * move
         return self.late
 
     def receive(self, Q: Tensor) -> None:
         """The owners' answer to the workers' messages."""
-        self.owed = self.owed + self.outer_rate * Q.mean(dim=0)
-        answer = self.owed if len(Q) == 2 else self.operator(len(Q), self.owed, self.rounds - 1)
+        d, mu = self.outer_rate * Q.mean(dim=0), self.owner_momentum * min(1, self.steps / 256)
+        self.u = mu * self.u + d
+        self.owed = self.owed + d + mu * self.u
+        answer = self.owed if len(Q) == 2 and not mu else self.operator(len(Q), self.owed, self.rounds - 1)
         self.owed = self.owed - answer
         self.copies = self.copies + answer
         self.late = answer - Q

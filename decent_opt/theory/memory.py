@@ -39,6 +39,11 @@ def common(held: float, workers: int, adam: bool) -> float:
     return held + (workers > 2) * owned + 2 * held / 32 * sign_bits(adam) + min(owned, ROUND)
 
 
+def with_momentum(held: float, workers: int) -> float:
+    """As `common` without second moments. An owner keeps its momentum, and what it owes also in a pair."""
+    return common(held, workers, adam=False) + (1 + (workers == 2)) * held / workers
+
+
 def sign_bits(adam: bool) -> float:
     """Per element with a common model: a sign, a scale for 256 and, with Adam, a 64th of v in 8 bits."""
     return 1.25 if adam else 1.125

@@ -10,7 +10,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, SPARSE_EXCHANGE
+from decent_opt.config.default_exchange import (
+    DEFAULT_EXCHANGE,
+    DEFAULT_EXCHANGE_WITH_ADAM,
+    SPARSE_EXCHANGE,
+    slow_exchange,
+)
 from decent_opt.theory import memory
 from decent_opt.theory.collectives import Group
 from decent_opt.theory.time import Exchange, Job
@@ -29,6 +34,7 @@ BF16_HOOK_CODEC, POWERSGD_CODEC = 7, 20
 
 PERIODS = (4, 8, 16, 32, 64, 128, 256)
 PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
+SLOW_FROM = 8  # parts; with fewer the owners' momentum ends higher than the default
 SHARES = {1: "signs", 2: "half of the signs", 3: "a third of the signs", 4: "a quarter of the signs"}
 
 # Of the steps, where AdamW trains a model from scratch or fine-tunes one (docs/local_adamw.md, docs/choose.md).
@@ -186,6 +192,17 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
             parts,
             mixes,
         )
+        if adam and parts >= SLOW_FROM:
+            sent = leaving("common", workers, group) * job.nbytes / 32 * memory.sign_bits(adam=False)
+            yield Method(
+                f"a common model with momentum, {name} at every step",
+                Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
+                memory.with_momentum(held, workers),
+                "momentum",
+                {**slow_exchange(workers), **in_parts},
+                parts,
+                mixes,
+            )
         if adam:
             sent = leaving("common", workers, group) * job.nbytes / 32 * memory.SPARSE_BITS
             yield Method(

@@ -7,7 +7,7 @@ from benchmarks.simulator import task
 from benchmarks.simulator.__main__ import make, train
 from benchmarks.workers import Case, rate, sent_bits
 from decent_opt import Decentralized
-from decent_opt.config.default_exchange import SPARSE_EXCHANGE
+from decent_opt.config.default_exchange import SPARSE_EXCHANGE, slow_exchange
 from decent_opt.testing import run_ranks
 
 
@@ -29,7 +29,12 @@ def with_the_package(rank, case, options):
 
 @pytest.mark.parametrize(
     ("method", "optimizer", "lr", "options"),
-    [("default", "adamw", 0.003, {}), ("sparse", "adamw", 0.003, SPARSE_EXCHANGE), ("default", "sgd", 0.1, {})],
+    [
+        ("default", "adamw", 0.003, {}),
+        ("sparse", "adamw", 0.003, SPARSE_EXCHANGE),
+        ("default", "sgd", 0.1, {}),
+        ("slow:period=1", "adamw", 0.003, slow_exchange(4)),
+    ],
 )
 def test_it_ends_where_the_package_ends(method, optimizer, lr, options):
     case = Case(method, 4, 100, 0, optimizer, lr, 1.0)

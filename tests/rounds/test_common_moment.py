@@ -74,8 +74,8 @@ def test_the_workers_have_the_second_moment_of_ddp(mean: float, options: dict[st
         assert float(x.mean()) == pytest.approx(float(right[1].mean()), rel=0.1, abs=0.001)
 
 
-def first_steps(rank: int, rates: list[float], saved_at: int | None = None) -> Tensor:
-    """v of gradients that are noise, without the bias of its start."""
+def first_steps(rank: int, rates: list[float], alike: bool, saved_at: int | None = None) -> Tensor:
+    """v of gradients that are noise, without the bias of its start; `alike`: the first is the same on all workers."""
     x, gradient = torch.nn.Parameter(torch.zeros(SIZE)), gradients(0.0, rank)
     optimizer = Decentralized(torch.optim.AdamW([x]))
     for step, lr in enumerate(rates):
@@ -85,25 +85,26 @@ def first_steps(rank: int, rates: list[float], saved_at: int | None = None) -> T
             optimizer = Decentralized(torch.optim.AdamW([x]))
             x.data.copy_(own)
             optimizer.load_state_dict(state)
-        optimizer.param_groups[0]["lr"], x.grad = lr, gradient()
+        optimizer.param_groups[0]["lr"], x.grad = lr, gradients(0.0, 9)() if alike and not step else gradient()
         optimizer.step()
     return optimizer.state[x]["exp_avg_sq"] / (1 - 0.999 ** len(rates))
 
 
 @pytest.mark.parametrize(
-    ("rates", "ramp"),
+    ("rates", "alike", "ramp"),
     [
-        ([1e-3] * 13, 24),
-        ([1e-3 * 0.99**step for step in range(13)], 24),
-        ([1e-4 * (step + 1) for step in range(13)], 8),
-        ([1e-4 * max(0, step - 1) for step in range(13)], 8),  # as DeepSpeed's WarmupLR begins
+        ([1e-3] * 13, True, 24),
+        ([1e-3] * 13, False, 8),
+        ([1e-3 * 0.99**step for step in range(13)], True, 24),
+        ([1e-4 * (step + 1) for step in range(13)], True, 8),
+        ([1e-4 * max(0, step - 1) for step in range(13)], True, 8),  # as DeepSpeed's WarmupLR begins
     ],
 )
-def test_steps_lengthen_more_slowly_without_a_warm_up_of_the_rate(rates: list[float], ramp: int) -> None:
-    v, *_ = run_ranks(first_steps, 4, "loopback", (rates,), timeout=60)
+def test_steps_lengthen_more_slowly_without_a_warm_up_of_the_rate(rates: list[float], alike: bool, ramp: int) -> None:
+    v, *_ = run_ranks(first_steps, 4, "loopback", (rates, alike), timeout=60)
     # The two differ by a factor of 2.2. What is more is noise that the first m had.
     assert 1 <= float(v.mean()) / 4 ** (-1.125 * min(1, 12 / ramp)) < 1.5
-    assert torch.equal(run_ranks(first_steps, 4, "loopback", (rates, 3), timeout=60)[0], v)
+    assert torch.equal(run_ranks(first_steps, 4, "loopback", (rates, alike, 3), timeout=60)[0], v)
 
 
 def of_many_sizes(rank: int) -> Tensor:

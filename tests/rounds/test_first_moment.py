@@ -46,8 +46,9 @@ def moments(count=100, **options):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_moments_come_together_and_their_mean_stays(dtype):
     pulled = moments(500, dtype=dtype)  # at first a worker with large gradients has a larger v, and counts for less
-    # In a step an offset d of 1 becomes 0.9 (1 - 0.4) d + 0.1, in the end 0.22; after the pull 0.6 of that is left.
-    assert pulled.mean(1).tolist() == pytest.approx([0.3 + 0.13, 0.3 - 0.13] * 2, abs=0.03)
+    # A message is the step less the move ahead, so it tells d / (1 + 1.7 x 0.9 x 0.4) of an offset d, and a quarter of
+    # d is pulled. In a step d becomes 0.9 x 0.75 d + 0.1, in the end 0.31; after the pull 0.23 is left.
+    assert pulled.mean(1).tolist() == pytest.approx([0.3 + 0.23, 0.3 - 0.23] * 2, abs=0.03)
 
 
 def test_periods_may_follow_a_schedule():

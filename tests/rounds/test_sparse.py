@@ -1,6 +1,7 @@
-"""Sparse messages with an outer rate, and how `period="auto"` goes from signs to them and back."""
+"""Slow links: the owners' rate and momentum, and how `period="auto"` goes from the default to them and back."""
 
 import copy
+import json
 import threading
 from dataclasses import replace
 from types import SimpleNamespace
@@ -10,7 +11,7 @@ import torch
 from torch import nn
 
 from decent_opt import ConfigError, DecentConfig, Decentralized
-from decent_opt.config.default_exchange import SPARSE_EXCHANGE
+from decent_opt.config.default_exchange import SPARSE_EXCHANGE, slow_exchange
 from decent_opt.rounds import auto_period, runner
 from decent_opt.rounds.own_state import COPY
 from decent_opt.testing import run_ranks
@@ -42,7 +43,8 @@ def steps(rank, optimizer, which, signs=0.0, mask=1, latency=0.0):
         x.grad = x.detach() - 1 + noise
         optimizer.step()
         x.detach().mul_(mask)
-    return optimizer.rounds.config.compressor.partition(":")[0], optimizer.param_groups[0]["period"]
+    config = optimizer.rounds.config
+    return "slow" if config.owner_momentum else config.compressor.partition(":")[0], optimizer.param_groups[0]["period"]
 
 
 def make(x=None, **options):
@@ -55,8 +57,8 @@ def make(x=None, **options):
     [
         (0.9, {}, ("sign", 1)),  # although the rounds that measure carry all second moments
         (1.8, {}, ("sign", 2)),
-        (5.8, {}, ("argmax", 1)),
-        (13.6, {}, ("argmax", 3)),
+        (5.8, {}, ("slow", 6)),
+        (13.6, {}, ("slow", 16)),  # 12, and headers, which are a quarter of so short messages
         (6.3, {"momentum_pull": 0.3}, ("sign", 7)),
     ],
 )
@@ -75,7 +77,7 @@ def test_latency_does_not_make_the_period_longer():
 @pytest.mark.usefixtures("link")
 def test_a_save_does_not_count_as_a_step():
     times = [*range(12), *range(500, 505)]
-    assert run_ranks(lambda r: steps(r, make(period="auto")[1], times, 13.6), WORKERS, "loopback")[0] == ("argmax", 3)
+    assert run_ranks(lambda r: steps(r, make(period="auto")[1], times, 13.6), WORKERS, "loopback")[0] == ("slow", 16)
 
 
 @pytest.mark.usefixtures("link")
@@ -84,13 +86,13 @@ def test_a_fixed_cost_of_encoding_does_not_drive_the_period_up():
         clock.codec = 0.1  # twice of what the share allows
         return steps(rank, make(period="auto")[1], range(66), 5.8)
 
-    assert run_ranks(train, WORKERS, "loopback")[0] == ("argmax", 2)
+    assert run_ranks(train, WORKERS, "loopback")[0] == ("slow", 6)
 
 
 def there_and_back(rank):
     x, optimizer = make(period="auto")
     assert steps(rank, optimizer, range(20), 0.5) == ("sign", 1)
-    assert steps(rank, optimizer, range(20, 100), 5.8) == ("argmax", 1)
+    assert steps(rank, optimizer, range(20, 100), 5.8) == ("slow", 6)
     assert steps(rank, optimizer, range(100, 200), 0.5) == ("sign", 1)
     optimizer.close()
     assert not optimizer.monitor.totals["average"].bytes_sent  # that would take minutes on such a link
@@ -105,11 +107,11 @@ def test_a_run_follows_its_link():
 
 def resumed(rank, at):
     x, optimizer = make(period="auto")
-    steps(rank, optimizer, range(at), 13.6)
+    steps(rank, optimizer, range(at), 5.8)
     y, again = make(period="auto")
     again.load_state_dict(copy.deepcopy(optimizer.state_dict()))
     y.detach().copy_(x.detach())
-    assert steps(rank, optimizer, range(at, at + 9), 13.6) == steps(rank, again, range(at, at + 9), 13.6)
+    assert steps(rank, optimizer, range(at, at + 9), 5.8) == steps(rank, again, range(at, at + 9), 5.8)
     assert torch.equal(x, y)
 
 
@@ -136,7 +138,52 @@ def test_one_slow_measurement_is_made_good():
         _, optimizer = make(period="auto")
         return [steps(rank, optimizer, range(4 * i, 4 * i + 4), way, latency=0.4)[0] for i, way in enumerate((9, 0.1))]
 
-    assert run_ranks(train, WORKERS, "loopback") == [["argmax", "sign"]] * WORKERS
+    assert run_ranks(train, WORKERS, "loopback") == [["slow", "sign"]] * WORKERS
+
+
+@pytest.mark.usefixtures("link")
+def test_a_run_that_was_saved_with_sparse_messages_goes_on_with_them():
+    def train(rank):
+        (_, optimizer), (_, again) = make(**SPARSE_EXCHANGE), make(period="auto")
+        steps(rank, optimizer, range(3), 13.6)
+        optimizer.param_groups[0]["decent_rule"] = json.dumps(dict(SPARSE_EXCHANGE))
+        again.load_state_dict(optimizer.state_dict())
+        return steps(rank, again, range(18), 13.6), steps(rank, again, range(18, 66), 0.5)
+
+    assert run_ranks(train, WORKERS, "loopback") == [(("argmax", 3), ("sign", 1))] * WORKERS
+
+
+def speed(rank, momentum):
+    """Of the common model, in steps of SGD on a gradient that stays."""
+    x = nn.Parameter(torch.zeros(600))
+    optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **{**slow_exchange(2), "owner_momentum": momentum})
+    x.grad, ends = torch.full((600,), -1.0 - rank), []
+    for _ in range(2):
+        for _ in range(300):
+            optimizer.step()
+        optimizer.state_dict()
+        ends.append(float(optimizer.state[x][COPY].mean()))
+    return (ends[1] - ends[0]) / 300
+
+
+def test_the_momentum_makes_a_lasting_move_longer():
+    assert run_ranks(speed, 2, "loopback", (0.75,)) == pytest.approx([1.5 / (1 - 0.75)] * 2, rel=0.01)
+
+
+def untrained(rank, options):
+    trained = torch.rand(6000, generator=torch.Generator().manual_seed(0)) < 0.5
+    x, optimizer = make(trained.float(), **options)
+    for step in range(400):
+        noise = torch.randn(6000, generator=torch.Generator().manual_seed(10 * step + rank))
+        x.grad = (x.detach() - 1 + 3 * noise) * trained
+        optimizer.step()
+    optimizer.close()
+    return int(x[~trained].count_nonzero())
+
+
+@pytest.mark.parametrize("options", [{}, {**slow_exchange(64), "period": 6}], ids=["default", "momentum"])
+def test_what_no_worker_trains_stays_0(options):
+    assert run_ranks(untrained, 4, "loopback", (options,), timeout=100) == [0] * 4
 
 
 def moved(rank, rate):
@@ -162,16 +209,19 @@ def test_no_move_is_lost_when_the_period_changes(rate):
     torch.testing.assert_close(ends.mean(dim=0), -rate * gradients.mean(dim=0))
 
 
-def masked(rank):
+def masked(rank, options):
     drawn = torch.Generator().manual_seed(0)
-    x, optimizer = make(torch.randn(6000, generator=drawn), **SPARSE_EXCHANGE)
+    x, optimizer = make(torch.randn(6000, generator=drawn), **options)
     steps(rank, optimizer, range(300), mask=(mask := torch.rand(6000, generator=drawn) < 0.5))
     optimizer.close()
     return optimizer.state[x][COPY][~mask].std()
 
 
-def test_the_outer_rate_of_auto_bears_weights_that_are_set_by_hand():
-    assert run_ranks(masked, WORKERS, "loopback")[0] < 0.3  # of 1 at the start; with a rate of 2 it stays there
+@pytest.mark.parametrize("options", [SPARSE_EXCHANGE, {**slow_exchange(64), "period": 2}], ids=["rate", "momentum"])
+def test_weights_that_are_set_by_hand_are_borne(options):
+    assert (
+        run_ranks(masked, WORKERS, "loopback", (options,))[0] < 0.3
+    )  # of 1 at the start; with a rate of 2 it stays there
 
 
 @pytest.mark.parametrize(
@@ -180,8 +230,10 @@ def test_the_outer_rate_of_auto_bears_weights_that_are_set_by_hand():
         ({"outer_rate": 2}, 'outer_rate: allowed is 1 without algorithm="cpd", topology="common", got 2'),
         ({**SPARSE_EXCHANGE, "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with an outer_rate above 1, got 0.4"),
         ({**SPARSE_EXCHANGE, "outer_momentum": 0.5}, "outer_momentum: allowed is 0 with an outer_rate above 1"),
+        ({"owner_momentum": 0.5}, 'owner_momentum: allowed is 0 without algorithm="cpd", topology="common", got 0.5'),
+        ({**slow_exchange(4), "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with owner_momentum, got 0.4"),
     ],
 )
-def test_an_outer_rate_is_refused_where_it_cannot_work(options, sentence):
+def test_the_owners_step_is_refused_where_it_cannot_work(options, sentence):
     with pytest.raises(ConfigError, match=sentence):
         DecentConfig(**options)

@@ -51,6 +51,7 @@ def train(rank: int, local_adamw: bool, options: dict[str, Any]) -> list[object]
         (4, "a common model, signs at every step"),
         (2, "a common model, signs at every step"),
         (4, "a common model, sparse messages"),
+        (2, "a common model with momentum, 1/8 of the signs at every step"),
         (4, "LocalAdamW, parameters every 4 steps"),
         (4, "1/8 of the parameters at every step"),
     ],

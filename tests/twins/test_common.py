@@ -75,6 +75,8 @@ def operator(spec: str, n: int) -> Callable[[int, Tensor, int], Tensor]:
         (2, "int8", {"period": 2}),
         (4, "argmax", {"period": 1, "outer_rate": 1.75, "global_every": 15}),
         (2, "argmax", {"period": 2, "outer_rate": 3}),
+        (4, "sign:chunk=64", {"period": 2, "owner_momentum": 0.7, "outer_rate": 0.8, "global_every": 9}),
+        (2, "sign:chunk=64", {"period": 1, "owner_momentum": 0.8}),
     ],
     ids=str,
 )
@@ -85,9 +87,9 @@ def test_threads_equal_the_twin(n: int, spec: str, options: dict[str, Any], monk
     found = run_ranks(train, n, "loopback", (n, steps, torch.float64, {"compressor": spec, **options}), timeout=60)
     rule, graph = SGDM(0.05, 0.9), make_topology("complete", n)
     start = torch.ones(n * SIZE, dtype=torch.float64)
-    others = {name: value for name, value in options.items() if name != "outer_rate"}
+    others = {name: value for name, value in options.items() if name not in ("outer_rate", "owner_momentum")}
     twin = CommonTwin(start, problem(n).gradient, rule, graph, operator(spec, n), gamma=1.0, **others)
-    twin.outer_rate, rows = options.get("outer_rate", 1), []
+    twin.outer_rate, twin.owner_momentum, rows = options.get("outer_rate", 1), options.get("owner_momentum", 0), []
     for _ in range(steps):
         twin.step()
         rows.append(twin.X)
