@@ -20,7 +20,7 @@ from decent_opt.config.default_exchange import (
     slow_exchange,
 )
 from decent_opt.gossip.common_moment import span
-from decent_opt.gossip.momentum_pull import AHEAD
+from decent_opt.gossip.momentum_pull import AHEAD, LEAST_BOUND, LONGEST
 from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
 from decent_opt.rounds.common import MOMENTUM_RAMP, MOST_GAIN, WAITING_ROUNDS
 from decent_opt.rounds.first_moment import MOST
@@ -115,7 +115,7 @@ class Slow(Signs):
 
     def __init__(self, *args: Any, period: int = 8, momentum: float | None = None) -> None:
         super().__init__(*args, period=period, outer_rate=1.0)
-        rule = slow_exchange(self.n)
+        rule = slow_exchange(self.n, period)
         self.gain = make_compressor(rule["compressor"]).gain
         self.momentum = rule["owner_momentum"] if momentum is None else momentum
 
@@ -160,9 +160,10 @@ class Common(Signs):
 
     def mix(self, part: slice, late: Tensor) -> None:
         super().mix(part, late)
-        apart = late.div_(self.lr * self.period).clamp_(-(self.n**0.5), self.n**0.5)
+        m, root, bound = self.m[:, part], self.root[:, part], max(LEAST_BOUND, self.n**0.5)
+        apart, limit = late.div_(self.lr * self.period).clamp_(-bound, bound), m.abs().clamp_(min=LONGEST * root)
         move = apart.mul_(self.pull[part].clamp(max=MOST * (1 - B1**self.t)))
-        self.m[:, part].addcmul_(move, self.root[:, part], value=-1)
+        m.addcmul_(move, root, value=-1).clamp_(-limit, limit)
         if not self.waits:
             self.X[:, part].add_(move, alpha=AHEAD * B1 * self.lr)
 

@@ -47,13 +47,14 @@ SPARSE_EXCHANGE: Mapping[str, Any] = {
 From an outer rate of 2 on, weights that are set by hand after each step would swing for good."""
 
 
-def slow_exchange(workers: int) -> dict[str, Any]:
-    """For Adam on links where signs of all of the model take many steps; `period="auto"` finds the period.
+def slow_exchange(workers: int, period: int) -> dict[str, Any]:
+    """For Adam on links where signs of all of the model take `period` steps; the caller sets period and parts.
 
     Adam's moments stay each worker's own. So its steps are about sqrt(n) times shorter than DDP's, and workers stay
-    close for long. The owners' momentum makes up for it; with 32 workers 0.86 ended higher than 0.75.
+    close for long. The owners' momentum makes up for it; with 32 workers 0.86 ended higher than 0.75. Short periods
+    bear less of it, since a message is late by a larger share of them.
     """
-    momentum = min(0.75, round(1 - workers**-0.6, 2))
+    momentum = round(min(0.75, 1 - workers**-0.6) * period / (period + 1), 2)
     signs = {"algorithm": "cpd", "compressor": "sign:chunk=256,gain=1.2", "gamma": 1.0, "period": 1}
     return {**signs, "topology": "common", "owner_momentum": momentum}
 

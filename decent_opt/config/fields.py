@@ -183,7 +183,7 @@ class DecentConfig(BaseModel):
 
     def _check_algorithm(self) -> None:
         """Nothing that the algorithm does not have may be asked of it."""
-        if not replaces_default(self.model_fields_set, self.period):
+        if self.sync_init and not replaces_default(self.model_fields_set, self.period):
             return  # the algorithm is found when the optimizer is known
         if self.algorithm == "pd" and self.overlap_steps and isinstance(self.gamma, str):
             raise ConfigError(f"gamma: allowed with overlap_steps is None or a number > 0 and <= 1, got {self.gamma!r}")

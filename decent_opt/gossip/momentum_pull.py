@@ -6,16 +6,16 @@ But late_k = b - q_k says how far the mean step was from the own one, and a step
 
     mbar - m_k = -sqrt(v) late_k / (p lr)
 
-    move = pull clamp(late_k / (p lr), sqrt(n));    m_k <- m_k - sqrt(v) move            after late_k is added to x_k
+    move = pull clamp(late_k / (p lr), bound);    m_k <- m_k - sqrt(v) move            after late_k is added to x_k
 
 While messages travelled the worker has taken another step, with a moment that was not pulled yet. It would take its
 next gradient that far off, and hear of it a step late again. So x goes where the pulled moment would have led it:
 
     x_k <- x_k + AHEAD beta1 lr move            not in rounds that wait, and not where x is 0 (`passes.py`)
 
-The late_k sum to 0 over the workers, but for what owners owe, so their mean moment stays that of DDP. The bound is the
-size of one gradient. It is for a late_k that no step has made: of weights that were set by hand, or of rounding where
-the learning rate is nearly 0.
+The late_k sum to 0 over the workers, but for what owners owe, so their mean moment stays that of DDP. Some late_k no
+step has made: of weights that were set by hand, or of rounding where the learning rate is nearly 0. So the bound is
+sqrt(n), the size of one gradient, or LEAST_BOUND; and no pull makes |m_k| grow beyond LONGEST sqrt(v).
 
 Adam does not step a parameter that has no gradient, so what is handed to such a worker would be missing from the mean
 step. Its message says so (`message.flag_idle`), and in this round nobody pulls in that bucket.
@@ -39,6 +39,10 @@ AHEAD = 1.7
 """1 makes good the step that was taken. The loss ended lower with more, which takes some of the next step's noise, too.
 With the largest pull, 2 would send workers back by twice their distance from the mean, so that they swing for good."""
 
+LONGEST, LEAST_BOUND = 2.0, 6.0
+"""In steps of lr. Where an owner's signs overshoot, late_k is mostly a little ahead, and now and then 2.35 steps back.
+A bound that cut this off would leave a push forward, by which steps stay long for good, and the training runs away."""
+
 
 class FirstMoments(Protocol):
     """Adam's first moments on this worker."""
@@ -58,7 +62,7 @@ def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Buc
         native.pull_moments_(moments, late, bucket.pieces)
         return
     found = [(*one, piece) for one, piece in zip(moments, late, strict=True) if one is not None]
-    m, v, rates, bounds, factors, aheads, pieces = (list(column) for column in zip(*found, strict=True))
+    m, v, rates, bounds, factors, aheads, mosts, pieces = (list(column) for column in zip(*found, strict=True))
     moves = list(torch._foreach_mul(pieces, rates))
     for factor, its_moves in _by_factor(factors, moves):
         torch._foreach_mul_(its_moves, factor)
@@ -69,7 +73,13 @@ def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Buc
         narrow = torch.cat(moves).to(m[0].dtype).split([len(piece) for piece in m])
     roots = torch._foreach_abs(v)
     torch._foreach_sqrt_(roots)
+    limits = torch._foreach_abs(m)
     torch._foreach_addcmul_(m, roots, narrow, value=-1)
+    torch._foreach_mul_(roots, mosts)
+    torch._foreach_maximum_(limits, roots)
+    torch._foreach_minimum_(m, limits)
+    torch._foreach_neg_(limits)
+    torch._foreach_maximum_(m, limits)
     if any(aheads):
         torch._foreach_mul_(moves, aheads)
         for factor, its_moves in _by_factor(factors, moves):

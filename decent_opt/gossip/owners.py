@@ -194,6 +194,7 @@ def _of_bucket(kept: dict[int, Tensor], state: BucketState) -> Tensor:
     bucket = state.bucket
     if state.place not in kept or len(kept[state.place]) != bucket.numel:
         kept[state.place] = torch.zeros(bucket.numel, dtype=bucket.wide, device=bucket.device)
+    kept[state.place] = kept[state.place].to(bucket.device, bucket.wide)  # all are saved as one tensor, of one dtype
     return kept[state.place]
 
 

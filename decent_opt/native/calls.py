@@ -22,7 +22,7 @@ from decent_opt.native.build import library
 class Moments(NamedTuple):
     """Adam's moments of one piece, which z pulls.
 
-    move = clamp(rate z, -bound, bound);    m <- m - sqrt(v) move;    x <- x + ahead move
+    move = clamp(rate z, bound);    m <- clamp(m - sqrt(v) move, max(|m|, most sqrt(v)));    x <- x + ahead move
     """
 
     m: Tensor
@@ -31,10 +31,11 @@ class Moments(NamedTuple):
     bound: float
     factor: Tensor | None = None  # (), of the rate, and its inverse of `ahead`; only on an accelerator
     ahead: float = 0.0
+    most: float = 1e4
 
 
 class _Moments(ctypes.Structure):
-    _fields_ = (("m", c_void_p), ("v", c_void_p), ("rate", c_float), ("bound", c_float), ("ahead", c_float))
+    _fields_ = (("m", c_void_p), ("v", c_void_p), *((name, c_float) for name in ("rate", "bound", "ahead", "most")))
 
 
 def available() -> bool:
@@ -207,7 +208,7 @@ def _moments(moments: Sequence[Moments | None], pieces: Sequence[Tensor]) -> cty
     for place, (one, piece) in enumerate(zip(moments, pieces, strict=True)):
         if one is not None:
             _check_lengths([piece], [one.m], [one.v])
-            found[place] = _Moments(*_pointers([one.m, one.v]), one.rate, one.bound, one.ahead)
+            found[place] = _Moments(*_pointers([one.m, one.v]), one.rate, one.bound, one.ahead, one.most)
     return found
 
 

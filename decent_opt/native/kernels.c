@@ -206,21 +206,26 @@ double mix(int64_t pieces, const int64_t *lengths, float *const *x, const float 
     return total;
 }
 
-typedef struct { float *m; const float *v; float rate, bound, ahead; } Moments; /* of a piece; m is NULL without any */
+typedef struct { float *m; const float *v; float rate, bound, ahead, most; } Moments; /* of a piece; m may be NULL */
 
-/* move = clamp(rate pull, bound);  m <- m - sqrt(v) move;  x <- x + ahead move unless x is 0; from `begin` on: see
-   gossip/momentum_pull.py. Both callers run this very code on the same blocks, so a resumed run has the same bits. */
+/* x with a size of at most that of `bound`, which is bits: so it needs no branch. */
+static inline float clamp(float x, uint32_t bound) {
+    uint32_t size = bits_of(x) & 0x7FFFFFFF;
+    return float_of((size < bound ? size : bound) | (bits_of(x) & 0x80000000));
+}
+
+/* What `Moments` in calls.py says, from `begin` on; x stays where it is 0. Both callers run this very code on the same
+   blocks, so that a resumed run has the same bits. */
 static __attribute__((noinline)) void pull_block(Moments of, float *piece, int64_t begin, const float *restrict pull,
                                                  int64_t n) {
     if (!of.m) return;
     float *restrict m = of.m + begin, *restrict x = piece + begin;
     const float *restrict v = of.v + begin;
-    uint32_t bound = bits_of(of.bound);
     for (int64_t k = 0; k < n; k++) {
-        uint32_t move = bits_of(of.rate * pull[k]), size = move & 0x7FFFFFFF; /* as bits it needs no branch */
-        move = (size < bound ? size : bound) | (move & 0x80000000);
-        m[k] -= sqrtf(fabsf(v[k])) * float_of(move);
-        x[k] += of.ahead * float_of(move & ((x[k] == 0) - 1u));
+        float move = clamp(of.rate * pull[k], bits_of(of.bound)), root = sqrtf(fabsf(v[k]));
+        uint32_t own = bits_of(m[k]) & 0x7FFFFFFF, most = bits_of(of.most * root);
+        m[k] = clamp(m[k] - root * move, own > most ? own : most);
+        x[k] += of.ahead * float_of(bits_of(move) & ((x[k] == 0) - 1u));
     }
 }
 

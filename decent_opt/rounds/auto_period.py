@@ -135,7 +135,8 @@ class AutoPeriod:
         if better != rule and runner.second_moments is not None:
             runner.second_moments.hand_back()
         write(runner.optimizer.param_groups, {"period": period})
-        runner.group[RULE] = better
+        suits_period = self._asked is not None and is_for_slow_links(better) and better != SPARSE
+        runner.group[RULE] = json.dumps(slow_exchange(runner.transport.size, period)) if suits_period else better
         if in_world(runner.transport, runner.transport.rank) == 0:
             how = ", with a momentum of the common model" if better != rule and is_for_slow_links(better) else ""
             logger.log(
@@ -153,7 +154,7 @@ class AutoPeriod:
         if is_for_slow_links(rule) and self.period(step, codec, way * longer) <= BACK_TO_SIGNS:
             return rule_of_new_run(self._asked, runner.replica), longer
         if runner.second_moments is not None and way > TO_SLOW * step:
-            return json.dumps(slow_exchange(runner.transport.size)), 1 / longer
+            return json.dumps(slow_exchange(runner.transport.size, math.ceil(way / step))), 1 / longer
         return rule, 1.0
 
     def period(self, step: float, codec: float, way: float) -> int:

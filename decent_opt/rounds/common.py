@@ -120,7 +120,7 @@ class CommonRunner(CompressedRunner):
         residuals = self.gossip.owners.residuals
         for state in self._owned() if residuals else ():
             if (residual := residuals.get(state.place)) is not None and len(residual) == state.bucket.numel:
-                state.bucket.add(residual * (share * self.transport.size))
+                state.bucket.add(residual.to(state.bucket.wide) * (share * self.transport.size))
 
     def regroup(self, transport: Transport, gossip: Gossip, matrix: str) -> None:
         assert isinstance(gossip, CommonGossip)
@@ -142,7 +142,7 @@ class CommonRunner(CompressedRunner):
     def _gossip(self, tensors: dict[str, Tensor], round: int, looked: Checksums | None) -> None:
         if self.first_moments is not None:
             self.first_moments.look(hidden=not self._waits(round))
-        if round == 0 and self.second_moments is not None:
+        if round == 0 and self.group[STEP] == 1 and self.second_moments is not None:  # later the ramp has begun
             self.second_moments.compare_first_gradients(self.transport, self._shards)
         if momentum := self.config.owner_momentum:
             self.gossip.owners.momentum = momentum * min(1, self.group[STEP] / MOMENTUM_RAMP)

@@ -31,15 +31,13 @@ def are_noise(
         shards: to the ranks that hold the other shards of this replica.
     """
     own = _sample(parameters, moments)
-    means = torch.stack([own, own.square()])
+    means = torch.cat([own, own.square(), own.any().float()[None]])
     transport.average_([means])
-    shares = means[0].square() / means[1]
-    shares = shares[shares.isfinite()]  # not where no worker has a gradient
-    found = [(float(shares.sum()), len(shares))]
-    if shards is not None:
-        found = cast("list[tuple[float, int]]", shards.gather(found[0]))
-    total, count = map(sum, zip(*found, strict=True))
-    return total < count * (NOISE + (1 - NOISE) / transport.size)
+    mean, squares, present = means.split(SAMPLE)
+    alike = mean.square() / squares / present  # over the workers that have stepped
+    alike, n = alike[alike.isfinite()], round(float(present) * transport.size)  # not where none has a gradient
+    excess = float((alike - NOISE - (1 - NOISE) / n).sum()) if n > 1 else 0.0
+    return sum([excess] if shards is None else cast("list[float]", shards.gather(excess))) < 0
 
 
 def _sample(parameters: Sequence[Tensor], moments: Sequence[Tensor | None]) -> Tensor:
@@ -51,4 +49,4 @@ def _sample(parameters: Sequence[Tensor], moments: Sequence[Tensor | None]) -> T
             elements = flatten(moment)[0][-begin % stride : parameter.numel() : stride]
             sample[-(-begin // stride) :][: len(elements)].copy_(elements)
         begin += parameter.numel()
-    return sample
+    return sample.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)

@@ -168,7 +168,12 @@ def restore_own_entries(optimizer: torch.optim.Optimizer, state_dict: dict[str, 
     for index, parameter in zip(saved, live, strict=True):
         for key, value in state_dict["state"].get(index, {}).items():
             if str(key).startswith(OWN_PREFIX) and isinstance(value, Tensor):
-                optimizer.state[parameter][key] = value.detach().to(parameter.device, copy=True)
+                # A checkpoint has lost the memory order, such as channels_last.
+                per_element = key in OF_ROUNDS and value.shape == parameter.shape
+                entry = (
+                    like(parameter, value.dtype) if per_element else torch.empty_like(value, device=parameter.device)
+                )
+                optimizer.state[parameter][key] = entry.copy_(value.detach())
 
 
 def without_own_entries(state_dict: dict[str, Any]) -> dict[str, Any]:

@@ -199,7 +199,7 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
                 Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
                 memory.with_momentum(held, workers),
                 "momentum",
-                {**slow_exchange(workers), **in_parts},
+                {**slow_exchange(workers, parts), **in_parts},
                 parts,
                 mixes,
             )

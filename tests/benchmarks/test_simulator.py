@@ -33,7 +33,7 @@ def with_the_package(rank, case, options):
         ("default", "adamw", 0.003, {}),
         ("sparse", "adamw", 0.003, SPARSE_EXCHANGE),
         ("default", "sgd", 0.1, {}),
-        ("slow:period=1", "adamw", 0.003, slow_exchange(4)),
+        ("slow:period=1", "adamw", 0.003, slow_exchange(4, 1)),
     ],
 )
 def test_it_ends_where_the_package_ends(method, optimizer, lr, options):

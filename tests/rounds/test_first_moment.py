@@ -134,8 +134,26 @@ def after_a_pause(rank, rate):
 
 @pytest.mark.parametrize("rate", [0.0, 1e-12, 1e-42])
 def test_no_leap_comes_of_a_learning_rate_near_0(rate):
-    # Pulls sum to 0.4 sqrt(n) / (1 - 0.9) at most.
-    assert max(run_ranks(after_a_pause, WORKERS, "loopback", (rate,), timeout=60)) < 8
+    # m is 2 sqrt(v) at most, and the move ahead 1.7 x 0.9 x 0.4 x 6.
+    assert max(run_ranks(after_a_pause, WORKERS, "loopback", (rate,), timeout=60)) < 6
+
+
+def beside_untrained(rank, beta1):
+    """How far x ends from its optimum, which moves, with ten times the gradient, at step 100."""
+    drawn = torch.Generator().manual_seed(0)
+    x, trained = torch.nn.Parameter(torch.randn(1024, generator=drawn)), torch.rand(1024, generator=drawn) < 0.2
+    optimizer = Decentralized(torch.optim.AdamW([x], 0.02, (beta1, 0.999), weight_decay=0))
+    for step in range(300):
+        noise = torch.randn(1024, generator=torch.Generator().manual_seed(WORKERS * step + rank)) / 5
+        x.grad = trained * (x.detach() - 1 + noise if step < 100 else 10 * (x.detach() - 3 + noise))
+        optimizer.step()
+    optimizer.close()
+    return float((x.detach() - 3)[trained].square().mean().sqrt())
+
+
+@pytest.mark.parametrize("beta1", [0.9, 0.95])
+def test_elements_among_untrained_ones_do_not_run_away(beta1):
+    assert max(run_ranks(beside_untrained, WORKERS, "loopback", (beta1,), timeout=100)) < 0.1
 
 
 def pull_after_loading(rank):

@@ -69,6 +69,16 @@ def test_auto_takes_the_most_exact_scheme_that_hides(signs, options, taken):
 
 
 @pytest.mark.usefixtures("link")
+def test_the_momentum_follows_the_period():
+    def train(rank):
+        _, optimizer = make(period="auto")
+        links = ((range(3), 5.8), (range(3, 18), 13.6))
+        return [(steps(rank, optimizer, *link)[1], optimizer.rounds.config.owner_momentum) for link in links]
+
+    assert run_ranks(train, WORKERS, "loopback")[0] == [(6, 0.41), (16, 0.45)]  # (1 - 3^-0.6) p / (p + 1)
+
+
+@pytest.mark.usefixtures("link")
 def test_latency_does_not_make_the_period_longer():
     found = run_ranks(lambda r: steps(r, make(period="auto")[1], range(66), 0.01, latency=4), WORKERS, "loopback")
     assert found == [("sign", 1)] * WORKERS
@@ -156,7 +166,7 @@ def test_a_run_that_was_saved_with_sparse_messages_goes_on_with_them():
 def speed(rank, momentum):
     """Of the common model, in steps of SGD on a gradient that stays."""
     x = nn.Parameter(torch.zeros(600))
-    optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **{**slow_exchange(2), "owner_momentum": momentum})
+    optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **{**slow_exchange(2, 1), "owner_momentum": momentum})
     x.grad, ends = torch.full((600,), -1.0 - rank), []
     for _ in range(2):
         for _ in range(300):
@@ -181,7 +191,7 @@ def untrained(rank, options):
     return int(x[~trained].count_nonzero())
 
 
-@pytest.mark.parametrize("options", [{}, {**slow_exchange(64), "period": 6}], ids=["default", "momentum"])
+@pytest.mark.parametrize("options", [{}, {**slow_exchange(64, 1000), "period": 6}], ids=["default", "momentum"])
 def test_what_no_worker_trains_stays_0(options):
     assert run_ranks(untrained, 4, "loopback", (options,), timeout=100) == [0] * 4
 
@@ -217,7 +227,9 @@ def masked(rank, options):
     return optimizer.state[x][COPY][~mask].std()
 
 
-@pytest.mark.parametrize("options", [SPARSE_EXCHANGE, {**slow_exchange(64), "period": 2}], ids=["rate", "momentum"])
+@pytest.mark.parametrize(
+    "options", [SPARSE_EXCHANGE, {**slow_exchange(64, 1000), "period": 2}], ids=["rate", "momentum"]
+)
 def test_weights_that_are_set_by_hand_are_borne(options):
     assert (
         run_ranks(masked, WORKERS, "loopback", (options,))[0] < 0.3
@@ -231,7 +243,7 @@ def test_weights_that_are_set_by_hand_are_borne(options):
         ({**SPARSE_EXCHANGE, "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with an outer_rate above 1, got 0.4"),
         ({**SPARSE_EXCHANGE, "outer_momentum": 0.5}, "outer_momentum: allowed is 0 with an outer_rate above 1"),
         ({"owner_momentum": 0.5}, 'owner_momentum: allowed is 0 without algorithm="cpd", topology="common", got 0.5'),
-        ({**slow_exchange(4), "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with owner_momentum, got 0.4"),
+        ({**slow_exchange(4, 8), "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with owner_momentum, got 0.4"),
     ],
 )
 def test_the_owners_step_is_refused_where_it_cannot_work(options, sentence):
