@@ -162,18 +162,21 @@ def _order(tensor: Tensor) -> list[int]:
 
 
 def restore_own_entries(optimizer: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
-    """Call it after `load_state_dict`, where torch has cast our entries to the parameter's dtype; they are wider."""
+    """Call it after `load_state_dict`, where torch has cast our entries to the parameter's dtype; they are wider.
+
+    Ours and the base's get the parameter's memory order back, such as channels_last, which a checkpoint does not keep.
+    """
     saved = (index for group in state_dict["param_groups"] for index in group["params"])
     live = (parameter for group in optimizer.param_groups for parameter in group["params"])
     for index, parameter in zip(saved, live, strict=True):
         for key, value in state_dict["state"].get(index, {}).items():
+            entries = optimizer.state[parameter]
             if str(key).startswith(OWN_PREFIX) and isinstance(value, Tensor):
-                # A checkpoint has lost the memory order, such as channels_last.
-                per_element = key in OF_ROUNDS and value.shape == parameter.shape
-                entry = (
-                    like(parameter, value.dtype) if per_element else torch.empty_like(value, device=parameter.device)
-                )
-                optimizer.state[parameter][key] = entry.copy_(value.detach())
+                entries[key] = value.detach().to(parameter.device, copy=True)
+            entry: Any = entries.get(key)
+            dense = type(entry) is Tensor and not entry.is_sparse and entry.device == parameter.device
+            if dense and entry.shape == parameter.shape and not parameter.is_contiguous():
+                entries[key] = like(parameter, entry.dtype).copy_(entry)
 
 
 def without_own_entries(state_dict: dict[str, Any]) -> dict[str, Any]:

@@ -29,7 +29,10 @@ def test_they_change_nothing_else(kind, options):
     [
         lambda p: DecentConfig(order="fresh", period=4),
         lambda p: PDSGDM(p, order="fresh"),
-        lambda p: Decentralized(torch.optim.SGD(p), order="fresh", sync_init=False),
+        lambda p: DecentConfig(order="fresh", sync_init=False),
+        lambda p: Decentralized(torch.optim.SGD(p), order="fresh").load_state_dict(
+            PDSGDM([torch.zeros(3)]).state_dict()
+        ),
     ],
 )
 def test_they_are_refused_where_parameters_are_sent(make):

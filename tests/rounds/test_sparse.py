@@ -60,6 +60,7 @@ def make(x=None, **options):
         (5.8, {}, ("slow", 6)),
         (13.6, {}, ("slow", 16)),  # 12, and headers, which are a quarter of so short messages
         (6.3, {"momentum_pull": 0.3}, ("sign", 7)),
+        (6.3, {"owner_momentum": 0}, ("sign", 7)),
     ],
 )
 @pytest.mark.usefixtures("link")

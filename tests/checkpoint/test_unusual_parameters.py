@@ -1,0 +1,44 @@
+"""A common model goes on to the bit with parameters of several dtypes, and of any memory order."""
+
+import pytest
+import torch
+from torch import nn
+
+from decent_opt import Decentralized, checkpoint
+from decent_opt.config.default_exchange import slow_exchange
+from decent_opt.testing import run_ranks
+
+KINDS = {
+    "float64": lambda x: x.double(),
+    "transposed": lambda x: x.transpose(0, 1),
+    "channels_last": lambda x: x.to(memory_format=torch.channels_last),
+}
+
+
+def make(kind, options):
+    model = nn.ParameterList([torch.ones(900), KINDS[kind](torch.ones(8, 4, 3, 3))])
+    return model, Decentralized(torch.optim.AdamW(model.parameters(), lr=0.01), model=model, **options)
+
+
+def train(rank, model, optimizer, steps):
+    for step in steps:
+        generator = torch.Generator().manual_seed(100 * step + rank)
+        for p in model.parameters():
+            p.grad = torch.empty_like(p).copy_(torch.randn(p.shape, generator=generator))
+        optimizer.step()
+    return torch.cat([p.detach().flatten() for p in model.parameters()])
+
+
+def resumes(rank, kind, options, folder):
+    model, optimizer = make(kind, options)
+    train(rank, model, optimizer, range(3))
+    checkpoint.save(folder, model=model, optimizer=optimizer)
+    whole = train(rank, model, optimizer, range(3, 6))
+    model, optimizer = make(kind, options)
+    checkpoint.load(folder, model=model, optimizer=optimizer)
+    return torch.equal(train(rank, model, optimizer, range(3, 6)), whole)
+
+
+@pytest.mark.parametrize(("kind", "options"), [*((kind, {}) for kind in KINDS), ("float64", slow_exchange(3, 8))])
+def test_it_goes_on_to_the_bit(kind, options, tmp_path):
+    assert all(run_ranks(resumes, 3, "loopback", (kind, options, str(tmp_path / "saved")), timeout=100))
