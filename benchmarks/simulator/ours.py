@@ -20,7 +20,7 @@ from decent_opt.config.default_exchange import (
     slow_exchange,
 )
 from decent_opt.gossip.common_moment import span
-from decent_opt.gossip.momentum_pull import AHEAD, LEAST_BOUND, LONGEST
+from decent_opt.gossip.momentum_pull import AHEAD, BOUND, longest
 from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
 from decent_opt.rounds.common import MOMENTUM_RAMP, MOST_GAIN, WAITING_ROUNDS
 from decent_opt.rounds.first_moment import MOST
@@ -160,8 +160,9 @@ class Common(Signs):
 
     def mix(self, part: slice, late: Tensor) -> None:
         super().mix(part, late)
-        m, root, bound = self.m[:, part], self.root[:, part], max(LEAST_BOUND, self.n**0.5)
-        apart, limit = late.div_(self.lr * self.period).clamp_(-bound, bound), m.abs().clamp_(min=LONGEST * root)
+        m, root, bound = self.m[:, part], self.root[:, part], BOUND * longest(self.n)
+        apart = late.div_(self.lr * self.period).clamp_(-bound, bound)
+        limit = m.abs().clamp_(min=longest(self.n) * root)
         move = apart.mul_(self.pull[part].clamp(max=MOST * (1 - B1**self.t)))
         m.addcmul_(move, root, value=-1).clamp_(-limit, limit)
         if not self.waits:

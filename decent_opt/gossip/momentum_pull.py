@@ -14,8 +14,8 @@ next gradient that far off, and hear of it a step late again. So x goes where th
     x_k <- x_k + AHEAD beta1 lr move            not in rounds that wait, and not where x is 0 (`passes.py`)
 
 The late_k sum to 0 over the workers, but for what owners owe, so their mean moment stays that of DDP. Some late_k no
-step has made: of weights that were set by hand, or of rounding where the learning rate is nearly 0. So the bound is
-sqrt(n), the size of one gradient, or LEAST_BOUND; and no pull makes |m_k| grow beyond LONGEST sqrt(v).
+step has made: of weights that were set by hand, or of rounding where the learning rate is nearly 0. So no pull makes
+|m_k| grow beyond `longest` sqrt(v), the size of one gradient, and the bound is BOUND times that many steps.
 
 Adam does not step a parameter that has no gradient, so what is handed to such a worker would be missing from the mean
 step. Its message says so (`message.flag_idle`), and in this round nobody pulls in that bucket.
@@ -23,6 +23,7 @@ step. Its message says so (`message.flag_idle`), and in this round nobody pulls 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from itertools import compress
 from typing import Protocol
@@ -39,9 +40,14 @@ AHEAD = 1.7
 """1 makes good the step that was taken. The loss ended lower with more, which takes some of the next step's noise, too.
 With the largest pull, 2 would send workers back by twice their distance from the mean, so that they swing for good."""
 
-LONGEST, LEAST_BOUND = 2.0, 6.0
-"""In steps of lr. Where an owner's signs overshoot, late_k is mostly a little ahead, and now and then 2.35 steps back.
-A bound that cut this off would leave a push forward, by which steps stay long for good, and the training runs away."""
+BOUND = 3.0
+"""Where an owner's signs overshoot, late_k is mostly a little ahead, and now and then 2.35 steps back. A bound that cut
+this off would leave a push forward, by which steps stay long for good, and the training runs away."""
+
+
+def longest(workers: int) -> float:
+    """The longest step that a pull may lead to, over the learning rate."""
+    return max(2.0, math.sqrt(workers))
 
 
 class FirstMoments(Protocol):

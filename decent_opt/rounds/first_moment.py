@@ -14,7 +14,7 @@ from torch import Tensor
 
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import flatten
-from decent_opt.gossip.momentum_pull import AHEAD, LEAST_BOUND, LONGEST
+from decent_opt.gossip.momentum_pull import AHEAD, BOUND, longest
 from decent_opt.native.calls import Moments
 from decent_opt.rounds.common_moment import (
     adam_steps,
@@ -85,9 +85,9 @@ class FirstMoment:
             return None
         bias_of_m, bias_of_v = (1 - float(beta) ** steps for beta in group["betas"])
         pull = min(self._pull, MOST * bias_of_m) / math.sqrt(bias_of_v)
-        bound = pull * max(LEAST_BOUND, math.sqrt(self._workers))
+        bound = pull * (BOUND * longest(self._workers))
         ahead = self._hidden * AHEAD * float(group["betas"][0]) * lr * math.sqrt(bias_of_v)
-        most = LONGEST / math.sqrt(bias_of_v)
+        most = longest(self._workers) / math.sqrt(bias_of_v)
         return Moments(flatten(m)[0][elements], flatten(v)[0][elements], pull / rate, bound, factor, ahead, most)
 
     def _rate(self, group: dict[str, Any], device: torch.device) -> tuple[float, Tensor | None]:

@@ -8,8 +8,8 @@ Two workers without `owner_momentum` know the mean of their Q_k exactly, b = d, 
 
 With AdamW and a `momentum_pull`, whenever late is added, p steps after the last round:
 
-    move = min(momentum_pull, 0.5 (1 - b1^t)) clamp(late / (p lr), max(6, sqrt(n)))
-    M <- clamp(M - sqrt(V^) move, max(|M|, 2 sqrt(V^)))
+    move = min(momentum_pull, 0.5 (1 - b1^t)) clamp(late / (p lr), 3 k),    k = max(2, sqrt(n))
+    M <- clamp(M - sqrt(V^) move, max(|M|, k sqrt(V^)))
     X <- X + 1.7 b1 lr move                                  if late is that of the round before
 
 C begins at x_0, and again at X where all rows are equal: at the end of the warm-up and after an exact average.
@@ -57,11 +57,11 @@ class CommonTwin(CompressedTwin):
     def pull(self, W: Tensor) -> Tensor:
         """What came of the last round; it pulls the first moments, too."""
         if self.momentum_pull and isinstance(self.rule, AdamW):
-            bound, p = max(6, len(W) ** 0.5), self.steps - self._last_round
+            k, p = max(2, len(W) ** 0.5), self.steps - self._last_round
             b1, lr = self.rule.betas[0], self.rule.lr
-            move = min(self.momentum_pull, 0.5 * (1 - b1**self.steps)) * (self.late / (p * lr)).clamp(-bound, bound)
+            move = min(self.momentum_pull, 0.5 * (1 - b1**self.steps)) * (self.late / (p * lr)).clamp(-3 * k, 3 * k)
             M, root = self.rule.state["m"], self.rule.corrected_v().sqrt()
-            limit = torch.maximum(M.abs(), 2 * root)
+            limit = torch.maximum(M.abs(), k * root)
             self.rule.state["m"] = (M - root * move).clamp(-limit, limit)
             if self.order == "paper":
                 return self.late + 1.7 * b1 * lr * move
