@@ -195,8 +195,7 @@ class _SavedState:
     def _save(self, models: list[nn.Module], weights: list[dict[str, Tensor]], folder: str) -> None:
         """Accelerate is about to write `weights`, and then the states of the optimizers."""
         self._first.saving.folder = Path(folder)
-        if self._writes:
-            self.parts.clear(folder)
+        self.parts.clear(folder)
         self.accelerator.wait_for_everyone()
         exact = self.optimizer.rounds.config.exact_checkpoints and not self.optimizer.rounds.alone
         if self.model not in models:  # a sharded one, see `prepare_sharded`
@@ -215,8 +214,7 @@ class _SavedState:
     def _discard(self, folder: Path) -> None:
         """Without parts `load_state` refuses what there is of a checkpoint."""
         self._shown.close()
-        if self._writes:
-            self.parts.clear(folder)
+        self.parts.clear(folder)
 
     def _note(self, models: list[nn.Module], folder: str) -> None:
         if not on_any_rank(self.optimizer.rounds, self.parts.there(folder)):

@@ -168,8 +168,10 @@ class DecentTrainerMixin(_Base):
     def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
         folder = Path(self._get_output_dir(trial=trial), f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}")
         best = self.state.best_model_checkpoint
+        earlier = list(folder.parent.glob(f"{PREFIX_CHECKPOINT_DIR}-*"))
         with self.decent.saving.checkpoint(folder, self.decent.discard):
             super()._save_checkpoint(model, trial, *args, **kwargs)
+        self.decent.follow_rotation(earlier)
         if self.state.best_model_checkpoint == str(folder) and not folder.exists():
             self.state.best_model_checkpoint = best
 

@@ -30,7 +30,7 @@ def check(
     file: Annotated[Path, typer.Argument(help="A JSON or YAML file.", show_default=False)],
     size: Annotated[
         int | None,
-        typer.Option("--size", "-n", min=1, help="Number of workers; with it the whole topology is checked."),
+        typer.Option("--size", "-n", min=1, help="Number of workers (with host_size: hosts), to check the topology."),
     ] = None,
     modules: Annotated[
         list[str] | None,
@@ -39,7 +39,12 @@ def check(
 ) -> None:
     """Read a configuration file and print all options as they will be; exits with 2, and says why, if it cannot be."""
     from decent_opt.config import DecentConfig
-    from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, has_exchange_options, with_rule
+    from decent_opt.config.default_exchange import (
+        DEFAULT_EXCHANGE,
+        DEFAULT_EXCHANGE_WITH_ADAM,
+        has_exchange_options,
+        with_rule,
+    )
     from decent_opt.errors import ConfigError
 
     try:
@@ -55,8 +60,10 @@ def check(
         raise typer.Exit(2) from None
     typer.echo(json.dumps(config.model_dump(mode="json"), indent=2))
     if unasked:
-        names = ", ".join(DEFAULT_EXCHANGE)
+        names, adam = ", ".join(DEFAULT_EXCHANGE), json.dumps(dict(DEFAULT_EXCHANGE_WITH_ADAM))
         typer.echo(f"The file leaves open how to exchange: {names} are what a new run takes then.", err=True)
+        if not config.warmup_steps:
+            typer.echo(f"With Adam or AdamW it takes {adam}.", err=True)
     if workers is None:
         typer.echo("Whether the topology suits the workers is checked when their number is known: --size N.", err=True)
     if config.dense or isinstance(config.buffers, dict):

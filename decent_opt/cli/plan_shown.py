@@ -130,7 +130,7 @@ def comparison(best: Row, job: Job) -> str:
     launch = f"torchrun --nnodes {job.hosts} --nproc-per-node {job.gpus_per_host} ... {script}"
     return (
         f"\nNo such job has been measured, so compare first on a tenth of the steps, {steps}; a warm-up averages "
-        "gradients as\nDDP does. Leave config= out of the script, or it counts in place of the variable:\n\n"
+        "gradients as\nDDP does. Leave out config= and --config, or they count in place of the variable:\n\n"
         f"  {VARIABLE}='{json.dumps({'warmup_steps': steps})}' {launch}\n"
         f"  {VARIABLE}='{json.dumps(options)}' {launch}"
     )

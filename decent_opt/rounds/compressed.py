@@ -280,7 +280,7 @@ class CompressedRunner(RoundRunner):
             elif self.config.owner_momentum:
                 name, value, smaller = "owner_momentum", self.config.owner_momentum, self.config.owner_momentum / 2
             logger.warning(
-                "rank %d, round %d: the public copies do not follow, and training will explode: %s; make %s smaller "
+                "rank %d, round %d: the public copies do not follow, and training may explode: %s; make %s smaller "
                 "(it is %g, try %g), or compress less than %s",
                 *(in_world(self.transport, self.transport.rank), round, reason, name, value, smaller, self.codec),
             )

@@ -140,7 +140,7 @@ def test_the_written_file_is_used_as_the_methods_are_compared(tmp_path: Path) ->
     """With config= in the script the commands that compare methods would all train by the file."""
     file = tmp_path / "run.yaml"
     said = planned("--write", str(file), **HOSTS, bandwidth="1gbit", workers=None).output
-    assert "Leave config= out of the script" in said
+    assert "Leave out config= and --config" in said
     use = said[said.index("written: ") :]
     assert "use it with decentralize(model, optimizer, mesh=mesh) and" in use
     assert f"DECENT_OPT_CONFIG={file} torchrun" in use

@@ -339,6 +339,32 @@ def test_each_machine_keeps_the_model_if_asked(ranks: RankPool, tmp_path: Path, 
     assert torch.equal(results[0][2], results[1][2])
 
 
+def saved_again(rank: int, base: str) -> bool:
+    """Two machines without a shared folder go back to their first checkpoint, and come by the second again."""
+    folder, ends = Path(base, f"machine-{rank}"), []
+    for resume in (None, str(folder / "checkpoint-3")):
+        with launched():
+            trainer = trainer_of(folder, max_steps=6, save_strategy="steps", save_steps=3)
+            trainer.train(resume_from_checkpoint=resume)
+            ends.append(flat(trainer.model))
+    return torch.equal(*ends)
+
+
+def test_each_machine_writes_over_its_parts(ranks: RankPool, tmp_path: Path) -> None:
+    assert all(ranks.run(saved_again, 2, (str(tmp_path),)))
+
+
+def kept(rank: int, base: str) -> list[str]:
+    folder = Path(base, f"machine-{rank}")
+    with launched():
+        trainer_of(folder, max_steps=6, save_strategy="steps", save_steps=2, save_total_limit=2).train()
+    return sorted(path.name for path in folder.glob("checkpoint-*"))
+
+
+def test_each_machine_keeps_as_many_checkpoints_as_asked(ranks: RankPool, tmp_path: Path) -> None:
+    assert ranks.run(kept, 2, (str(tmp_path),)) == [["checkpoint-4", "checkpoint-6"]] * 2
+
+
 def out_of_room(rank: int, folder: str) -> tuple[int, bool]:
     """From step 6 on the disk is full, on the second worker alone; the run goes on, and the first checkpoint stays."""
     import errno

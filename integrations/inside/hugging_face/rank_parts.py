@@ -105,9 +105,11 @@ class RankParts:
         return Path(folder, self.name).is_dir()
 
     def clear(self, folder: str | os.PathLike[str]) -> None:
-        """Remove the parts of an older save, which the framework is about to write over; one rank, before all save."""
-        if self.there(folder):
-            shutil.rmtree(Path(folder, self.name))
+        """Remove the parts of an older save, which the framework is about to write over; all ranks, before any saves.
+
+        Each machine may have a folder of its own. Where they share one, another rank may have been faster.
+        """
+        shutil.rmtree(Path(folder, self.name), ignore_errors=True)
 
     def save(self, folder: str | os.PathLike[str], exact: bool, in_files: bool) -> None:
         """Write this rank's part; collective.

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import transformers
@@ -231,15 +231,24 @@ class TrainerSide:
         """Write this worker's part."""
         if not self.saves_parts:
             return
-        if self.trainer.args.should_save:
-            self._part().clear(folder)
+        self._part().clear(folder)
         self.trainer.accelerator.wait_for_everyone()
         self._part().save(folder, self.exact, in_files=not self.exact)
 
     def discard(self, folder: Path) -> None:
-        """Remove a checkpoint for which there was no room."""
-        if self.trainer.args.should_save:
-            shutil.rmtree(folder, ignore_errors=True)
+        """Remove a checkpoint for which there was no room, on every machine."""
+        shutil.rmtree(folder, ignore_errors=True)
+
+    def follow_rotation(self, earlier: list[Path]) -> None:
+        """Remove those of these checkpoints that the Trainer has removed on the first machine; collective."""
+        if not (self.saves_parts and self.trainer.args.save_total_limit):
+            return
+        gone = [folder.name for folder in earlier if self.trainer.is_world_process_zero() and not folder.exists()]
+        for transport in self.rounds.transports:
+            gone = [name for names in cast("list[list[str]]", transport.gather(gone)) for name in names]
+        for folder in earlier:
+            if folder.name in gone:
+                self.discard(folder)
 
     def _load_part(self, checkpoint: str) -> None:
         if on_any_rank(self.rounds, self._part().there(checkpoint)):  # a new machine has none yet
