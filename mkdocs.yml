@@ -51,7 +51,7 @@ nav:
   - Start:
       - docs/start.md
       - docs/choose.md
-      - docs/sparse.md
+      - docs/slow_links.md
       - docs/run.md
       - docs/recipes.md
       - docs/clusters.md
@@ -76,6 +76,7 @@ nav:
       - docs/extend.md
   - Figures and theory:
       - docs/results.md
+      - docs/adamw.md
       - docs/local_adamw.md
       - docs/papers.md
   - Develop:
