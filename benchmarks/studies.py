@@ -6,8 +6,8 @@ A method that ends higher than DDP after equal steps is given more of them. How 
 one worker alone ends at, which has seen a part of the data: with n times the steps it would be where DDP is.
 
 What `decent-opt plan` prints changes with it, and a table in docs/choose.md: `tests/cli/test_plan.py` compares them.
-The file's runs with a common model are of commit 28e33ba. Run `python -m benchmarks.workers --workers 16 32` before you
-write it anew, or the planner does not know that many workers cost loss.
+A study stays in the file until the results have newer runs of it. Those of a common model with 16 and 32 workers, 2000
+steps or a period above 1 are of commit 28e33ba: without them the planner would not know that these cost loss.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ import json
 import math
 import statistics
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,7 +27,7 @@ from rich.table import Table
 from benchmarks import jsonl
 from benchmarks.workers import RATES
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
-from decent_opt.theory.evidence import Study
+from decent_opt.theory.evidence import Study, studies
 from decent_opt.theory.time import steps_to_equal_loss
 
 OUTPUT = Path(__file__).resolve().parents[1] / "decent_opt" / "theory" / "studies.json"
@@ -178,12 +179,18 @@ def fitted(runs: list[Run]) -> list[Study]:
         if method not in (DDP, ALONE) and excesses:
             factor = steps_to_equal_loss(statistics.mean(excesses), worth[task.task, task.optimizer])
             found.append(Study(method, period, round(factor, 3), **task._asdict(), seeds=len(excesses), source=source))
-    return sorted(found, key=lambda study: (study.method, study.period, study.source, study.workers))
+    return found
+
+
+def merged(earlier: Sequence[Study], newer: Sequence[Study]) -> list[Study]:
+    """Both, in the file's order; of two about the same runs the newer one."""
+    found = {replace(study, factor=0, seeds=0): study for study in (*earlier, *newer)}
+    return sorted(found.values(), key=lambda study: (study.method, study.period, study.source, study.workers))
 
 
 def main() -> None:
     runs = [run for read in (recipes, defaults, fine_tuning, virtual_workers, blocks) for run in read()]
-    found = fitted(runs)
+    found = merged(studies(), fitted(runs))
     OUTPUT.write_text("[\n" + ",\n".join(json.dumps(vars(study)) for study in found) + "\n]\n", "utf-8")
     table = Table(*Study.__annotations__)
     for study in found:

@@ -189,7 +189,7 @@ class AutoPeriod:
         processor = Processor(CPU_COPIES if runner.replica.device.type == "cpu" else GPU_COPIES)
         signs = codec * processor.copies / (FLOAT32 * numel)
         key = "common" if isinstance(runner.gossip, CommonGossip) else "signs" if self._hides else "parameters"
-        if is_for_slow_links(runner.group[RULE]):
+        if key == "common" and is_for_slow_links(runner.group[RULE]):
             key = "sparse" if runner.group[RULE] == SPARSE else "momentum"
         better = sooner(job, Link(sent / max(way, 1e-9), latency=0.0), processor, signs, key)
         if better is not None and better[0] != self._advised:
