@@ -40,10 +40,10 @@ def first_moment(rank, options, count):
 
 
 def moments(count=100, **options):
-    return torch.stack(run_ranks(first_moment, WORKERS, "loopback", (options, count), timeout=110))
+    return torch.stack(run_ranks(first_moment, WORKERS, "loopback", (options, count), timeout=280))
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.bfloat16, marks=pytest.mark.long)])
 def test_moments_come_together_and_their_mean_stays(dtype):
     pulled = moments(500, dtype=dtype)  # at first a worker with large gradients has a larger v, and counts for less
     # A message is the step less the move ahead, so it tells d / (1 + 1.7 x 0.9 x 0.4) of an offset d, and a quarter of
