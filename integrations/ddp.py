@@ -180,6 +180,8 @@ class GossipState:
         module = None if ddp is None else ddp.module
         buffers = [] if module is None else list(module.buffers())
         resolved = resolve(config, options)
+        if getattr(resolved, "shard_state", False):  # a script that knows nothing of it would save one rank's part
+            resolved = ConfigError("shard_state: allowed is False in a loop without decentralize(), got True")
         timeout, inside = getattr(resolved, "timeout", None), None
         if self._hosts is not None:
             inside, process_group = connect(self._hosts.inside, timeout), self._hosts.across
@@ -206,7 +208,7 @@ class GossipState:
         self.rounds.runner.store_corrections()
 
     def _before_load(self, _: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
-        self.rounds.runner.store_corrections()
+        self.rounds.before_load(state_dict)
         self._loading = state_dict
 
     def _after_load(self, optimizer: torch.optim.Optimizer) -> None:

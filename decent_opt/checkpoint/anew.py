@@ -5,21 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from decent_opt.rounds.own_state import (
-    COPY,
-    CORRECTION,
-    IDLE,
-    MOMENTS,
-    NORM,
-    OWED,
-    PLACES,
-    PULL,
-    REMAINDER,
-    RETIRED,
-    VELOCITIES,
-)
+from decent_opt.rounds.own_state import COPY, CORRECTION, NORM, OF_BUCKETS, PULL, REMAINDER, RETIRED
 
-OF_ONE_RUN = RETIRED | {COPY, PULL, CORRECTION, OWED, PLACES, MOMENTS, IDLE, NORM, VELOCITIES}
+OF_ONE_RUN = RETIRED | OF_BUCKETS | {COPY, PULL, CORRECTION, NORM}
 """Entries that only fit the others' of the same run."""
 
 OF_ONE_WORKER = OF_ONE_RUN | {REMAINDER}

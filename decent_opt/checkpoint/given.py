@@ -126,7 +126,8 @@ def collect_together(
         with nullcontext() if exact else _average_shown(given.optimizer):
             rest, tensors = emptied(given.state() if exact else without(given.state(), OF_ONE_WORKER))
             about = given.about(here, tensors)
-            held = Held(rank, socket.gethostname(), sees, here.place if here.cuts else 0, kinds(tensors, transport))
+            shard = here.place if here.cuts or about.shard_state else 0
+            held = Held(rank, socket.gethostname(), sees, shard, kinds(tensors, transport))
             everyone = cast("list[Held]", transport.gather(held))
             stop_marking(path.parent, rank)
             about.exact, about.machines = exact, {other.rank: other.machine for other in everyone}

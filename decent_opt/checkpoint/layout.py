@@ -5,6 +5,7 @@ A replica is one worker's model: of one rank, or of several that hold shards of 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
@@ -62,6 +63,11 @@ class About:
     def write(self) -> dict[str, Any]:
         """For a part."""
         return {name: getattr(self, name) for name in asdict(self)}
+
+    @property
+    def shard_state(self) -> bool:
+        """Does each rank of a replica have the optimizer's state of other parameters?"""
+        return len(self.replica) > 1 and bool(json.loads(self.options).get("shard_state"))
 
     def replicas(self, ranks: int) -> list[list[int]]:
         """The ranks of every saved replica."""

@@ -21,7 +21,7 @@ from decent_opt.checkpoint.source import Source, first_there, goes_on, saved_rep
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.hyperparameters import STEP
+from decent_opt.rounds.hyperparameters import SHARD, STEP
 from decent_opt.rounds.left_alone import left_alone
 
 logger = logging.getLogger(__name__)
@@ -124,6 +124,8 @@ def _read(
 def _has_its_host(found: Found, here: Here, optimizer: torch.optim.Optimizer | None) -> bool:
     """Do the ranks that hold copies of one replica with this one find the parts of one worker?"""
     saved = found.about
+    if saved.shard_state and optimizer is not None and SHARD not in optimizer.param_groups[0]:
+        return False
     if not isinstance(optimizer, Decentralized) or here.cuts or here.blocks:
         return True
     if saved.options == "{}" and len(saved.replica) == 1:  # of plain DDP, or of an earlier release, which does not say

@@ -13,6 +13,7 @@ from torch import Tensor
 from decent_opt.checkpoint.files import Part, filled, names_in
 from decent_opt.checkpoint.layout import Cut, Here
 from decent_opt.errors import ConfigError
+from decent_opt.rounds.hyperparameters import SHARD
 
 
 class Replica:
@@ -38,28 +39,43 @@ class Replica:
         return sorted([self.home, *(Part(*other) for other in self._others)], key=lambda part: part.rank)
 
     @cached_property
+    def _keepers(self) -> list[Part]:
+        """The parts that together have all of the optimizer's state."""
+        return self._parts if self.home.about.shard_state and self.home.rest["optimizer"] else [self.home]
+
+    @cached_property
+    def rest(self) -> dict[str, Any]:
+        """The state that was saved, with names in the places of tensors."""
+        if len(self._keepers) == 1:
+            return self.home.rest
+        state = {index: entries for part in self._keepers for index, entries in part.rest["optimizer"]["state"].items()}
+        groups = self.home.rest["optimizer"]["param_groups"]
+        groups = [{key: value for key, value in group.items() if key != SHARD} for group in groups]
+        return {**self.home.rest, "optimizer": {"state": dict(sorted(state.items())), "param_groups": groups}}
+
+    @cached_property
     def names(self) -> set[str]:
         """Those of its tensors."""
-        return set(names_in(self.home.rest))
+        return set(names_in(self.rest))
 
     def state(self, keys: Iterable[str]) -> dict[str, Any]:
         """What was saved, with the tensors under these of its keys."""
-        return {**self.home.rest, **{key: self.part_of_state(key) for key in keys}}
+        return {**self.rest, **{key: self.part_of_state(key) for key in keys}}
 
     def part_of_state(self, key: str) -> Any:
         """What was saved under "model", "optimizer", "hook", "extra" ..."""
-        rest = self.home.rest[key]
+        rest = self.rest[key]
         return filled(rest, self.read(names_in(rest)))
 
     def read(self, names: Iterable[str]) -> dict[str, Tensor]:
         """Tensors by name."""
         wanted = {name: self._wanted(name) for name in names}
-        found = self.home.read([name for name, cut in wanted.items() if cut is None])
+        found = self._read_whole([name for name, cut in wanted.items() if cut is None])
         cuts = {name: cut for name, cut in wanted.items() if cut is not None}
         pieces: dict[str, list[Tensor]] = {name: [] for name in cuts}
         for part in self._parts if any(name in self.home.about.cuts for name in cuts) else [self.home]:
             spans = {name: span for name, cut in cuts.items() if (span := _span(part.about.cuts.get(name), cut))}
-            for name, tensor in part.read(spans).items():
+            for name, tensor in (self._read_whole(spans) if part is self.home else part.read(spans)).items():
                 pieces[name].append(tensor.narrow(cuts[name].dimension, *spans[name]))
         sizes = self.sizes() if not all(pieces.values()) else {}  # a shard may be empty
         for name, cut in cuts.items():
@@ -68,9 +84,20 @@ class Replica:
             )
         return found
 
+    def _read_whole(self, names: Iterable[str]) -> dict[str, Tensor]:
+        """Tensors as they were saved; from the home part, unless another one alone has them."""
+        missing, found = set(names), dict[str, Tensor]()
+        for part in (self.home, *self._keepers):
+            found |= part.read((missing - found.keys()).intersection(names_in(part.rest)))
+        return found
+
+    @cached_property
+    def _saved_sizes(self) -> dict[str, Tensor]:
+        return {name: size for part in self._keepers for name, size in part.sizes().items()}
+
     def sizes(self) -> dict[str, Tensor]:
         """Name -> a tensor of the same shape and dtype without values."""
-        found = self.home.sizes()
+        found = dict(self._saved_sizes)
         for name, tensor in found.items():
             if (wanted := self._wanted(name)) is not None:
                 shape = list(tensor.shape)
@@ -92,7 +119,7 @@ class Replica:
     def _to_be_cut(self) -> set[str]:
         """Tensors that were saved whole, of which the rank that reads holds shards."""
         found = set()
-        for name, tensor in self.home.sizes().items():
+        for name, tensor in self._saved_sizes.items():
             cut = None if self._here is None else self._here.cut_of(name)
             if cut is None or name in self.home.about.cuts or tensor.dim() <= cut.dimension:
                 continue

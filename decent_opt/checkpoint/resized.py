@@ -82,7 +82,7 @@ def resized(
 
 def _outline(replica: Replica) -> tuple[int, dict[str, Any]]:
     """Its first rank and its state, in which tensors that are to be averaged have no values."""
-    rest = without({**replica.home.rest, "extra": None}, OF_ONE_RUN)
+    rest = without({**replica.rest, "extra": None}, OF_ONE_RUN)
     sizes = {name: replica.sizes()[name] for name in names_in(rest)}
     counts = replica.read([name for name, tensor in sizes.items() if not _is_averaged(tensor)])
     return replica.home.rank, filled(rest, {**sizes, **counts})

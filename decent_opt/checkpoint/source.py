@@ -55,7 +55,8 @@ def source_of(index: int, found: Found, here: Here) -> Source:
     ranks = saved[index % len(saved)]
     home = ranks[here.place % len(ranks)]
     same_shards = bool(here.cuts) and len(ranks) == len(here.replica)
-    return Source([home] if same_shards or not found.about.cuts else ranks, home)
+    in_one_part = (same_shards or not found.about.cuts) and not found.about.shard_state
+    return Source([home] if in_one_part else ranks, home)
 
 
 def first_there(found: Found, here: Here) -> Source:

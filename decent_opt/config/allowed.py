@@ -32,5 +32,6 @@ ALLOWED = {
     "sync_init": "True or False",
     "exact_checkpoints": "True or False",
     "host_size": f'None, "auto" or an integer {_COUNT.format(1)}',
+    "shard_state": "True or False",
     "shard_group_size": f"None or an integer {_COUNT.format(1)}",
 }

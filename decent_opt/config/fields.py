@@ -146,6 +146,9 @@ class DecentConfig(BaseModel):
     """The Trainer, Accelerate and `decent_opt.run`, with DDP: so many consecutive ranks, or with "auto" those of a
     host, average their gradients and are one worker. None and 1: each rank is one."""
 
+    shard_state: bool = False
+    """With DDP inside hosts: each rank keeps the optimizer's state and ours for a part of the parameters (ZeRO 1)."""
+
     shard_group_size: int | None = Field(default=None, ge=1, le=MOST)
     """DeepSpeed with ZeRO stages 1 to 3: so many consecutive ranks (a host's) hold one replica together, and the rounds
     go across these groups."""
@@ -168,6 +171,8 @@ class DecentConfig(BaseModel):
         if self.momentum_sync == "average" and (self.overlap_steps or self.parts > 1 or isinstance(self.period, str)):
             with_what = "overlap_steps" if self.overlap_steps else "parts" if self.parts > 1 else 'period="auto"'
             raise ConfigError(f"momentum_sync: allowed is \"local\" with {with_what}, got 'average'")
+        if self.shard_state and not self.exact_checkpoints:
+            raise ConfigError("exact_checkpoints: allowed is True with shard_state, got False")
         self._check_owners()
         self._check_algorithm()
 

@@ -63,19 +63,21 @@ def average_(
     return Averaged(sent, used)
 
 
-def broadcast_(transport: Transport, tensors: Sequence[Tensor], bucket_bytes: int) -> None:
-    """x_k <- x_0 for every tensor, of any dtype."""
+def broadcast_(transport: Transport, tensors: Sequence[Tensor], bucket_bytes: int, source: int = 0) -> None:
+    """x_k <- x_source for every tensor, of any dtype."""
     floating = [t for t in tensors if t.dtype in MIXABLE]
     buckets = make_buckets(floating, bucket_bytes)
     for bucket, flat in zip(buckets, _scratch(buckets, [bucket.dtype for bucket in buckets]), strict=True):
-        bucket.read(flat)
-        transport.broadcast_([flat])
-        bucket.write(flat)
+        if transport.rank == source:
+            bucket.read(flat)
+        transport.broadcast_([flat], source)
+        if transport.rank != source:
+            bucket.write(flat)
     for tensor in tensors:
         if tensor.dtype not in MIXABLE and tensor.numel():
             # As bytes: the backends do not take every dtype.
             value = tensor.detach().reshape(-1).clone()
-            transport.broadcast_([value.view(torch.uint8)])
+            transport.broadcast_([value.view(torch.uint8)], source)
             tensor.detach().copy_(value.view(tensor.shape))
 
 

@@ -8,7 +8,7 @@ tools and training frameworks look at; its `state` and `param_groups` are the ba
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, ClassVar
 
 import torch
@@ -21,7 +21,7 @@ from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim.around_base import AroundBase
 from decent_opt.rounds.clipping import clip_grad_norm_
 from decent_opt.rounds.hyperparameters import ROUND, STEP
-from decent_opt.rounds.local_step import Scaling, is_state_probe, needs_closure
+from decent_opt.rounds.local_step import Scaling, called, is_state_probe, needs_closure
 from decent_opt.rounds.own_state import restore_own_entries, without_own_entries
 from decent_opt.rounds.worker import Rounds
 
@@ -91,7 +91,7 @@ class Decentralized(AroundBase):
         if communicating := _COMMUNICATING.intersection(kind.__name__ for kind in type(base).__mro__):
             raise ConfigError(
                 f"base: allowed is an optimizer that steps by itself, got {communicating.pop()}, which needs the same "
-                "gradients on all ranks; pass the one that it was made of"
+                "gradients on all ranks; pass the one that it was made of (inside hosts shard_state divides its state)"
             )
         resolved = self._resolve(config, options)
         self.__setstate__({"base": base, "_config": resolved, "_model": model, "_at_start": None})
@@ -190,13 +190,20 @@ class Decentralized(AroundBase):
         """A state dict for the bare base optimizer, to go on with plain DDP: nothing of ours is in it.
 
         Call `consensus_()` first, so that all ranks go on from the same parameters.
+
+        Raises:
+            ConfigError: this rank has a part of the state only.
         """
+        if self._rounds is not None and self._rounds.sharded_state is not None:
+            raise ConfigError(
+                "shard_state: allowed for plain_state_dict() is False, got True; resume from a checkpoint without it"
+            )
         return without_own_entries(self.state_dict())
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state dict of this optimizer, or of a plain base optimizer (then rounds begin from 0)."""
         if self._rounds is not None:
-            self._rounds.runner.store_corrections()  # what the neighbours have sent has to be taken, if not used
+            self._rounds.before_load(state_dict)
         self.base.load_state_dict(state_dict)
         restore_own_entries(self.base, state_dict)
         if self._rounds is not None:
@@ -216,7 +223,10 @@ class Decentralized(AroundBase):
         rounds = self.rounds
         probe = is_state_probe(self.base, closure)
         rounds.before_step()
-        with rounds.runner.own.hidden():
+        sharded = rounds.sharded_state
+        if sharded is not None and closure is not None:
+            closure = called(closure)  # it gives all parameters their gradients
+        with rounds.runner.own.hidden(), nullcontext() if sharded is None else sharded.own_gradients():
             result = self.base.step(closure) if probe else rounds.local_step(self.base, Scaling.of(self), closure)
         if self.counts_steps and not probe:
             rounds.after_step()

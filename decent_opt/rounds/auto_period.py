@@ -98,16 +98,10 @@ class AutoPeriod:
         if not self._measures(self._rounds):
             return
         runner.settle()
-        record = runner.monitor.records[-1]
         # The first round allocates and compiles.
-        if self._rounds > 1 and not self._measured and record.kind == "gossip":
-            step = usual([*self._steps, step_ended - self._since])
-            if runner.replica.device.type != "cpu":  # in the other steps the host may have run ahead
-                step = max(step, step_ended - self._since)
-            codec, way = record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
-            length = runner.over_usual() if isinstance(runner, CommonRunner) else 1.0
-            own = step, codec, way, empty_round(runner) if self._hides else 0.0, length
-            everyone = cast("list[tuple[float, ...]]", ask_everyone(own, runner.transport, inside))
+        asked = self._rounds > 1 and not self._measured
+        answers = ask_everyone(self._seconds(runner, step_ended), runner.transport, inside) if asked else []
+        if everyone := cast("list[tuple[float, ...]]", list(filter(None, answers))):
             steps, codecs, ways, latencies, lengths = zip(*everyone, strict=True)
             self._latency = latency = min(self._latency, *latencies)
             # With owners all wait for the slowest link, but the last one to come waits for nothing else.
@@ -117,10 +111,25 @@ class AutoPeriod:
             codec = min(codec, self._codec / runner.parts)
             if max(lengths) < 1.1:
                 self._codec = runner.parts * codec
-            self._advise(runner, step, runner.parts * codec, runner.parts * way, inside, length)
+            self._advise(runner, step, runner.parts * codec, runner.parts * way, inside, max(lengths))
             # Bytes have what latency leaves of a step. If that is little, smaller parts would save little time.
             self._choose(runner, step, codec, way * step / max(step - latency, latency))
         self._measured = True
+
+    def _seconds(self, runner: RoundRunner, step_ended: float) -> tuple[float, ...] | None:
+        """Of a step, the codec, the messages and an empty round; and the last round's length over the usual one.
+
+        None after an exact average, and on a rank whose part of the model is frozen.
+        """
+        records = runner.monitor.records
+        if not records or records[-1].kind != "gossip" or not runner.replica.mixed:
+            return None
+        step, record = usual([*self._steps, step_ended - self._since]), records[-1]
+        if runner.replica.device.type != "cpu":  # in the other steps the host may have run ahead
+            step = max(step, step_ended - self._since)
+        codec, way = record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
+        length = runner.over_usual() if isinstance(runner, CommonRunner) else 1.0
+        return step, codec, way, empty_round(runner) if self._hides else 0.0, length
 
     def _choose(self, runner: RoundRunner, step: float, codec: float, way: float) -> None:
         """Write period and rule into `param_groups`; the seconds are those of one round."""

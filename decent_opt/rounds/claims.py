@@ -31,6 +31,7 @@ COMMON = (
     "overlap_steps",
     "message_dtype",
     "on_peer_loss",
+    "shard_state",
 )
 COMPRESSED = ("order", "dense", "seed", "gamma")
 _OPTIONS = {entry: option for option, entry in HYPERPARAMETERS.items()}

@@ -73,10 +73,12 @@ def clip_grad_norm_(
     averaged_away = (1 - 1 / rounds.local_step.workers()) * (1 - DOUBT ** rounds.group[STEP])
     norm: Tensor = own * (1 - averaged_away * _share_of_noise(rounds, parameters, pulled).to(own.device)).sqrt()
     state = rounds.optimizer.state
-    entries = next((state[p] for p in pulled.values() if "exp_avg" in state.get(p, {})), None)
     # With an infinite `max_norm` the caller only wants to know the norm.
-    if entries is not None and rounds.group[STEP] >= FIRST_STEPS and max_norm < math.inf:
-        norm = _smoothed(norm, entries)
+    if rounds.group[STEP] >= FIRST_STEPS and max_norm < math.inf:
+        if (entries := next((state[p] for p in pulled.values() if "exp_avg" in state.get(p, {})), None)) is not None:
+            norm = _smoothed(norm, entries)
+        if rounds.sharded_state is not None:  # a rank that keeps none of them knows no earlier norm
+            rounds.sharded_state.take_from_keeper_(norm, next(iter(pulled.values())))
     for some in by_mesh.values():
         utils.clip_grads_with_norm_(some, max_norm, norm, foreach)
     return norm
@@ -90,6 +92,8 @@ def listed(parameters: Tensor | Iterable[Tensor]) -> list[Tensor]:
 def _pulled(rounds: Rounds, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
     """Id -> what Adam steps for it, of those whose first moments are pulled; under FSDP2 that is a shard."""
     wanted, mixed = set(map(id, parameters)), set(map(id, rounds.replica.mixed.values()))
+    if rounds.sharded_state is not None:
+        mixed.update(map(id, rounds.sharded_state.others()))
     stepped = (p for group in pulled_groups(rounds.replica) for p in group["params"] if id(p) in mixed)
     return {key: p for p in stepped if (key := id(getattr(p, "whole", p))) in wanted}
 
@@ -108,7 +112,7 @@ def _share_of_noise(rounds: Rounds, parameters: list[Tensor], pulled: dict[int, 
     gradients, moments, others = [], [], []
     for parameter in parameters:
         stepped = pulled.get(id(parameter), parameter)
-        if (gradient := stepped.grad) is None:
+        if (gradient := stepped.grad) is None or not rounds.replica.keeps(parameter):
             continue
         moment = rounds.optimizer.state.get(stepped, {}).get("exp_avg")
         if id(parameter) in pulled and is_like(moment, gradient):
@@ -120,8 +124,8 @@ def _share_of_noise(rounds: Rounds, parameters: list[Tensor], pulled: dict[int, 
     def stacked(numbers: Iterable[Tensor]) -> Tensor:
         return torch.stack([number.to(device) for number in numbers]).float()
 
-    squares = stacked(torch._foreach_norm([*gradients, *others])).square()
     noise = torch.zeros((), device=device)
+    squares = stacked(torch._foreach_norm([*gradients, *others] or [noise])).square()
     if gradients:
         along = stacked(map(torch.dot, gradients, moments)) / stacked(torch._foreach_norm(moments))
         noise = (squares[: len(gradients)] - along.square()).nan_to_num(nan=0.0).clamp(min=0).sum()

@@ -109,7 +109,7 @@ class CommonMoment:
         """Take the short ramp if they are noise, which has nothing to turn; collective, before the first round."""
         state, parameters = self._replica.optimizer.state, self._parameters()
         first = [None if self._v_of(p) is None else self._groups[id(p)][1].first_of(state, p) for p in parameters]
-        if parameters and are_noise(parameters, first, transport, shards):
+        if are_noise(parameters, first, transport, shards):
             self._replica.optimizer.param_groups[0].pop(FIRST_LR, None)
 
     @property

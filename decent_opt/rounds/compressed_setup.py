@@ -122,8 +122,8 @@ class ModelBuckets:
             self._trainable, self._entries, self._states = trainable, entries, {}
         if turn not in self._states:
             mixables, limit = self.mixables(), self._limit
-            if self._owners:
-                total, shares = sum(m.x.nbytes for m in mixables), turn.parts * self._owners
+            if self._owners and (total := sum(m.x.nbytes for m in mixables)):
+                shares = turn.parts * self._owners
                 limit = -(-total // (shares * -(-total // (shares * limit))))
             self._states[turn] = cut(mixables, limit, turn)
         return self._states[turn]

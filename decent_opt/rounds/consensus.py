@@ -13,6 +13,7 @@ from decent_opt.gossip import average_, broadcast_, make_buckets
 from decent_opt.rounds import outer
 from decent_opt.rounds.hyperparameters import ROUND
 from decent_opt.rounds.runner import RoundRunner
+from decent_opt.rounds.sharded_state import ShardedState
 from decent_opt.rounds.start import Transports
 from decent_opt.rounds.survival import Surviving
 
@@ -25,10 +26,13 @@ class Consensus:
     Args:
         transports: with sharded hosts a distance is that of the whole replica.
         surviving: see `survival.Surviving`.
+        sharded: with `shard_state` a rank averages its own parameters, and gets the others inside its host.
     """
 
-    def __init__(self, runner: RoundRunner, transports: Transports, surviving: Surviving) -> None:
-        self.runner, self._surviving = runner, surviving
+    def __init__(
+        self, runner: RoundRunner, transports: Transports, surviving: Surviving, sharded: ShardedState | None = None
+    ) -> None:
+        self.runner, self._surviving, self._sharded = runner, surviving, sharded
         self._inside = transports.shards
 
     @torch.no_grad()
@@ -49,6 +53,8 @@ class Consensus:
             runner.include_pending_(runner.group[ROUND] - 1)
             average_(runner.transport, [*tensors, *outers], runner.bucket_bytes, everything)
             runner.are_equal()
+            if self._sharded is not None:
+                self._sharded.broadcast_()
             runner.unstepped.make_equal_(runner.transport, runner.bucket_bytes)
 
     @contextmanager
@@ -71,6 +77,9 @@ class Consensus:
                     with torch.no_grad():
                         runner.include_pending_(runner.group[ROUND] - 1)
                         average_(transport, tensors, limit, remainders)
+                    if self._sharded is not None:
+                        attempt.enter_context(restored(self._sharded.others()))
+                        self._sharded.broadcast_()
                     attempt.enter_context(restored(unstepped.tensors()))
                     unstepped.make_equal_(transport, limit)
                     block.push(attempt.pop_all())
@@ -142,6 +151,6 @@ def distance(transport: Transport, tensors: Sequence[Tensor], remainders: Remain
         mean = values.clone()
         transport.average_([mean])
         square += float(torch.linalg.vector_norm(values.sub_(mean))) ** 2
-    square = square.to(tensors[0].device)
+    square = square.to(tensors[0].device if tensors else None)
     transport.average_([square])
     return float(square.sqrt())

@@ -43,7 +43,7 @@ def are_noise(
 def _sample(parameters: Sequence[Tensor], moments: Sequence[Tensor | None]) -> Tensor:
     """(SAMPLE,), evenly spread over all elements."""
     stride = sum(p.numel() for p in parameters) // SAMPLE + 1 | 1  # odd, or it would stay in few columns
-    sample, begin = torch.zeros(SAMPLE, device=parameters[0].device), 0
+    sample, begin = torch.zeros(SAMPLE, device=parameters[0].device if parameters else None), 0
     for parameter, moment in zip(parameters, moments, strict=True):
         if moment is not None and moment.shape == parameter.shape:
             elements = flatten(moment)[0][-begin % stride : parameter.numel() : stride]

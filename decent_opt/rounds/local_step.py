@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from inspect import signature
 from typing import Any
 
 import torch
@@ -19,6 +18,7 @@ from torch import Tensor
 
 from decent_opt.rounds.gradients import LearnsFromAverages, average_gradients_
 from decent_opt.rounds.hyperparameters import PERIOD, ROUND, STEP, WARMUP, round_is_due
+from decent_opt.rounds.layout import needs_closure as needs_closure
 from decent_opt.rounds.records import exact_mixing
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.second_moment import correct_second_moment_, is_adam, note_before_step
@@ -27,12 +27,6 @@ from decent_opt.rounds.untraced import untraced
 
 logger = logging.getLogger(__name__)
 Closure = Callable[[], Any]
-
-
-def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
-    """Does its `step` need a closure, as that of LBFGS?"""
-    closure = signature(optimizer.step).parameters.get("closure")
-    return closure is not None and closure.default is closure.empty
 
 
 def called(closure: Closure) -> Closure:
@@ -266,7 +260,8 @@ class LocalStep:
     def _exchange(self, base: torch.optim.Optimizer, found_inf: Tensor | None) -> Tensor:
         began, runner = time.perf_counter(), self.runner
         runner.replica.agree(runner.transport)
-        parameters = {name: p for name, p in self._parameters(base).items() if runner.replica.is_stepped(p)}
+        replica = runner.replica
+        parameters = {n: p for n, p in self._parameters(base).items() if replica.is_stepped(p) and replica.keeps(p)}
         overflow, sent = average_gradients_(runner.transport, parameters, runner.bucket_bytes, found_inf, self._learner)
         gradients = [p.grad for p in parameters.values() if p.grad is not None]
         runner.record("gradient", -1, exact_mixing(sent, began), gradients)

@@ -46,6 +46,7 @@ MOMENTS = OWN_PREFIX + "second_moments"
 IDLE = OWN_PREFIX + "idle"
 NORM = OWN_PREFIX + "gradient_norm"
 OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, PULL, outer.X_PREV, outer.VELOCITY])
+OF_BUCKETS = frozenset([OWED, VELOCITIES, PLACES, MOMENTS, IDLE])
 # From these earlier releases computed Adam's second moment, which is saved beside them and is all that a run needs.
 RETIRED = frozenset(OWN_PREFIX + name for name in ("squares", "own_squares", "heard"))
 _NOTHING = nullcontext()

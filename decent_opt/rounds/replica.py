@@ -41,6 +41,7 @@ class Replica(Mixer):
         positions: entries of the state that are mixed with the parameters.
         recomputed: does the optimizer undo what rounds do to the parameters alone?
         on_change: called with the trainable parameters when these, or the memory of one, have changed.
+        keeps: does this rank step and mix a parameter? With `shard_state` another one of its host may.
         earlier_steps: those that the optimizer had taken before this run, where it counts on an accelerator.
     """
 
@@ -58,6 +59,7 @@ class Replica(Mixer):
         self._looks: list[object] = []
         self._seen: list[Tensor] = []  # held, so that no other tensor gets one of their ids
         self.on_change: Callable[[dict[str, Tensor]], None] = lambda trainable: None
+        self.keeps: Callable[[Tensor], bool] = lambda parameter: True
         self.stepping = getattr(optimizer, "optimizers", [optimizer])  # several of one model are joined
         self.kind = " and ".join(type(one).__name__ for one in self.stepping)
         found = [positions_in_state(one) for one in self.stepping]
@@ -137,8 +139,8 @@ class Replica(Mixer):
         return named
 
     def stepped(self) -> dict[str, Tensor]:
-        """Name -> parameter that is stepped; exact averages are of these."""
-        return {name: p for name, p in self.parameters().items() if self.is_stepped(p)}
+        """Name -> parameter that this rank steps; exact averages are of these."""
+        return {name: p for name, p in self.parameters().items() if self.is_stepped(p) and self.keeps(p)}
 
     def trainable(self) -> dict[str, Tensor]:
         """Name -> parameter that is mixed in rounds. The same dict as before if nothing has changed."""

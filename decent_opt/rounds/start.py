@@ -6,7 +6,7 @@ import json
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeAlias, cast
+from typing import TypeAlias, cast
 
 import torch
 from torch import Tensor
@@ -33,6 +33,8 @@ from decent_opt.rounds.compressed_setup import check_topology, compressor_and_ga
 from decent_opt.rounds.first_moment import pulled_groups
 from decent_opt.rounds.gradients import LearnsFromAverages
 from decent_opt.rounds.hyperparameters import RULE, STEP
+from decent_opt.rounds.layout import Transports as Transports
+from decent_opt.rounds.layout import check_layout
 from decent_opt.rounds.left_alone import is_left_alone
 from decent_opt.rounds.replica import Replica, describe
 from decent_opt.rounds.second_moment import is_adam, stepping_optimizer
@@ -48,30 +50,6 @@ _IF_MISSING = (
     ". Ranks that train another part of a model, as pipeline stages do, mix with those that train the same part: "
     "process_group=dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0], for two stages on two ranks each"
 )
-
-
-class Transports(NamedTuple):
-    """A worker's transports.
-
-    Attributes:
-        across: to the workers that it mixes with.
-        inside: with hosts, to the ranks of the own host.
-        sharded: do the ranks of a host hold shards of one replica, and not copies of it?
-    """
-
-    across: Transport
-    inside: Transport | None = None
-    sharded: bool = False
-
-    @property
-    def have_copies(self) -> bool:
-        """Do the ranks of a host hold the same values?"""
-        return self.inside is not None and not self.sharded
-
-    @property
-    def shards(self) -> Transport | None:
-        """To the ranks that hold the other shards of this replica; None if it has none."""
-        return self.inside if self.sharded else None
 
 
 @dataclass(frozen=True)
@@ -186,15 +164,7 @@ def agree(
         if isinstance(config, ConfigError):
             raise config
         replica.check_not_empty()
-        if config.shard_group_size is not None:
-            raise ConfigError(f"shard_group_size: allowed is None without ZeRO, got {config.shard_group_size}")
-        copies = transports.inside.size if transports.inside and transports.have_copies else 1
-        found = config.host_size == "auto" and (copies > 1 or transports.across.size == 1)
-        if config.host_size not in (None, copies) and not found:
-            raise ConfigError(
-                f"host_size: allowed is None or {copies} here, got {config.host_size!r}; it is for a torch optimizer "
-                "under the DDP of the Trainer, Accelerate or decent_opt.run, and decentralize() takes hosts="
-            )
+        check_layout(config, replica, transports)
         if config.averaged_moment and not any(map(is_adam, replica.stepping)):
             kinds = " and ".join(type(stepping_optimizer(one)).__name__ for one in replica.stepping)
             raise ConfigError(f"averaged_moment: allowed is False with {kinds}, True with Adam and AdamW")
@@ -243,14 +213,14 @@ def make_gossip(config: DecentConfig, transports: Transports, topology: Topology
     bucket_bytes = bytes_of_buckets(config)
     if config.algorithm == "cpd":
         transport = transports.across
-        if transports.inside is not None and transports.have_copies:
+        if transports.inside is not None and transports.shards is None:
             if config.message_path == "device":
                 raise ConfigError('message_path: allowed is "host" with hosts and algorithm="cpd", got "device"')
             transport = HostTransport(transports.across, transports.inside)
         kind_of_cpd = CommonGossip if topology.name == COMMON else CompressedGossip
         return kind_of_cpd(transport, topology, bucket_bytes, config.seed)
     dtype = getattr(torch, config.message_dtype) if config.message_dtype else None
-    if transports.inside is None or transports.sharded:
+    if transports.inside is None or transports.shards is not None:
         kind = OverlappedGossip if config.overlap_steps else PeriodicGossip
         return kind(transports.across, topology, bucket_bytes, dtype)
     if config.overlap_steps:

@@ -30,10 +30,12 @@ from decent_opt.rounds.gradients import LearnsFromAverages
 from decent_opt.rounds.hyperparameters import DUE, GAMMA, OUTER, PERIOD, ROUND, RULE, STEP, WARMUP, round_is_due
 from decent_opt.rounds.local_step import LocalStep
 from decent_opt.rounds.replica import Replica, describe
+from decent_opt.rounds.sharded_state import ShardedState, check_loadable
 from decent_opt.rounds.start import (
     ExchangeSetup,
     Transports,
     agree,
+    bytes_of_buckets,
     make_setup,
     rule_of,
     take_values_of_rank_0,
@@ -64,6 +66,7 @@ class Rounds:
 
     Attributes:
         runner: runs the rounds.
+        sharded_state: None without `shard_state`.
         local_step: takes the base optimizer's step.
         data: do workers still have batches?
         elastic: changes the group of workers when some are lost or come; None: the loss of one is an error.
@@ -72,6 +75,8 @@ class Rounds:
         ConfigError: a value is not allowed; every rank raises.
         Disagreement: the ranks differ in options, or in names, shapes or dtypes of parameters; every rank raises.
     """
+
+    _closed = False
 
     def __init__(
         self,
@@ -87,9 +92,10 @@ class Rounds:
     ) -> None:
         self.optimizer, self.replica = optimizer, Replica(optimizer, model)
         self._transports = transports = Transports(transport, inside, sharded)
+        if getattr(config, "shard_state", False) and transports.have_copies:
+            self._transports = transports = transports._replace(shard_state=True)
         self._learner = optimizer if isinstance(optimizer, LearnsFromAverages) else None
-        copies = transports.inside if transports.have_copies else None
-        unstepped = UnsteppedTensors(self.replica, model, buffers, getattr(config, "buffers", "local"), copies)
+        unstepped = UnsteppedTensors(self.replica, model, buffers, getattr(config, "buffers", "local"), self.copies)
         fresh = at_start is None
         setup = agree(self.replica, config, transports, unstepped.claims, self._learner, fresh)
         assert isinstance(config, DecentConfig)
@@ -99,6 +105,9 @@ class Rounds:
             if not transport.through_host:
                 # NCCL connects a group at its first call, which all ranks have to make. In a round not all may send.
                 transport.average_([torch.zeros(1, device=self.replica.device)])
+        self.sharded_state = None
+        if inside is not None and transports.shard_state:
+            self.sharded_state = ShardedState(self.replica, inside, bytes_of_buckets(config))
         self.runner = make_runner(setup, self.replica, transport, monitor, unstepped)
         self.replica.wait_with(self._wait_until_read)
         if self.config.sync_init and fresh and not self.alone:
@@ -112,7 +121,7 @@ class Rounds:
         self.elastic: ElasticGroup | None = Survival(self.runner, transports) if survives else None
         self.data, self._auto_period = UnevenData(self.runner), AutoPeriod.of(self.config, config)
         self.local_step = LocalStep(self.runner, self._learner, self.data, self._surviving)
-        self._consensus = Consensus(self.runner, transports, self._surviving)
+        self._consensus = Consensus(self.runner, transports, self._surviving, self.sharded_state)
 
     @property
     def config(self) -> DecentConfig:
@@ -123,11 +132,14 @@ class Rounds:
         """Complete a round in flight and release the transports."""
         try:
             self.runner.settle()
+            if self.sharded_state is not None and self.config.overlap_steps and not self._closed:
+                self.sharded_state.broadcast_()
         except PeerLost as error:
             if self.elastic is None:
                 raise
             logger.warning("%s; what it sent last is missing", error)  # the others need not go on without it
         finally:
+            self._closed = True
             self.replica.release()
             for part in (*self.transports, self.elastic):
                 if part is not None:
@@ -145,8 +157,13 @@ class Rounds:
 
     @property
     def shards(self) -> Transport | None:
-        """To the ranks that hold the other shards of this replica; None if it has none."""
+        """To the ranks that step and mix the other parts of this replica; None if there are none."""
         return self._transports.shards
+
+    @property
+    def copies(self) -> Transport | None:
+        """To the ranks of the own host, if they hold copies of this replica."""
+        return self._transports.inside if self._transports.have_copies else None
 
     @property
     def bucket_bytes(self) -> int:
@@ -176,8 +193,17 @@ class Rounds:
         self._entries_ready = False
         self._warming = in_force[STEP] < in_force[WARMUP]
 
+    def before_load(self, state_dict: dict[str, Any]) -> None:
+        """Call it before `load_state_dict`; `ConfigError` if the state is another rank's part."""
+        check_loadable(state_dict, self.sharded_state)
+        self.runner.store_corrections()  # what the neighbours have sent has to be taken, if not used
+
     def enter_loaded(self) -> None:
         """Call it after `load_state_dict`: what was loaded is in force from here on, also how to exchange."""
+        for group in self.optimizer.param_groups:
+            group.pop(hyperparameters.SHARD, None)
+        if self.sharded_state is not None:
+            self.sharded_state.take_own()
         transports = self._transports._replace(across=self.transport)
         if rule_of(self._asked, self.replica) != self._rule:
             self._replace_runner(make_setup(self.replica, self._asked, transports), self.transport)
@@ -255,6 +281,11 @@ class Rounds:
     @untraced
     def after_step(self) -> None:
         """Count the step; apply what is due, and run a round if one is due."""
+        self._count_and_mix()
+        if self.sharded_state is not None:
+            self.sharded_state.broadcast_()
+
+    def _count_and_mix(self) -> None:
         self.replica.take_turn()
         group = self.group
         step_ended = 0.0 if self._auto_period is None else self._auto_period.end_step(self.replica.device)

@@ -17,6 +17,7 @@ PAGE = (ROOT / "docs" / "layouts.md").read_text("utf-8")
 TESTS = {
     "on one GPU": "integrations/test_ddp.py::test_complete_graph_at_period_one_and_the_warmup_equal_ddp",
     "on each GPU of a host": "integrations/test_hosts.py::test_two_by_two_equals_the_twin_of_two_hosts",
+    "the same, with the optimizer's": "integrations/test_shard_state.py::test_it_changes_no_value",
     "sharded by FSDP2 inside": "integrations/test_fsdp_layouts.py::test_a_model_over_replicas_and_shards_trains_as_one",
     "sharded by FSDP2, with Muon": "integrations/test_fsdp_muon.py::test_shards_train_as_whole_replicas",
     "cut by tensor": "integrations/test_fsdp_layouts.py::test_tensor_parallelism_inside_a_replica",
@@ -49,3 +50,9 @@ def test_memory_is_what_the_planner_says(model: str, gpus: int, parameters: floa
     exchanges += [memory.signs(held, 2), memory.parameters(held, 2, momentum=False)]
     wanted = [f"{memory.training(job, sharded=True) / 1e9:.1f}", *(f"+{size / 1e9:.1f}" for size in exchanges)]
     assert line.split(" | ") == wanted
+
+
+def test_memory_with_the_state_in_shards() -> None:
+    parameters = 1e9
+    sharded, whole = (8 / gpus + memory.common(4 * parameters / gpus, 2, adam=True) / parameters for gpus in (8, 1))
+    assert f"{sharded:.1f} bytes a parameter beside parameters and gradients, in place of {whole:.1f}" in PAGE

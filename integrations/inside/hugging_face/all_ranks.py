@@ -15,4 +15,4 @@ def on_any_rank(rounds: Rounds, answer: bool) -> bool:
 
 def to_copies(rounds: Rounds) -> Transport | None:
     """To the ranks of this host, if they hold copies of one replica."""
-    return rounds.transports[1] if len(rounds.transports) > 1 and rounds.shards is None else None
+    return rounds.copies
