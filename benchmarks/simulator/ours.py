@@ -113,8 +113,9 @@ class Signs(Sparse):
 class Slow(Signs):
     """With the owners' momentum: what `period="auto"` takes on slow links."""
 
-    def __init__(self, *args: Any, period: int = 8, momentum: float | None = None) -> None:
+    def __init__(self, *args: Any, period: int = 8, momentum: float | None = None, order: str = "paper") -> None:
         super().__init__(*args, period=period, outer_rate=1.0)
+        self.order = order
         rule = slow_exchange(self.n, period)
         self.gain = make_compressor(rule["compressor"]).gain
         self.momentum = rule["owner_momentum"] if momentum is None else momentum

@@ -67,6 +67,7 @@ def ranking(rows: Sequence[Row]) -> Table:
     for place, row in enumerate(rows, 1):
         numbers = rounded(row.seconds, 3), f"{row.trains:.0%}", to_loss(row), in_bytes(row.needs), in_bytes(row.sent)
         name = row.method.name + (INSIDE[row.method.mixes] if row.method.options else "")
+        name += ", state in shards" if row.method.shard_state else ""
         shown.add_row(f"{place}", name, *numbers, style="strike dim" if row.too_large else "")
     return shown
 
@@ -111,6 +112,7 @@ def answer(rows: Sequence[Row]) -> str:
         return f"Take plain DDP{inside * (best.method.name == SHARDED_DDP)}: {why}."
     ours = "decent-opt, " if best.method.options else ""
     who = " between hosts, with `host_size`" if "host_size" in best.method.options else WORKERS[best.method.mixes]
+    who += " and `shard_state`" if best.method.shard_state else ""
     guess = "perhaps " if best.between else ""
     return (
         f"Take {ours}{best.method.name}{who}: "

@@ -257,6 +257,9 @@ def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | No
             'topology="common" and averaged_moment=True',
             config.momentum_pull,
         )
+    makers = {type(stepping_optimizer(one)).__module__.partition(".")[0] for one in replica.stepping}
+    if config.shard_state and makers - {"torch", "decent_opt"}:
+        logger.warning("%s sees this rank's parameters alone: right if it takes each for itself", replica.kind)
     if replica.recomputed and config.momentum_sync != "average":
         logger.warning(
             "%s computes parameters from something else than what they were, so what a round does to them is soon "

@@ -13,9 +13,9 @@ ROUND = 25e6  # bytes of a round's bucket, `bucket_mb`
 SPARSE_BITS = 0.202  # per element, of `compression.ArgMax`
 
 
-def training(job: Job, sharded: bool) -> float:
-    """Parameters, gradients, the optimizer's moments and activations."""
-    tensors = 2 + MOMENTS[job.optimizer]
+def training(job: Job, sharded: bool, shard_state: bool = False) -> float:
+    """Parameters, gradients, the optimizer's moments and activations; `shard_state`: the moments alone are sharded."""
+    tensors = 2 + MOMENTS[job.optimizer] / (job.gpus_per_host if shard_state else 1)
     if sharded:
         return tensors * job.nbytes / job.gpus_per_host + 2 * job.nbytes / LAYERS + job.activations
     return tensors * job.nbytes + job.activations

@@ -75,6 +75,11 @@ class Method:
         """Does the model lie in shards on the GPUs of a host?"""
         return self.mixes == "shards"
 
+    @property
+    def shard_state(self) -> bool:
+        """Does each GPU hold the whole model, and a part of the optimizer's state?"""
+        return bool(self.options.get("shard_state"))
+
     def workers(self, job: Job) -> int:
         """How many mix with each other."""
         return job.workers if self.mixes == "ranks" else job.hosts
@@ -118,16 +123,19 @@ def methods(job: Job, sign_codec: float = SIGN_CODEC) -> list[Method]:
         if mixes != "hosts":  # where a host's ranks hold copies, rounds of parameters wait
             found += hidden_parameters(job, mixes)
         found += parameters(job, mixes)
-    return list(_for_trainer(found)) if job.trainer else found
+    found = list(_for_trainer(found)) if job.trainer else found
+    buckets = memory.ddp_buckets(job)  # DDP goes on inside a host
+    return [replace(method, memory=method.memory + buckets) if method.mixes == "hosts" else method for method in found]
 
 
 def _for_trainer(found: list[Method]) -> Iterator[Method]:
-    """A Trainer mixes no shards. It has hosts as workers by `host_size`, which needs an optimizer of torch."""
+    """A Trainer has hosts by `host_size`, which needs an optimizer of torch; and it shards the state alone."""
     for method in found:
         if method.mixes == "ranks" or not method.options:
             yield method
-        elif method.mixes == "hosts" and not method.name.startswith("LocalAdamW"):
-            yield replace(method, options={**method.options, "host_size": "auto"})
+        elif not method.name.startswith("LocalAdamW"):
+            shards = {"shard_state": True} if method.sharded else {}
+            yield replace(method, options={**method.options, "host_size": "auto", **shards}, mixes="hosts")
 
 
 def ddp(job: Job) -> Iterator[Method]:

@@ -93,10 +93,13 @@ def sooner(job: Job, link: Link, processor: Processor, sign_codec: float, method
 
 def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     """What a method comes to; `to_loss` in seconds, for each of DDP's steps."""
-    local = replace(job, step=max(job.step, inside_host(job, link, method)))
+    broadcast = job.nbytes / link.inside if method.shard_state else 0.0  # after the step, with nothing to hide behind
+    local = replace(job, step=max(job.step, inside_host(job, link, method)) + broadcast)
     seconds = seconds_per_step(local, link, processor, method.exchange)
     if method.warmup:
-        averaged = seconds_per_step(local, link, processor, averaging(job, method.mixes))
+        averaged = seconds_per_step(
+            local, link, processor, averaging(job, "shards" if method.shard_state else method.mixes)
+        )
         seconds = method.warmup * averaged + (1 - method.warmup) * seconds
     known = ITSELF if method.key == "ddp" else estimate(job, method.key, method.period, method.workers(job))
     return Row(
@@ -106,7 +109,7 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         seconds * known.factor if known else math.inf,
         method.exchange.sent / method.exchange.period,
         known,
-        needs := memory.training(job, method.sharded) + method.memory,
+        needs := memory.training(job, method.sharded, method.shard_state) + method.memory,
         "" if needs <= processor.memory else what_would_fit(job, processor.memory, method),
     )
 

@@ -75,7 +75,7 @@ def test_the_manual_shows_what_its_command_prints() -> None:
         assert row in lines
 
 
-@pytest.mark.parametrize("parameters", ["1B", "7B"])
+@pytest.mark.parametrize("parameters", ["1B", "5B", "7B"])
 def test_a_trainers_user_is_told_what_a_trainer_can_do(parameters: str, tmp_path: Path) -> None:
     """There each GPU holds the whole model, and hosts are workers by `host_size`."""
     job = {**HOSTS, "parameters": parameters, "bandwidth": "1gbit", "workers": None}
@@ -84,11 +84,13 @@ def test_a_trainers_user_is_told_what_a_trainer_can_do(parameters: str, tmp_path
     rows = json.loads(planned("--trainer", "--json", **job).stdout)["rows"]
     assert all((row["workers"] == "hosts") == ("host_size" in row["config"]) for row in rows if row["config"])
     assert all(row["workers"] == "gpus" for row in rows if "LocalAdamW" in row["method"])
-    assert any("FSDP2" in row["method"] for row in rows) == (parameters == "7B")
+    assert any("FSDP2" in row["method"] for row in rows) == (parameters != "1B")
     result = planned("--trainer", f"--write={tmp_path / 'run.yaml'}", **job).output
-    if parameters == "1B":
-        assert "Take decent-opt, " in result and "loop of your own" not in result and "--decent_opt " in result
-        assert DecentConfig.load(tmp_path / "run.yaml").host_size == "auto"
+    if parameters != "7B":
+        assert "Take decent-opt, " in result and "--decent_opt " in result
+        assert ("loop of your own" in result) == (parameters == "5B")  # of methods that do not fit
+        config = DecentConfig.load(tmp_path / "run.yaml")
+        assert (config.host_size, config.shard_state) == ("auto", parameters == "5B")
     else:
         assert "what would fit: a loop of your own, with the model in shards" in result
         assert "Take plain DDP, with the model in shards" in result and "does not fit into a GPU" in result

@@ -55,4 +55,4 @@ def test_memory_is_what_the_planner_says(model: str, gpus: int, parameters: floa
 def test_memory_with_the_state_in_shards() -> None:
     parameters = 1e9
     sharded, whole = (8 / gpus + memory.common(4 * parameters / gpus, 2, adam=True) / parameters for gpus in (8, 1))
-    assert f"{sharded:.1f} bytes a parameter beside parameters and gradients, in place of {whole:.1f}" in PAGE
+    assert f"{sharded:.1f} bytes a parameter beside model, gradients and DDP's buckets, in place of {whole:.1f}" in PAGE
