@@ -35,7 +35,7 @@ from decent_opt.optim.decentralized import is_state_probe
 from decent_opt.optim.together import together
 from decent_opt.rounds.gradients import LearnsFromAverages
 from decent_opt.rounds.local_step import Scaling, called
-from decent_opt.rounds.own_state import restore_own_entries
+from decent_opt.rounds.own_state import for_base, restore_own_entries
 from decent_opt.rounds.worker import Rounds
 
 __all__ = ["GossipState", "Hosts", "decentralize", "gossip_hook", "host_groups", "silence"]
@@ -207,9 +207,10 @@ class GossipState:
     def _before_save(self, _: torch.optim.Optimizer) -> None:
         self.rounds.runner.store_corrections()
 
-    def _before_load(self, _: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
+    def _before_load(self, _: torch.optim.Optimizer, state_dict: dict[str, Any]) -> dict[str, Any]:
         self.rounds.before_load(state_dict)
         self._loading = state_dict
+        return for_base(state_dict)
 
     def _after_load(self, optimizer: torch.optim.Optimizer) -> None:
         restore_own_entries(optimizer, self._loading)

@@ -13,7 +13,7 @@ from torch import Tensor
 from decent_opt.checkpoint.files import Part, filled, names_in
 from decent_opt.checkpoint.layout import Cut, Here
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.hyperparameters import SHARD
+from decent_opt.rounds.hyperparameters import KEEPERS, SHARD
 
 
 class Replica:
@@ -50,7 +50,7 @@ class Replica:
             return self.home.rest
         state = {index: entries for part in self._keepers for index, entries in part.rest["optimizer"]["state"].items()}
         groups = self.home.rest["optimizer"]["param_groups"]
-        groups = [{key: value for key, value in group.items() if key != SHARD} for group in groups]
+        groups = [{key: value for key, value in group.items() if key not in (SHARD, KEEPERS)} for group in groups]
         return {**self.home.rest, "optimizer": {"state": dict(sorted(state.items())), "param_groups": groups}}
 
     @cached_property

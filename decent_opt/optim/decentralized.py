@@ -22,7 +22,7 @@ from decent_opt.optim.around_base import AroundBase
 from decent_opt.rounds.clipping import clip_grad_norm_
 from decent_opt.rounds.hyperparameters import ROUND, STEP
 from decent_opt.rounds.local_step import Scaling, called, is_state_probe, needs_closure
-from decent_opt.rounds.own_state import restore_own_entries, without_own_entries
+from decent_opt.rounds.own_state import apart_from_base, for_base, restore_own_entries, without_own_entries
 from decent_opt.rounds.worker import Rounds
 
 Closure = Callable[[], Any]
@@ -161,7 +161,9 @@ class Decentralized(AroundBase):
         # goes along: of a pair that is copied together the new optimizer then minds the new model.
         if self._rounds is not None:
             self._rounds.runner.store_corrections()
-        return {name: self.__dict__[name] for name in ("base", "_config", "_model", "_buffers", "_at_start", "_subset")}
+        base, bare = apart_from_base(self.base)
+        own = {name: self.__dict__[name] for name in ("_config", "_model", "_buffers", "_at_start", "_subset")}
+        return {"base": base, "_bare": bare, **own}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         # Optimizer.__init__ would make groups and state of its own. Torch's route for unpickled optimizers sets up
@@ -171,6 +173,7 @@ class Decentralized(AroundBase):
         self.equal_at = 0  # the last step at which all workers are known to hold one model
         self.monitor = Monitor()
         super().__setstate__(state)
+        self.state.update(self.__dict__.pop("_bare", {}))
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group, as in torch; every rank does it at the same step. Rank 0's values are broadcast."""
@@ -204,7 +207,7 @@ class Decentralized(AroundBase):
         """Load a state dict of this optimizer, or of a plain base optimizer (then rounds begin from 0)."""
         if self._rounds is not None:
             self._rounds.before_load(state_dict)
-        self.base.load_state_dict(state_dict)
+        self.base.load_state_dict(for_base(state_dict))
         restore_own_entries(self.base, state_dict)
         if self._rounds is not None:
             self._rounds.enter_loaded()

@@ -100,12 +100,14 @@ class AutoPeriod:
         runner.settle()
         # The first round allocates and compiles.
         asked = self._rounds > 1 and not self._measured
-        answers = ask_everyone(self._seconds(runner, step_ended), runner.transport, inside) if asked else []
+        part = inside.rank if inside is not None and runner.config.shard_state else 0
+        answers = ask_everyone(self._seconds(runner, step_ended, part), runner.transport, inside) if asked else []
         if everyone := cast("list[tuple[float, ...]]", list(filter(None, answers))):
-            steps, codecs, ways, latencies, lengths = zip(*everyone, strict=True)
+            steps, codecs, ways, latencies, lengths, parts = zip(*everyone, strict=True)
             self._latency = latency = min(self._latency, *latencies)
             # With owners all wait for the slowest link, but the last one to come waits for nothing else.
-            way = max(0.0, (min(ways) if isinstance(runner, CommonRunner) else max(ways)) - latency) / max(lengths)
+            shortest = (min(way for way, its in zip(ways, parts, strict=True) if its == one) for one in set(parts))
+            way = max(0.0, max(shortest if isinstance(runner, CommonRunner) else ways) - latency) / max(lengths)
             step, codec = max(*steps, 1e-9), max(codecs) / max(lengths)
             # A part has a fixed cost, too, by which c would seem to grow with each longer period.
             codec = min(codec, self._codec / runner.parts)
@@ -116,8 +118,8 @@ class AutoPeriod:
             self._choose(runner, step, codec, way * step / max(step - latency, latency))
         self._measured = True
 
-    def _seconds(self, runner: RoundRunner, step_ended: float) -> tuple[float, ...] | None:
-        """Of a step, the codec, the messages and an empty round; and the last round's length over the usual one.
+    def _seconds(self, runner: RoundRunner, step_ended: float, part: int) -> tuple[float, ...] | None:
+        """Of a step, the codec, the messages and an empty round; the last round's length over the usual one; `part`.
 
         None after an exact average, and on a rank whose part of the model is frozen.
         """
@@ -129,7 +131,7 @@ class AutoPeriod:
             step = max(step, step_ended - self._since)
         codec, way = record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
         length = runner.over_usual() if isinstance(runner, CommonRunner) else 1.0
-        return step, codec, way, empty_round(runner) if self._hides else 0.0, length
+        return step, codec, way, empty_round(runner) if self._hides else 0.0, length, part
 
     def _choose(self, runner: RoundRunner, step: float, codec: float, way: float) -> None:
         """Write period and rule into `param_groups`; the seconds are those of one round."""

@@ -91,9 +91,10 @@ def listed(parameters: Tensor | Iterable[Tensor]) -> list[Tensor]:
 
 def _pulled(rounds: Rounds, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
     """Id -> what Adam steps for it, of those whose first moments are pulled; under FSDP2 that is a shard."""
-    wanted, mixed = set(map(id, parameters)), set(map(id, rounds.replica.mixed.values()))
-    if rounds.sharded_state is not None:
-        mixed.update(map(id, rounds.sharded_state.others()))
+    replica, wanted = rounds.replica, set(map(id, parameters))
+    mixed = set(map(id, replica.mixed.values()))
+    if rounds.sharded_state is not None:  # all ranks of the host have to find the same
+        mixed = {id(p) for p in replica.parameters().values() if replica.is_stepped(p)}
     stepped = (p for group in pulled_groups(rounds.replica) for p in group["params"] if id(p) in mixed)
     return {key: p for p in stepped if (key := id(getattr(p, "whole", p))) in wanted}
 

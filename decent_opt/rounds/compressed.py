@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from typing import cast
 
 import torch
 from torch import Tensor
@@ -21,6 +20,7 @@ from decent_opt.gossip.host_copy import HostCopy
 from decent_opt.gossip.retired import Watched as Watched
 from decent_opt.monitoring import Monitor
 from decent_opt.rounds.checksums import Checksums
+from decent_opt.rounds.claims import ask_everyone
 from decent_opt.rounds.compressed_setup import ModelBuckets, first_gamma, try_out
 from decent_opt.rounds.hyperparameters import AUTO, DRAWS, GAMMA, MATRIX, OUTER
 from decent_opt.rounds.nonfinite import restore_from_copies_
@@ -57,6 +57,7 @@ class CompressedRunner(RoundRunner):
         super().__init__(replica, setup, transport, monitor, unstepped)
         assert setup.compressor is not None
         self.compressor = setup.compressor
+        self._keepers = setup.shards if self.config.shard_state else None  # who take exact averages together
         self._buckets = ModelBuckets(replica, self.compressor, self.config.dense, self.bucket_bytes)
         if transport.size > 1 and replica.device.type != "cpu":
             try_out(self.compressor, replica.device)
@@ -127,14 +128,15 @@ class CompressedRunner(RoundRunner):
     def _wants_exact_average(self, round: int) -> bool:
         if not self._confirmed:
             # All ranks have to do the same, also if only one has loaded a state that does not fit.
-            answers = cast("list[tuple[bool, bool]]", self.transport.gather((self._copies_fit, self._begins_equal)))
-            self._copies_fit = all(fits for fits, _ in answers) and len({begins for _, begins in answers}) == 1
-            self._confirmed = True
-            if self._copies_fit and self._begins_equal:
+            own = (self._copies_fit, self._begins_equal) if self.replica.trainable() else None
+            answers = set(ask_everyone(own, self.transport, self._keepers)) - {None}
+            self._copies_fit, self._confirmed = answers in (set(), {(True, False)}, {(True, True)}), True
+            if answers == {(True, True)}:
                 self._begun = HostCopy(self._sum_of_copies())
         elif self._begun is not None:
             sums, self._begun = self.transport.gather(int(self._begun.read())), None
-            self._copies_fit = len(set(sums)) == 1
+            fit = len(set(sums)) == 1
+            self._copies_fit = fit if self._keepers is None else all(self._keepers.gather(fit))
             if not self._copies_fit and self.transport.rank == 0:
                 logger.warning(
                     "the workers began with different parameters, which are averaged now: were weights loaded or drawn "

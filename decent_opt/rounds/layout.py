@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence, Sized
 from inspect import signature
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
 from decent_opt.communication import Transport
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+from decent_opt.rounds.hyperparameters import SHARD
 from decent_opt.rounds.replica import Replica
 
 
@@ -50,6 +52,7 @@ def check_layout(config: DecentConfig, replica: Replica, transports: Transports)
             f"host_size: allowed is None or {copies} here, got {config.host_size!r}; it is for a torch optimizer "
             "under the DDP of the Trainer, Accelerate or decent_opt.run, and decentralize() takes hosts="
         )
+    check_part(replica.optimizer.state, replica.optimizer.param_groups, transports)
     if not config.shard_state:
         return
     if not transports.have_copies and config.host_size is None:  # which may have found hosts of one rank
@@ -58,6 +61,21 @@ def check_layout(config: DecentConfig, replica: Replica, transports: Transports)
         raise ConfigError(f"shard_state: allowed is False with {replica.kind}, which steps all together, got True")
     if replica.positions:
         raise ConfigError(f"shard_state: allowed is False with {replica.kind}, whose state is mixed, too, got True")
+
+
+def name_of_part(inside: Transport) -> str:
+    """Of the state that this rank has with `shard_state`."""
+    return f"{inside.rank + 1} of {inside.size}"
+
+
+def check_part(state: Sized, groups: Sequence[dict[str, Any]], transports: Transports) -> None:
+    """Raise `ConfigError` for an optimizer's state that is another rank's part: moments would begin anew."""
+    own = name_of_part(transports.inside) if transports.inside and transports.shard_state else None
+    if len(state) and (saved := groups[0].get(SHARD)) not in (None, own):
+        raise ConfigError(
+            f"state_dict: allowed is a whole one{f' or part {own}' if own else ''}, got part {saved} of a run with "
+            "shard_state; every rank has to save its own, as decent_opt.checkpoint does, which opens them anywhere"
+        )
 
 
 def needs_closure(optimizer: torch.optim.Optimizer) -> bool:

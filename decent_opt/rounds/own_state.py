@@ -22,6 +22,7 @@ which it makes longer as well. Ours are then removed and made again, as for a pa
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
@@ -160,6 +161,22 @@ def _order(tensor: Tensor) -> list[int]:
     """The dimensions in memory order, from the outermost on, without those of size 1."""
     dims = [d for d in range(tensor.dim()) if tensor.shape[d] > 1]
     return sorted(dims, key=tensor.stride, reverse=True)
+
+
+def for_base(state_dict: dict[str, Any]) -> dict[str, Any]:
+    """What the base may load: Adam reads `step` of every parameter that has entries, also of one without a gradient."""
+    return {**state_dict, "state": {index: own for index, own in state_dict["state"].items() if not _is_bare(own)}}
+
+
+def apart_from_base(base: torch.optim.Optimizer) -> tuple[torch.optim.Optimizer, dict[Tensor, dict[str, Any]]]:
+    """The same for copying and pickling: a base that torch can restore, and the entries to add afterwards."""
+    bare = {p: entries for p, entries in base.state.items() if _is_bare(entries)}
+    if not bare or isinstance(base, torch.optim.SGD):  # which reads none, and without momentum has ours alone
+        return base, {}
+    other = object.__new__(type(base))
+    rest = defaultdict(dict, {p: entries for p, entries in base.state.items() if p not in bare})
+    other.__dict__.update(base.__dict__, state=rest)
+    return other, bare
 
 
 def restore_own_entries(optimizer: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:

@@ -14,6 +14,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
 from decent_opt.gossip.buckets import check_mixable
+from decent_opt.rounds.hyperparameters import KEEPERS
 from decent_opt.rounds.left_alone import is_left_alone, left_alone
 from decent_opt.rounds.mixers import Mixer
 from decent_opt.rounds.positions import Positions, find_positions, fits, near
@@ -146,6 +147,7 @@ class Replica(Mixer):
         """Name -> parameter that is mixed in rounds. The same dict as before if nothing has changed."""
         seen = [p for group in self.optimizer.param_groups for p in group["params"]]
         looks: list[object] = [(id(p), p.data_ptr(), p.requires_grad, p.dtype, p.shape, p.stride()) for p in seen]
+        looks += [group.get(KEEPERS) for group in self.optimizer.param_groups]
         looks += [len(self._by_hand), *map(self.mixes, self._shared.values())]
         if looks != self._looks:
             self._looks, self._seen = looks, seen

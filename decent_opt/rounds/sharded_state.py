@@ -12,17 +12,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import cycle
-from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from decent_opt.communication import Transport
-from decent_opt.errors import ConfigError
 from decent_opt.gossip import broadcast_
-from decent_opt.rounds.hyperparameters import SHARD
+from decent_opt.rounds.hyperparameters import KEEPERS, SHARD
+from decent_opt.rounds.layout import name_of_part
 from decent_opt.rounds.own_state import OF_BUCKETS
 from decent_opt.rounds.replica import Replica
 
@@ -38,12 +36,9 @@ class ShardedState:
 
     def __init__(self, replica: Replica, inside: Transport, bucket_bytes: int) -> None:
         self._replica, self._inside = replica, inside
-        self._keepers = list[list[int]]()  # by group and place, so that a parameter that replaces another has its state
         self._by_parameter: WeakIdKeyDictionary = WeakIdKeyDictionary()
-        self._turns = cycle(range(inside.size))
         self._trained: WeakIdKeyDictionary = WeakIdKeyDictionary()  # a round may move one that was frozen since
         self._bucket_bytes = bucket_bytes
-        self.name = f"{inside.rank + 1} of {inside.size}"
         replica.keeps = self.keeps
         self.take_own()
 
@@ -54,25 +49,26 @@ class ShardedState:
     def keeper(self, parameter: Tensor) -> int:
         """A rank of the host; 0 for a parameter that is not the optimizer's."""
         if parameter not in self._by_parameter:
-            groups = self._replica.optimizer.param_groups
-            self._keepers += [self._deal_out(group["params"]) for group in groups[len(self._keepers) :]]
-            by_memory = dict[int, int]()  # parameters that share theirs have one keeper
-            for group, keepers in zip(groups, self._keepers, strict=False):
-                keepers += self._deal_out(group["params"][len(keepers) :])
-                for p, rank in zip(group["params"], keepers, strict=False):
-                    self._by_parameter[p] = by_memory.setdefault(p.data_ptr(), rank)
+            self._deal_out()
         keeper: int = self._by_parameter.get(parameter, 0)
         return keeper
 
-    def _deal_out(self, parameters: list[Tensor]) -> list[int]:
-        """In turn, the largest first: then those of one size are spread evenly, whichever of the others are frozen.
+    def _deal_out(self) -> None:
+        """Give keepers to the parameters that have none: in turn, the largest first.
 
-        It follows from sizes alone, so a run that is resumed has the same keepers.
+        So those of one size are spread evenly, whichever of the others are frozen. The groups have the keepers by
+        place: they are saved with the state, and a parameter that replaces another finds its moments.
         """
-        keepers = [0] * len(parameters)
-        for place in sorted(range(len(parameters)), key=lambda place: -parameters[place].numel()):
-            keepers[place] = next(self._turns)
-        return keepers
+        groups = self._replica.optimizer.param_groups
+        keepers = {id(g): list(map(int, g.get(KEEPERS, "").split()))[: len(g["params"])] for g in groups}
+        known = {id(p): rank for g in groups for p, rank in zip(g["params"], keepers[id(g)], strict=False)}
+        for parameter in sorted((p for p in self._all() if id(p) not in known), key=lambda p: -p.numel()):
+            known[id(parameter)] = len(known) % self._inside.size
+        by_memory = dict[int, int]()  # parameters that share theirs have one keeper
+        for group in groups:
+            ranks = [by_memory.setdefault(p.data_ptr() or id(p), known[id(p)]) for p in group["params"]]
+            self._by_parameter.update(zip(group["params"], ranks, strict=True))
+            group[KEEPERS], group[SHARD] = " ".join(map(str, ranks)), name_of_part(self._inside)
 
     def others(self) -> list[Tensor]:
         """The trained parameters that other ranks keep."""
@@ -107,7 +103,11 @@ class ShardedState:
         self._inside.broadcast_([value], self.keeper(parameter))
 
     def take_own(self) -> None:
-        """Of a state that may be whole keep this rank's part, and note in the groups which part that is."""
+        """Call it when the state is another one: follow its keepers, and of a whole one keep this rank's part."""
+        for group in self._replica.optimizer.param_groups:
+            if not group.get(SHARD, "").endswith(f" of {self._inside.size}"):
+                group.pop(KEEPERS, None)
+        self._deal_out()
         state = self._replica.optimizer.state
         foreign = [p for p in self._all() if p in state and not self.keeps(p)]
         for parameter in foreign:
@@ -115,19 +115,6 @@ class ShardedState:
         for entries in state.values() if foreign else ():
             for key in OF_BUCKETS:  # which are other ones now
                 entries.pop(key, None)
-        for group in self._replica.optimizer.param_groups:
-            group[SHARD] = self.name
 
     def _all(self) -> Iterable[Tensor]:
         return (p for group in self._replica.optimizer.param_groups for p in group["params"])
-
-
-def check_loadable(state_dict: dict[str, Any], sharded: ShardedState | None) -> None:
-    """Raise `ConfigError` for the state of other parameters than this rank has it for: moments would begin anew."""
-    saved = state_dict["param_groups"][0].get(SHARD)
-    if state_dict["state"] and saved not in (None, sharded and sharded.name):
-        allowed = "a whole one" + ("" if sharded is None else f" or part {sharded.name}")
-        raise ConfigError(
-            f"state_dict: allowed is {allowed}, got part {saved} of a run with shard_state; every rank has to save its "
-            "own, as decent_opt.checkpoint does, which also opens them on other hosts"
-        )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TypeAlias, cast
 
@@ -160,7 +161,10 @@ def agree(
         Disagreement: the ranks differ in options, or in names, shapes or dtypes of parameters; every rank raises.
     """
     groups, parameters = replica.optimizer.param_groups, replica.parameters
-    with agreement(transports.across, _IF_MISSING) as claims:
+    # Each rank compares with its counterparts on other hosts, and then with the ranks of its host.
+    in_host = nullcontext(dict[str, str]()) if transports.inside is None else agreement(transports.inside)
+    with in_host as alike_in_host, agreement(transports.across, _IF_MISSING) as claims:
+        alike_in_host["config"] = repr(config)
         if isinstance(config, ConfigError):
             raise config
         replica.check_not_empty()
@@ -184,10 +188,6 @@ def agree(
             claims.update(of_the_rest)
         if learner is not None:
             claims.update(learner.claims(setup.config))
-    if transports.inside is not None:
-        # Each rank has compared with its counterparts on other hosts; the ranks of a host have to be equal, too.
-        with agreement(transports.inside) as claims:
-            claims["config"] = repr(config)
     return setup
 
 

@@ -28,9 +28,10 @@ from decent_opt.rounds.compressed_setup import digests
 from decent_opt.rounds.consensus import Consensus
 from decent_opt.rounds.gradients import LearnsFromAverages
 from decent_opt.rounds.hyperparameters import DUE, GAMMA, OUTER, PERIOD, ROUND, RULE, STEP, WARMUP, round_is_due
+from decent_opt.rounds.layout import check_part
 from decent_opt.rounds.local_step import LocalStep
 from decent_opt.rounds.replica import Replica, describe
-from decent_opt.rounds.sharded_state import ShardedState, check_loadable
+from decent_opt.rounds.sharded_state import ShardedState
 from decent_opt.rounds.start import (
     ExchangeSetup,
     Transports,
@@ -91,9 +92,8 @@ class Rounds:
         sharded: bool = False,
     ) -> None:
         self.optimizer, self.replica = optimizer, Replica(optimizer, model)
-        self._transports = transports = Transports(transport, inside, sharded)
-        if getattr(config, "shard_state", False) and transports.have_copies:
-            self._transports = transports = transports._replace(shard_state=True)
+        shard_state = getattr(config, "shard_state", False) and inside is not None and inside.size > 1 and not sharded
+        self._transports = transports = Transports(transport, inside, sharded, shard_state)
         self._learner = optimizer if isinstance(optimizer, LearnsFromAverages) else None
         unstepped = UnsteppedTensors(self.replica, model, buffers, getattr(config, "buffers", "local"), self.copies)
         fresh = at_start is None
@@ -106,7 +106,7 @@ class Rounds:
                 # NCCL connects a group at its first call, which all ranks have to make. In a round not all may send.
                 transport.average_([torch.zeros(1, device=self.replica.device)])
         self.sharded_state = None
-        if inside is not None and transports.shard_state:
+        if inside is not None and shard_state:
             self.sharded_state = ShardedState(self.replica, inside, bytes_of_buckets(config))
         self.runner = make_runner(setup, self.replica, transport, monitor, unstepped)
         self.replica.wait_with(self._wait_until_read)
@@ -190,18 +190,19 @@ class Rounds:
     def enter_hyperparameters(self) -> None:
         """Write hyperparameters and counters into every group; the first group's win."""
         in_force = hyperparameters.enter(self.optimizer, self.config, self._gamma, self._rule)
+        for group in self.optimizer.param_groups if self.sharded_state is None else ():
+            group.pop(hyperparameters.SHARD, None)  # of a file with groups alone, which stands beside the ranks' parts
+            group.pop(hyperparameters.KEEPERS, None)
         self._entries_ready = False
         self._warming = in_force[STEP] < in_force[WARMUP]
 
     def before_load(self, state_dict: dict[str, Any]) -> None:
         """Call it before `load_state_dict`; `ConfigError` if the state is another rank's part."""
-        check_loadable(state_dict, self.sharded_state)
+        check_part(state_dict["state"], state_dict["param_groups"], self._transports)
         self.runner.store_corrections()  # what the neighbours have sent has to be taken, if not used
 
     def enter_loaded(self) -> None:
         """Call it after `load_state_dict`: what was loaded is in force from here on, also how to exchange."""
-        for group in self.optimizer.param_groups:
-            group.pop(hyperparameters.SHARD, None)
         if self.sharded_state is not None:
             self.sharded_state.take_own()
         transports = self._transports._replace(across=self.transport)

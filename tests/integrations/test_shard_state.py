@@ -12,10 +12,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt import ConfigError, checkpoint
+from decent_opt import ConfigError, Disagreement, checkpoint
 from decent_opt.checkpoint.export import export
 from decent_opt.integrations.ddp import GossipState, decentralize, host_groups
 from decent_opt.optim import LocalAdamW
+from decent_opt.rounds.own_state import OF_BUCKETS
 from decent_opt.testing import RankPool, seeded
 from decent_opt.theory import memory
 from tests.integrations.test_framework_hosts import AUTO, accelerated, run, same, trained
@@ -135,6 +136,60 @@ def test_a_rank_holds_and_sends_its_part(ranks: RankPool, hosts: int, size: int)
         assert sent == pytest.approx(part / 32 * memory.sign_bits(adam=False), rel=0.05)
 
 
+def parts_of_groups(rank: int) -> int:
+    """A group for each parameter, as with a rate for each layer."""
+    model, optimizer = make(kind=lambda ps: ADAMW([{"params": [p]} for p in ps]), shard_state=True)
+    steps(rank, model, optimizer, 0, 1)
+    optimizer.close()
+    return sum(p.numel() for p in optimizer.state)
+
+
+def test_parts_differ_by_no_more_than_a_tensor(ranks: RankPool) -> None:
+    first, second, *_ = ranks.run(parts_of_groups, 4)
+    assert first + second == len(flat(net())) and abs(first - second) <= 16 * 16
+
+
+def changed(rank: int, does: str, on: bool, folder: Path) -> tuple[Tensor, list[int]]:
+    """The model after 38 steps, in which the ranks of a host meet with different things; and Adam's counts."""
+    network, hosts = net(), host_groups(2)
+    network[0].weight.requires_grad_(does not in ("unfreezes", "resumes unfrozen"))
+    if does == "shares memory":
+        network[2].bias.data = network[0].bias.data
+    *first, last = network.parameters()
+    model = DistributedDataParallel(network, process_group=hosts.inside)
+    base = ADAMW(first if does == "resumes appended" else [*first, last])
+    options: dict[str, Any] = {"hosts": hosts, "shard_state": on, "timeout": 30, "averaged_moment": True, **EXACT}
+    optimizer = decentralize(model, base, **options)
+    if does == "draws anew":
+        with seeded(rank // 2):
+            nn.init.normal_(last, std=0.1)
+    if does == "resumes appended":
+        optimizer.param_groups[0]["params"].append(last)
+    steps(rank, model, optimizer, 0, 34, clip=1.0)
+    if does.startswith("resumes"):
+        checkpoint.save(folder, model=model, optimizer=optimizer)
+        optimizer.close()
+    network[0].weight.requires_grad_(does != "freezes")
+    del model
+    model = DistributedDataParallel(network, process_group=hosts.inside)
+    if does.startswith("resumes"):
+        optimizer = decentralize(model, ADAMW(network.parameters()), **options)
+        checkpoint.load(folder, model=model, optimizer=optimizer)
+    steps(rank, model, optimizer, 34, 38, clip=1.0)
+    optimizer.close()
+    return flat(network), [int(optimizer.state.get(p, {}).get("step", 0)) for p in network.parameters()]
+
+
+@pytest.mark.parametrize(
+    "does", ["freezes", "unfreezes", "resumes unfrozen", "resumes appended", "draws anew", "shares memory"]
+)
+def test_a_change_that_one_keeper_meets_is_followed_by_all(ranks: RankPool, tmp_path: Path, does: str) -> None:
+    sharded, whole = (ranks.run(changed, 4, (does, on, tmp_path / str(on))) for on in (True, False))
+    (first, counts), (second, others), (wanted, all_counts) = *sharded[:2], whole[0]
+    assert torch.equal(first, second) and list(map(max, counts, others)) == all_counts
+    assert (first - wanted).norm() < 0.02 * (wanted - flat(net())).norm()  # see the test with clipping
+
+
 def with_frozen(rank: int, options: dict[str, Any], at: int) -> Tensor:
     """From a step on one parameter is trained alone, so a rank of each host has none."""
     network = net()
@@ -223,6 +278,7 @@ def loads(rank: int, folder: Path, size: int, on: bool, at: int = 6) -> Result:
     model, optimizer = make(size, shard_state=on)
     checkpoint.load(folder, model=model, optimizer=optimizer)
     result: Result = {"moments": moments(model, optimizer), "step": optimizer.decent_step}
+    result["keys"] = {key for entries in optimizer.state.values() for key in entries}
     steps(rank, model, optimizer, at, at + 3)
     optimizer.close()
     return {**result, "end": flat(model)}
@@ -262,6 +318,7 @@ def test_the_option_may_be_set_at_a_resume(ranks: RankPool, tmp_path: Path) -> N
     saved = ranks.run(saves, 4, (tmp_path, 2, False, True, 66))
     loaded = ranks.run(loads, 4, (tmp_path, 2, True, 66))
     torch.testing.assert_close(loaded[0]["moments"] | loaded[1]["moments"], saved[0]["moments"], rtol=0, atol=0)
+    assert not OF_BUCKETS & (loaded[0]["keys"] | loaded[1]["keys"])
     # Signs have other scales in other buckets.
     assert (loaded[0]["end"] - saved[0]["end"]).norm() < 0.5 * (saved[0]["end"] - saved[0]["saved"]).norm()
 
@@ -287,6 +344,12 @@ def test_hosts_of_one_rank_have_nothing_to_divide(ranks: RankPool) -> None:
     assert same(*(run(ranks, "ab", accelerated, config={**AUTO, "shard_state": on}) for on in (True, False)))
 
 
+def loaded(state: dict[str, Any], parameters: Any) -> torch.optim.Optimizer:
+    optimizer = ADAMW(parameters)
+    optimizer.load_state_dict(state)
+    return optimizer
+
+
 def refusals(rank: int) -> list[str]:
     model, optimizer = make(shard_state=True)
     steps(rank, model, optimizer, 0, 1)
@@ -299,11 +362,12 @@ def refusals(rank: int) -> list[str]:
         lambda: GossipState(ADAMW(network.parameters()), shard_state=True),
         optimizer.plain_state_dict,
         lambda: make()[1].load_state_dict(first),
+        lambda: make(kind=partial(loaded, first), shard_state=True),
         lambda: optimizer.load_state_dict(first),
     ):
         try:
             attempt()
-        except ConfigError as error:
+        except (ConfigError, Disagreement) as error:
             texts.append(str(error))
     optimizer.close()
     return texts
@@ -317,7 +381,7 @@ def test_refusals(ranks: RankPool) -> None:
         "shard_state: allowed is False in a loop without decentralize()",
         "shard_state: allowed for plain_state_dict() is False",
         "state_dict: allowed is a whole one, got part 1 of 2",
-        "state_dict: allowed is a whole one or part 2 of 2, got part 1 of 2",
+        *["state_dict: allowed is a whole one or part 2 of 2, got part 1 of 2"] * 2,
     ]
     for rank, texts in enumerate(ranks.run(refusals, 4)):
-        assert all(map(str.startswith, texts, wanted)) and len(texts) == 6 + rank % 2
+        assert all(map(str.__contains__, texts, wanted)) and len(texts) == 7 + rank % 2
