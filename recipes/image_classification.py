@@ -74,6 +74,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
         train_set, test_set = load_images(settings.data, settings.side or side_of(settings.model))
         torch.manual_seed(settings.seed)  # a new model starts alike on all workers
         model: Any = new_model(settings, train_set)
+        model.config.pixel_range = train_set.pixel_range  # saved with the model, for `images.as_trained`
         train_set, test_set = (part.in_order(model.config.id2label.values()) for part in (train_set, test_set))
     shard = train_set.shard(rank, shards_of(settings.shards))
     torch.manual_seed(1000 * settings.seed + rank)  # while dropout differs

@@ -86,7 +86,7 @@ def read_images(examples: Iterable[Example], side: int, place: str) -> tuple[lis
     if others and world()[0] == 0:
         logger.warning(
             "data: %d images, such as %s, are transparent or have more than 8 bits, which transformers' pipeline cuts "
-            "off: it would not see what this model is trained on; save them as RGB on a background",
+            "off: give it decent_opt.recipes.images.as_trained(file, classify.model.config) in place of such a file",
             len(others),
             others[0],
         )
@@ -110,6 +110,16 @@ def to_tensor(arrays: list[Any], darkest: float, brightest: float) -> Tensor:
         else:
             image[:] = torch.from_numpy(array).permute(2, 0, 1)
     return images
+
+
+def as_trained(file: str | Path, config: Any) -> Any:
+    """An RGB image of Pillow's for transformers' pipeline, as the model with this config has seen such files."""
+    from PIL import Image
+
+    with Image.open(file) as image:
+        array = np.array(_upright(image))
+    darkest, brightest = getattr(config, "pixel_range", None) or range_of([array])
+    return Image.fromarray(to_tensor([array], darkest, brightest)[0].permute(1, 2, 0).numpy())
 
 
 def _pipeline_differs(image: Any) -> bool:

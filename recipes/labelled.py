@@ -42,11 +42,14 @@ class Labelled:
             which become such floats when examples are taken out with `[rows]`.
         labels: int64 (count,).
         names: of the classes, in the order of their numbers.
+        pixel_range: as `load_images` returns them: the values that have become black and white in images of more than
+            8 bits; None if there are none.
     """
 
     inputs: Any
     labels: Tensor
     names: tuple[str, ...]
+    pixel_range: tuple[float, float] | None = None
 
     def __len__(self) -> int:
         return len(self.labels)
@@ -190,7 +193,8 @@ def _own_images(folder: str, side: int) -> tuple[Labelled, Labelled]:
             examples, names = hub_examples(folder, split)
             parts.append(read_images(examples, side, f"{folder}:{split}"))
     darkest, brightest = range_of(parts[0][0])
-    first, second = (Labelled(to_tensor(arrays, darkest, brightest), labels, tuple(names)) for arrays, labels in parts)
+    found = (darkest, brightest) if darkest < brightest else None
+    first, second = (Labelled(to_tensor(a, darkest, brightest), labels, tuple(names), found) for a, labels in parts)
     return first, second
 
 

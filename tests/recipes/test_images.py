@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -10,6 +11,7 @@ import pytest
 from PIL import Image
 
 from decent_opt import ConfigError
+from decent_opt.recipes.images import as_trained
 from decent_opt.recipes.labelled import load_images
 
 ORIENTATION = 0x0112  # a tag of EXIF: how the camera was held
@@ -62,6 +64,18 @@ def test_a_drawing_on_a_transparent_ground_is_on_white(tmp_path: Path) -> None:
     ink = Image.new("RGBA", (2, 1), (0, 0, 0, 0))
     ink.putpixel((0, 0), (0, 0, 0, 255))
     assert load_images(save(tmp_path, ink))[0].inputs[0, :, 0].tolist() == [[0, 255]] * 3
+
+
+@pytest.mark.parametrize("deep", [False, True])
+def test_a_pipeline_can_be_given_what_was_trained_on(tmp_path: Path, deep: bool) -> None:
+    ink = Image.new("RGBA", (2, 1), (0, 0, 0, 0))
+    ink.putpixel((0, 0), (0, 0, 0, 255))
+    train, _ = load_images(save(tmp_path, Image.fromarray(np.array([[900, 4000]], np.uint16)) if deep else ink))
+    assert train.pixel_range == ((900, 4000) if deep else None)
+    # A later image is scaled by the range of the training, not by its own.
+    (Image.fromarray(np.array([[900, 1520]], np.uint16)) if deep else ink).save(tmp_path / "later.png")
+    image = as_trained(tmp_path / "later.png", SimpleNamespace(pixel_range=train.pixel_range))
+    assert np.array(image).tolist() == [[[0] * 3, [51 if deep else 255] * 3]]
 
 
 def test_what_systems_leave_in_folders_is_no_image(tmp_path: Path) -> None:
