@@ -138,10 +138,11 @@ def train(rank: int, task: str, method: str, seed: int, changes: jsonl.Row | Non
 
 
 def measure(cells: Sequence[jsonl.Row], limit: float) -> None:
-    """Run what is missing; a run that fails or takes longer than `limit` seconds is left out."""
+    """Run what is missing, and print all; a run that fails or takes longer than `limit` seconds is left out."""
     with RankPool(timeout=limit) as pool:
         for cell in cells:
-            if jsonl.has(RESULTS, cell):
+            if stored := [row for row in jsonl.read(RESULTS) if cell.items() <= row.items()]:
+                print(json.dumps(cell | {"loss": round(stored[-1]["curve"][-1][1], 4)}), flush=True)
                 continue
             began = time.monotonic()
             try:
