@@ -140,6 +140,7 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("sync_init", "yes", "'yes'"),
     ("sync_init", np.int64(0), "0"),
     ("exact_checkpoints", "no", "'no'"),
+    ("shard_state", "yes", "'yes'"),
 ]
 
 
