@@ -24,7 +24,7 @@ from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.inside.hugging_face.accelerate_fsdp import prepare_sharded
 from decent_opt.integrations.inside.hugging_face.accelerator_checks import check_accelerator
-from decent_opt.integrations.inside.hugging_face.all_ranks import on_any_rank, to_copies
+from decent_opt.integrations.inside.hugging_face.all_ranks import on_any_rank
 from decent_opt.integrations.inside.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations.inside.hugging_face.found_alike import agree_before_loading
 from decent_opt.integrations.inside.hugging_face.rank_parts import RankParts, meet
@@ -95,7 +95,7 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
 def _report(accelerator: Accelerator, optimizer: Decentralized) -> RoundMetrics:
     """Have the accelerator's trackers told of every round."""
     metrics = RoundMetrics()
-    trackers = _Trackers(accelerator, metrics, after_steps=to_copies(optimizer.rounds) is not None)
+    trackers = _Trackers(accelerator, metrics, after_steps=optimizer.rounds.copies is not None)
     optimizer.monitor.sinks.extend([metrics, trackers])
     if trackers.after_steps:
         metrics.count_host(optimizer)

@@ -70,17 +70,17 @@ def train(rank: int, kind: Any, options: dict[str, Any], count: int = 12, clip: 
 
 
 @pytest.mark.parametrize(
-    ("kind", "options", "count", "clip"),
+    ("kind", "options", "count"),
     [
-        (SGD, {"period": 3, "outer_momentum": 0.5, "warmup_steps": 2}, 12, 0.0),
-        (SGD, EXACT, 12, 0.0),
-        (ADAMW, {**EXACT, "averaged_moment": False}, 70, 0.0),  # from round 64 on messages travel during a step
-        (partial(torch.optim.Adagrad, lr=0.1), {"period": 2, "global_every": 2}, 12, 0.0),  # has state from the start
+        (SGD, {"period": 3, "outer_momentum": 0.5, "warmup_steps": 2}, 12),
+        (SGD, EXACT, 12),
+        (ADAMW, {**EXACT, "averaged_moment": False}, 70),  # from round 64 on messages travel during a step
+        (partial(torch.optim.Adagrad, lr=0.1), {"period": 2, "global_every": 2}, 12),  # has state from the start
     ],
     ids=["parameters", "differences", "common model", "Adagrad"],
 )
-def test_it_changes_no_value(ranks: RankPool, kind: Any, options: dict[str, Any], count: int, clip: float) -> None:
-    sharded, whole = (ranks.run(train, 4, (kind, {**options, "shard_state": on}, count, clip)) for on in (True, False))
+def test_it_changes_no_value(ranks: RankPool, kind: Any, options: dict[str, Any], count: int) -> None:
+    sharded, whole = (ranks.run(train, 4, (kind, {**options, "shard_state": on}, count)) for on in (True, False))
     for rank, (found, wanted) in enumerate(zip(sharded, whole, strict=True)):
         for name in ("own", "average", "met"):
             assert torch.equal(found[name], sharded[rank ^ 1][name])

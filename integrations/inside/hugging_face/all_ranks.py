@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from decent_opt.communication import Transport
 from decent_opt.rounds.worker import Rounds
 
 
@@ -11,8 +10,3 @@ def on_any_rank(rounds: Rounds, answer: bool) -> bool:
     for transport in rounds.transports:
         answer = any(transport.gather(answer))
     return answer
-
-
-def to_copies(rounds: Rounds) -> Transport | None:
-    """To the ranks of this host, if they hold copies of one replica."""
-    return rounds.copies

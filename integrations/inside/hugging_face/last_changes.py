@@ -13,7 +13,6 @@ from decent_opt.checkpoint.given import to_all
 from decent_opt.communication import Transport
 from decent_opt.gossip import average_
 from decent_opt.gossip.buckets import MIXABLE
-from decent_opt.integrations.inside.hugging_face.all_ranks import to_copies
 from decent_opt.integrations.inside.hugging_face.shown import fingerprints, values_of
 from decent_opt.rounds.worker import Rounds
 
@@ -31,7 +30,7 @@ def take_last_changes(rounds: Rounds, model: nn.Module, agreed: dict[str, int]) 
     Args:
         agreed: `fingerprints` of the model when the workers were equal.
     """
-    with nullcontext(rounds.transport) if to_copies(rounds) is None else closing(to_all(None)) as transport:
+    with nullcontext(rounds.transport) if rounds.copies is None else closing(to_all(None)) as transport:
         _make_equal(rounds, transport, model, agreed)
 
 

@@ -21,7 +21,6 @@ from decent_opt import checkpoint
 from decent_opt.checkpoint.parts import save_together
 from decent_opt.errors import ConfigError
 from decent_opt.gossip import average_
-from decent_opt.integrations.inside.hugging_face.all_ranks import to_copies
 from decent_opt.integrations.inside.hugging_face.round_metrics import RoundMetrics
 from decent_opt.optim import Decentralized
 from decent_opt.rounds.hyperparameters import ask_again
@@ -146,7 +145,7 @@ class RankParts:
             logger.warning("%s: %r from here on, as this run asks for; the saved one had %r", name, asked, loaded)
         rounds.enter_hyperparameters()
         self.metrics.load_state_dict(extra["metrics"])
-        if (host := to_copies(rounds)) is not None:  # its ranks may have been workers, each with a scale of its own
+        if (host := rounds.copies) is not None:  # its ranks may have been workers, each with a scale of its own
             extra["scaler"] = host.gather(extra["scaler"])[0]
         if self.scaler is not None and extra["scaler"]:
             self.scaler.load_state_dict(extra["scaler"])

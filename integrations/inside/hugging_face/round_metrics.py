@@ -6,7 +6,6 @@ from typing import Any
 
 import torch
 
-from decent_opt.integrations.inside.hugging_face.all_ranks import to_copies
 from decent_opt.monitoring import RoundRecord
 from decent_opt.optim import Decentralized
 from decent_opt.rounds.untraced import untraced
@@ -37,13 +36,13 @@ class RoundMetrics:
 
     def count_host(self, optimizer: Decentralized) -> None:
         """The ranks of a host take turns at the messages: have them add up their bytes after each step."""
-        if to_copies(optimizer.rounds) is not None:
+        if optimizer.rounds.copies is not None:
             optimizer.register_step_post_hook(self._add_up)
 
     @untraced
     def _add_up(self, optimizer: Any, *_: object) -> None:
         # Not after a step that only makes state, which one rank may take alone.
-        if optimizer.decent_step and (host := to_copies(optimizer.rounds)) is not None:
+        if optimizer.decent_step and (host := optimizer.rounds.copies) is not None:
             mean = torch.tensor([self.bytes_sent], dtype=torch.float64)
             host.average_([mean])
             self._of_other_ranks = round(float(mean) * host.size) - self.bytes_sent
