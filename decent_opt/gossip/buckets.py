@@ -61,10 +61,14 @@ class Bucket:
         return self.dtype, self.device, bool(self.remainders)
 
     @property
+    def is_plain(self) -> bool:
+        """Are the pieces the tensors' own memory, and float32?"""
+        return self.dtype == torch.float32 and not self.remainders and not self.scattered
+
+    @property
     def is_native(self) -> bool:
         """Can compiled code (`native.calls`) work on the pieces? Otherwise torch does the same."""
-        plain = self.dtype == torch.float32 and self.device.type == "cpu" and not self.remainders and not self.scattered
-        return plain and native.available()
+        return self.is_plain and self.device.type == "cpu" and native.available()
 
     def read(self, out: Tensor) -> None:
         """Copy the values, one piece after the other, into `out` of shape (numel,), converting to its dtype."""

@@ -34,6 +34,7 @@ from torch import Tensor
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import Bucket
 from decent_opt.native import calls as native
+from decent_opt.native import gpu, gpu_moments
 from decent_opt.native.calls import Moments
 
 AHEAD = 1.7
@@ -66,7 +67,28 @@ def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Buc
     """Pull m and move x ahead, piece by piece; one at least has moments."""
     if bucket.is_native:
         native.pull_moments_(moments, late, bucket.pieces)
-        return
+    elif bucket.is_plain and has_kernels(bucket.device):
+        gpu_moments.pull_(moments, late, bucket.pieces)
+    else:
+        _pull_in_torch_(moments, late, bucket)
+
+
+def has_kernels(device: torch.device) -> bool:
+    """Triton's. The first call compiles them, and waits for the device."""
+    return gpu.usable(device, _alike)
+
+
+def _alike(device: torch.device) -> bool:
+    (x, m, v, late), (same_x, same_m, _, _) = (gpu_moments.samples(4, device) for _ in range(2))
+    ours, theirs = (
+        [Moments(*both, 2.0, 1.5, None, 0.3, 0.8) for both in zip(ms, v, strict=True)] for ms in (m, same_m)
+    )
+    gpu_moments.pull_(ours, late, x)
+    _pull_in_torch_(theirs, late, Bucket(torch.float32, device, same_x, numel=sum(map(len, x))))
+    return torch.allclose(torch.cat(x + m), torch.cat(same_x + same_m), atol=1e-5)
+
+
+def _pull_in_torch_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Bucket) -> None:
     found = [(*one, piece) for one, piece in zip(moments, late, strict=True) if one is not None]
     m, v, rates, bounds, factors, aheads, mosts, pieces = (list(column) for column in zip(*found, strict=True))
     moves = list(torch._foreach_mul(pieces, rates))

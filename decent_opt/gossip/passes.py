@@ -115,8 +115,7 @@ class GpuPasses:
     @classmethod
     def over(cls, bucket: Bucket, compressor: Compressor, layout: Layout) -> GpuPasses | None:
         """None if torch has to do it: another compressor, dtype or device, or no Triton."""
-        plain = not bucket.remainders and not bucket.scattered
-        if not (plain and isinstance(compressor, Fused) and type(compressor).encode is Fused.encode):
+        if not (bucket.is_plain and isinstance(compressor, Fused) and type(compressor).encode is Fused.encode):
             return None
         kernels = compressor.kernels(layout, bucket.dtype, bucket.device)
         return None if kernels is None else cls(compressor, layout, kernels)

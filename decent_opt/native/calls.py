@@ -115,7 +115,7 @@ def mix_(
     Args:
         few, reach: FEW and 1 / (1 - w_kk) of `gossip.passes`.
     """
-    _check_lengths(x, pulls, copies)
+    check_lengths(x, pulls, copies)
     square = _function("mix", c_double)(
         *_vector(x), _pointers(x), _pointers(pulls), _pointers(copies), *map(c_float, (gamma, few, reach))
     )
@@ -138,7 +138,7 @@ def signs_encode(
         scales, bits: the parts of the message, which are filled.
         gain: of the scales, over the means of |x - copy|.
     """
-    _check_lengths(x, copies)
+    check_lengths(x, copies)
     norms = (c_double * 2)()
     _function("signs_encode", None)(
         *_table(stretches), *_vector(x)[1:], _pointers(x), _pointers(copies),
@@ -164,7 +164,7 @@ def signs_add_(
         few: FEW of `gossip.passes`.
         moments: with copies, those of each piece, which the sum pulls.
     """
-    _check_lengths(total, *([] if copies is None else [copies]))
+    check_lengths(total, *([] if copies is None else [copies]))
     square = _function("signs_add", c_double)(
         *_table(stretches), *_vector(total)[1:], _pointers(total), c_int64(len(messages)),
         _pointers([scales for scales, _ in messages]), _pointers([bits for _, bits in messages]), _floats(weights),
@@ -177,14 +177,14 @@ def signs_add_(
 
 def pull_moments_(moments: Sequence[Moments | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
     """What `signs_add_` does after it has added the sum to x, with a sum that is stored."""
-    _check_lengths(x, pulls)
+    check_lengths(x, pulls)
     _function("pull_moments", None)(*_vector(x), _pointers(x), _pointers(pulls), _moments(moments, pulls))
     torch.autograd.graph.increment_version(x)
 
 
 def add_squares_(v: Sequence[Tensor], m: Sequence[Tensor], g: Sequence[Tensor], weights: Sequence[float]) -> None:
     """`rounds.mean_square.prepare_` on dense tensors of one memory order."""
-    _check_lengths(v, m, g)
+    check_lengths(v, m, g)
     _function("add_squares", None)(*_vector(v), _pointers(v), _pointers(m), _pointers(g), *map(c_float, weights))
 
 
@@ -196,7 +196,8 @@ def _function(name: str, returns: type[ctypes._SimpleCData[Any]] | None) -> Call
     return function
 
 
-def _check_lengths(x: Sequence[Tensor], *others: Sequence[Tensor]) -> None:
+def check_lengths(x: Sequence[Tensor], *others: Sequence[Tensor]) -> None:
+    """Raise unless all vectors are cut as x is: compiled code would go on behind the end of a short piece."""
     lengths = [piece.numel() for piece in x]
     for other in others:
         if (found := [piece.numel() for piece in other]) != lengths:
@@ -207,7 +208,7 @@ def _moments(moments: Sequence[Moments | None], pieces: Sequence[Tensor]) -> cty
     found = (_Moments * len(pieces))()
     for place, (one, piece) in enumerate(zip(moments, pieces, strict=True)):
         if one is not None:
-            _check_lengths([piece], [one.m], [one.v])
+            check_lengths([piece], [one.m], [one.v])
             found[place] = _Moments(*_pointers([one.m, one.v]), one.rate, one.bound, one.ahead, one.most)
     return found
 

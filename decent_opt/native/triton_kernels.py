@@ -1,7 +1,7 @@
 """What a round does to every element on a GPU: a launch for a whole bucket, whatever its number of tensors.
 
-`gpu.py` decides whether they are used, and `compression/fused.py` calls them; the same steps in torch beside it are the
-reference. Vectors are float32 and lie in pieces:
+`gpu.py` decides whether they are used. `compression/fused.py` and `gpu_moments.py` call them; the same steps in torch
+are the reference. Vectors are float32 and lie in pieces:
 
     cuts        where each piece ends, in elements of the bucket; then the pieces that hold elements 0, SPAN, 2 SPAN ...
     x, ...      for each piece the address that element 0 of the bucket would have if all lay as this piece does
@@ -163,3 +163,84 @@ def uniform(seed: tl.tensor, counters: tl.tensor, out: tl.tensor, BLOCK: tl.cons
     tl.store(place + 1, (b.to(tl.uint32, bitcast=True) >> 8).to(tl.float32) * 2**-24, inside)
     tl.store(place + 2, (c.to(tl.uint32, bitcast=True) >> 8).to(tl.float32) * 2**-24, inside)
     tl.store(place + 3, (d.to(tl.uint32, bitcast=True) >> 8).to(tl.float32) * 2**-24, inside)
+
+
+# Adam's moments. Here a vector is the addresses of its pieces, and a program works on a stretch of one of them.
+
+
+@triton.jit
+def stretch_of(stretches: tl.tensor) -> tuple[tl.tensor, tl.tensor, tl.tensor]:
+    """This program's piece, and its first element and end in it."""
+    row = stretches + 3 * tl.program_id(0)
+    return tl.load(row), tl.load(row + 1), tl.load(row + 2)
+
+
+@triton.jit
+def products(stretches: tl.tensor, g: tl.tensor, m: tl.tensor, sums: tl.tensor, BLOCK: tl.constexpr) -> None:
+    """<g, m>, ||g||^2 and ||m||^2 of each stretch."""
+    piece, begin, end = stretch_of(stretches)
+    both = tl.zeros((BLOCK,), tl.float32)
+    of_g, of_m = tl.zeros_like(both), tl.zeros_like(both)
+    for first in range(begin, end, BLOCK):
+        element = first + tl.arange(0, BLOCK)
+        gradient = tl.load(place_of(g, piece, element), element < end, 0.0)
+        moment = tl.load(place_of(m, piece, element), element < end, 0.0)
+        both += gradient * moment
+        of_g += gradient * gradient
+        of_m += moment * moment
+    row = sums + 3 * tl.program_id(0)
+    tl.store(row, tl.sum(both, 0))
+    tl.store(row + 1, tl.sum(of_g, 0))
+    tl.store(row + 2, tl.sum(of_m, 0))
+
+
+@triton.jit
+def totals(firsts: tl.tensor, partial: tl.tensor, sums: tl.tensor, BLOCK: tl.constexpr) -> None:
+    """The three sums of a piece, from those of its stretches. Programs: pieces."""
+    begin, end = tl.load(firsts + tl.program_id(0)), tl.load(firsts + tl.program_id(0) + 1)
+    for column in range(3):
+        total = tl.zeros((BLOCK,), tl.float32)
+        for first in range(begin, end, BLOCK):
+            row = first + tl.arange(0, BLOCK)
+            total += tl.load(partial + 3 * row + column, row < end, 0.0)
+        tl.store(sums + 3 * tl.program_id(0) + column, tl.sum(total, 0))
+
+
+@triton.jit
+def add_squares(
+    stretches: tl.tensor, v: tl.tensor, m: tl.tensor, g: tl.tensor,
+    of_v: tl.tensor, of_m: tl.tensor, of_g: tl.tensor, least: tl.tensor, skipped: tl.tensor | None, BLOCK: tl.constexpr,
+) -> None:  # fmt: skip
+    """v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0)"""
+    piece, begin, end = stretch_of(stretches)
+    if skipped is not None:
+        end = tl.where(tl.load(skipped) != 0, begin, end)
+    weight = tl.load(of_g + piece)
+    for first in range(begin, end, BLOCK):
+        element = first + tl.arange(0, BLOCK)
+        inside, place = element < end, place_of(v, piece, element)
+        gradient = tl.load(place_of(g, piece, element), inside, 0.0)
+        moment = tl.load(place_of(m, piece, element), inside, 0.0)
+        change = tl.minimum(weight * gradient * gradient + least, 0.0) + of_m * moment * moment
+        tl.store(place, of_v * tl.load(place, inside, 0.0) + change, inside)
+
+
+@triton.jit
+def pull(
+    stretches: tl.tensor, x: tl.tensor, m: tl.tensor, v: tl.tensor, z: tl.tensor,
+    rate: tl.tensor, bound: tl.tensor, factor: tl.tensor | None, ahead: tl.tensor, most: tl.tensor, BLOCK: tl.constexpr,
+) -> None:  # fmt: skip
+    """What `Moments` in calls.py says; x stays where it is 0."""
+    piece, begin, end = stretch_of(stretches)
+    if factor is not None:
+        inverse = tl.load(factor)
+        rate, ahead = rate * inverse, ahead / tl.where(inverse == 0, 1.0, inverse)
+    for first in range(begin, end, BLOCK):
+        element = first + tl.arange(0, BLOCK)
+        inside, of_x, of_m = element < end, place_of(x, piece, element), place_of(m, piece, element)
+        move = tl.minimum(tl.maximum(rate * tl.load(place_of(z, piece, element), inside, 0.0), -bound), bound)
+        root = tl.sqrt(tl.abs(tl.load(place_of(v, piece, element), inside, 0.0)))
+        moment, value = tl.load(of_m, inside, 0.0), tl.load(of_x, inside, 0.0)
+        limit = tl.maximum(tl.abs(moment), most * root)
+        tl.store(of_m, tl.minimum(tl.maximum(moment - root * move, -limit), limit), inside)
+        tl.store(of_x, value + ahead * move, inside & (value != 0))

@@ -30,6 +30,7 @@ from decent_opt.gossip.buckets import flatten
 from decent_opt.rounds.first_moment import is_like, pulled_groups
 from decent_opt.rounds.hyperparameters import STEP
 from decent_opt.rounds.own_state import NORM
+from decent_opt.rounds.products import products
 from decent_opt.rounds.untraced import untraced
 from decent_opt.rounds.worker import Rounds
 
@@ -122,15 +123,13 @@ def _share_of_noise(rounds: Rounds, parameters: list[Tensor], pulled: dict[int, 
         else:
             others.append(gradient.to_local() if hasattr(gradient, "to_local") else gradient)
 
-    def stacked(numbers: Iterable[Tensor]) -> Tensor:
-        return torch.stack([number.to(device) for number in numbers]).float()
-
     noise = torch.zeros((), device=device)
-    squares = stacked(torch._foreach_norm([*gradients, *others] or [noise])).square()
+    norms = [torch.stack([norm.to(device) for norm in torch._foreach_norm(others or [noise])])]
     if gradients:
-        along = stacked(map(torch.dot, gradients, moments)) / stacked(torch._foreach_norm(moments))
-        noise = (squares[: len(gradients)] - along.square()).nan_to_num(nan=0.0).clamp(min=0).sum()
-    sums = torch.stack([noise, squares.sum()])
+        dots, of_g, of_m = products(gradients, moments, device)
+        noise = (of_g.square() - (dots / of_m).square()).nan_to_num(nan=0.0).clamp(min=0).sum()
+        norms.append(of_g)
+    sums = torch.stack([noise.float(), torch.cat([some.float() for some in norms]).square().sum()])
     if rounds.shards is not None:
         rounds.shards.average_([sums])
     return (sums[0] / sums[1]).nan_to_num(nan=0.0).clamp(max=1)

@@ -23,14 +23,15 @@ v is changed before Adam's own step, by so much that this step ends at the estim
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from decent_opt.gossip.buckets import flatten
 from decent_opt.native import calls as native
+from decent_opt.native import gpu, gpu_moments
+from decent_opt.rounds import products
 from decent_opt.rounds.second_moment import add_unless_
 
 RAMP, LONG_RAMP = 8, 24  # steps
@@ -87,34 +88,57 @@ def prepare_(
     Args:
         sign: -1 if Adam maximises, so that m is a mean of -g.
     """
-    plain = v[0].device.type == "cpu" and all(map(_are_plain, zip(v, m, g, strict=True)))
-    if plain and found_inf is None and native.available():
+    device = v[0].device
+    plain = all(products.are_plain(tensors, device) for tensors in zip(v, m, g, strict=True))
+    skipped = None if found_inf is None else (found_inf.to(device, non_blocking=True).reshape(()) != 0).float()
+    if plain and device.type == "cpu" and skipped is None and native.available():
         native.add_squares_(v, m, g, (*weights, SWING, CHANCE, sign))
         return
+    of_g = weights.of_g + weights.of_swing * _swings(g, m, sign).clamp(0, weights.most)
+    # Near 0 rounding errors are not relative, so a little less is taken away.
+    least = 4 * torch.finfo(v[0].dtype).eps * torch.finfo(v[0].dtype).tiny + _LEAST
+    add_squares_ = gpu_moments.add_squares_ if plain and has_kernels(device) else _add_squares_
+    add_squares_(v, m, g, weights.of_v, weights.of_m, of_g, least, skipped)
+
+
+def has_kernels(device: torch.device) -> bool:
+    """Triton's. The first call compiles them, and waits for the device."""
+    return products.has_kernels(device) and gpu.usable(device, _alike)
+
+
+def _add_squares_(
+    v: list[Tensor], m: list[Tensor], g: list[Tensor], of_v: float, of_m: float, of_g: Tensor, least: float,
+    skipped: Tensor | None,
+) -> None:  # fmt: skip
+    """v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless `skipped`, (), is 1. of_g: (tensors,)."""
     for some in _batches(v):
-        of_g = weights.of_g + weights.of_swing * _swings(g[some], m[some], sign).clamp(0, weights.most)
-        change = list(torch._foreach_mul(g[some], of_g.unbind()))
+        change = list(torch._foreach_mul(g[some], of_g[some].unbind()))
         torch._foreach_mul_(change, g[some])
-        # Near 0 rounding errors are not relative, so a little less is taken away.
-        torch._foreach_add_(change, 4 * torch.finfo(v[0].dtype).eps * torch.finfo(v[0].dtype).tiny + _LEAST)
+        torch._foreach_add_(change, least)
         torch._foreach_clamp_max_(change, 0.0)
-        torch._foreach_addcmul_(change, m[some], m[some], value=weights.of_m)
-        if weights.of_v != 1:
-            torch._foreach_add_(change, v[some], alpha=weights.of_v - 1)
-        if found_inf is None:
+        torch._foreach_addcmul_(change, m[some], m[some], value=of_m)
+        if of_v != 1:
+            torch._foreach_add_(change, v[some], alpha=of_v - 1)
+        if skipped is None:
             torch._foreach_add_(v[some], change)
         else:
-            add_unless_(v[some], change, (found_inf.to(v[0].device, non_blocking=True).reshape(()) != 0).float())
+            add_unless_(v[some], change, skipped)
 
 
 def _swings(g: list[Tensor], m: list[Tensor], sign: int) -> Tensor:
     """(tensors,), not yet between their bounds."""
-    dots = [torch.dot(one.flatten().to(other.dtype), other.flatten()) for one, other in zip(g, m, strict=True)]
-    of_g, of_m = (torch.stack(torch._foreach_norm(tensors)) for tensors in (g, m))
-    wide = torch.promote_types(m[0].dtype, torch.float32)
-    squares = (sign * torch.stack(dots).to(wide) / of_g / of_m).nan_to_num(nan=0.0).clamp(-1, 0).square()
-    torch._foreach_sub_(squares.unbind(), [CHANCE / max(1, one.numel()) for one in g])
-    return SWING * squares
+    dots, of_g, of_m = products.products(g, m, m[0].device)
+    squares = (sign * dots / of_g / of_m).nan_to_num(nan=0.0).clamp(-1, 0).square()
+    return SWING * (squares - gpu.table(tuple(CHANCE / max(1, one.numel()) for one in g), dots.dtype, dots.device))
+
+
+def _alike(device: torch.device) -> bool:
+    found = []
+    for add_squares_ in (gpu_moments.add_squares_, _add_squares_):
+        v, m, g = gpu_moments.samples(3, device)
+        add_squares_(v, m, g, 0.9, 0.3, torch.linspace(-0.5, 0.1, len(v)).to(device), 0.01, None)
+        found.append(torch.cat(v))
+    return torch.allclose(found[0], found[1], atol=1e-5)
 
 
 def _batches(tensors: list[Tensor]) -> Iterator[slice]:
@@ -124,10 +148,3 @@ def _batches(tensors: list[Tensor]) -> Iterator[slice]:
         if numel >= _AT_ONCE or end == len(tensors):
             yield slice(first, end)
             first, numel = end, 0
-
-
-def _are_plain(tensors: Sequence[Tensor]) -> bool:
-    """Can compiled code work on v, m and g of a parameter?"""
-    v, m, g = tensors
-    alike = v.dtype == m.dtype == g.dtype == torch.float32 and v.stride() == m.stride() == g.stride()
-    return alike and (g.is_contiguous() or not flatten(g)[1])

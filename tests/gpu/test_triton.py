@@ -169,12 +169,15 @@ from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
 from decent_opt.native import triton_kernels as kernels
 
-LISTS = "segments cuts x copies pulls total messages"
-NUMBERS = "noise scales norms units squares out"
-TYPES = {"codes": "*u8", "seed": "i64", "gamma": "fp32", "slope": "fp32", "unit": "fp32"}
+LISTS = "segments cuts x copies pulls total messages stretches firsts g m v z"
+NUMBERS = "noise scales norms units squares out sums partial of_g skipped factor"
+SCALARS = "gamma slope unit of_v of_m least rate bound ahead most"
+TYPES = {"codes": "*u8", "seed": "i64", **dict.fromkeys(SCALARS.split(), "fp32")}
 TYPES |= dict.fromkeys(LISTS.split(), "*i64") | dict.fromkeys(NUMBERS.split(), "*fp32")
-for architecture, levels, planes, absent in ((80, 127, 1, ()), (90, 0, 8, ("copies", "pulls", "noise"))):
-    for kernel in (kernels.measure, kernels.encode, kernels.add, kernels.uniform):
+OPTIONAL = "copies pulls noise skipped factor".split()
+for architecture, levels, planes, absent in ((80, 127, 1, ()), (90, 0, 8, OPTIONAL)):
+    for name in "measure encode add uniform products totals add_squares pull".split():
+        kernel = getattr(kernels, name)
         constants = {"LEVELS": levels, "PLANES": planes, "BLOCK": 1024, **dict.fromkeys(absent)}
         constants = {name: value for name, value in constants.items() if name in kernel.arg_names}
         types = {name: "constexpr" if name in constants else TYPES.get(name, "i32") for name in kernel.arg_names}

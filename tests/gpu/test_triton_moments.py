@@ -1,0 +1,108 @@
+"""Triton's kernels for Adam's moments against the same steps in torch: on a GPU, or else in Triton's interpreter."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from unittest import mock
+
+import pytest
+import torch
+
+from decent_opt.compression import Sign
+from decent_opt.gossip import momentum_pull
+from decent_opt.gossip.buckets import Bucket
+from decent_opt.native import calls, gpu, gpu_moments
+from decent_opt.native.calls import Moments
+from decent_opt.rounds import clipping, common, mean_square, products
+from decent_opt.testing import run_ranks
+from tests.gpu import test_first_moments as on_fake_device
+from tests.gpu.fake import fake_triton
+from tests.gpu.test_fake import path as path
+
+pytest.importorskip("triton", reason="there is none for this machine")
+pytestmark = pytest.mark.filterwarnings("ignore:(divide by zero|invalid value|overflow) encountered")  # numpy's
+DEVICE = torch.device("cuda", 0) if torch.cuda.is_available() else torch.device("cpu")
+SHAPES = [(3,), (0,), (2 * gpu_moments.STRETCH + 5,), (), (35, 129), (gpu_moments.STRETCH,)]
+
+
+def drawn(seed):
+    generator = torch.Generator().manual_seed(seed)
+    found = [torch.randn(shape, generator=generator).to(DEVICE) for shape in SHAPES]
+    return [tensor.t() if tensor.dim() == 2 else tensor for tensor in found]
+
+
+def both_ways(run):
+    """What `run` returns with the kernels, and in torch."""
+    found = []
+    for usable in (True, False):
+        with mock.patch.object(gpu, "usable", return_value=usable), mock.patch.object(calls, "library") as library:
+            library.return_value = None  # C would come first
+            found.append(run())
+    return found
+
+
+def test_products() -> None:
+    with mock.patch.object(gpu, "BLOCK", 2):  # so that `totals` has more stretches than it takes at a time
+        gpu_moments._stretches.cache_clear()
+        with mock.patch.object(gpu_moments, "STRETCH", 4):
+            short = gpu_moments.products([torch.arange(19.0, device=DEVICE)], [torch.ones(19, device=DEVICE)])
+        gpu_moments._stretches.cache_clear()
+    assert short.tolist() == [[171, 2109, 19]]
+    ours, theirs = both_ways(lambda: products.products(drawn(0), drawn(1), DEVICE))
+    torch.testing.assert_close(ours, theirs, rtol=1e-5, atol=1e-3)  # sums of 16 thousand, in another order
+
+
+@pytest.mark.parametrize("found_inf", [None, 0.0, 2.0])
+def test_second_moments(found_inf) -> None:
+    def run():
+        v, m, g = [tensor.abs_() for tensor in drawn(0)], drawn(1), drawn(2)
+        g[2].sub_(m[2], alpha=0.3)  # it swings
+        g[4].mul_(math.inf if found_inf else 1)
+        flag = None if found_inf is None else torch.tensor([found_inf], device=DEVICE)
+        mean_square.prepare_(v, m, g, mean_square.weights(8, 5, (0.9, 0.9), 0.4, torch.float32), flag)
+        return v
+
+    ours, theirs = both_ways(run)
+    torch.testing.assert_close(ours, theirs)
+    assert torch.equal(ours[2], drawn(0)[2].abs()) == bool(found_inf)
+
+
+@pytest.mark.parametrize("factor", [None, 0.0, 4.0])
+def test_first_moments(factor) -> None:
+    def run():
+        x, m, v, late = ([tensor.flatten() for tensor in drawn(seed)] for seed in range(4))
+        x[2][::3] = 0
+        there = None if factor is None else torch.tensor(factor, device=DEVICE)
+        moments = [Moments(m[i], v[i], 1.0 + i % 2, 1.5, there, 0.3, 0.8) if i else None for i in range(len(x))]
+        momentum_pull.pull_(moments, late, Bucket(torch.float32, DEVICE, x, numel=sum(map(len, x))))
+        return x, m
+
+    ours, theirs = both_ways(run)
+    torch.testing.assert_close(ours, theirs)
+    assert not ours[0][2][::3].any() and torch.equal(ours[1][2], drawn(1)[2]) == (factor == 0)
+
+
+@pytest.mark.parametrize(
+    ("module", "kernel"), [(products, "products"), (mean_square, "add_squares_"), (momentum_pull, "pull_")]
+)
+def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
+    assert module._alike(DEVICE)
+    with mock.patch.object(gpu_moments, kernel, return_value=torch.zeros((), device=DEVICE)):
+        assert not module._alike(DEVICE)
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="there is a real one")
+@pytest.mark.parametrize("path", ["host"], indirect=True)
+def test_training_uses_them_and_the_host_does_not_wait(path, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(common, "WAITING_ROUNDS", on_fake_device.WAITING_ROUNDS)
+    monkeypatch.setattr(clipping, "FIRST_STEPS", on_fake_device.FIRST_STEPS)
+    monkeypatch.setattr(Sign, "kernels", lambda *_: None)  # the interpreter would take minutes for them
+    expected = run_ranks(on_fake_device.train, 2, "loopback", ("cpu", 0.4))
+    with fake_triton(), mock.patch.object(gpu_moments, "_launch", wraps=gpu_moments._launch) as launch:
+        found = run_ranks(on_fake_device.train, 2, "loopback", ("cuda", 0.4, True), timeout=100)
+    launches = Counter(call.args[0] for call in launch.call_args_list)
+    assert not caplog.records and min(launches[name] for name in ("products", "add_squares", "pull")) >= 16
+    for (*values, stops), (*same, _) in zip(found, expected, strict=True):
+        assert not stops
+        torch.testing.assert_close(values, same, rtol=0, atol=1e-4)
