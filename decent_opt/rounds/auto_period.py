@@ -5,7 +5,9 @@
     s  seconds of a step with exchanges, by `theory.time.with_rounds`, as in `decent-opt plan`
     p  the smallest with  s - t <= share s;  a p-th of the model is exchanged at every step
 
-With Adam and no other option the rule is chosen, too: the default, or for long periods `slow_exchange`.
+With Adam and no other option the rule is chosen, too: the default, or for long periods `slow_exchange`. And where the
+share pays for all of a round, rounds about a common model wait for their messages: with many workers a mean that is a
+step late costs more loss than signs do.
 
 In a few rounds, ever more rarely, the workers measure: they wait for their messages at once, which changes no value,
 and take the numbers of the slowest one. If the planner would take another method on such a link, rank 0 logs it.
@@ -31,7 +33,7 @@ from decent_opt.gossip import HostGossip
 from decent_opt.gossip.common import CommonGossip
 from decent_opt.rounds.claims import ask_everyone
 from decent_opt.rounds.common import CommonRunner
-from decent_opt.rounds.hyperparameters import ROUND, RULE, STEP, write
+from decent_opt.rounds.hyperparameters import ROUND, RULE, STEP, WAITS, write
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.second_moment import is_adam
 from decent_opt.rounds.start import SPARSE, is_for_slow_links, leaves_moments_open, rule_of_new_run
@@ -113,9 +115,11 @@ class AutoPeriod:
             codec = min(codec, self._codec / runner.parts)
             if max(lengths) < 1.1:
                 self._codec = runner.parts * codec
-            self._advise(runner, step, runner.parts * codec, runner.parts * way, inside, max(lengths))
+            all_codec, all_way = runner.parts * codec, runner.parts * way
+            self._advise(runner, step, all_codec, all_way, inside, max(lengths))
             # Bytes have what latency leaves of a step. If that is little, smaller parts would save little time.
             self._choose(runner, step, codec, way * step / max(step - latency, latency))
+            self._choose_order(runner, step, all_codec, latency + all_way)
         self._measured = True
 
     def _seconds(self, runner: RoundRunner, step_ended: float, part: int) -> tuple[float, ...] | None:
@@ -155,6 +159,21 @@ class AutoPeriod:
                 'period="auto": after step %d workers exchange %s of the model at every step%s',
                 *(runner.group[STEP], "all" if period == 1 else f"1/{period}", how),
             )
+
+    def _choose_order(self, runner: RoundRunner, step: float, codec: float, way: float) -> None:
+        """Write into `param_groups` whether rounds wait; the seconds are those of all of the model."""
+        asked, waited = self._asked, WAITS in runner.group
+        may = isinstance(runner, CommonRunner) and asked is not None and "order" not in asked.model_fields_set
+        seconds = with_rounds(step, way, codec, 1, hides=False)
+        waits = may and runner.parts == 1 and step / seconds >= 1 - self._share * (1 if waited else WORTH)
+        for group in runner.optimizer.param_groups:
+            if waits:
+                group[WAITS] = True
+            else:
+                group.pop(WAITS, None)
+        if waits != waited and in_world(runner.transport, runner.transport.rank) == 0:
+            how = "wait for their messages, which take little time" if waits else "train on while messages travel"
+            logger.info('period="auto": after step %d workers %s', runner.group[STEP], how)
 
     def _rule_for(self, runner: RoundRunner, step: float, codec: float, way: float) -> tuple[str | None, float]:
         """The rule for this link, and its bytes over those of the present one; arguments as `period`."""

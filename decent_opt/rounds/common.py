@@ -10,17 +10,18 @@ from torch import Tensor
 
 from decent_opt.communication import Transport
 from decent_opt.compression import Sign
-from decent_opt.gossip import common_moment
+from decent_opt.gossip import common_moment, momentum_pull
 from decent_opt.gossip.bucket_state import BucketState, cut_alike
 from decent_opt.gossip.buckets import Turn
 from decent_opt.gossip.common import CommonGossip
 from decent_opt.monitoring import Monitor
+from decent_opt.rounds import mean_square
 from decent_opt.rounds.checksums import Checksums
 from decent_opt.rounds.common_moment import CommonMoment, can_have_common_moments
 from decent_opt.rounds.compressed import CompressedRunner
 from decent_opt.rounds.compressed_setup import ModelBuckets
 from decent_opt.rounds.first_moment import FirstMoment
-from decent_opt.rounds.hyperparameters import ROUND, STEP, period_now
+from decent_opt.rounds.hyperparameters import ROUND, STEP, WAITS, period_now
 from decent_opt.rounds.own_state import COPY, IDLE, MOMENTS, OWED, PLACES, PULL, VELOCITIES, like
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.runner import RoundRunner
@@ -50,6 +51,9 @@ class CommonRunner(CompressedRunner):
         self.own.keeps_pulls, self._shards = False, setup.shards
         if self.config.averaged_moment and can_have_common_moments(self.replica):
             self.second_moments = CommonMoment(self.replica, self.config.momentum_pull)
+            if self.transport.size > 1:  # Triton compiles now, and not while the others wait for a message
+                mean_square.has_kernels(replica.device)
+                momentum_pull.has_kernels(replica.device)
         self._set_owners(self.gossip)
 
     def store_corrections(self) -> None:
@@ -96,9 +100,7 @@ class CommonRunner(CompressedRunner):
         if round < 0 or self._begins_anew(self.replica.trainable()):
             return
         self._restore_owned()
-        if self.config.order == "paper":
-            self._find_late(round)
-            self.gossip.mix_parameters(self._buckets.of(self.turn_of(round)))
+        self._add_late(round)
         self._add_residuals()
 
     @torch.no_grad()
@@ -157,7 +159,9 @@ class CommonRunner(CompressedRunner):
                 self._add_residuals(1 / self.config.outer_rate)
                 self.gossip.owners.residuals.clear()
             self._use_received_moments(round - 1, since=max(1, period_now(self.group) // self.parts))
-            if not self._waits(round):
+            if self._waits(round):  # the last round may not have
+                self._add_late(round - 1)
+            else:
                 self._find_late(round - 1)
         for entries in self._entries():
             entries.pop(PULL, None)
@@ -168,7 +172,15 @@ class CommonRunner(CompressedRunner):
             self._use_received_moments(round)
 
     def _waits(self, round: int) -> bool:
-        return round < WAITING_ROUNDS or super()._waits(round)
+        chosen = isinstance(self.config.period, str) and WAITS in self.group
+        return round < WAITING_ROUNDS or chosen or super()._waits(round)
+
+    def _add_late(self, round: int) -> None:
+        """x_k <- x_k + late_k of this round, if any is left. To add 0 would split 16-bit values anew."""
+        saved = (entries[PULL] for entries in self._entries() if PULL in entries)
+        if self.gossip.late or any(map(torch.any, saved)):
+            self._find_late(round)
+            self.gossip.mix_parameters(self._buckets.of(self.turn_of(round)))
 
     def _store_late(self) -> None:
         """Move late_k of the last round to the state, where the next one finds it."""

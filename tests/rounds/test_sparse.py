@@ -12,7 +12,7 @@ from torch import nn
 
 from decent_opt import ConfigError, DecentConfig, Decentralized
 from decent_opt.config.default_exchange import SPARSE_EXCHANGE, slow_exchange
-from decent_opt.rounds import auto_period, runner
+from decent_opt.rounds import auto_period, common, runner
 from decent_opt.rounds.own_state import COPY
 from decent_opt.testing import run_ranks
 
@@ -67,6 +67,79 @@ def make(x=None, **options):
 def test_auto_takes_the_most_exact_scheme_that_hides(signs, options, taken):
     found = run_ranks(lambda r: steps(r, make(period="auto", **options)[1], range(18), signs), WORKERS, "loopback")
     assert found == [taken] * WORKERS
+
+
+def waits(rank, optimizer, which, signs, latency=0.0):
+    steps(rank, optimizer, which, signs, latency=latency)
+    return optimizer.rounds.runner.gossip.in_flight is None
+
+
+@pytest.mark.parametrize(
+    ("signs", "latency", "options", "expected"),
+    [
+        (0.03, 0.0, {}, True),
+        (0.06, 0.0, {}, False),
+        (0.01, 0.05, {}, False),
+        (0.1, 0.0, {"period": "auto:share=0.2"}, True),
+        (0.0, 0.0, {"order": "paper"}, False),
+        (0.0, 0.0, {"period": 1, "algorithm": "cpd", "topology": "common"}, False),
+    ],
+)
+@pytest.mark.usefixtures("link")
+def test_auto_waits_for_messages_where_the_share_pays_for_it(signs, latency, options, expected, monkeypatch):
+    monkeypatch.setattr(common, "WAITING_ROUNDS", 0)
+    options = {"period": "auto", **options}
+    found = run_ranks(lambda r: waits(r, make(**options)[1], range(10), signs, latency), WORKERS, "loopback")
+    assert found == [expected] * WORKERS
+
+
+def waiting_and_not(rank, saved):
+    x, optimizer = make(period="auto")
+    found = []
+    for which, signs in ((range(2), 0.5), (range(2, 7), 0.01), (range(7, 10), 0.5), (range(10, 18), 0.01)):
+        for step in which:
+            if step == saved:
+                state, values, (x, optimizer) = copy.deepcopy(optimizer.state_dict()), x.detach(), make(period="auto")
+                optimizer.load_state_dict(state)
+                x.detach().copy_(values)
+            found.append(waits(rank, optimizer, [step], signs))
+    return found, x.detach()
+
+
+@pytest.mark.usefixtures("link")
+def test_it_waits_as_long_as_the_link_is_fast_also_after_loading(monkeypatch):
+    monkeypatch.setattr(common, "WAITING_ROUNDS", 0)
+    (found, x), *_ = run_ranks(waiting_and_not, WORKERS, "loopback", (None,))
+    assert [found[step] for step in (2, 4, 6, 9, 14, 17)] == [False, True, True, False, False, True]
+    (again, y), *_ = run_ranks(waiting_and_not, WORKERS, "loopback", (16,))  # a message is late, and the next waits
+    assert again[17] and torch.equal(x, y)
+
+
+def with_another_order(rank):
+    """Two steps that hide their messages, then one that waits, and does not move."""
+    x = nn.Parameter(torch.zeros(3000, dtype=torch.float64))
+    options = {"algorithm": "cpd", "topology": "common", "period": 1}
+    optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **options)
+    x.grad = gradient = torch.randn(3000, dtype=x.dtype, generator=torch.Generator().manual_seed(rank))
+    optimizer.step()
+    optimizer.step()
+    state, y = copy.deepcopy(optimizer.state_dict()), nn.Parameter(torch.zeros_like(x))
+    again = Decentralized(torch.optim.SGD([y], lr=1.0), order="fresh", **options)
+    again.load_state_dict(state)
+    y.detach().copy_(x.detach())
+    with again.averaged():
+        before = y.detach().clone()
+    y.grad = torch.zeros_like(y)
+    again.step()
+    again.consensus_()
+    return gradient, before, y.detach()
+
+
+def test_what_is_late_is_not_lost_when_a_run_goes_on_with_rounds_that_wait(monkeypatch):
+    monkeypatch.setattr(common, "WAITING_ROUNDS", 0)
+    gradients, *means = map(torch.stack, zip(*run_ranks(with_another_order, WORKERS, "loopback"), strict=True))
+    for mean in means:
+        torch.testing.assert_close(mean[0], -2 * gradients.mean(dim=0))
 
 
 @pytest.mark.usefixtures("link")
@@ -209,8 +282,8 @@ def moved(rank, rate):
         x.grad = torch.zeros_like(x)
     assert optimizer.param_groups[0]["period"] == 1
     optimizer.rounds.runner.leave_buckets()
-    common = optimizer.state[x][COPY]
-    return first, common + rate * (x.detach() - common)
+    agreed = optimizer.state[x][COPY]
+    return first, agreed + rate * (x.detach() - agreed)
 
 
 @pytest.mark.parametrize("rate", [1.0, 1.75])
