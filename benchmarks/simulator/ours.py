@@ -17,12 +17,14 @@ from decent_opt.config.default_exchange import (
     DEFAULT_EXCHANGE,
     DEFAULT_EXCHANGE_WITH_ADAM,
     SPARSE_EXCHANGE,
+    WAITING_ROUNDS,
     slow_exchange,
+    waiting_rounds,
 )
 from decent_opt.gossip.common_moment import span
 from decent_opt.gossip.momentum_pull import AHEAD, BOUND, longest
 from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
-from decent_opt.rounds.common import MOMENTUM_RAMP, MOST_GAIN, WAITING_ROUNDS
+from decent_opt.rounds.common import MOMENTUM_RAMP, MOST_GAIN
 from decent_opt.rounds.first_moment import MOST
 from decent_opt.rounds.mean_square import prepare_, weights
 from decent_opt.topology import make_topology
@@ -53,7 +55,7 @@ class Neighbours(Workers):
 class Sparse(Workers):
     """A common model and argmax; a part of the model at each step, all of it in `period` steps."""
 
-    gain, momentum, order = 1.0, 0.0, "paper"
+    gain, momentum, order, waiting = 1.0, 0.0, "paper", WAITING_ROUNDS
 
     def __init__(self, *args: Any, period: int = 1, outer_rate: float = SPARSE_EXCHANGE["outer_rate"]) -> None:
         super().__init__(*args)
@@ -80,7 +82,7 @@ class Sparse(Workers):
 
     @property
     def waits(self) -> bool:
-        return self.order == "fresh" or self.t <= WAITING_ROUNDS
+        return self.order == "fresh" or self.t <= self.waiting
 
     def compressed(self, D: Tensor) -> tuple[Tensor, float]:
         """Q of each row, and the bits of one message."""
@@ -114,9 +116,9 @@ class Slow(Signs):
     """With the owners' momentum: what `period="auto"` takes on slow links."""
 
     def __init__(self, *args: Any, period: int = 8, momentum: float | None = None, order: str = "paper") -> None:
-        super().__init__(*args, period=period, outer_rate=1.0)
-        self.order = order
+        super().__init__(*args, period=period)
         rule = slow_exchange(self.n, period)
+        self.order, self.outer_rate = order, rule.get("outer_rate", 1.0)
         self.gain = make_compressor(rule["compressor"]).gain
         self.momentum = rule["owner_momentum"] if momentum is None else momentum
 
@@ -126,9 +128,9 @@ class Common(Signs):
 
     gain = MOST_GAIN
 
-    def __init__(self, *args: Any, period: int = 1, order: str = "paper") -> None:
+    def __init__(self, *args: Any, period: int = 1, order: str = "paper", waiting: int | None = None) -> None:
         super().__init__(*args, period=period, outer_rate=1.0)
-        self.order = order
+        self.order, self.waiting = order, waiting_rounds(self.n, pulled=True) if waiting is None else waiting
         self.heard: list[tuple[Tensor, Tensor]] = []
         self.of_adam = [self.optimizer == "adamw" or i not in HIDDEN for i in range(len(SIZES))]
         pulls = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] * torch.tensor(self.of_adam)

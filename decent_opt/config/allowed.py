@@ -14,6 +14,7 @@ ALLOWED = {
     "momentum_sync": '"local" or "average"',
     "averaged_moment": "True or False",
     "momentum_pull": "a number from 0 to 0.6",
+    "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
     "algorithm": '"pd" or "cpd"',
     "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor, and algorithm="cpd"',
     "order": '"paper" or "fresh"',

@@ -47,16 +47,40 @@ SPARSE_EXCHANGE: Mapping[str, Any] = {
 From an outer rate of 2 on, weights that are set by hand after each step would swing for good."""
 
 
+WAITING_ROUNDS, MOST_WAITING_ROUNDS = 64, 256
+
+
+def waiting_rounds(workers: int, pulled: bool) -> int:
+    """How many first rounds about a common model wait for their messages, unless the option says it.
+
+    Adam's steps are large there, and each worker's go elsewhere: short runs end higher if the mean comes a step late,
+    and long ones lose little time by waiting. With moments that are shared and `pulled` a worker's own step is sqrt(n)
+    times as long as the mean one, so many workers wait longer.
+    """
+    return min(workers**2, MOST_WAITING_ROUNDS) if pulled and workers**2 > WAITING_ROUNDS else WAITING_ROUNDS
+
+
+LONG_PERIOD, LONG_RATE = 16, 1.3
+MEMORY = 300  # steps that the owners' momentum remembers at most: period / (1 - momentum)
+
+
 def slow_exchange(workers: int, period: int) -> dict[str, Any]:
     """For Adam on links where signs of all of the model take `period` steps; the caller sets period and parts.
 
     Adam's moments stay each worker's own. So its steps are about sqrt(n) times shorter than DDP's, and workers stay
     close for long. The owners' momentum makes up for it; with 32 workers 0.86 ended higher than 0.75. Short periods
     bear less of it, since a message is late by a larger share of them.
+
+    With long periods a momentum remembers hundreds of steps, so a rate, which has no lag, does a part of its work.
+    Signs have no gain then: with both, weights that a mask sets after each step would swing for good.
     """
-    momentum = round(min(0.75, 1 - workers**-0.6) * period / (period + 1), 2)
-    signs = {"algorithm": "cpd", "compressor": "sign:chunk=256,gain=1.2", "gamma": 1.0, "period": 1}
-    return {**signs, "topology": "common", "owner_momentum": momentum}
+    momentum = min(0.75, 1 - workers**-0.6) * period / (period + 1)
+    common = {"algorithm": "cpd", "compressor": "sign:chunk=256,gain=1.2", "gamma": 1.0, "period": 1}
+    common["topology"] = "common"
+    if period >= LONG_PERIOD:
+        common |= {"compressor": "sign:chunk=256", "outer_rate": LONG_RATE}
+        momentum = max(0.0, min(1 - LONG_RATE * (1 - momentum), 1 - period / MEMORY))
+    return {**common, "owner_momentum": round(momentum, 2)}
 
 
 def has_exchange_options(config: DecentConfig) -> bool:

@@ -82,6 +82,10 @@ class DecentConfig(BaseModel):
     """torch's Adam and AdamW with a common model and `averaged_moment`: in a round the first moment goes this share of
     the way to the workers' mean. Nothing is sent for it."""
 
+    waiting_rounds: int | None = Field(default=None, ge=0, le=MOST)
+    """So many first rounds about a common model wait for their messages. None: 64; with `momentum_pull` and more than
+    8 workers their number squared, up to 256."""
+
     algorithm: Literal["pd", "cpd"] = "pd"
     """"pd" sends parameters (PD-SGDM); "cpd" sends compressed differences to public copies (CPD-SGDM)."""
 

@@ -1,6 +1,6 @@
 """Adam's second moments with a common model: what is sent to average them, at the end of a bucket's message.
 
-Each worker estimates DDP's second moment alone (`rounds/common_moment.py`). That is noisy, and tied to its own
+Each worker estimates DDP's second moment alone (`rounds/mean_square.py`). That is noisy, and tied to its own
 gradients: a rare word would shorten the steps of the one worker that has seen it. So once in EVERY turns all send their
 v_k to the owner, which sends back the mean. Workers step on meanwhile, and keep what they have added since:
 
@@ -18,11 +18,14 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from decent_opt.native import gpu
+
 EVERY = 64  # turns
 WHOLE = (4, 8, 16, 32)  # counted from 1
 STEPS = 8  # codes for a factor of 2
 _HEAD = 8  # bytes for the largest value
 _GOLDEN = (5**0.5 - 1) / 2
+_SHARES = (0.0, *(2 ** ((code - 255) / STEPS) for code in range(1, 256)))  # of the largest value
 
 
 def span(turn: int, numel: int) -> slice:
@@ -55,9 +58,8 @@ def decode(message: Tensor) -> Tensor:
     if not len(message):
         return torch.zeros(0, device=message.device)
     most, codes = message[:_HEAD].clone().view(torch.float32)[0], message[_HEAD:]
-    table = torch.arange(256, dtype=torch.float32, device=message.device).sub_(255).div_(STEPS).exp2_()
-    table[0].zero_()  # to assign a number would make the host wait
-    return (table * most).index_select(0, codes.int())  # int64 would take twice the room
+    values = gpu.table(_SHARES, torch.float32, message.device) * most
+    return values.index_select(0, codes.int())  # int64 would take twice the room
 
 
 def encode_mean(messages: Sequence[Tensor], out: Tensor, grid: int) -> None:

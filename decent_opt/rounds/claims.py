@@ -21,6 +21,7 @@ from decent_opt.topology import Peers, Topology
 COMMON = (
     "averaged_moment",
     "momentum_pull",
+    "waiting_rounds",
     "outer_rate",
     "owner_momentum",
     "message_path",

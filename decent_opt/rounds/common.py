@@ -10,6 +10,8 @@ from torch import Tensor
 
 from decent_opt.communication import Transport
 from decent_opt.compression import Sign
+from decent_opt.config.default_exchange import WAITING_ROUNDS as WAITING_ROUNDS  # programs may look for it here
+from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.gossip import common_moment, momentum_pull
 from decent_opt.gossip.bucket_state import BucketState, cut_alike
 from decent_opt.gossip.buckets import Turn
@@ -31,10 +33,6 @@ from decent_opt.rounds.unstepped import UnsteppedTensors
 MOST_GAIN = 1.35
 """The largest gain of signs that an owner sends. If something sets weights by hand after each step, as a mask does, the
 common model explodes with an owner's gain of 1.6, and with a gain of 1.1 in the workers' own messages."""
-
-WAITING_ROUNDS = 64
-"""The first rounds wait for their messages. Adam's steps are large there, and each worker's go elsewhere: short runs
-end higher if the mean comes a step late. A long run loses little time by it."""
 
 MOMENTUM_RAMP = 256
 """Steps in which the owners' momentum rises from 0. It makes up for workers whose steps go apart; at first they agree,
@@ -172,8 +170,10 @@ class CommonRunner(CompressedRunner):
             self._use_received_moments(round)
 
     def _waits(self, round: int) -> bool:
+        if (first := self.config.waiting_rounds) is None:
+            first = waiting_rounds(self.transport.size, self.first_moments is not None)
         chosen = isinstance(self.config.period, str) and WAITS in self.group
-        return round < WAITING_ROUNDS or chosen or super()._waits(round)
+        return round < first or chosen or super()._waits(round)
 
     def _add_late(self, round: int) -> None:
         """x_k <- x_k + late_k of this round, if any is left. To add 0 would split 16-bit values anew."""

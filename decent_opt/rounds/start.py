@@ -122,7 +122,7 @@ def is_for_slow_links(rule: str | None) -> bool:
 
 def leaves_moments_open(config: DecentConfig) -> bool:
     """Does the config leave Adam's moments and the owners' to us? The rule for slow links changes both."""
-    return not config.model_fields_set & {"averaged_moment", "momentum_pull", "owner_momentum"}
+    return not config.model_fields_set & {"averaged_moment", "momentum_pull", "outer_rate", "owner_momentum"}
 
 
 may_be_sparse = leaves_moments_open  # its earlier name
@@ -257,6 +257,8 @@ def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | No
             'topology="common" and averaged_moment=True',
             config.momentum_pull,
         )
+    if config.waiting_rounds is not None and not common:
+        logger.warning('waiting_rounds: %d does nothing here; it is for topology="common"', config.waiting_rounds)
     makers = {type(stepping_optimizer(one)).__module__.partition(".")[0] for one in replica.stepping}
     if config.shard_state and makers - {"torch", "decent_opt"}:
         logger.warning("%s sees this rank's parameters alone: right if it takes each for itself", replica.kind)

@@ -2,7 +2,7 @@
 
     X <- X + late;    outer momentum;    Q_k = Q(X_k - C);    d = rate mean_k Q_k;
     u <- mu u + d;    s <- s + d + mu u;    b = Q(s);    s <- s - b;    mu = owner_momentum min(1, t / 256)
-    C <- C + b;    late_k = b - Q_k                          added at the next round, in the first 64 at once
+    C <- C + b;    late_k = b - Q_k                          added at the next round, in the first ones at once
 
 Two workers without `owner_momentum` know the mean of their Q_k exactly, b = d, and s stays 0.
 

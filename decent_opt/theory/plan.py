@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.theory import memory
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
 from decent_opt.theory.methods import DDP as DDP  # programs may look for it here, as for the next
@@ -27,7 +28,7 @@ class Row:
     """What a method comes to.
 
     Attributes:
-        seconds: per step, the warm-up included.
+        seconds: per step, with the warm-up, and the first rounds about a common model, which wait.
         trains: share of the time in which the model is trained.
         to_loss: time to DDP's loss, over DDP's time; infinite where nobody has measured the loss.
         sent: bytes per step that leave a host.
@@ -101,6 +102,10 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
             local, link, processor, averaging(job, "shards" if method.shard_state else method.mixes)
         )
         seconds = method.warmup * averaged + (1 - method.warmup) * seconds
+    if method.options.get("topology") == "common":
+        first = min(1.0, waiting_rounds(method.workers(job), bool(method.options.get("momentum_pull"))) / job.steps)
+        waited = seconds_per_step(local, link, processor, replace(method.exchange, when="waits", bucket=math.inf))
+        seconds = first * waited + (1 - first) * seconds
     known = ITSELF if method.key == "ddp" else estimate(job, method.key, method.period, method.workers(job))
     return Row(
         method,

@@ -123,6 +123,7 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("outer_rate", 0, "0"),
     ("owner_momentum", 0.95, "0.95"),
     ("momentum_pull", 0.9, "0.9"),
+    ("waiting_rounds", -1, "-1"),
     ("parts", 0, "0"),
     ("message_path", "gpu", "'gpu'"),
     ("parts", "2", "'2'"),

@@ -153,7 +153,8 @@ WAITS: dict[str, tuple[dict[str, Any], int, int]] = {
     "auto": ({"period": 1, "gamma": "auto", "algorithm": "cpd", "compressor": "sign", "steps": 11}, 0, 60),
     "16 bits": ({"dtype": torch.bfloat16}, 0, 60),
     "lr on the device": ({"lr on the device": True, "period": 1, "averaged_moment": True, **SIGNS}, 0, 60),
-    "a common model": ({"lr on the device": True}, 0, 100),  # owners decode and encode, too, and send second moments
+    # Owners decode and encode, too, and send second moments.
+    "a common model": ({"lr on the device": True, "waiting_rounds": 0}, 0, 100),
     "overlap": ({"period": 2, "overlap_steps": 1}, 0, 40),
     "dense": ({"period": 2}, 1, 40),
     "buffers": ({"period": 2, "buffers": "average"}, 1, 40),
@@ -170,9 +171,8 @@ WAITS: dict[str, tuple[dict[str, Any], int, int]] = {
     ),
     indirect=["path"],
 )
-def test_the_host_hardly_waits(path: str, case: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_host_hardly_waits(path: str, case: str) -> None:
     """In a round, and never between two."""
-    monkeypatch.setattr("decent_opt.rounds.common.WAITING_ROUNDS", 0)
     options, stops, kernels = WAITS[case]
     # 2244 parameters, in one bucket or in four of at most 640.
     width = 1e-6 * options.get("dtype", torch.float32).itemsize

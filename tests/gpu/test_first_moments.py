@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
-from decent_opt.rounds import clipping, common
+from decent_opt.rounds import clipping
 from decent_opt.testing import run_ranks
 from tests.gpu.fake import Log, Mode, catch_up, to_cuda
 from tests.gpu.test_fake import path as path
@@ -25,7 +25,8 @@ def train(rank: int, device: str, pull: float, lr_there: bool = False) -> tuple[
     with Mode() if device == "cuda" else nullcontext():
         parameters = [nn.Parameter(move(torch.full((SIZE,), 0.01))) for _ in range(2)]
         lr = move(torch.tensor(0.01)) if lr_there else 0.01
-        optimizer = Decentralized(torch.optim.AdamW(parameters, lr=lr, capturable=lr_there), momentum_pull=pull)
+        base = torch.optim.AdamW(parameters, lr=lr, capturable=lr_there)
+        optimizer = Decentralized(base, momentum_pull=pull, waiting_rounds=WAITING_ROUNDS)
         for step in range(STEPS):
             gradients = torch.randn(2, SIZE, generator=generator)
             parameters[0].grad, parameters[1].grad = map(move, gradients)
@@ -46,7 +47,6 @@ def train(rank: int, device: str, pull: float, lr_there: bool = False) -> tuple[
 def test_both_are_as_on_the_cpu_and_the_host_does_not_wait(
     path: str, lr_there: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(common, "WAITING_ROUNDS", WAITING_ROUNDS)
     monkeypatch.setattr(clipping, "FIRST_STEPS", FIRST_STEPS)
     alone, expected = (run_ranks(train, 2, "loopback", ("cpu", pull)) for pull in (0.0, 0.4))
     found = run_ranks(train, 2, "loopback", ("cuda", 0.4, lr_there))

@@ -14,7 +14,7 @@ from decent_opt.gossip import momentum_pull
 from decent_opt.gossip.buckets import Bucket
 from decent_opt.native import calls, gpu, gpu_moments
 from decent_opt.native.calls import Moments
-from decent_opt.rounds import clipping, common, mean_square, products
+from decent_opt.rounds import clipping, mean_square, products
 from decent_opt.testing import run_ranks
 from tests.gpu import test_first_moments as on_fake_device
 from tests.gpu.fake import fake_triton
@@ -95,7 +95,6 @@ def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a real one")
 @pytest.mark.parametrize("path", ["host"], indirect=True)
 def test_training_uses_them_and_the_host_does_not_wait(path, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(common, "WAITING_ROUNDS", on_fake_device.WAITING_ROUNDS)
     monkeypatch.setattr(clipping, "FIRST_STEPS", on_fake_device.FIRST_STEPS)
     monkeypatch.setattr(Sign, "kernels", lambda *_: None)  # the interpreter would take minutes for them
     expected = run_ranks(on_fake_device.train, 2, "loopback", ("cpu", 0.4))

@@ -10,17 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
+from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.errors import ConfigError
-from decent_opt.rounds import common
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
 
 COMMON = {"algorithm": "cpd", "compressor": "sign:chunk=64,gain=1.75", "topology": "common", "period": 1}
-
-
-@pytest.fixture(autouse=True)
-def few_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Most rounds of these short runs send their messages during the next step."""
-    monkeypatch.setattr(common, "WAITING_ROUNDS", 5)
+COMMON["waiting_rounds"] = 5  # most rounds of these short runs send their messages during the next step
 
 
 def make(options: dict[str, Any]) -> tuple[nn.Module, Decentralized]:
@@ -167,7 +162,7 @@ def test_the_average_has_every_step_of_every_worker(options: dict[str, Any]) -> 
 def grown(rank: int) -> Tensor:
     """A table gets more rows while it trains, and its moments with it; without an option."""
     table = nn.Parameter(torch.zeros(100, 8))
-    optimizer = Decentralized(torch.optim.Adam([table], lr=0.05))
+    optimizer = Decentralized(torch.optim.Adam([table], lr=0.05), waiting_rounds=5)
     for step in range(80):
         if step == 20:
             new, entries = nn.Parameter(torch.cat([table.detach(), torch.zeros(50, 8)])), optimizer.state.pop(table)
@@ -204,3 +199,33 @@ def scheduled(rank: int, early: bool) -> Tensor:
 def test_a_scheduler_does_not_reach_into_the_round_before(ranks: RankPool) -> None:
     early, late = ranks.run(scheduled, 2, (True,)), ranks.run(scheduled, 2, (False,))
     assert torch.equal(early[0], late[0])
+
+
+def first_hidden_round(rank: int, options: dict[str, Any]) -> int:
+    x = nn.Parameter(torch.zeros(20))
+    optimizer, x.grad = Decentralized(torch.optim.Adam([x]), **options), torch.full((20,), 1.0 - rank)
+    optimizer.step()
+    while optimizer.rounds.runner.gossip.in_flight is None:
+        optimizer.step()
+    optimizer.close()
+    return optimizer.decent_round - 1
+
+
+@pytest.mark.parametrize(
+    ("workers", "options", "expected"), [(2, {}, 64), (9, {}, 81), (9, {"waiting_rounds": 3}, 3)], ids=str
+)
+def test_the_first_rounds_wait(workers: int, options: dict[str, Any], expected: int) -> None:
+    assert run_ranks(first_hidden_round, workers, "loopback", (options,), timeout=100) == [expected] * workers
+
+
+def test_many_workers_with_shared_moments_wait_longer() -> None:
+    assert [waiting_rounds(n, pulled=True) for n in (8, 12, 16, 64)] == [64, 144, 256, 256]
+    assert waiting_rounds(64, pulled=False) == 64
+
+
+def test_waiting_rounds_without_a_common_model_are_not_ignored_in_silence(caplog: pytest.LogCaptureFixture) -> None:
+    def begin(_: int) -> None:
+        Decentralized(torch.optim.SGD([nn.Parameter(torch.zeros(3))]), waiting_rounds=0).close()
+
+    run_ranks(begin, 2, "loopback")
+    assert caplog.messages == ['waiting_rounds: 0 does nothing here; it is for topology="common"']

@@ -12,7 +12,7 @@ from torch import nn
 
 from decent_opt import ConfigError, DecentConfig, Decentralized
 from decent_opt.config.default_exchange import SPARSE_EXCHANGE, slow_exchange
-from decent_opt.rounds import auto_period, common, runner
+from decent_opt.rounds import auto_period, runner
 from decent_opt.rounds.own_state import COPY
 from decent_opt.testing import run_ranks
 
@@ -61,6 +61,7 @@ def make(x=None, **options):
         (13.6, {}, ("slow", 16)),  # 12, and headers, which are a quarter of so short messages
         (6.3, {"momentum_pull": 0.3}, ("sign", 7)),
         (6.3, {"owner_momentum": 0}, ("sign", 7)),
+        (6.3, {"outer_rate": 1}, ("sign", 7)),
     ],
 )
 @pytest.mark.usefixtures("link")
@@ -86,20 +87,20 @@ def waits(rank, optimizer, which, signs, latency=0.0):
     ],
 )
 @pytest.mark.usefixtures("link")
-def test_auto_waits_for_messages_where_the_share_pays_for_it(signs, latency, options, expected, monkeypatch):
-    monkeypatch.setattr(common, "WAITING_ROUNDS", 0)
-    options = {"period": "auto", **options}
+def test_auto_waits_for_messages_where_the_share_pays_for_it(signs, latency, options, expected):
+    options = {"period": "auto", "waiting_rounds": 0, **options}
     found = run_ranks(lambda r: waits(r, make(**options)[1], range(10), signs, latency), WORKERS, "loopback")
     assert found == [expected] * WORKERS
 
 
 def waiting_and_not(rank, saved):
-    x, optimizer = make(period="auto")
+    options = {"period": "auto", "waiting_rounds": 0}
+    x, optimizer = make(**options)
     found = []
     for which, signs in ((range(2), 0.5), (range(2, 7), 0.01), (range(7, 10), 0.5), (range(10, 18), 0.01)):
         for step in which:
             if step == saved:
-                state, values, (x, optimizer) = copy.deepcopy(optimizer.state_dict()), x.detach(), make(period="auto")
+                state, values, (x, optimizer) = copy.deepcopy(optimizer.state_dict()), x.detach(), make(**options)
                 optimizer.load_state_dict(state)
                 x.detach().copy_(values)
             found.append(waits(rank, optimizer, [step], signs))
@@ -107,8 +108,7 @@ def waiting_and_not(rank, saved):
 
 
 @pytest.mark.usefixtures("link")
-def test_it_waits_as_long_as_the_link_is_fast_also_after_loading(monkeypatch):
-    monkeypatch.setattr(common, "WAITING_ROUNDS", 0)
+def test_it_waits_as_long_as_the_link_is_fast_also_after_loading():
     (found, x), *_ = run_ranks(waiting_and_not, WORKERS, "loopback", (None,))
     assert [found[step] for step in (2, 4, 6, 9, 14, 17)] == [False, True, True, False, False, True]
     (again, y), *_ = run_ranks(waiting_and_not, WORKERS, "loopback", (16,))  # a message is late, and the next waits
@@ -118,7 +118,7 @@ def test_it_waits_as_long_as_the_link_is_fast_also_after_loading(monkeypatch):
 def with_another_order(rank):
     """Two steps that hide their messages, then one that waits, and does not move."""
     x = nn.Parameter(torch.zeros(3000, dtype=torch.float64))
-    options = {"algorithm": "cpd", "topology": "common", "period": 1}
+    options = {"algorithm": "cpd", "topology": "common", "period": 1, "waiting_rounds": 0}
     optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **options)
     x.grad = gradient = torch.randn(3000, dtype=x.dtype, generator=torch.Generator().manual_seed(rank))
     optimizer.step()
@@ -135,8 +135,7 @@ def with_another_order(rank):
     return gradient, before, y.detach()
 
 
-def test_what_is_late_is_not_lost_when_a_run_goes_on_with_rounds_that_wait(monkeypatch):
-    monkeypatch.setattr(common, "WAITING_ROUNDS", 0)
+def test_what_is_late_is_not_lost_when_a_run_goes_on_with_rounds_that_wait():
     gradients, *means = map(torch.stack, zip(*run_ranks(with_another_order, WORKERS, "loopback"), strict=True))
     for mean in means:
         torch.testing.assert_close(mean[0], -2 * gradients.mean(dim=0))
@@ -149,7 +148,8 @@ def test_the_momentum_follows_the_period():
         links = ((range(3), 5.8), (range(3, 18), 13.6))
         return [(steps(rank, optimizer, *link)[1], optimizer.rounds.config.owner_momentum) for link in links]
 
-    assert run_ranks(train, WORKERS, "loopback")[0] == [(6, 0.41), (16, 0.45)]  # (1 - 3^-0.6) p / (p + 1)
+    found, *_ = run_ranks(train, WORKERS, "loopback")
+    assert found == [(6, 0.41), (16, 0.29)]  # mu = (1 - 3^-0.6) p / (p + 1); 1 - 1.3 (1 - mu)
 
 
 @pytest.mark.usefixtures("link")
@@ -265,7 +265,7 @@ def untrained(rank, options):
     return int(x[~trained].count_nonzero())
 
 
-@pytest.mark.parametrize("options", [{}, {**slow_exchange(64, 1000), "period": 6}], ids=["default", "momentum"])
+@pytest.mark.parametrize("options", [{}, {**slow_exchange(64, 60), "period": 6}], ids=["default", "momentum"])
 def test_what_no_worker_trains_stays_0(options):
     assert run_ranks(untrained, 4, "loopback", (options,), timeout=100) == [0] * 4
 
@@ -302,7 +302,9 @@ def masked(rank, options):
 
 
 @pytest.mark.parametrize(
-    "options", [SPARSE_EXCHANGE, {**slow_exchange(64, 1000), "period": 2}], ids=["rate", "momentum"]
+    "options",
+    [SPARSE_EXCHANGE, *({**slow_exchange(64, period), "period": 2, "parts": 2} for period in (15, 60))],
+    ids=["rate", "momentum", "both"],
 )
 def test_weights_that_are_set_by_hand_are_borne(options):
     assert (

@@ -11,8 +11,7 @@ from torch import Tensor
 
 from decent_opt import CPDSGDM, Decentralized
 from decent_opt.compression import PHILOX, Key, Layout, make_compressor
-from decent_opt.rounds import common
-from decent_opt.rounds.common import WAITING_ROUNDS
+from decent_opt.config.default_exchange import WAITING_ROUNDS
 from decent_opt.rounds.common_moment import CommonMoment
 from decent_opt.simulation import SGDM, AdamW
 from decent_opt.simulation.common import CommonTwin
@@ -81,10 +80,9 @@ def operator(spec: str, n: int) -> Callable[[int, Tensor, int], Tensor]:
     ids=str,
 )
 def test_threads_equal_the_twin(n: int, spec: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(common, "WAITING_ROUNDS", 5)
     monkeypatch.setattr(CommonTwin, "waiting", 5)
-    steps = 24
-    found = run_ranks(train, n, "loopback", (n, steps, torch.float64, {"compressor": spec, **options}), timeout=60)
+    steps, asked = 24, {"compressor": spec, "waiting_rounds": 5, **options}
+    found = run_ranks(train, n, "loopback", (n, steps, torch.float64, asked), timeout=60)
     rule, graph = SGDM(0.05, 0.9), make_topology("complete", n)
     start = torch.ones(n * SIZE, dtype=torch.float64)
     others = {name: value for name, value in options.items() if name not in ("outer_rate", "owner_momentum")}
