@@ -59,12 +59,7 @@ CPD: list[Change] = [{"compressor": "int8"}, {"compressor": "topk:share=0.05"}, 
 # What the library does without an option; the second with Adam, and no warm-up.
 UNASKED: Change = {"order": "paper", **{name: DEFAULT_EXCHANGE[name] for name in ("gamma", "period", "topology")}}
 UNASKED_COLD: Change = {"order": "paper", **{k: v for k, v in DEFAULT_EXCHANGE_WITH_ADAM.items() if k != "algorithm"}}
-NO_WARMUP: dict[str, Change] = {
-    "plain_loop": UNASKED_COLD,
-    "image_classification": {**UNASKED_COLD, "warmup": 0.0},
-    "lora": {**UNASKED_COLD, "warmup_steps": 0},
-    "seq2seq": {**UNASKED_COLD, "warmup_steps": 0},
-}
+NO_WARMUP: Change = {**UNASKED_COLD, "warmup_steps": 0}  # for a recipe that has one
 EVERY_STEP: list[Change] = [
     UNASKED,
     {**UNASKED, "gamma": 0.4},
@@ -255,7 +250,8 @@ def main() -> None:
         if options.defaults:
             only = [("ddp", {}), ("pd", {}), ("cpd", {})]
         elif options.unasked:
-            only = [("ddp", {}), ("cpd", NO_WARMUP.get(task, UNASKED))]
+            only = [("ddp", {}), ("cpd", UNASKED_COLD if task == "plain_loop" else UNASKED)]
+            only += [("cpd", NO_WARMUP)] if task == "lora" else []
         if not options.show:
             measure(task, options.seeds, only)
         print("\n".join(means(task, options.seeds, only)))

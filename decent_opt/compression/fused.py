@@ -92,8 +92,7 @@ class Fused(Compressor):
     def _alike(cls, device: torch.device) -> bool:
         """Do kernels and torch do the same with a small vector, but for rounding? A round with one neighbour."""
         compressor, lengths, layout, key = cls(), (3, 4500, 700, 17), Layout(((5220, 1),)), Key(draws=PHILOX)
-        generator = torch.Generator().manual_seed(0)
-        x, copy, pull = (torch.randn(layout.numel, generator=generator).to(device) for _ in range(3))
+        x, copy, pull = gpu.random(3, layout.numel, device)
         ours, kernels = [tensor.clone() for tensor in (x, copy, pull)], Kernels(compressor, layout, device)
         pieces = [tensor.split(lengths) for tensor in ours]
         message = torch.zeros(compressor.nbytes(layout, x.dtype), dtype=torch.uint8, device=device)
@@ -134,7 +133,7 @@ class Kernels:
         pulls: Sequence[Tensor] | None = None, gamma: float = 0.0,
     ) -> Tensor:  # fmt: skip
         """x <- x + gamma pull; fill the scales of x - copy; return ||x - copy||^2 and ||x||^2, (2,)."""
-        norms = torch.empty(self._chunks, 2, device=self._device)
+        norms = torch.empty(self._chunks, 2, dtype=torch.float32, device=self._device)
         vectors = _addresses(x), _addresses(copies), _addresses(pulls if gamma else None)
         with gpu.on(self._device):
             self._kernels.measure[self._per_chunk](
@@ -161,7 +160,7 @@ class Kernels:
         """total <- total + sum_j weight_j q_j; return ||total||."""
         bodies = gpu.table(tuple(message.data_ptr() for message in messages), torch.int64, self._device)
         units = gpu.table(tuple(weight / max(1, self._levels) for weight in weights), torch.float32, self._device)
-        squares = torch.empty(self._per_byte, device=self._device)
+        squares = torch.empty(self._per_byte, dtype=torch.float32, device=self._device)
         with gpu.on(self._device):
             self._kernels.add[self._per_byte](
                 *self._where(total), _addresses(total), bodies, units, len(messages), self._chunks, squares,

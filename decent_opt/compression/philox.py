@@ -43,7 +43,7 @@ def _fill(seed: int, out: Tensor) -> None:
 
 
 def _alike(device: torch.device) -> bool:
-    ours, reference = torch.empty(3000, 4, device=device), torch.empty(3000, 4, device=device)
+    ours, reference = (torch.empty(3000, 4, dtype=torch.float32, device=device) for _ in range(2))
     gpu.uniform_(1 << 62 | 12345, ours)
     _fill(1 << 62 | 12345, reference)
     return torch.equal(ours, reference)

@@ -56,7 +56,7 @@ def encode(values: Tensor, out: Tensor, grid: float = 0) -> None:
 def decode(message: Tensor) -> Tensor:
     """The numbers, float32."""
     if not len(message):
-        return torch.zeros(0, device=message.device)
+        return torch.zeros(0, dtype=torch.float32, device=message.device)
     most, codes = message[:_HEAD].clone().view(torch.float32)[0], message[_HEAD:]
     values = gpu.table(_SHARES, torch.float32, message.device) * most
     return values.index_select(0, codes.int())  # int64 would take twice the room
@@ -64,7 +64,7 @@ def decode(message: Tensor) -> Tensor:
 
 def encode_mean(messages: Sequence[Tensor], out: Tensor, grid: int) -> None:
     """An owner's answer. A mean of 0, also that of no message, tells the workers to keep what they have."""
-    mean = torch.zeros(len(out) - _HEAD, device=out.device)
+    mean = torch.zeros(len(out) - _HEAD, dtype=torch.float32, device=out.device)
     for message in messages:
         mean.add_(decode(message), alpha=1 / len(messages))
     encode(mean, out, grid * 2**0.5)  # which is not tied to the grid of the workers

@@ -44,7 +44,7 @@ def copying(device: torch.device) -> AbstractContextManager[object]:
 
 def host_buffer(like: Tensor) -> Tensor:
     """Host memory for a copy. It is pinned, since other copies would make the host wait."""
-    return torch.empty(like.shape, dtype=like.dtype, pin_memory=like.device.type == "cuda")
+    return torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=like.device.type == "cuda")
 
 
 def to_device(source: Tensor, target: Tensor) -> None:

@@ -80,11 +80,11 @@ def has_kernels(device: torch.device) -> bool:
 
 def _alike(device: torch.device) -> bool:
     (x, m, v, late), (same_x, same_m, _, _) = (gpu_moments.samples(4, device) for _ in range(2))
-    ours, theirs = (
-        [Moments(*both, 2.0, 1.5, None, 0.3, 0.8) for both in zip(ms, v, strict=True)] for ms in (m, same_m)
-    )
-    gpu_moments.pull_(ours, late, x)
-    _pull_in_torch_(theirs, late, Bucket(torch.float32, device, same_x, numel=sum(map(len, x))))
+    for factor in (None, x[0].new_full((), 0.5)):
+        numbers = 2.0, 1.5, factor, 0.3, 0.8
+        ours, theirs = ([Moments(one, other, *numbers) for one, other in zip(ms, v, strict=True)] for ms in (m, same_m))
+        gpu_moments.pull_(ours, late, x)
+        _pull_in_torch_(theirs, late, Bucket(torch.float32, device, same_x, numel=sum(map(len, x))))
     return torch.allclose(torch.cat(x + m), torch.cat(same_x + same_m), atol=1e-5)
 
 

@@ -36,14 +36,20 @@ def on(device: torch.device) -> AbstractContextManager[object]:
     return torch.cuda.device(device) if device.type == "cuda" else nullcontext()
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=16384)  # a bucket has about ten
 def table(numbers: tuple[float, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
     """Numbers for kernels to read. Those of a bucket are the same in every round.
 
     The host does not wait for the copy. Kernels of another stream come after this one's anyway, for the parameters.
     """
-    host = torch.empty(len(numbers), dtype=dtype, pin_memory=device.type == "cuda")
-    return host.copy_(torch.tensor(numbers, dtype=dtype)).to(device, non_blocking=True)
+    host = torch.empty(len(numbers), dtype=dtype, device="cpu", pin_memory=device.type == "cuda")
+    return host.copy_(torch.tensor(numbers, dtype=dtype, device="cpu")).to(device, non_blocking=True)
+
+
+def random(rows: int, columns: int, device: torch.device) -> Tensor:
+    """Numbers to try kernels on, the same at each call. Kernels take memory for float32, whatever the default is."""
+    generator = torch.Generator().manual_seed(0)
+    return torch.randn(rows, columns, generator=generator, dtype=torch.float32, device="cpu").to(device)
 
 
 def uniform_(seed: int, out: Tensor) -> None:

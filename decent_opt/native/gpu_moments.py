@@ -52,8 +52,7 @@ def pull_(moments: Sequence[Moments | None], pulls: Sequence[Tensor], x: Sequenc
 def samples(count: int, device: torch.device) -> list[list[Tensor]]:
     """So many vectors in pieces to try a kernel on, the same at each call."""
     lengths = [3, STRETCH + 17, 700]
-    drawn = torch.randn(count, sum(lengths), generator=torch.Generator().manual_seed(0))
-    return [list(row.split(lengths)) for row in drawn.to(device)]
+    return [list(row.split(lengths)) for row in gpu.random(count, sum(lengths), device)]
 
 
 def _launch(name: str, vectors: Sequence[Sequence[Tensor]], *arguments: object) -> None:

@@ -6,8 +6,7 @@
     p  the smallest with  s - t <= share s;  a p-th of the model is exchanged at every step
 
 With Adam and no other option the rule is chosen, too: the default, or for long periods `slow_exchange`. And where the
-share pays for all of a round, rounds about a common model wait for their messages: with many workers a mean that is a
-step late costs more loss than signs do.
+share pays for all of a round, workers wait for its messages: with many of them a mean that is a step late costs loss.
 
 In a few rounds, ever more rarely, the workers measure: they wait for their messages at once, which changes no value,
 and take the numbers of the slowest one. If the planner would take another method on such a link, rank 0 logs it.
@@ -33,7 +32,7 @@ from decent_opt.gossip import HostGossip
 from decent_opt.gossip.common import CommonGossip
 from decent_opt.rounds.claims import ask_everyone
 from decent_opt.rounds.common import CommonRunner
-from decent_opt.rounds.hyperparameters import ROUND, RULE, STEP, WAITS, write
+from decent_opt.rounds.hyperparameters import ROUND, RULE, STEP, write
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.second_moment import is_adam
 from decent_opt.rounds.start import SPARSE, is_for_slow_links, leaves_moments_open, rule_of_new_run
@@ -72,7 +71,8 @@ class AutoPeriod:
     def of(cls, config: DecentConfig, asked: DecentConfig | None = None) -> AutoPeriod | None:
         """None if the config has a number as the period."""
         share = share_of_pace(config.period)
-        return None if share is None else cls(share, config.algorithm == "cpd" and config.order == "paper", asked)
+        hides = config.algorithm == "cpd" and (asked or config).order == "paper"  # a rule's order is chosen here
+        return None if share is None else cls(share, hides, asked)
 
     @staticmethod
     def _measures(round: int) -> bool:
@@ -115,11 +115,10 @@ class AutoPeriod:
             codec = min(codec, self._codec / runner.parts)
             if max(lengths) < 1.1:
                 self._codec = runner.parts * codec
-            all_codec, all_way = runner.parts * codec, runner.parts * way
-            self._advise(runner, step, all_codec, all_way, inside, max(lengths))
+            self._advise(runner, step, runner.parts * codec, runner.parts * way, inside, max(lengths))
+            waiting = with_rounds(step, latency + runner.parts * way, runner.parts * codec, 1, hides=False)
             # Bytes have what latency leaves of a step. If that is little, smaller parts would save little time.
-            self._choose(runner, step, codec, way * step / max(step - latency, latency))
-            self._choose_order(runner, step, all_codec, latency + all_way)
+            self._choose(runner, step, codec, way * step / max(step - latency, latency), 1 - step / waiting)
         self._measured = True
 
     def _seconds(self, runner: RoundRunner, step_ended: float, part: int) -> tuple[float, ...] | None:
@@ -137,43 +136,42 @@ class AutoPeriod:
         length = runner.over_usual() if isinstance(runner, CommonRunner) else 1.0
         return step, codec, way, empty_round(runner) if self._hides else 0.0, length, part
 
-    def _choose(self, runner: RoundRunner, step: float, codec: float, way: float) -> None:
-        """Write period and rule into `param_groups`; the seconds are those of one round."""
+    def _choose(self, runner: RoundRunner, step: float, codec: float, way: float, waiting: float) -> None:
+        """Write period and rule into `param_groups`; the seconds are those of one round.
+
+        Args:
+            waiting: the share of the time that it would take to wait for all of the model at every step.
+        """
         now, rule = runner.parts, runner.group[RULE]
         better, length = self._rule_for(runner, step, now * codec, now * way)
         period = self.period(step, now * codec, now * way * length)
+        if isinstance(runner, CommonRunner) and better is not None and self._chooses_order:
+            most = self._share * (1 if runner.config.order == "fresh" else WORTH)
+            better = with_order(better, waits=period == 1 and waiting <= most)
         # Where parts of the present size fit, smaller ones would have the same fixed cost.
         if better == rule and (period == now or (self.period(step, codec, way) == 1 and period > WORTH * now)):
             return
         if isinstance(runner, CommonRunner):
             runner.leave_buckets()
-        if better != rule and runner.second_moments is not None:
+        was_slow, slow = is_for_slow_links(rule), is_for_slow_links(better)
+        if slow and runner.second_moments is not None:
             runner.second_moments.hand_back()
         write(runner.optimizer.param_groups, {"period": period})
-        suits_period = self._asked is not None and is_for_slow_links(better) and better != SPARSE
-        runner.group[RULE] = json.dumps(slow_exchange(runner.transport.size, period)) if suits_period else better
+        if self._asked is not None and slow and better != SPARSE:
+            better = json.dumps(slow_exchange(runner.transport.size, period))
+        runner.group[RULE] = better
         if in_world(runner.transport, runner.transport.rank) == 0:
-            how = ", with a momentum of the common model" if better != rule and is_for_slow_links(better) else ""
+            how = ", with a momentum of the common model" if slow and not was_slow else ""
+            how += ", and wait for it" if "order" in json.loads(better or "{}") else ""
             logger.log(
-                logging.INFO if better == rule else logging.WARNING,
+                logging.INFO if slow == was_slow else logging.WARNING,
                 'period="auto": after step %d workers exchange %s of the model at every step%s',
                 *(runner.group[STEP], "all" if period == 1 else f"1/{period}", how),
             )
 
-    def _choose_order(self, runner: RoundRunner, step: float, codec: float, way: float) -> None:
-        """Write into `param_groups` whether rounds wait; the seconds are those of all of the model."""
-        asked, waited = self._asked, WAITS in runner.group
-        may = isinstance(runner, CommonRunner) and asked is not None and "order" not in asked.model_fields_set
-        seconds = with_rounds(step, way, codec, 1, hides=False)
-        waits = may and runner.parts == 1 and step / seconds >= 1 - self._share * (1 if waited else WORTH)
-        for group in runner.optimizer.param_groups:
-            if waits:
-                group[WAITS] = True
-            else:
-                group.pop(WAITS, None)
-        if waits != waited and in_world(runner.transport, runner.transport.rank) == 0:
-            how = "wait for their messages, which take little time" if waits else "train on while messages travel"
-            logger.info('period="auto": after step %d workers %s', runner.group[STEP], how)
+    @property
+    def _chooses_order(self) -> bool:
+        return self._asked is not None and "order" not in self._asked.model_fields_set
 
     def _rule_for(self, runner: RoundRunner, step: float, codec: float, way: float) -> tuple[str | None, float]:
         """The rule for this link, and its bytes over those of the present one; arguments as `period`."""
@@ -228,6 +226,12 @@ class AutoPeriod:
                 "on this link %s would be at DDP's loss %.2g times sooner; `decent-opt plan` says more about it",
                 *better,
             )
+
+
+def with_order(rule: str, waits: bool) -> str:
+    """The same rule, as JSON, with rounds that wait for their messages, or hide them."""
+    options = {name: value for name, value in json.loads(rule).items() if name != "order"}
+    return json.dumps({**options, "order": "fresh"} if waits and not is_for_slow_links(rule) else options)
 
 
 def usual(steps: list[float]) -> float:

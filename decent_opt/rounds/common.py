@@ -23,7 +23,7 @@ from decent_opt.rounds.common_moment import CommonMoment, can_have_common_moment
 from decent_opt.rounds.compressed import CompressedRunner
 from decent_opt.rounds.compressed_setup import ModelBuckets
 from decent_opt.rounds.first_moment import FirstMoment
-from decent_opt.rounds.hyperparameters import ROUND, STEP, WAITS, period_now
+from decent_opt.rounds.hyperparameters import ROUND, STEP, period_now
 from decent_opt.rounds.own_state import COPY, IDLE, MOMENTS, OWED, PLACES, PULL, VELOCITIES, like
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.runner import RoundRunner
@@ -172,8 +172,7 @@ class CommonRunner(CompressedRunner):
     def _waits(self, round: int) -> bool:
         if (first := self.config.waiting_rounds) is None:
             first = waiting_rounds(self.transport.size, self.first_moments is not None)
-        chosen = isinstance(self.config.period, str) and WAITS in self.group
-        return round < first or chosen or super()._waits(round)
+        return round < first or super()._waits(round)
 
     def _add_late(self, round: int) -> None:
         """x_k <- x_k + late_k of this round, if any is left. To add 0 would split 16-bit values anew."""

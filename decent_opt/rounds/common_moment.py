@@ -25,6 +25,7 @@ from decent_opt.rounds.hyperparameters import FIRST_LR, OWN_MOMENT, STEP, period
 from decent_opt.rounds.moments import GroupMoments, moments_of
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.second_moment import stepping_optimizer
+from decent_opt.rounds.untraced import untraced
 
 
 class ParameterSlice(NamedTuple):
@@ -67,6 +68,7 @@ class CommonMoment:
 
     # -- around a step of Adam -----------------------------------------------------------------------------------
 
+    @untraced
     @torch.no_grad()
     def before_step(self, optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> None:
         """Change v for the next step. Gradients are unscaled; `found_inf`: is it skipped?"""
@@ -161,7 +163,7 @@ class CommonMoment:
     def encode(self, state: BucketState, turn: int, out: Tensor) -> None:
         """Fill `out` with v, without the bias of its start; 0 where there is none."""
         span = common_moment.span(turn, state.bucket.numel)
-        values = torch.zeros(span.stop - span.start, device=state.bucket.device)
+        values = torch.zeros(span.stop - span.start, dtype=torch.float32, device=state.bucket.device)
         for one in self._slices(state, span):
             values[one.place].add_(one.v, alpha=1 / (1 - one.beta2**one.steps))
         common_moment.encode(values, out, turn)

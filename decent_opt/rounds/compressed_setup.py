@@ -25,7 +25,7 @@ from decent_opt.topology.validation import is_symmetric
 
 def try_out(compressor: Compressor, device: torch.device) -> None:
     """Compile the kernels for a GPU, and compare them with torch, before the first round."""
-    x, layout = torch.zeros(64, device=device), Layout.of((64,))
+    x, layout = torch.zeros(64, dtype=torch.float32, device=device), Layout.of((64,))
     message = torch.empty(compressor.nbytes(layout, x.dtype), dtype=torch.uint8, device=device)
     compressor.encode(x, layout, message, Key(draws=PHILOX))
 

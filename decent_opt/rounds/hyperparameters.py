@@ -37,7 +37,6 @@ RULE = "decent_rule"  # how to exchange if no option says it (`start.rule_of`); 
 MATRIX = "decent_matrix"  # digest of the W that the public copies in the state were made for; None with PD-SGDM
 DRAWS = "decent_draws"  # how random compressors of CPD-SGDM draw, see `compression.Key`
 FIRST_LR = "decent_first_lr"  # only in the first steps with a common model, while `mean_square.LONG_RAMP` holds
-WAITS = "decent_waits"  # only while period="auto" finds a link so fast that rounds wait for their messages: True
 OWN_MOMENT = "decent_own_moment"  # only in groups whose second moment a common model must not touch: the reason
 SHARD = "decent_shard"  # only with `shard_state`: which part of the state this is, "2 of 8"
 KEEPERS = "decent_keepers"  # with it: for each parameter of this group the rank of a host that keeps it, "0 3 1"
@@ -53,7 +52,7 @@ HYPERPARAMETERS = {
 """Option -> the entry that holds what is in force."""
 
 OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, RULE, DRAWS, SHOWN)
-OURS += (FIRST_LR, WAITS)  # not OWN_MOMENT, SHARD and KEEPERS, which have to go wherever the moments go
+OURS += (FIRST_LR,)  # not OWN_MOMENT, SHARD and KEEPERS, which have to go wherever the moments go
 
 
 def in_force(optimizer: torch.optim.Optimizer) -> dict[str, Any]:

@@ -136,7 +136,8 @@ def _alike(device: torch.device) -> bool:
     found = []
     for add_squares_ in (gpu_moments.add_squares_, _add_squares_):
         v, m, g = gpu_moments.samples(3, device)
-        add_squares_(v, m, g, 0.9, 0.3, torch.linspace(-0.5, 0.1, len(v)).to(device), 0.01, None)
+        for skipped in (None, v[0].new_zeros(()), v[0].new_ones(())):
+            add_squares_(v, m, g, 0.9, 0.3, v[0].new_tensor([-0.5, -0.2, 0.1]), 0.01, skipped)
         found.append(torch.cat(v))
     return torch.allclose(found[0], found[1], atol=1e-5)
 

@@ -122,7 +122,7 @@ def is_for_slow_links(rule: str | None) -> bool:
 
 def leaves_moments_open(config: DecentConfig) -> bool:
     """Does the config leave Adam's moments and the owners' to us? The rule for slow links changes both."""
-    return not config.model_fields_set & {"averaged_moment", "momentum_pull", "outer_rate", "owner_momentum"}
+    return not config.model_fields_set & {"averaged_moment", "momentum_pull", "owner_momentum"}
 
 
 may_be_sparse = leaves_moments_open  # its earlier name

@@ -87,7 +87,11 @@ def test_first_moments(factor) -> None:
     ("module", "kernel"), [(products, "products"), (mean_square, "add_squares_"), (momentum_pull, "pull_")]
 )
 def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
-    assert module._alike(DEVICE)
+    torch.set_default_dtype(torch.bfloat16)  # kernels would take its memory for float32
+    try:
+        assert module._alike(DEVICE)
+    finally:
+        torch.set_default_dtype(torch.float32)
     with mock.patch.object(gpu_moments, kernel, return_value=torch.zeros((), device=DEVICE)):
         assert not module._alike(DEVICE)
 

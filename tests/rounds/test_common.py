@@ -229,3 +229,23 @@ def test_waiting_rounds_without_a_common_model_are_not_ignored_in_silence(caplog
 
     run_ranks(begin, 2, "loopback")
     assert caplog.messages == ['waiting_rounds: 0 does nothing here; it is for topology="common"']
+
+
+def test_a_compiled_step_leaves_the_second_moment_to_us() -> None:
+    """In a graph, tables for kernels would be made at every step, and their reads and writes not be seen."""
+    operations = list[str]()
+
+    def backend(module: torch.fx.GraphModule, _: object) -> Any:
+        operations.extend(str(node.target) for node in module.graph.nodes)
+        return module.forward
+
+    def steps(rank: int) -> None:
+        x = nn.Parameter(torch.zeros(50, dtype=torch.float64))  # which C would not take
+        optimizer, x.grad = Decentralized(torch.optim.AdamW([x])), torch.full_like(x, rank - 0.5)
+        step = optimizer.step if rank else torch.compile(optimizer.step, backend=backend)
+        step(), step()
+        optimizer.close()
+
+    run_ranks(steps, 2, "loopback", timeout=120)
+    torch.compiler.reset()
+    assert operations and not any("clamp_max" in name for name in operations)

@@ -61,7 +61,6 @@ def make(x=None, **options):
         (13.6, {}, ("slow", 16)),  # 12, and headers, which are a quarter of so short messages
         (6.3, {"momentum_pull": 0.3}, ("sign", 7)),
         (6.3, {"owner_momentum": 0}, ("sign", 7)),
-        (6.3, {"outer_rate": 1}, ("sign", 7)),
     ],
 )
 @pytest.mark.usefixtures("link")
@@ -111,7 +110,7 @@ def waiting_and_not(rank, saved):
 def test_it_waits_as_long_as_the_link_is_fast_also_after_loading():
     (found, x), *_ = run_ranks(waiting_and_not, WORKERS, "loopback", (None,))
     assert [found[step] for step in (2, 4, 6, 9, 14, 17)] == [False, True, True, False, False, True]
-    (again, y), *_ = run_ranks(waiting_and_not, WORKERS, "loopback", (16,))  # a message is late, and the next waits
+    (again, y), *_ = run_ranks(waiting_and_not, WORKERS, "loopback", (16,))  # just as the workers begin to wait
     assert again[17] and torch.equal(x, y)
 
 
