@@ -257,8 +257,12 @@ def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | No
             'topology="common" and averaged_moment=True',
             config.momentum_pull,
         )
-    if config.waiting_rounds is not None and not common:
-        logger.warning('waiting_rounds: %d does nothing here; it is for topology="common"', config.waiting_rounds)
+    if config.waiting_rounds is not None and (not common or config.order == "fresh"):
+        logger.warning(
+            "waiting_rounds: %d does nothing here; it is for hidden rounds about a common model, which Adam and AdamW "
+            "have without warmup_steps and without an option of the exchange",
+            config.waiting_rounds,
+        )
     makers = {type(stepping_optimizer(one)).__module__.partition(".")[0] for one in replica.stepping}
     if config.shard_state and makers - {"torch", "decent_opt"}:
         logger.warning("%s sees this rank's parameters alone: right if it takes each for itself", replica.kind)

@@ -228,7 +228,7 @@ def test_waiting_rounds_without_a_common_model_are_not_ignored_in_silence(caplog
         Decentralized(torch.optim.SGD([nn.Parameter(torch.zeros(3))]), waiting_rounds=0).close()
 
     run_ranks(begin, 2, "loopback")
-    assert caplog.messages == ['waiting_rounds: 0 does nothing here; it is for topology="common"']
+    assert [message.partition(";")[0] for message in caplog.messages] == ["waiting_rounds: 0 does nothing here"]
 
 
 def test_a_compiled_step_leaves_the_second_moment_to_us() -> None:
