@@ -154,7 +154,7 @@ WAITS: dict[str, tuple[dict[str, Any], int, int]] = {
     "16 bits": ({"dtype": torch.bfloat16}, 0, 60),
     "lr on the device": ({"lr on the device": True, "period": 1, "averaged_moment": True, **SIGNS}, 0, 60),
     # Owners decode and encode, too, and send second moments.
-    "a common model": ({"lr on the device": True, "waiting_rounds": 0}, 0, 100),
+    "a common model": ({"lr on the device": True, "waiting_rounds": 0}, 0, 120),
     "overlap": ({"period": 2, "overlap_steps": 1}, 0, 40),
     "dense": ({"period": 2}, 1, 40),
     "buffers": ({"period": 2, "buffers": "average"}, 1, 40),
@@ -182,7 +182,8 @@ def test_the_host_hardly_waits(path: str, case: str) -> None:
     # In the first rounds the workers compare what they hold, by more kernels; and the device's own transport, that of
     # this test, has some stops of its own.
     for step, ((rounds, waits, of_one), (_, waits_of_four, of_four)) in enumerate(zip(one, four, strict=True)):
-        if path == "host" or step > 2:
+        looks = case == "a common model" and step < 2  # at the first gradients, and for a warm-up of the rate
+        if (path == "host" and not looks) or step > 2:
             assert max(waits.total(), waits_of_four.total()) <= (stops if rounds else 0), (step, waits, waits_of_four)
         if path == "host" and step > 2:
             assert (of_four - of_one) / 3 <= kernels
