@@ -1,4 +1,4 @@
-"""Triton's kernels for Adam's moments with a common model: one pass over memory, where torch takes up to seventeen.
+"""Triton's kernels for Adam's moments with a common model: each is one pass over memory, where torch takes many.
 
 All lists hold dense float32 tensors of one GPU, and those at the same place have one length and memory order. The host
 does not wait. The callers have the same steps in torch, and compare the two first (`gpu.usable`).

@@ -154,7 +154,7 @@ WAITS: dict[str, tuple[dict[str, Any], int, int]] = {
     "16 bits": ({"dtype": torch.bfloat16}, 0, 60),
     "lr on the device": ({"lr on the device": True, "period": 1, "averaged_moment": True, **SIGNS}, 0, 60),
     # Owners decode and encode, too, and send second moments.
-    "a common model": ({"lr on the device": True, "waiting_rounds": 0}, 0, 120),
+    "a common model": ({"lr on the device": True, "waiting_rounds": 0}, 0, 100),
     "overlap": ({"period": 2, "overlap_steps": 1}, 0, 40),
     "dense": ({"period": 2}, 1, 40),
     "buffers": ({"period": 2, "buffers": "average"}, 1, 40),
