@@ -22,7 +22,7 @@ from decent_opt.config.default_exchange import (
     waiting_rounds,
 )
 from decent_opt.gossip.common_moment import span
-from decent_opt.gossip.momentum_pull import AHEAD, BOUND, longest
+from decent_opt.gossip.momentum_pull import BOUND, ahead, longest
 from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
 from decent_opt.rounds.common import MOMENTUM_RAMP, MOST_GAIN
 from decent_opt.rounds.first_moment import MOST
@@ -126,7 +126,7 @@ class Slow(Signs):
 class Common(Signs):
     """A common model with signs, second moments that are averaged, and first ones pulled: no option, with Adam."""
 
-    gain = MOST_GAIN
+    gain, sends_signs = MOST_GAIN, True
 
     def __init__(self, *args: Any, period: int = 1, order: str = "paper", waiting: int | None = None) -> None:
         super().__init__(*args, period=period, outer_rate=1.0)
@@ -168,14 +168,13 @@ class Common(Signs):
         limit = m.abs().clamp_(min=longest(self.n) * root)
         move = apart.mul_(self.pull[part].clamp(max=MOST * (1 - B1**self.t)))
         m.addcmul_(move, root, value=-1).clamp_(-limit, limit)
-        if not self.waits:
-            self.X[:, part].add_(move, alpha=AHEAD * B1 * self.lr)
+        self.X[:, part].add_(move, alpha=ahead(self.n, not self.waits, self.sends_signs) * B1 * self.lr)
 
 
 class Exact(Common):
     """The default without compression: what is left of its distance to DDP comes of messages that are a step late."""
 
-    gain = 1.0
+    gain, sends_signs = 1.0, False
 
     def compressed(self, D: Tensor) -> tuple[Tensor, float]:
         return D.clone(), 32 * D.shape[1]

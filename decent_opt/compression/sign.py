@@ -20,10 +20,12 @@ from decent_opt.compression.chunks import Stretch
 from decent_opt.compression.fused import Fused
 from decent_opt.compression.registry import register
 from decent_opt.config.options import below, whole
+from decent_opt.native import gpu
 
 BITS = 8  # of a byte
-ONE = 0x3F800000  # 1.0 as bits; with the sign bit set, -1.0
-SIGN = -(2**31)
+_VALUES = tuple(2**b for b in range(BITS))
+_SHIFTS = tuple(31 - b for b in range(BITS))
+"""Bring bit b to the sign of a float32. The last bit of its exponent stays 0, so it is finite."""
 
 
 @register
@@ -60,7 +62,7 @@ class Sign(Fused):
         parts = chunks.pieces(layout, self.chunk, x.device.type)
         negative = torch.empty(_most(parts), dtype=torch.bool, device=x.device)
         magnitudes = torch.empty(_most(parts), dtype=scales.dtype, device=x.device)
-        bit = torch.bitwise_left_shift(1, torch.arange(BITS, device=x.device)).to(torch.uint8).view(BITS, 1)
+        bit = gpu.table(_VALUES, torch.uint8, x.device).view(BITS, 1)
         begin = 0
         for part in parts:
             piece, k = x[part.elements], _bytes(part)
@@ -85,18 +87,17 @@ class Sign(Fused):
         scales, signs = self.cut(message, layout, acc.dtype)
         parts = chunks.pieces(layout, self.chunk, acc.device.type)
         buffer = torch.empty(_most(parts), dtype=torch.int32, device=acc.device)
-        # Brings bit b to the place of the sign; what stands above it falls off.
-        shift = torch.arange(31, 31 - BITS, -1, dtype=torch.int32, device=acc.device).view(BITS, 1)
+        shift = gpu.table(_SHIFTS, torch.int32, acc.device).view(BITS, 1)
         begin = 0
         for part in parts:
             piece, k = acc[part.elements], _bytes(part)
             end = begin + part.segments * k
             planes = buffer[: (end - begin) * BITS].view(part.segments, BITS, k)
-            torch.bitwise_left_shift(signs[begin:end].to(torch.int32).view(part.segments, 1, k), shift, out=planes)
-            planes.bitwise_and_(SIGN).bitwise_or_(ONE)
-            ones = planes.view(torch.float32).view(part.segments, BITS * k)[:, : part.size]
+            torch.bitwise_left_shift(signs[begin:end].view(part.segments, 1, k), shift, out=planes)
+            signed = planes.view(torch.float32).view(part.segments, BITS * k)[:, : part.size]
+            signed = signed.reshape(-1, part.width).to(scales.dtype)
             total = piece.to(scales.dtype).view(-1, part.width)  # the piece itself, if it is wide enough
-            total.addcmul_(ones.reshape(-1, part.width).to(scales.dtype), scales[part.chunks, None], value=weight)
+            total.add_(torch.copysign(scales[part.chunks, None], signed, out=signed), alpha=weight)
             if acc.dtype != scales.dtype:
                 piece.copy_(total.view(-1))
             begin = end

@@ -48,7 +48,7 @@ def encode(values: Tensor, out: Tensor, grid: float = 0) -> None:
         return
     values = values.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
     most = values.max() * 2 ** ((grid * _GOLDEN % 1 - 0.5) / STEPS)
-    out[:_HEAD].copy_(torch.stack([most, most]).float().view(torch.uint8))
+    out[:_HEAD].view(2, -1).copy_(most.float().view(1).view(torch.uint8))
     codes = values.div_(most).log2_().mul_(STEPS).add_(255).round_()
     out[_HEAD:].copy_(codes.nan_to_num_(nan=0.0, neginf=0.0).clamp_(0, 255))
 

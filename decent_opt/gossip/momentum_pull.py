@@ -11,7 +11,7 @@ But late_k = b - q_k says how far the mean step was from the own one, and a step
 While messages travelled the worker has taken another step, with a moment that was not pulled yet. It would take its
 next gradient that far off, and hear of it a step late again. So x goes where the pulled moment would have led it:
 
-    x_k <- x_k + AHEAD beta1 lr move            not in rounds that wait, and not where x is 0 (`passes.py`)
+    x_k <- x_k + AHEAD beta1 lr move            not where x is 0 (`passes.py`); in rounds that wait see `ahead`
 
 The late_k sum to 0 over the workers, but for what owners owe, so their mean moment stays that of DDP. Some late_k no
 step has made: of weights that were set by hand, or of rounding where the learning rate is nearly 0. So no pull makes
@@ -44,6 +44,16 @@ With the largest pull, 2 would send workers back by twice their distance from th
 BOUND = 3.0
 """Where an owner's signs overshoot, late_k is mostly a little ahead, and now and then 2.35 steps back. A bound that cut
 this off would leave a push forward, by which steps stay long for good, and the training runs away."""
+
+
+def ahead(workers: int, hidden: bool, signs: bool) -> float:
+    """AHEAD, or what takes its place in a round that waits.
+
+    There is no step to make good then. But a worker's next step goes on in the direction of its last one, and signs
+    fall behind a move that keeps its direction. That counts with many workers, whose own steps are long: with 64 the
+    loss ended lower for 0.7 than for 0 and 1.1, with 4 and 8 it did not, and with exact messages it ended higher.
+    """
+    return AHEAD if hidden else 0.7 if signs and workers > 8 else 0.0
 
 
 def longest(workers: int) -> float:

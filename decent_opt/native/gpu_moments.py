@@ -31,10 +31,10 @@ def products(g: Sequence[Tensor], m: Sequence[Tensor]) -> Tensor:
 
 
 def add_squares_(
-    v: Sequence[Tensor], m: Sequence[Tensor], g: Sequence[Tensor], of_v: float, of_m: float, of_g: Tensor, least: float,
+    v: Sequence[Tensor], m: Sequence[Tensor], g: Sequence[Tensor], of_v: float, of_m: float, of_g: float, least: float,
     skipped: Tensor | None,
 ) -> None:  # fmt: skip
-    """v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless `skipped`, (), is not 0. of_g: (tensors,)."""
+    """v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless `skipped`, (), is not 0."""
     _launch("add_squares", [v, m, g], of_v, of_m, of_g, least, skipped)
 
 

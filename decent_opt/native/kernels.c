@@ -344,32 +344,13 @@ double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengt
 
 /* ---- Adam's second moment with a common model: rounds/mean_square.py -------------------------------------------- */
 
-/* NaN if one of the two is 0. */
-static double cosine(int64_t n, const float *restrict g, const float *restrict m) {
-    double gm = 0, gg = 0, mm = 0;
-    int64_t k = 0;
-    while (k + LANES <= n) {
-        Lanes both = {0}, of_g = {0}, of_m = {0};
-        for (int64_t end = least(k + BLOCK, n); k + LANES <= end; k += LANES) {
-            Lanes a = load(g + k), b = load(m + k);
-            both += a * b, of_g += a * a, of_m += b * b;
-        }
-        for (int j = 0; j < LANES; j++) gm += both[j], gg += of_g[j], mm += of_m[j];
-    }
-    for (; k < n; k++) gm += g[k] * m[k], gg += g[k] * g[k], mm += m[k] * m[k];
-    return gm / __builtin_sqrt(gg * mm);
-}
-
 void add_squares(int64_t pieces, const int64_t *lengths, float *const *second, const float *const *first,
-                 const float *const *gradient, float of_v, float of_m, float of_g, float of_swing, float most,
-                 float factor, float chance, float sign) {
+                 const float *const *gradient, float of_v, float of_m, float of_g) {
     for (int64_t p = 0; p < pieces; p++) {
         const float *restrict m = first[p], *restrict g = gradient[p];
         float *restrict v = second[p];
-        float along = sign * cosine(lengths[p], g, m), swing = factor * (along * along - chance / lengths[p]);
-        float weight = of_g + (along < 0 && swing > 0 ? of_swing * (swing < most ? swing : most) : 0);
         for (int64_t k = 0; k < lengths[p]; k++) {
-            float change = weight * g[k] * g[k] + 1e-37f;
+            float change = of_g * g[k] * g[k] + 1e-37f;
             uint32_t kept = bits_of(change) & ((change > 0) - 1u); /* with a branch the loop is not vectorised */
             v[k] = of_v * v[k] + (float_of(kept) + of_m * m[k] * m[k]);
         }

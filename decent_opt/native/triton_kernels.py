@@ -215,13 +215,12 @@ def add_squares(
     piece, begin, end = stretch_of(stretches)
     if skipped is not None:
         end = tl.where(tl.load(skipped) != 0, begin, end)
-    weight = tl.load(of_g + piece)
     for first in range(begin, end, BLOCK):
         element = first + tl.arange(0, BLOCK)
         inside, place = element < end, place_of(v, piece, element)
         gradient = tl.load(place_of(g, piece, element), inside, 0.0)
         moment = tl.load(place_of(m, piece, element), inside, 0.0)
-        change = tl.minimum(weight * gradient * gradient + least, 0.0) + of_m * moment * moment
+        change = tl.minimum(of_g * gradient * gradient + least, 0.0) + of_m * moment * moment
         tl.store(place, of_v * tl.load(place, inside, 0.0) + change, inside)
 
 

@@ -17,7 +17,7 @@ from decent_opt.gossip.bucket_state import BucketState, cut_alike
 from decent_opt.gossip.buckets import Turn
 from decent_opt.gossip.common import CommonGossip
 from decent_opt.monitoring import Monitor
-from decent_opt.rounds import mean_square
+from decent_opt.rounds import mean_square, products
 from decent_opt.rounds.checksums import Checksums
 from decent_opt.rounds.common_moment import CommonMoment, can_have_common_moments
 from decent_opt.rounds.compressed import CompressedRunner
@@ -50,8 +50,8 @@ class CommonRunner(CompressedRunner):
         if self.config.averaged_moment and can_have_common_moments(self.replica):
             self.second_moments = CommonMoment(self.replica, self.config.momentum_pull)
             if self.transport.size > 1:  # Triton compiles now, and not while the others wait for a message
-                mean_square.has_kernels(replica.device)
-                momentum_pull.has_kernels(replica.device)
+                for module in (mean_square, momentum_pull, products):
+                    module.has_kernels(replica.device)
         self._set_owners(self.gossip)
 
     def store_corrections(self) -> None:

@@ -93,7 +93,7 @@ class CommonMoment:
             for (steps, dtype, _), rows in alike.items() if b2 else ():
                 second, first, gradients = map(list, zip(*rows, strict=True))
                 weights = mean_square.weights(workers, steps, (b1, b2), pull, dtype, self._ramp)
-                mean_square.prepare_(second, first, gradients, weights, found_inf, -1 if group.get("maximize") else 1)
+                mean_square.prepare_(second, first, gradients, weights, found_inf)
 
     def _watch_learning_rate(self) -> None:
         """Keep the first one until a warm-up shows. Schedulers are of too many makers to ask them."""
@@ -171,7 +171,7 @@ class CommonMoment:
     @torch.no_grad()
     def receive(self, state: BucketState, turn: int, sent: Tensor, mean: Tensor, since: int) -> None:
         """v <- v + mean - sent, of what was sent `since` steps ago."""
-        change = (mean - sent).masked_fill_(mean == 0, 0)
+        change = mean.addcmul(sent, mean.sign(), value=-1)  # 0 where the mean is
         for one in self._slices(state, common_moment.span(turn, state.bucket.numel)):
             weight = max(0.0, one.beta2**since - one.beta2**one.steps)
             # Where v is far above the mean, what rounding has added to `sent` may be more than the mean.

@@ -3,16 +3,14 @@
 E gbar^2 = mu^2 + s^2 / n, where s^2 is the variance of one worker's gradient g. The first moment m has mu, and the
 share `noise` of s^2. So in place of g^2 the second moment gets
 
-    c m^2 + (w - c noise + swing) g^2          w = n^-POWER,    c = min(1 - w, w / (2 noise))
+    c m^2 + (w - c noise) g^2          w = n^-POWER,    c = min(1 - w, w / (2 noise))
 
 which is w s^2 if gradients are noise. With many workers c is below 1: m's noise must not outweigh g^2, which alone
 answers at once where gradients grow. They may grow a thousand times within a hundred steps, and a second moment that
 waits for messages then lets steps become several times as long as DDP's.
 
-Where steps overshoot, the gradients of all workers swing together, and m has little of that. It shows in a tensor whose
-g points against its m, further than by chance:
-
-    swing = SWING (cos(g, m)^2 - CHANCE / elements),  from 0 to 1 - w;    0 if the cosine is positive
+The weights do not depend on g. One that points against m may tell of steps that overshoot on all workers; but the
+gradients of a classifier have few directions, and do so by chance. Counting these for more held fine-tuning back.
 
 At first nobody can tell noise from mu, so w falls from 1 in RAMP steps, and what v has taken in is weighed anew.
 Without a warm-up of the learning rate it takes LONG_RAMP: gradients turn faster than m follows, and pass for noise.
@@ -31,11 +29,10 @@ from torch import Tensor
 
 from decent_opt.native import calls as native
 from decent_opt.native import gpu, gpu_moments
-from decent_opt.rounds import products
+from decent_opt.rounds.products import are_plain
 from decent_opt.rounds.second_moment import add_unless_
 
 RAMP, LONG_RAMP = 8, 24  # steps
-SWING, CHANCE = 4.0, 4.0
 
 POWER = 1.125
 """1 would be exact on average. But a worker's large gradients shorten its own steps, which are then those that count
@@ -46,13 +43,11 @@ _AT_ONCE = 2**26  # elements that are changed together, which takes a copy of th
 
 
 class Weights(NamedTuple):
-    """v <- of_v v + of_m m^2 + (of_g + of_swing min(swing, most)) g^2, before Adam's step."""
+    """v <- of_v v + of_m m^2 + of_g g^2, before Adam's step."""
 
     of_v: float
     of_m: float
     of_g: float
-    of_swing: float
-    most: float
 
 
 def share(workers: int, steps: float, ramp: int = RAMP) -> float:
@@ -77,42 +72,35 @@ def weights(
     of_v = w / share(workers, steps - 1, ramp)
     anew = (1 - of_v) * (1 - b2**steps) / (1 - b1**steps) ** 2
     added = (1 - b2) / b2
-    return Weights(of_v, c * (anew + added), (of_g - 1) * added, added, 1 - w)
+    return Weights(of_v, c * (anew + added), (of_g - 1) * added)
 
 
-def prepare_(
-    v: list[Tensor], m: list[Tensor], g: list[Tensor], weights: Weights, found_inf: Tensor | None, sign: int = 1
-) -> None:
-    """Change these v, of one dtype and device, unless `found_inf` says that the step is skipped.
-
-    Args:
-        sign: -1 if Adam maximises, so that m is a mean of -g.
-    """
+def prepare_(v: list[Tensor], m: list[Tensor], g: list[Tensor], weights: Weights, found_inf: Tensor | None) -> None:
+    """Change these v, of one dtype and device, unless `found_inf` says that the step is skipped."""
     device = v[0].device
-    plain = all(products.are_plain(tensors, device) for tensors in zip(v, m, g, strict=True))
+    plain = all(are_plain(tensors, device) for tensors in zip(v, m, g, strict=True))
     skipped = None if found_inf is None else (found_inf.to(device, non_blocking=True).reshape(()) != 0).float()
     if plain and device.type == "cpu" and skipped is None and native.available():
-        native.add_squares_(v, m, g, (*weights, SWING, CHANCE, sign))
+        native.add_squares_(v, m, g, weights)
         return
-    of_g = weights.of_g + weights.of_swing * _swings(g, m, sign).clamp(0, weights.most)
     # Near 0 rounding errors are not relative, so a little less is taken away.
     least = 4 * torch.finfo(v[0].dtype).eps * torch.finfo(v[0].dtype).tiny + _LEAST
     add_squares_ = gpu_moments.add_squares_ if plain and has_kernels(device) else _add_squares_
-    add_squares_(v, m, g, weights.of_v, weights.of_m, of_g, least, skipped)
+    add_squares_(v, m, g, *weights, least, skipped)
 
 
 def has_kernels(device: torch.device) -> bool:
     """Triton's. The first call compiles them, and waits for the device."""
-    return products.has_kernels(device) and gpu.usable(device, _alike)
+    return gpu.usable(device, _alike)
 
 
 def _add_squares_(
-    v: list[Tensor], m: list[Tensor], g: list[Tensor], of_v: float, of_m: float, of_g: Tensor, least: float,
+    v: list[Tensor], m: list[Tensor], g: list[Tensor], of_v: float, of_m: float, of_g: float, least: float,
     skipped: Tensor | None,
 ) -> None:  # fmt: skip
-    """v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless `skipped`, (), is 1. of_g: (tensors,)."""
+    """v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless `skipped`, (), is 1."""
     for some in _batches(v):
-        change = list(torch._foreach_mul(g[some], of_g[some].unbind()))
+        change = list(torch._foreach_mul(g[some], of_g))
         torch._foreach_mul_(change, g[some])
         torch._foreach_add_(change, least)
         torch._foreach_clamp_max_(change, 0.0)
@@ -125,19 +113,12 @@ def _add_squares_(
             add_unless_(v[some], change, skipped)
 
 
-def _swings(g: list[Tensor], m: list[Tensor], sign: int) -> Tensor:
-    """(tensors,), not yet between their bounds."""
-    dots, of_g, of_m = products.products(g, m, m[0].device)
-    squares = (sign * dots / of_g / of_m).nan_to_num(nan=0.0).clamp(-1, 0).square()
-    return SWING * (squares - gpu.table(tuple(CHANCE / max(1, one.numel()) for one in g), dots.dtype, dots.device))
-
-
 def _alike(device: torch.device) -> bool:
     found = []
     for add_squares_ in (gpu_moments.add_squares_, _add_squares_):
         v, m, g = gpu_moments.samples(3, device)
         for skipped in (None, v[0].new_zeros(()), v[0].new_ones(())):
-            add_squares_(v, m, g, 0.9, 0.3, v[0].new_tensor([-0.5, -0.2, 0.1]), 0.01, skipped)
+            add_squares_(v, m, g, 0.9, 0.3, -0.5, 0.01, skipped)
         found.append(torch.cat(v))
     return torch.allclose(found[0], found[1], atol=1e-5)
 

@@ -11,6 +11,7 @@ With AdamW and a `momentum_pull`, whenever late is added, p steps after the last
     move = min(momentum_pull, 0.5 (1 - b1^t)) clamp(late / (p lr), 3 k),    k = max(2, sqrt(n))
     M <- clamp(M - sqrt(V^) move, max(|M|, k sqrt(V^)))
     X <- X + 1.7 b1 lr move                                  if late is that of the round before
+    X <- X + 0.7 b1 lr move                                  else, with signs and more than 8 workers
 
 C begins at x_0, and again at X where all rows are equal: at the end of the warm-up and after an exact average.
 """
@@ -30,12 +31,14 @@ class CommonTwin(CompressedTwin):
     Attributes:
         waiting: the number of first rounds in which nothing is late.
         momentum_pull, outer_rate, owner_momentum: as the options.
+        signs: does the operator send signs?
     """
 
     waiting = 64
     momentum_pull = 0.0
     outer_rate = 1.0
     owner_momentum = 0.0
+    signs = False
     _last_round = 0  # the step after which it was
 
     def restart(self, X: Tensor) -> None:
@@ -65,6 +68,8 @@ class CommonTwin(CompressedTwin):
             self.rule.state["m"] = (M - root * move).clamp(-limit, limit)
             if self.order == "paper":
                 return self.late + 1.7 * b1 * lr * move
+            if self.signs and len(W) > 8:
+                return self.late + 0.7 * b1 * lr * move
         return self.late
 
     def receive(self, Q: Tensor) -> None:

@@ -170,8 +170,8 @@ from triton.compiler import ASTSource
 from decent_opt.native import triton_kernels as kernels
 
 LISTS = "segments cuts x copies pulls total messages stretches firsts g m v z"
-NUMBERS = "noise scales norms units squares out sums partial of_g skipped factor"
-SCALARS = "gamma slope unit of_v of_m least rate bound ahead most"
+NUMBERS = "noise scales norms units squares out sums partial skipped factor"
+SCALARS = "gamma slope unit of_v of_m of_g least rate bound ahead most"
 TYPES = {"codes": "*u8", "seed": "i64", **dict.fromkeys(SCALARS.split(), "fp32")}
 TYPES |= dict.fromkeys(LISTS.split(), "*i64") | dict.fromkeys(NUMBERS.split(), "*fp32")
 OPTIONAL = "copies pulls noise skipped factor".split()

@@ -57,7 +57,6 @@ def test_products() -> None:
 def test_second_moments(found_inf) -> None:
     def run():
         v, m, g = [tensor.abs_() for tensor in drawn(0)], drawn(1), drawn(2)
-        g[2].sub_(m[2], alpha=0.3)  # it swings
         g[4].mul_(math.inf if found_inf else 1)
         flag = None if found_inf is None else torch.tensor([found_inf], device=DEVICE)
         mean_square.prepare_(v, m, g, mean_square.weights(8, 5, (0.9, 0.9), 0.4, torch.float32), flag)

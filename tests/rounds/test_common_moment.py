@@ -220,14 +220,19 @@ def test_a_skipped_step_changes_nothing_and_another_as_much_as_without_a_scaler(
 
 
 @pytest.mark.parametrize("compiled", [True, False])
-@pytest.mark.parametrize("sign", [1, -1])
-@pytest.mark.parametrize(("cosine", "swing"), [(0.9, 0), (-0.01, 0), (-0.3, 4 * (0.09 - 4 / 5002)), (-0.9, 0.75)])
-def test_a_gradient_against_the_moment_counts_as_one_of_all(compiled: bool, sign: int, cosine: float, swing: float):
-    v, m = torch.zeros(5002), sign * torch.ones(5002)
-    g = cosine + (1 - cosine**2) ** 0.5 * (-1) ** torch.arange(5002)
+@pytest.mark.parametrize("directions", [1, 4, 64])
+def test_noise_of_few_directions_counts_as_noise(compiled: bool, directions: int) -> None:
+    """As a classifier's, whose gradients often point against the first moment by chance."""
+    random, steps = torch.Generator().manual_seed(0), 2000
+    basis = torch.randn(directions, 512, generator=random)
+    v, m, squares = torch.zeros(3, 512)
     with nullcontext() if compiled else in_torch():
-        mean_square.prepare_([v], [m], [g], mean_square.Weights(1, 0, -1, 1, 0.75), None, sign)
-    torch.testing.assert_close(v, (swing - 1) * g**2, rtol=1e-4, atol=0)
+        for step, g in enumerate(torch.randn(steps, directions, generator=random) @ basis):
+            mean_square.prepare_([v], [m], [g], mean_square.weights(8, 100 + step, (0.9, 0.999), 0, g.dtype), None)
+            v.mul_(0.999).addcmul_(g, g, value=0.001)
+            m.lerp_(g, 0.1)
+            squares.lerp_(g**2, 0.001)
+    assert float(v.sum() / squares.sum()) == pytest.approx(8**-1.125, rel=0.1)
 
 
 def with_late_gradients(rank: int, how: str, by_hooks: bool) -> Tensor:

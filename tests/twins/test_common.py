@@ -110,6 +110,21 @@ def test_first_moments_equal_the_twin(n: int, options: dict[str, Any], monkeypat
     assert worst(found, torch.stack(rows, 1)) < 1e-10  # rounding in another order
 
 
+@pytest.mark.parametrize(("n", "spec"), [(8, "sign:chunk=64"), (9, "sign:chunk=64"), (9, "int8")])
+def test_many_workers_that_wait_for_signs_move_ahead(n: int, spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("before_step", "receive"):
+        monkeypatch.setattr(CommonMoment, name, lambda *_: None)
+    asked = {"compressor": spec, "averaged_moment": True, "momentum_pull": 0.4, "period": 1, "waiting_rounds": 5}
+    found = run_ranks(train, n, "loopback", (n, 8, torch.float64, asked), timeout=60)
+    start, graph = torch.ones(n * SIZE, dtype=torch.float64), make_topology("complete", n)
+    twin = CommonTwin(start, problem(n).gradient, AdamW(0.01), graph, operator(spec, n), gamma=1.0, period=1)
+    twin.momentum_pull, twin.waiting, twin.signs, rows = 0.4, 5, spec != "int8", []
+    for _ in range(8):
+        twin.step()
+        rows.append(twin.X)
+    assert worst(found, torch.stack(rows, 1)) < 1e-10
+
+
 @pytest.mark.parametrize("spec", ["sign:chunk=64", "int8"])
 def test_processes_equal_threads(ranks: RankPool, spec: str) -> None:
     arguments = (3, WAITING_ROUNDS + 10, torch.float32, {"compressor": spec, "period": 1})
