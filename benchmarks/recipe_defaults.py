@@ -26,7 +26,7 @@ import torch
 from torch import nn
 
 from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, DEFAULT_EXCHANGE_WITH_SGD
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.optim import LocalAdamW
 from decent_opt.recipes.labelled import FASHION
@@ -56,9 +56,10 @@ class Task(NamedTuple):
 
 PD: list[Change] = [{"period": 4}, {"period": 16}, {"topology": "one-peer-exponential"}, {"topology": "complete"}]
 CPD: list[Change] = [{"compressor": "int8"}, {"compressor": "topk:share=0.05"}, {"gamma": 0.2}, {"gamma": 0.8}]
-# What the library does without an option; the second with Adam, and no warm-up.
+# What the library does without an option; the second with Adam and no warm-up, the third with SGD.
 UNASKED: Change = {"order": "paper", **{name: DEFAULT_EXCHANGE[name] for name in ("gamma", "period", "topology")}}
 UNASKED_COLD: Change = {"order": "paper", **{k: v for k, v in DEFAULT_EXCHANGE_WITH_ADAM.items() if k != "algorithm"}}
+UNASKED_SGD: Change = {"order": "paper", **{k: v for k, v in DEFAULT_EXCHANGE_WITH_SGD.items() if k != "algorithm"}}
 NO_WARMUP: Change = {**UNASKED_COLD, "warmup_steps": 0}  # for a recipe that has one
 EVERY_STEP: list[Change] = [
     UNASKED,
@@ -72,7 +73,7 @@ MOMENTUM, PAPER = {"outer_momentum": 0.5}, {"order": "paper"}
 LOCAL_ADAMW: list[Change] = [{"optimizer": "LocalAdamW", "outer_momentum": momentum} for momentum in (0.0, 0.5)]
 TASKS = {
     "plain_loop": Task([MOMENTUM, *({"warmup_steps": steps} for steps in (40, 80, 160))], [PAPER, UNASKED_COLD]),
-    "causal_lm": Task([MOMENTUM, {"warmup_steps": 24}, {"warmup_steps": 48}], [PAPER]),
+    "causal_lm": Task([MOMENTUM, {"warmup_steps": 24}, {"warmup_steps": 48}], [PAPER, UNASKED_SGD]),
     "text_classification": Task([MOMENTUM, {"warmup": 0.0}, {"warmup": 0.4}, *LOCAL_ADAMW], [PAPER, *LOCAL_ADAMW]),
     "image_classification": Task([{"outer_momentum": 0.0}, {"warmup": 0.1}, {"warmup": 0.2}], [PAPER], steps=400),
     "lora": Task([MOMENTUM, {"warmup_steps": 0}, {"warmup_steps": 45}], [PAPER]),
@@ -250,7 +251,7 @@ def main() -> None:
         if options.defaults:
             only = [("ddp", {}), ("pd", {}), ("cpd", {})]
         elif options.unasked:
-            only = [("ddp", {}), ("cpd", UNASKED_COLD if task == "plain_loop" else UNASKED)]
+            only = [("ddp", {}), ("cpd", {"plain_loop": UNASKED_COLD, "causal_lm": UNASKED_SGD}.get(task, UNASKED))]
             only += [("cpd", NO_WARMUP)] if task == "lora" else []
         if not options.show:
             measure(task, options.seeds, only)

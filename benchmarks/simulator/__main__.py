@@ -29,6 +29,7 @@ RATES = {"adamw": 0.006, "muon": 0.006, "sgd": 0.3}
 METHODS = {
     "default": ours.Common,
     "exact": ours.Exact,
+    "neighbours": ours.Neighbours,
     "slow": ours.Slow,
     "sparse": ours.Sparse,
     "diloco": rivals.DiLoCo,
@@ -44,7 +45,7 @@ def make(case: Case, start: torch.Tensor) -> Workers:
     if name == DDP:
         return Workers(start, 1, case.optimizer)
     options = {key: number(value) for key, value in (pair.split("=") for pair in text.split(",") if pair)}
-    kind = ours.Neighbours if (name, case.optimizer) == ("default", "sgd") else METHODS[name]
+    kind = ours.Drifting if (name, case.optimizer) == ("default", "sgd") else METHODS[name]
     return kind(start, case.workers, case.optimizer, **options)
 
 

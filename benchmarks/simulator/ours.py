@@ -5,6 +5,7 @@ Compressors and constants are the package's. There are no buckets, and second mo
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -16,15 +17,18 @@ from decent_opt.compression import ArgMax, Key, Layout, make_compressor
 from decent_opt.config.default_exchange import (
     DEFAULT_EXCHANGE,
     DEFAULT_EXCHANGE_WITH_ADAM,
+    DEFAULT_EXCHANGE_WITH_SGD,
     SPARSE_EXCHANGE,
     WAITING_ROUNDS,
     slow_exchange,
     waiting_rounds,
 )
+from decent_opt.gossip import drift
 from decent_opt.gossip.common_moment import span
-from decent_opt.gossip.momentum_pull import BOUND, ahead, longest
+from decent_opt.gossip.momentum_pull import BOUND, ahead, leads, longest
+from decent_opt.gossip.owners import LEADING_GAIN
 from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
-from decent_opt.rounds.common import MOMENTUM_RAMP, MOST_GAIN
+from decent_opt.rounds.common import MOMENTUM_RAMP
 from decent_opt.rounds.first_moment import MOST
 from decent_opt.rounds.mean_square import prepare_, weights
 from decent_opt.topology import make_topology
@@ -39,7 +43,7 @@ def signs(D: Tensor, chunk: int = CHUNK) -> Tensor:
 
 
 class Neighbours(Workers):
-    """CPD-SGDM with signs: no option, without Adam."""
+    """CPD-SGDM with signs: no option, with optimizers other than Adam and SGD."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -72,13 +76,16 @@ class Sparse(Workers):
         q, bits = self.compressed(self.X[:, part] - self.C[part])
         d, mu = self.outer_rate * q.mean(dim=0), self.momentum * min(1, self.t / MOMENTUM_RAMP)
         self.s[part] += d + mu * self.u[part].mul_(mu).add_(d)
-        b = self.s[part].clone() if self.n == 2 and not mu else self.gain * self.compressed(self.s[None, part])[0][0]
+        b = self.s[part].clone() if self.n == 2 and not mu else self.answer(self.s[part], d)
         self.s[part] -= b
         self.C[part] += b
         self.late.append((part, b - q))
         self.bits += 2 * (1 - 1 / self.n) * (bits + self.send_moments(part)) / len(self.C)
         if self.waits:
             self.mix(*self.late.pop())
+
+    def answer(self, s: Tensor, d: Tensor) -> Tensor:
+        return self.gain * self.compressed(s[None])[0][0]
 
     @property
     def waits(self) -> bool:
@@ -123,33 +130,60 @@ class Slow(Signs):
         self.momentum = rule["owner_momentum"] if momentum is None else momentum
 
 
-class Common(Signs):
-    """A common model with signs, second moments that are averaged, and first ones pulled: no option, with Adam."""
+class Clipping(Signs):
+    """Gradients are clipped by the norm of their mean, as far as the tensors that are `pulled` tell it."""
 
-    gain, sends_signs = MOST_GAIN, True
-
-    def __init__(self, *args: Any, period: int = 1, order: str = "paper", waiting: int | None = None) -> None:
-        super().__init__(*args, period=period, outer_rate=1.0)
-        self.order, self.waiting = order, waiting_rounds(self.n, pulled=True) if waiting is None else waiting
-        self.heard: list[tuple[Tensor, Tensor]] = []
-        self.of_adam = [self.optimizer == "adamw" or i not in HIDDEN for i in range(len(SIZES))]
-        pulls = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] * torch.tensor(self.of_adam)
-        self.pull = pulls.repeat_interleave(torch.tensor(SIZES))
+    pulled: Sequence[bool] = [True] * len(SIZES)
 
     def norms(self, G: Tensor) -> Tensor:
-        pairs = zip(G.split(SIZES, dim=1), self.m.split(SIZES, dim=1), self.of_adam, strict=True)
-        noise = sum(g.norm(dim=1) ** 2 - ((g * m).sum(dim=1) / m.norm(dim=1)) ** 2 for g, m, adam in pairs if adam)
+        pairs = zip(G.split(SIZES, dim=1), self.m.split(SIZES, dim=1), self.pulled, strict=True)
+        noise = sum(g.norm(dim=1) ** 2 - ((g * m).sum(dim=1) / m.norm(dim=1)) ** 2 for g, m, has in pairs if has)
         norm = (G.norm(dim=1) ** 2 - (1 - 1 / self.n) * (1 - DOUBT ** (self.t - 1)) * noise.nan_to_num()).sqrt()
         if self.t > FIRST_STEPS + 1:
             norm = torch.where(norm > SPIKE * self.norm, norm, self.norm.lerp(norm, 1 / 4).minimum(2 * norm))
         self.norm = norm
         return norm[:, None]
 
+
+class Drifting(Clipping):
+    """A common model with signs, and workers that make up for their own momentum: no option, with SGD."""
+
+    gain = make_compressor(DEFAULT_EXCHANGE_WITH_SGD["compressor"]).gain
+    waiting = DEFAULT_EXCHANGE_WITH_SGD["waiting_rounds"]
+
+    def __init__(self, *args: Any, period: int = 1, pull: float = DEFAULT_EXCHANGE_WITH_SGD["momentum_pull"]) -> None:
+        super().__init__(*args, period=period, outer_rate=1.0)
+        self.pull, self.U = pull, torch.zeros_like(self.X)
+
+    def mix(self, part: slice, late: Tensor) -> None:
+        u, decay = self.U[:, part], B1**self.period
+        self.X[:, part] += late + self.pull * decay * (u + drift.AHEAD * late)
+        u.mul_(decay).add_(late)
+
+
+class Common(Clipping):
+    """A common model with signs, second moments that are averaged, and first ones pulled: no option, with Adam."""
+
+    gain, sends_signs = make_compressor(DEFAULT_EXCHANGE_WITH_ADAM["compressor"]).gain, True
+
+    def __init__(self, *args: Any, period: int = 1, order: str = "paper", waiting: int | None = None) -> None:
+        super().__init__(*args, period=period, outer_rate=1.0)
+        self.order, self.waiting = order, waiting_rounds(self.n, pulled=True) if waiting is None else waiting
+        self.heard: list[tuple[Tensor, Tensor]] = []
+        self.pulled = [self.optimizer == "adamw" or i not in HIDDEN for i in range(len(SIZES))]
+        pulls = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] * torch.tensor(self.pulled)
+        self.pull = pulls.repeat_interleave(torch.tensor(SIZES))
+
     def before_step(self, G: Tensor) -> None:
         if self.t > 1:
             pull = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] / self.period
             rows = ([row for piece in whole.split(SIZES, dim=1) for row in piece] for whole in (self.a, self.m, G))
             prepare_(*rows, weights(self.n, self.t - 1, (B1, B2), pull, G.dtype), None)
+
+    def answer(self, s: Tensor, d: Tensor) -> Tensor:
+        if self.sends_signs and leads(self.n, not self.waits):
+            return LEADING_GAIN * signs(s + d)
+        return super().answer(s, d)
 
     def send_moments(self, part: slice) -> int:
         if self.heard:

@@ -42,6 +42,7 @@ def check(
     from decent_opt.config.default_exchange import (
         DEFAULT_EXCHANGE,
         DEFAULT_EXCHANGE_WITH_ADAM,
+        DEFAULT_EXCHANGE_WITH_SGD,
         has_exchange_options,
         with_rule,
     )
@@ -62,6 +63,7 @@ def check(
     if unasked:
         names, adam = ", ".join(DEFAULT_EXCHANGE), json.dumps(dict(DEFAULT_EXCHANGE_WITH_ADAM))
         typer.echo(f"The file leaves open how to exchange: {names} are what a new run takes then.", err=True)
+        typer.echo(f"With SGD that has a momentum it takes {json.dumps(dict(DEFAULT_EXCHANGE_WITH_SGD))}.", err=True)
         if not config.warmup_steps:
             typer.echo(f"With Adam or AdamW it takes {adam}.", err=True)
     if workers is None:

@@ -1,7 +1,8 @@
 """How workers exchange where the user gives no option about it.
 
 A config that does not replace the default (`kinds.py`) gets `DEFAULT_EXCHANGE`; with Adam and no warm-up,
-`DEFAULT_EXCHANGE_WITH_ADAM`. Of all that was measured these come nearest to the loss of plain DDP in the shortest time.
+`DEFAULT_EXCHANGE_WITH_ADAM`; with SGD that has a momentum, `DEFAULT_EXCHANGE_WITH_SGD`. Of all that was measured these
+come nearest to the loss of plain DDP in the shortest time.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ default of signs elsewhere, and hardly lower with 1, the most that is stable in 
 
 DEFAULT_EXCHANGE_WITH_ADAM: Mapping[str, Any] = {
     "algorithm": "cpd",
-    "compressor": "sign:chunk=256,gain=1.35",
+    "compressor": "sign:chunk=256,gain=1.25",
     "gamma": 1.0,
     "period": 1,
     "topology": "common",
@@ -34,6 +35,18 @@ DEFAULT_EXCHANGE_WITH_ADAM: Mapping[str, Any] = {
 }
 """The same with one common model, second moments of the mean gradient, and first moments that stay near their mean.
 Pulls from 0.3 to 0.6 ended alike; with 0.9, which comes a round late, the moments swing."""
+
+DEFAULT_EXCHANGE_WITH_SGD: Mapping[str, Any] = {
+    "algorithm": "cpd",
+    "compressor": "sign:chunk=256,gain=1.25",
+    "gamma": 1.0,
+    "period": 1,
+    "topology": "common",
+    "momentum_pull": 0.55,
+    "waiting_rounds": 0,
+}
+"""A common model, and workers that make up for their own momentum (`gossip/drift.py`). Runs whose first rounds waited
+ended no lower."""
 
 SPARSE_EXCHANGE: Mapping[str, Any] = {
     "algorithm": "cpd",

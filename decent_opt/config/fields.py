@@ -79,12 +79,12 @@ class DecentConfig(BaseModel):
     """Adam, AdamW: local steps keep the second moment that the workers' mean gradient would have, as under DDP."""
 
     momentum_pull: float = Field(default=0.0, ge=0, le=0.6)
-    """torch's Adam and AdamW with a common model and `averaged_moment`: in a round the first moment goes this share of
-    the way to the workers' mean. Nothing is sent for it."""
+    """With a common model: in a round the first moment of Adam and AdamW (with `averaged_moment`) goes this share of
+    the way to the workers' mean; SGD with a momentum steps as if that did. Nothing is sent for it."""
 
     waiting_rounds: int | None = Field(default=None, ge=0, le=MOST)
-    """So many first rounds about a common model wait for their messages. None: 64; with `momentum_pull` and more than
-    8 workers their number squared, up to 256."""
+    """So many first rounds about a common model wait for their messages. None: 64; with Adam, `momentum_pull` and
+    more than 8 workers their number squared, up to 256."""
 
     algorithm: Literal["pd", "cpd"] = "pd"
     """"pd" sends parameters (PD-SGDM); "cpd" sends compressed differences to public copies (CPD-SGDM)."""

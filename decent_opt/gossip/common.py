@@ -14,8 +14,8 @@ But the pull is decoded from the two messages when it is added, and stored only 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -24,7 +24,9 @@ from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import Sign
 from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
+from decent_opt.gossip.buckets import Bucket
 from decent_opt.gossip.compressed import CompressedGossip
+from decent_opt.gossip.drift import follow_
 from decent_opt.gossip.exchange import Mixing
 from decent_opt.gossip.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
 from decent_opt.gossip.message import address, flag_idle
@@ -32,8 +34,11 @@ from decent_opt.gossip.momentum_pull import FirstMoments, pull_
 from decent_opt.gossip.owners import BucketOwners
 from decent_opt.gossip.passes import SignPasses
 from decent_opt.monitoring.ranges import phase
-from decent_opt.native.calls import Moments
+from decent_opt.native.calls import Drift, Moments
 from decent_opt.topology import Peers
+
+Pulled = TypeVar("Pulled", Moments, Drift)
+Pull = Callable[[Sequence[Pulled | None], Sequence[Tensor], Bucket], None]
 
 
 class SecondMoments(Protocol):
@@ -61,6 +66,7 @@ class CommonGossip(CompressedGossip):
 
     Attributes:
         first_moments: Adam's, which are pulled to their mean; None: they are left alone.
+        drifts: returns SGD's, for each piece of a bucket (`drift.py`); None: there are none.
         second_moments: Adam's, which are averaged now and then; None: there are none.
         parts: the number of rounds in which all of the model is exchanged once.
         late: late_k of the last round, as the messages that it consists of, by bucket. If other parameters are mixed
@@ -69,6 +75,7 @@ class CommonGossip(CompressedGossip):
     """
 
     first_moments: FirstMoments | None = None
+    drifts: Callable[[BucketState], list[Drift | None]] | None = None
     second_moments: SecondMoments | None = None
     parts = 1
     moves_copies = False
@@ -124,15 +131,17 @@ class CommonGossip(CompressedGossip):
         """x_k <- x_k + late_k alone, for an exact average that may be undone."""
         self._scratch.reserve(states)
         for state in states:
-            self._mix_late(state, 1.0, [])
+            self._mix_late(state, 1.0, [], pull_)
 
     def _mix(self, state: BucketState, gamma: float) -> bool:
+        if self.drifts is not None:
+            return self._mix_late(state, gamma, self.drifts(state), follow_)
         if self.first_moments is None or state.place in self.owners.idle:
-            return self._mix_late(state, gamma, [])
-        return self._mix_late(state, gamma, self.first_moments.of(state))
+            return self._mix_late(state, gamma, [], pull_)
+        return self._mix_late(state, gamma, self.first_moments.of(state), pull_)
 
-    def _mix_late(self, state: BucketState, gamma: float, moments: list[Moments | None]) -> bool:
-        """x_k <- x_k + late_k, and pull these first moments by it."""
+    def _mix_late(self, state: BucketState, gamma: float, moments: list[Pulled | None], pull: Pull[Pulled]) -> bool:
+        """x_k <- x_k + late_k, and pull these first moments or drifts by it."""
         if state.passes is not None and not state.pulls:
             terms = self.late.get(_identity(state), [])
             messages, weights = [term.message for term in terms], [term.weight for term in terms]
@@ -143,7 +152,7 @@ class CommonGossip(CompressedGossip):
             late = state.bucket.split(self._scratch.of(state).zero_())
             self.add_late(state, late)
             torch._foreach_add_(state.bucket.pieces, late)
-            pull_(moments, late, state.bucket)
+            pull(moments, late, state.bucket)
             return True
         if not (state.pulls or any(moments) or isinstance(state.compressor, Sign)):
             if terms := self.late.get(_identity(state), []):
@@ -154,7 +163,7 @@ class CommonGossip(CompressedGossip):
             self.add_late(state, state.pulls)
         finite = super()._mix(state, gamma)
         if any(moments):
-            pull_(moments, state.pulls, state.bucket)
+            pull(moments, state.pulls, state.bucket)
         state.pulls = []
         return finite
 

@@ -25,7 +25,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from itertools import compress
 from typing import Protocol
 
 import torch
@@ -33,6 +32,7 @@ from torch import Tensor
 
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import Bucket
+from decent_opt.gossip.passes import add_but_to_zeros_
 from decent_opt.native import calls as native
 from decent_opt.native import gpu, gpu_moments
 from decent_opt.native.calls import Moments
@@ -46,14 +46,22 @@ BOUND = 3.0
 this off would leave a push forward, by which steps stay long for good, and the training runs away."""
 
 
+def leads(workers: int, hidden: bool) -> bool:
+    """Do workers (`ahead`) and owners (`owners.py`) make up for what signs fall behind?
+
+    That counts with many workers, whose own steps are long. A small GPT ended lower with 8 and more and alike with 4;
+    where messages were hidden it gained nothing.
+    """
+    return not hidden and workers > 4
+
+
 def ahead(workers: int, hidden: bool, signs: bool) -> float:
     """AHEAD, or what takes its place in a round that waits.
 
     There is no step to make good then. But a worker's next step goes on in the direction of its last one, and signs
-    fall behind a move that keeps its direction. That counts with many workers, whose own steps are long. With 0.7 a
-    small GPT ended 0.8 % lower with 64, 0.2 % with 16, and alike with 4; with exact messages it ended higher.
+    fall behind a move that keeps its direction. With exact messages it would cost loss.
     """
-    return AHEAD if hidden else 0.7 if signs and workers > 8 else 0.0
+    return AHEAD if hidden else 0.7 if signs and leads(workers, hidden) else 0.0
 
 
 def longest(workers: int) -> float:
@@ -122,18 +130,9 @@ def _pull_in_torch_(moments: Sequence[Moments | None], late: Sequence[Tensor], b
         torch._foreach_mul_(moves, aheads)
         for factor, its_moves in _by_factor(factors, moves):
             torch._foreach_div_(its_moves, factor.masked_fill(factor == 0, 1))
-        _add_but_to_zeros_(bucket, moves, [one is not None for one in moments])
+        add_but_to_zeros_(bucket, moves, [one is not None for one in moments])
 
 
 def _by_factor(factors: list[Tensor | None], moves: list[Tensor]) -> Iterator[tuple[Tensor, list[Tensor]]]:
     for factor in {id(one): one for one in factors if one is not None}.values():
         yield factor, [move for move, its in zip(moves, factors, strict=True) if its is factor]
-
-
-def _add_but_to_zeros_(bucket: Bucket, moves: list[Tensor], moved: list[bool]) -> None:
-    """`moves`: one for each piece that is `moved`."""
-    x = moves[0].new_empty(bucket.numel)
-    bucket.read(x)
-    zeros = x == 0
-    torch._foreach_add_(list(compress(bucket.split(x), moved)), moves)
-    bucket.write(x.masked_fill_(zeros, 0))

@@ -8,6 +8,9 @@ u is Nesterov's momentum, as in DiLoCo's outer step (arXiv 2311.08105), but only
 The residual s is sent later: error feedback on both sides, as in DoubleSqueeze (arXiv 1905.05957). A worker sends
 2 (n - 1) / n messages about each bucket, however many workers there are. Messages are sent from and received in host
 memory; the arithmetic is done where the parameters are.
+
+Signs fall behind a move that keeps its direction, and all workers then take their gradients where the mean was some
+steps ago. An owner that leads sends b = Q(s + d), as if the next mean had come and were the same.
 """
 
 from __future__ import annotations
@@ -27,6 +30,9 @@ from decent_opt.gossip.message import check, flag_idle, is_empty, is_idle, say_t
 from decent_opt.gossip.passes import SignPasses
 from decent_opt.native import calls as native
 
+LEADING_GAIN = 0.8
+"""At most, of an owner that leads. With 0.9 weights that are set by hand after each step would swing for good."""
+
 
 class BucketOwners:
     """Of the buckets of a round, worker i owns those with the numbers i, n + i, 2 n + i ...
@@ -41,6 +47,7 @@ class BucketOwners:
         rate: the outer rate.
         momentum: mu of the next round; None: there is no u.
         gain: of signs that this worker sends as an owner.
+        leads: in the next round, where messages are signs?
         empty_from: workers whose values in this worker's buckets were not finite in the last round.
         idle: places of all buckets in which a worker had not stepped every parameter before the last round.
     """
@@ -48,7 +55,7 @@ class BucketOwners:
     def __init__(self, transport: Transport, key: Callable[[int, BucketState], Key]) -> None:
         self._transport, self._key, self.empty_from, self._equal = transport, key, list[int](), list[bool]()
         self.residuals, self.velocities = dict[int, Tensor](), dict[int, Tensor]()
-        self.rate, self.gain = 1.0, 1.0
+        self.rate, self.gain, self.leads = 1.0, 1.0, False
         self.momentum: float | None = None
         self.idle = set[int]()
         # (number of the bucket, sender) -> message. Kept from round to round, since new memory costs page faults.
@@ -148,6 +155,7 @@ class BucketOwners:
 
     def _encode_mean(self, state: BucketState, messages: dict[int, Tensor], out: Tensor) -> None:
         n, s, compressor = self._transport.size, _of_bucket(self.residuals, state), state.compressor
+        before = s.clone() if self.leads and isinstance(compressor, Sign) else None
         if self.momentum is None:
             self._add(state, compressor, s, messages, self.rate / n)
         else:
@@ -155,12 +163,13 @@ class BucketOwners:
             s.sub_(u.mul_(self.momentum))  # d is what u grows by in the next line
             self._add(state, compressor, u, messages, self.rate / n)
             s.add_(u, alpha=1 + self.momentum)
+        wanted, gain = (s, self.gain) if before is None else (before.lerp_(s, 2), min(self.gain, LEADING_GAIN))
         if isinstance(compressor, Sign):
-            compressor = replace(compressor, gain=self.gain)
+            compressor = replace(compressor, gain=gain)
         if (passes := _passes(state, compressor)) is not None:
-            passes.send([s], [], 0.0, [torch.zeros_like(s)], out, self._key(n, state), moves=False)
+            passes.send([wanted], [], 0.0, [torch.zeros_like(s)], out, self._key(n, state), moves=False)
         else:
-            compressor.encode(s, state.layout, state.encoded(out), self._key(n, state))
+            compressor.encode(wanted, state.layout, state.encoded(out), self._key(n, state))
         self._add(state, compressor, s, {n: out}, -1.0)
 
     def _add(

@@ -20,6 +20,7 @@ Owners with a rate or a momentum amplify the ups and downs of a common model. `s
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import compress
 from math import isfinite
 
 import torch
@@ -66,10 +67,10 @@ class SignPasses:
         messages: Sequence[Tensor],
         weights: Sequence[float],
         copies: Sequence[Tensor],
-        moments: Sequence[native.Moments | None] = (),
+        moments: Sequence[native.Moments | native.Drift | None] = (),
         slack: float = 1.0,
     ) -> bool:
-        """`mix` with z = sum_j w_j q_j, which is not stored; and pull these moments by z (`momentum_pull.py`)."""
+        """`mix` with z = sum_j w_j q_j, which is not stored; and what z does to `moments` (`momentum_pull.py`)."""
         cuts = [self._cut(message) for message in messages]
         return bool(native.signs_add_(self._stretches, x, cuts, weights, copies, FEW * slack, moments).isfinite())
 
@@ -167,6 +168,15 @@ def mix_but_zeros_(
         torch._foreach_addcmul_(bucket.pieces, pulls, bucket.split(scratch), value=gamma)
     else:
         bucket.add(scratch.mul_(pull).mul_(gamma))
+
+
+def add_but_to_zeros_(bucket: Bucket, moves: list[Tensor], moved: list[bool]) -> None:
+    """x <- x + moves where x is not 0; one for each piece that is `moved`."""
+    x = moves[0].new_empty(bucket.numel)
+    bucket.read(x)
+    zeros = x == 0
+    torch._foreach_add_(list(compress(bucket.split(x), moved)), moves)
+    bucket.write(x.masked_fill_(zeros, 0))
 
 
 def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float, slack: float = 1.0) -> None:

@@ -34,8 +34,23 @@ class Moments(NamedTuple):
     most: float = 1e4
 
 
+class Drift(NamedTuple):
+    """The drift of one piece, which z feeds.
+
+    x <- x + rate u + ahead z;    u <- decay u + z
+    """
+
+    u: Tensor
+    decay: float
+    rate: float
+    ahead: float
+
+
 class _Moments(ctypes.Structure):
-    _fields_ = (("m", c_void_p), ("v", c_void_p), *((name, c_float) for name in ("rate", "bound", "ahead", "most")))
+    _fields_ = (
+        *((name, c_void_p) for name in ("m", "v")),
+        *((name, c_float) for name in ("rate", "bound", "ahead", "most", "decay")),
+    )
 
 
 def available() -> bool:
@@ -155,7 +170,7 @@ def signs_add_(
     weights: Sequence[float],
     copies: Sequence[Tensor] | None = None,
     few: float = 0.0,
-    moments: Sequence[Moments | None] = (),
+    moments: Sequence[Moments | Drift | None] = (),
 ) -> Tensor:
     """total <- total + sum_j w_j q_j, for messages (scales, bits); return the new ||total||.
 
@@ -175,7 +190,7 @@ def signs_add_(
     return torch.tensor(square**0.5, dtype=torch.float32)
 
 
-def pull_moments_(moments: Sequence[Moments | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
+def pull_moments_(moments: Sequence[Moments | Drift | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
     """What `signs_add_` does after it has added the sum to x, with a sum that is stored."""
     check_lengths(x, pulls)
     _function("pull_moments", None)(*_vector(x), _pointers(x), _pointers(pulls), _moments(moments, pulls))
@@ -204,10 +219,13 @@ def check_lengths(x: Sequence[Tensor], *others: Sequence[Tensor]) -> None:
             raise DecentError(f"a round needs state of its parameters' lengths, {lengths}, got {found}")
 
 
-def _moments(moments: Sequence[Moments | None], pieces: Sequence[Tensor]) -> ctypes.Array[_Moments]:
+def _moments(moments: Sequence[Moments | Drift | None], pieces: Sequence[Tensor]) -> ctypes.Array[_Moments]:
     found = (_Moments * len(pieces))()
     for place, (one, piece) in enumerate(zip(moments, pieces, strict=True)):
-        if one is not None:
+        if isinstance(one, Drift):
+            check_lengths([piece], [one.u])
+            found[place] = _Moments(*_pointers([one.u]), rate=one.rate, ahead=one.ahead, decay=one.decay)
+        elif one is not None:
             check_lengths([piece], [one.m], [one.v])
             found[place] = _Moments(*_pointers([one.m, one.v]), one.rate, one.bound, one.ahead, one.most)
     return found

@@ -1,4 +1,4 @@
-"""Triton's kernels for Adam's moments with a common model: each is one pass over memory, where torch takes many.
+"""Triton's kernels for moments and drifts with a common model: each is one pass over memory, where torch takes many.
 
 All lists hold dense float32 tensors of one GPU, and those at the same place have one length and memory order. The host
 does not wait. The callers have the same steps in torch, and compare the two first (`gpu.usable`).
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.native import gpu
-from decent_opt.native.calls import Moments, check_lengths
+from decent_opt.native.calls import Drift, Moments, check_lengths
 
 STRETCH = 8 * gpu.BLOCK  # elements of one program
 
@@ -46,6 +46,17 @@ def pull_(moments: Sequence[Moments | None], pulls: Sequence[Tensor], x: Sequenc
             alike[one.rate, one.bound, one.factor, one.ahead, one.most].append((piece, one.m, one.v, pull))
     for numbers, rows in alike.items():
         _launch("pull", list(zip(*rows, strict=True)), *numbers)
+    torch.autograd.graph.increment_version(x)
+
+
+def follow_(drifts: Sequence[Drift | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
+    """The same for what `Drift` says."""
+    alike = defaultdict[tuple[float, ...], list[tuple[Tensor, ...]]](list)
+    for one, pull, piece in zip(drifts, pulls, x, strict=True):
+        if one is not None:
+            alike[one.decay, one.rate, one.ahead].append((piece, one.u, pull))
+    for numbers, rows in alike.items():
+        _launch("follow", list(zip(*rows, strict=True)), *numbers)
     torch.autograd.graph.increment_version(x)
 
 

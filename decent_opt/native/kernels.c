@@ -206,7 +206,8 @@ double mix(int64_t pieces, const int64_t *lengths, float *const *x, const float 
     return total;
 }
 
-typedef struct { float *m; const float *v; float rate, bound, ahead, most; } Moments; /* of a piece; m may be NULL */
+/* Of a piece. m may be NULL; without v it is a drift. */
+typedef struct { float *m; const float *v; float rate, bound, ahead, most, decay; } Moments;
 
 /* x with a size of at most that of `bound`, which is bits: so it needs no branch. */
 static inline float clamp(float x, uint32_t bound) {
@@ -214,12 +215,19 @@ static inline float clamp(float x, uint32_t bound) {
     return float_of((size < bound ? size : bound) | (bits_of(x) & 0x80000000));
 }
 
-/* What `Moments` in calls.py says, from `begin` on; x stays where it is 0. Both callers run this very code on the same
-   blocks, so that a resumed run has the same bits. */
+/* What `Moments` or `Drift` in calls.py says, from `begin` on; x stays where it is 0. Both callers run this very code
+   on the same blocks, so that a resumed run has the same bits. */
 static __attribute__((noinline)) void pull_block(Moments of, float *piece, int64_t begin, const float *restrict pull,
                                                  int64_t n) {
     if (!of.m) return;
     float *restrict m = of.m + begin, *restrict x = piece + begin;
+    if (!of.v) {
+        for (int64_t k = 0; k < n; k++) {
+            x[k] += float_of(bits_of(of.rate * m[k] + of.ahead * pull[k]) & ((x[k] == 0) - 1u));
+            m[k] = of.decay * m[k] + pull[k];
+        }
+        return;
+    }
     const float *restrict v = of.v + begin;
     for (int64_t k = 0; k < n; k++) {
         float move = clamp(of.rate * pull[k], bits_of(of.bound)), root = sqrtf(fabsf(v[k]));
@@ -311,10 +319,8 @@ double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengt
                     float *z = sum[place.piece] + place.at, square = 0;
                     if (copy) {
                         prefetch(z, n);
-                        if (moments && moments[place.piece].m) {
-                            prefetch(moments[place.piece].m + place.at, n);
-                            prefetch(moments[place.piece].v + place.at, n);
-                        }
+                        if (moments && moments[place.piece].m) prefetch(moments[place.piece].m + place.at, n);
+                        if (moments && moments[place.piece].v) prefetch(moments[place.piece].v + place.at, n);
                         z = memset(pull + filled, 0, n * sizeof(float));
                     }
                     for (int64_t j = 0; j < terms; j += 4) {

@@ -243,3 +243,19 @@ def pull(
         limit = tl.maximum(tl.abs(moment), most * root)
         tl.store(of_m, tl.minimum(tl.maximum(moment - root * move, -limit), limit), inside)
         tl.store(of_x, value + ahead * move, inside & (value != 0))
+
+
+@triton.jit
+def follow(
+    stretches: tl.tensor, x: tl.tensor, u: tl.tensor, z: tl.tensor,
+    decay: tl.tensor, rate: tl.tensor, ahead: tl.tensor, BLOCK: tl.constexpr,
+) -> None:  # fmt: skip
+    """What `Drift` in calls.py says; x stays where it is 0."""
+    piece, begin, end = stretch_of(stretches)
+    for first in range(begin, end, BLOCK):
+        element = first + tl.arange(0, BLOCK)
+        inside, of_x, of_u = element < end, place_of(x, piece, element), place_of(u, piece, element)
+        late = tl.load(place_of(z, piece, element), inside, 0.0)
+        drift, value = tl.load(of_u, inside, 0.0), tl.load(of_x, inside, 0.0)
+        tl.store(of_x, value + (rate * drift + ahead * late), inside & (value != 0))
+        tl.store(of_u, decay * drift + late, inside)

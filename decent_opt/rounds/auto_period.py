@@ -145,7 +145,7 @@ class AutoPeriod:
         now, rule = runner.parts, runner.group[RULE]
         better, length = self._rule_for(runner, step, now * codec, now * way)
         period = self.period(step, now * codec, now * way * length)
-        if isinstance(runner, CommonRunner) and better is not None and self._chooses_order:
+        if isinstance(runner, CommonRunner) and runner.drifts is None and better is not None and self._chooses_order:
             most = self._share * (1 if runner.config.order == "fresh" else WORTH)
             better = with_order(better, waits=period == 1 and waiting <= most)
         # Where parts of the present size fit, smaller ones would have the same fixed cost.

@@ -2,8 +2,8 @@
 
 A worker's own gradient has n times the variance of the mean, so it would be clipped where DDP's is not: batches with
 large gradients would count for less, and Adam's steps would not grow with the gradients. What all workers' gradients
-have in common lies along Adam's first moment m, which they nearly share (`gossip/momentum_pull.py`). The rest is taken
-for noise, tensor by tensor:
+have in common lies along m: Adam's first moment, which they nearly share (`gossip/momentum_pull.py`), or SGD's
+momentum. The rest is taken for noise, tensor by tensor:
 
     noise = sum ||g||^2 - <g, m>^2 / ||m||^2
     e^2   = ||g||^2 - (1 - 1/n) (1 - DOUBT^t) noise                  between ||g||^2 / n and ||g||^2
@@ -27,6 +27,7 @@ from torch import Tensor
 from torch.nn import utils
 
 from decent_opt.gossip.buckets import flatten
+from decent_opt.rounds.drift import groups_with_momentum
 from decent_opt.rounds.first_moment import is_like, pulled_groups
 from decent_opt.rounds.hyperparameters import STEP
 from decent_opt.rounds.own_state import NORM
@@ -43,7 +44,7 @@ _clip_own = utils.clip_grad_norm_  # `decent_opt.run` puts another function in i
 
 def estimates_mean(rounds: Rounds, parameters: Iterable[Tensor]) -> bool:
     """Are any of these parameters clipped by the norm of the mean? The same on all ranks of a replica."""
-    if rounds.runner.first_moments is None or rounds.local_step.workers() == 1 or rounds.averages_gradients:
+    if _key_of_m(rounds) is None or rounds.local_step.workers() == 1 or rounds.averages_gradients:
         return False
     return bool(_pulled(rounds, parameters))
 
@@ -76,7 +77,8 @@ def clip_grad_norm_(
     state = rounds.optimizer.state
     # With an infinite `max_norm` the caller only wants to know the norm.
     if rounds.group[STEP] >= FIRST_STEPS and max_norm < math.inf:
-        if (entries := next((state[p] for p in pulled.values() if "exp_avg" in state.get(p, {})), None)) is not None:
+        with_m = (state[p] for p in pulled.values() if _key_of_m(rounds) in state.get(p, {}))
+        if (entries := next(with_m, None)) is not None:
             norm = _smoothed(norm, entries)
         if rounds.sharded_state is not None:  # a rank that keeps none of them knows no earlier norm
             rounds.sharded_state.take_from_keeper_(norm, next(iter(pulled.values())))
@@ -90,13 +92,21 @@ def listed(parameters: Tensor | Iterable[Tensor]) -> list[Tensor]:
     return [parameters] if isinstance(parameters, Tensor) else list(parameters)
 
 
+def _key_of_m(rounds: Rounds) -> str | None:
+    """In the optimizer's state; None if the rounds pull nothing."""
+    if rounds.runner.drifts is not None:
+        return "momentum_buffer"
+    return None if rounds.runner.first_moments is None else "exp_avg"
+
+
 def _pulled(rounds: Rounds, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
-    """Id -> what Adam steps for it, of those whose first moments are pulled; under FSDP2 that is a shard."""
+    """Id -> what the optimizer steps for it, of those whose first moments are pulled; under FSDP2 that is a shard."""
     replica, wanted = rounds.replica, set(map(id, parameters))
     mixed = set(map(id, replica.mixed.values()))
     if rounds.sharded_state is not None:  # all ranks of the host have to find the same
         mixed = {id(p) for p in replica.parameters().values() if replica.is_stepped(p)}
-    stepped = (p for group in pulled_groups(rounds.replica) for p in group["params"] if id(p) in mixed)
+    groups = pulled_groups(replica) or [group for group, _ in groups_with_momentum(replica)]
+    stepped = (p for group in groups for p in group["params"] if id(p) in mixed)
     return {key: p for p in stepped if (key := id(getattr(p, "whole", p))) in wanted}
 
 
@@ -116,7 +126,7 @@ def _share_of_noise(rounds: Rounds, parameters: list[Tensor], pulled: dict[int, 
         stepped = pulled.get(id(parameter), parameter)
         if (gradient := stepped.grad) is None or not rounds.replica.keeps(parameter):
             continue
-        moment = rounds.optimizer.state.get(stepped, {}).get("exp_avg")
+        moment = rounds.optimizer.state.get(stepped, {}).get(_key_of_m(rounds))
         if id(parameter) in pulled and is_like(moment, gradient):
             gradients.append(flatten(gradient)[0])
             moments.append(flatten(moment)[0])

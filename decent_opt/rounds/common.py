@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import ModuleType
 from typing import Any
 
 import torch
@@ -12,7 +13,7 @@ from decent_opt.communication import Transport
 from decent_opt.compression import Sign
 from decent_opt.config.default_exchange import WAITING_ROUNDS as WAITING_ROUNDS  # programs may look for it here
 from decent_opt.config.default_exchange import waiting_rounds
-from decent_opt.gossip import common_moment, momentum_pull
+from decent_opt.gossip import common_moment, drift, momentum_pull
 from decent_opt.gossip.bucket_state import BucketState, cut_alike
 from decent_opt.gossip.buckets import Turn
 from decent_opt.gossip.common import CommonGossip
@@ -22,9 +23,10 @@ from decent_opt.rounds.checksums import Checksums
 from decent_opt.rounds.common_moment import CommonMoment, can_have_common_moments
 from decent_opt.rounds.compressed import CompressedRunner
 from decent_opt.rounds.compressed_setup import ModelBuckets
+from decent_opt.rounds.drift import Drifts, groups_with_momentum
 from decent_opt.rounds.first_moment import FirstMoment
 from decent_opt.rounds.hyperparameters import ROUND, STEP, period_now
-from decent_opt.rounds.own_state import COPY, IDLE, MOMENTS, OWED, PLACES, PULL, VELOCITIES, like
+from decent_opt.rounds.own_state import COPY, DRIFT, IDLE, MOMENTS, OWED, PLACES, PULL, VELOCITIES, like
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.start import ExchangeSetup, Gossip
@@ -32,7 +34,8 @@ from decent_opt.rounds.unstepped import UnsteppedTensors
 
 MOST_GAIN = 1.35
 """The largest gain of signs that an owner sends. If something sets weights by hand after each step, as a mask does, the
-common model explodes with an owner's gain of 1.6, and with a gain of 1.1 in the workers' own messages."""
+common model explodes with an owner's gain of 1.6, and with a gain of 1.1 in the workers' own messages. Where whole rows
+are set, 1.35 is too much as well; saved runs have it."""
 
 MOMENTUM_RAMP = 256
 """Steps in which the owners' momentum rises from 0. It makes up for workers whose steps go apart; at first they agree,
@@ -49,10 +52,16 @@ class CommonRunner(CompressedRunner):
         self.own.keeps_pulls, self._shards = False, setup.shards
         if self.config.averaged_moment and can_have_common_moments(self.replica):
             self.second_moments = CommonMoment(self.replica, self.config.momentum_pull)
-            if self.transport.size > 1:  # Triton compiles now, and not while the others wait for a message
-                for module in (mean_square, momentum_pull, products):
-                    module.has_kernels(replica.device)
+            self._compile(mean_square, momentum_pull, products)
+        elif self.config.momentum_pull and groups_with_momentum(replica):
+            self.drifts = Drifts(replica, self.config.momentum_pull)
+            self._compile(drift, products)
         self._set_owners(self.gossip)
+
+    def _compile(self, *modules: ModuleType) -> None:
+        """Have Triton compile their kernels now, and not while the others wait for a message."""
+        for module in modules if self.transport.size > 1 else ():
+            module.has_kernels(self.replica.device)
 
     def store_corrections(self) -> None:
         """Keep what is late, and the state of the buckets that this worker owns."""
@@ -81,7 +90,7 @@ class CommonRunner(CompressedRunner):
             self.second_moments.check_loaded()
 
     def are_equal(self, surely: bool = True) -> None:
-        """Nothing is late, no residual is left, and the owners' momentum begins anew."""
+        """Nothing is late, no residual is left, and drifts and the owners' momentum begin anew."""
         super().are_equal(surely)
         self.gossip.late = {}
         self.gossip.owners.forget()
@@ -90,6 +99,7 @@ class CommonRunner(CompressedRunner):
             self._first_entries().pop(key, None)
         for entries in self._entries():
             entries.pop(PULL, None)
+            entries.pop(DRIFT, None)
 
     @torch.no_grad()
     def include_pending_(self, round: int) -> None:
@@ -135,13 +145,18 @@ class CommonRunner(CompressedRunner):
         workers, compressor = gossip.transport.size, self.compressor
         if self.second_moments is not None and self.config.momentum_pull:
             gossip.first_moments = self.first_moments = FirstMoment(self.replica, self.config.momentum_pull, workers)
+        if self.drifts is not None:
+            gossip.drifts = self.drifts.of
         if isinstance(compressor, Sign):
             gossip.owners.gain, compressor = min(compressor.gain, MOST_GAIN), replace(compressor, gain=1.0)
         self._buckets = ModelBuckets(self.replica, compressor, self.config.dense, self.bucket_bytes, workers)
 
     def _gossip(self, tensors: dict[str, Tensor], round: int, looked: Checksums | None) -> None:
         if self.first_moments is not None:
-            self.first_moments.look(hidden=not self._waits(round))
+            self.first_moments.look(hidden := not self._waits(round))
+            self.gossip.owners.leads = momentum_pull.leads(self.transport.size, hidden)
+        if self.drifts is not None:
+            self.drifts.look()
         if round == 0 and self.group[STEP] == 1 and self.second_moments is not None:  # later the ramp has begun
             self.second_moments.compare_first_gradients(self.transport, self._shards)
         if momentum := self.config.owner_momentum:

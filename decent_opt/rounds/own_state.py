@@ -5,6 +5,7 @@
     decent_correction                        of a round in flight, if the state is saved before it is applied
     decent_public_copy, decent_pull          CPD-SGDM: xhat, and z = sum_j w_kj (xhat_j - xhat_k). With a common
                                              model: C, and late_k while that is saved
+    decent_drift                             with a common model, SGD and `momentum_pull`, from the first round on: u
     decent_owed, decent_second_moments       with a common model, in the first parameter's state while that is saved:
                                              the owner's residuals; the last round's messages about second moments
     decent_owner_momentum                    there too: the owner's momentum, cut as its residuals
@@ -40,13 +41,14 @@ REMAINDER = OWN_PREFIX + "remainder"
 CORRECTION = OWN_PREFIX + "correction"
 COPY = OWN_PREFIX + "public_copy"
 PULL = OWN_PREFIX + "pull"
+DRIFT = OWN_PREFIX + "drift"
 OWED = OWN_PREFIX + "owed"
 VELOCITIES = OWN_PREFIX + "owner_momentum"
 PLACES = OWN_PREFIX + "owed_places"
 MOMENTS = OWN_PREFIX + "second_moments"
 IDLE = OWN_PREFIX + "idle"
 NORM = OWN_PREFIX + "gradient_norm"
-OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, PULL, outer.X_PREV, outer.VELOCITY])
+OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, PULL, DRIFT, outer.X_PREV, outer.VELOCITY])
 OF_BUCKETS = frozenset([OWED, VELOCITIES, PLACES, MOMENTS, IDLE])
 # From these earlier releases computed Adam's second moment, which is saved beside them and is all that a run needs.
 RETIRED = frozenset(OWN_PREFIX + name for name in ("squares", "own_squares", "heard"))

@@ -1,4 +1,4 @@
-"""How gradients g lie to Adam's first moments m, tensor by tensor; `clipping.py` judges by it."""
+"""How gradients g lie to first moments m, tensor by tensor; `clipping.py` judges by it."""
 
 from __future__ import annotations
 

@@ -26,6 +26,7 @@ from decent_opt.rounds import hyperparameters, outer
 from decent_opt.rounds.checksums import Checksums
 from decent_opt.rounds.claims import LastMixed
 from decent_opt.rounds.common_moment import CommonMoment
+from decent_opt.rounds.drift import Drifts
 from decent_opt.rounds.first_moment import FirstMoment
 from decent_opt.rounds.hyperparameters import DUE, GAMMA, GLOBAL, MATRIX, OUTER, PERIOD, ROUND, STEP, SYNC
 from decent_opt.rounds.nonfinite import NonFiniteRecovery, nothing_left
@@ -56,6 +57,7 @@ class RoundRunner:
 
     first_moments: FirstMoment | None = None
     second_moments: CommonMoment | None = None
+    drifts: Drifts | None = None
 
     def __init__(
         self,

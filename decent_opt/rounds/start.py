@@ -19,6 +19,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import (
     DEFAULT_EXCHANGE,
     DEFAULT_EXCHANGE_WITH_ADAM,
+    DEFAULT_EXCHANGE_WITH_SGD,
     SPARSE_EXCHANGE,
     has_exchange_options,
     with_rule,
@@ -31,6 +32,7 @@ from decent_opt.rounds import hyperparameters
 from decent_opt.rounds.claims import claims_of, digest_of
 from decent_opt.rounds.common_moment import can_have_common_moments
 from decent_opt.rounds.compressed_setup import check_topology, compressor_and_gamma, digests
+from decent_opt.rounds.drift import groups_with_momentum
 from decent_opt.rounds.first_moment import pulled_groups
 from decent_opt.rounds.gradients import LearnsFromAverages
 from decent_opt.rounds.hyperparameters import RULE, STEP
@@ -137,6 +139,8 @@ def rule_of_new_run(config: DecentConfig, replica: Replica) -> str:
         if not (pulled_groups(replica) and with_rule(config, rule).averaged_moment):
             del rule["momentum_pull"]
         return json.dumps(rule)
+    if groups_with_momentum(replica):
+        return json.dumps(dict(DEFAULT_EXCHANGE_WITH_SGD))
     return json.dumps({**DEFAULT_EXCHANGE, "averaged_moment": correct})
 
 
@@ -251,16 +255,17 @@ def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | No
             *(config.overlap_steps, gamma),
         )
     common = isinstance(config.topology, str) and config.topology == COMMON
-    if config.momentum_pull and not (common and config.averaged_moment and pulled_groups(replica)):
+    has_pull = (config.averaged_moment and pulled_groups(replica)) or groups_with_momentum(replica)
+    if config.momentum_pull and not (common and has_pull):
         logger.warning(
-            "momentum_pull: %g does nothing here; it is for Adam and AdamW of torch or DeepSpeed, with "
-            'topology="common" and averaged_moment=True',
+            'momentum_pull: %g does nothing here; it is for topology="common", with SGD that has a momentum, or with '
+            "Adam and AdamW of torch or DeepSpeed and averaged_moment=True",
             config.momentum_pull,
         )
-    if config.waiting_rounds is not None and (not common or config.order == "fresh"):
+    if config.waiting_rounds is not None and (not common or (config.order == "fresh" and config.waiting_rounds)):
         logger.warning(
-            "waiting_rounds: %d does nothing here; it is for hidden rounds about a common model, which Adam and AdamW "
-            "have without warmup_steps and without an option of the exchange",
+            "waiting_rounds: %d does nothing here; it is for hidden rounds about a common model, which SGD with a "
+            "momentum, and Adam and AdamW without warmup_steps, have without an option of the exchange",
             config.waiting_rounds,
         )
     makers = {type(stepping_optimizer(one)).__module__.partition(".")[0] for one in replica.stepping}

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import PDSGDM, Decentralized, LocalAdamW
-from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, DEFAULT_EXCHANGE_WITH_SGD
 from decent_opt.optim import POSITIONS
 from decent_opt.rounds.hyperparameters import RULE
 from decent_opt.testing import run_ranks, seeded
@@ -43,8 +43,17 @@ def in_force(rank: int, options: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("options", [{}, {"warmup_steps": 3, "timeout": 20.0, "buffers": "local"}])
-def test_who_names_no_option_of_gossip_gets_the_best_rule(options: dict[str, Any]) -> None:
-    assert run_ranks(in_force, 2, "loopback", (options,)) == [DEFAULT_EXCHANGE] * 2
+@pytest.mark.parametrize(
+    ("kind", "momentum", "rule"),
+    [("SGD", 0.9, DEFAULT_EXCHANGE_WITH_SGD), ("SGD", 0, DEFAULT_EXCHANGE), ("RMSprop", 0.9, DEFAULT_EXCHANGE)],
+)
+def test_who_names_no_option_of_gossip_gets_the_best_rule(options, kind, momentum, rule) -> None:
+    def taken(rank: int) -> dict[str, Any]:
+        base = getattr(torch.optim, kind)(model_of().parameters(), lr=0.05, momentum=momentum)
+        config = Decentralized(base, **options).rounds.config
+        return {name: getattr(config, name) for name in rule}
+
+    assert run_ranks(taken, 2, "loopback") == [rule] * 2
 
 
 @pytest.mark.parametrize("options", [{"period": 8}, {"topology": "ring"}, {"algorithm": "pd"}, {"sync_init": False}])

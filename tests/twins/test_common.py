@@ -32,7 +32,7 @@ def train(rank: int, n: int, steps: int, dtype: torch.dtype, options: dict[str, 
     """All parameters after each step, (steps, d)."""
     task = problem(n)
     parameters = [torch.nn.Parameter(torch.ones(SIZE, dtype=dtype)) for _ in range(n)]
-    if "momentum_pull" in options:
+    if "averaged_moment" in options:
         optimizer = Decentralized(torch.optim.AdamW(parameters, lr=0.01), algorithm="cpd", topology="common", **options)
     else:
         optimizer = CPDSGDM(parameters, lr=0.05, momentum=0.9, topology="common", **options)
@@ -76,6 +76,9 @@ def operator(spec: str, n: int) -> Callable[[int, Tensor, int], Tensor]:
         (2, "argmax", {"period": 2, "outer_rate": 3}),
         (4, "sign:chunk=64", {"period": 2, "owner_momentum": 0.7, "outer_rate": 0.8, "global_every": 9}),
         (2, "sign:chunk=64", {"period": 1, "owner_momentum": 0.8}),
+        (4, "sign:chunk=64", {"period": 1, "momentum_pull": 0.55, "global_every": 15}),
+        (2, "sign:chunk=64", {"period": 1, "momentum_pull": 0.55, "warmup_steps": 3}),
+        (3, "int8", {"period": 2, "momentum_pull": 0.3}),
     ],
     ids=str,
 )
@@ -85,9 +88,11 @@ def test_threads_equal_the_twin(n: int, spec: str, options: dict[str, Any], monk
     found = run_ranks(train, n, "loopback", (n, steps, torch.float64, asked), timeout=60)
     rule, graph = SGDM(0.05, 0.9), make_topology("complete", n)
     start = torch.ones(n * SIZE, dtype=torch.float64)
-    others = {name: value for name, value in options.items() if name not in ("outer_rate", "owner_momentum")}
+    attributes = {name: options[name] for name in ("outer_rate", "owner_momentum", "momentum_pull") if name in options}
+    others = {name: value for name, value in options.items() if name not in attributes}
     twin = CommonTwin(start, problem(n).gradient, rule, graph, operator(spec, n), gamma=1.0, **others)
-    twin.outer_rate, twin.owner_momentum, rows = options.get("outer_rate", 1), options.get("owner_momentum", 0), []
+    vars(twin).update(attributes)
+    rows = []
     for _ in range(steps):
         twin.step()
         rows.append(twin.X)
@@ -110,7 +115,7 @@ def test_first_moments_equal_the_twin(n: int, options: dict[str, Any], monkeypat
     assert worst(found, torch.stack(rows, 1)) < 1e-10  # rounding in another order
 
 
-@pytest.mark.parametrize(("n", "spec"), [(8, "sign:chunk=64"), (9, "sign:chunk=64"), (9, "int8")])
+@pytest.mark.parametrize(("n", "spec"), [(4, "sign:chunk=64"), (5, "sign:chunk=64"), (5, "int8")])
 def test_many_workers_that_wait_for_signs_move_ahead(n: int, spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("before_step", "receive"):
         monkeypatch.setattr(CommonMoment, name, lambda *_: None)

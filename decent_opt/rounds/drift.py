@@ -1,0 +1,64 @@
+"""Keeps the drifts that `gossip/drift.py` works on, for the parameters that torch's SGD steps with a momentum."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decent_opt.gossip.bucket_state import BucketState
+from decent_opt.gossip.buckets import flatten
+from decent_opt.gossip.drift import AHEAD
+from decent_opt.native.calls import Drift
+from decent_opt.rounds.common_moment import can_have_common_moments
+from decent_opt.rounds.hyperparameters import period_now
+from decent_opt.rounds.own_state import DRIFT, like
+from decent_opt.rounds.replica import Replica
+from decent_opt.rounds.second_moment import stepping_optimizer
+
+
+class Drifts:
+    """Of a replica.
+
+    Args:
+        pull: `momentum_pull`.
+    """
+
+    def __init__(self, replica: Replica, pull: float) -> None:
+        self._replica, self._pull = replica, pull
+        self._mixed: list[tuple[Tensor, float] | None] = []  # u, flat, and beta^p
+
+    def look(self) -> None:
+        """Call it before a round mixes: parameters may be others, and a schedule may have changed the momentum."""
+        optimizer = self._replica.optimizer
+        period = period_now(optimizer.param_groups[0])
+        decays = {id(p): beta**period for group, beta in groups_with_momentum(self._replica) for p in group["params"]}
+        self._mixed = []
+        for p in self._replica.mixed.values():
+            entries = optimizer.state[p]
+            if id(p) not in decays:
+                entries.pop(DRIFT, None)
+            elif DRIFT not in entries:
+                entries[DRIFT] = like(p, torch.promote_types(p.dtype, torch.float32))
+            self._mixed.append((flatten(entries[DRIFT])[0], decays[id(p)]) if DRIFT in entries else None)
+
+    def of(self, state: BucketState) -> list[Drift | None]:
+        """For each piece of a bucket; None where there is no momentum."""
+        return [self._drift(index, slice(start, stop)) for index, start, stop in state.bucket.spans]
+
+    def _drift(self, index: int, elements: slice) -> Drift | None:
+        if (found := self._mixed[index]) is None:
+            return None
+        u, decay = found
+        return Drift(u[elements], decay, self._pull * decay, self._pull * decay * AHEAD)
+
+
+def groups_with_momentum(replica: Replica) -> list[tuple[dict[str, Any], float]]:
+    """The parameter groups that have a beta between 0 and 1, each with it; none unless all optimizers are SGD."""
+    stepping = list(map(stepping_optimizer, replica.stepping))
+    if not (all(isinstance(one, torch.optim.SGD) for one in stepping) and can_have_common_moments(replica)):
+        return []
+    groups = (group for one in replica.stepping for group in one.param_groups)
+    betas = (float(group.get("momentum", 0)) for one in stepping for group in one.param_groups)
+    return [(group, beta) for group, beta in zip(groups, betas, strict=True) if 0 < beta < 1]
