@@ -6,8 +6,9 @@
     python -m benchmarks.speed --optimizer adamw --window 65 160   after the rounds that wait with a common model
 
 A row a cell goes to `benchmarks/results/speed.jsonl`; what is there is not measured again. `seconds` are those of a
-step, `alone` those of a step without an exchange, `bytes` what a host sends per step by its interface's counter. Needs
-root and iproute2, see cluster.py, and a machine that does nothing else.
+step, `alone` those of a step without an exchange, `processor` those that all threads of a worker compute in a step,
+`bytes` what a host sends per step by its interface's counter. Needs root and iproute2, see cluster.py, and a machine that
+does nothing else.
 """
 
 from __future__ import annotations

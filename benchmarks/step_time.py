@@ -108,14 +108,16 @@ def measure(
         count = trained.period * max(3, round(seconds / one))
 
     dist.barrier()
-    sent, began = bytes_sent(), time.perf_counter()
+    sent, began, busy = bytes_sent(), time.perf_counter(), time.process_time()
     steps(count, trained.model, trained.optimizer)
     # No wait for messages that are under way: as many were when the clock started.
     step, sent = (time.perf_counter() - began) / count, bytes_sent() - sent
+    busy = (time.process_time() - busy) / count
     dist.barrier()
     if hasattr(trained.optimizer, "close"):
         trained.optimizer.close()
-    return {"seconds": largest(step), "alone": largest(alone), "bytes": largest(sent / count), "steps": count}
+    numbers = {"seconds": step, "alone": alone, "processor": busy, "bytes": sent / count}
+    return {name: largest(value) for name, value in numbers.items()} | {"steps": count}
 
 
 def largest(value: float) -> float:

@@ -79,7 +79,7 @@ def method_of(options: dict[str, Any]) -> tuple[str, int] | None:
 
 def recipes() -> Iterator[Run]:
     """`loss.py`: the recipe causal_lm with SGD."""
-    names = {"ddp": (DDP, 1), "ddp-bf16": ("bf16", 1), "powersgd": ("powersgd", 1), "ours": ("signs", 1)}
+    names = {"ddp": (DDP, 1), "ddp-bf16": ("bf16", 1), "powersgd": ("powersgd", 1), "ours": ("common", 1)}
     for row in jsonl.read(jsonl.RESULTS / "loss.jsonl"):
         base, _, text = row["method"].partition(":")
         options = {name: number(value) for name, value in (part.split("=") for part in text.split(",") if part)}

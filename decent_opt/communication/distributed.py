@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.communication.alarm import alarm
 from decent_opt.communication.groups import broken, end_dropped_groups, end_group, new_group, note_drop, set_time_limit
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.status_board import RankStatus, StatusBoard
@@ -229,17 +230,17 @@ class DistributedTransport:
         done = threading.Event()
 
         def tell() -> None:
-            # Before the peers' own waits run out, so that they can read it.
-            if not done.wait(min(self.warn_after, self.timeout / 2)) and (board := self._board) is not None:
+            if (board := self._board) is not None:
                 board.write(RankStatus(*self.progress))
             if not done.wait(max(0.0, self.warn_after - self.timeout / 2)):
                 logger.warning(
                     "rank %d has waited %g s for %s%s", self.in_world[self.rank], self.warn_after, who(), when
                 )
 
-        threading.Thread(target=tell, daemon=True).start()
         try:
-            yield
+            # Before the peers' own waits run out, so that they can read it.
+            with alarm(min(self.warn_after, self.timeout / 2), tell):
+                yield
         finally:
             done.set()
 

@@ -6,8 +6,8 @@ how far the mean step was from the own one, and with a momentum beta that goes o
 
     x_k <- x_k + pull beta^p (u_k + AHEAD late_k);    u_k <- beta^p u_k + late_k        p steps after the last round
 
-The late_k sum to 0 over the workers, but for what owners owe, so their average moves as before. As in `passes.py`,
-x stays where it is 0.
+The late_k sum to 0 over the workers, but for what owners owe, so their average moves as before, but is a few times
+that far off. As in `passes.py`, x stays where it is 0.
 
 `momentum_pull.py` does the same for Adam inside its moment, which takes no memory but divides by the learning rate.
 Adam's second moment bounds that. SGD has none: what was pulled at a rate of nearly 0 would be far too large after a

@@ -15,6 +15,8 @@ less than a copy.
 
 from __future__ import annotations
 
+import ctypes
+
 import torch
 from torch import Tensor
 
@@ -28,11 +30,19 @@ _MAGIC = 0x4445434E54_04  # "DECNT", version 4 of what is sent
 _EMPTY = _MAGIC + (1 << 48)
 _COMPARES = _MAGIC + (2 << 48)
 _IDLE = 4 << 48
+_Header = ctypes.c_int64 * 5
 
 
 def payload(message: Tensor) -> Tensor:
     """Return the uint8 view behind the header."""
     return message[HEADER_BYTES:]
+
+
+def _header(message: Tensor) -> ctypes.Array[ctypes.c_int64]:
+    """Of a message in host memory, in place. Torch would take four calls to read or write a number."""
+    if message.numel() < HEADER_BYTES or not message.is_cpu:
+        raise ValueError(f"message: needed are {HEADER_BYTES} bytes in host memory, got {message.numel()}")
+    return _Header.from_address(message.data_ptr())
 
 
 def stamp(message: Tensor, round: int, sender: int) -> None:
@@ -44,22 +54,19 @@ def stamp(message: Tensor, round: int, sender: int) -> None:
     if message.device.type != "cpu":
         message[:8].view(torch.int64).fill_(_MAGIC)
         return
-    values = torch.tensor([_MAGIC, round, message.numel() - HEADER_BYTES, sender, 0], dtype=torch.int64)
-    message[:HEADER_BYTES].view(torch.int64).copy_(values)
+    _header(message)[:] = _MAGIC, round, message.numel() - HEADER_BYTES, sender, 0
 
 
 def address(message: Tensor, round: int, sender: int) -> None:
     """Complete the header of a message that was copied from an accelerator, and seal it."""
-    values = torch.tensor([round, message.numel() - HEADER_BYTES, sender], dtype=torch.int64)
-    message[8 : HEADER_BYTES - 8].view(torch.int64).copy_(values)
+    _header(message)[1:4] = round, message.numel() - HEADER_BYTES, sender
     seal(message)
 
 
 def seal(message: Tensor, checksum: int | None = None) -> None:
     """Write the checksum of a complete payload; only on the CPU, where it is checked. `checksum`: if known already."""
     if message.device.type == "cpu":
-        checksum = _checksum(message) if checksum is None else checksum
-        message[HEADER_BYTES - 8 : HEADER_BYTES].view(torch.int64).fill_(checksum)
+        _header(message)[4] = _checksum(message) if checksum is None else checksum
 
 
 def _checksum(message: Tensor) -> int:
@@ -84,17 +91,17 @@ def flagged_empty(message: Tensor) -> Tensor:
 
 def is_empty(message: Tensor) -> bool:
     """Is this an empty update? On an accelerator the answer is no, and the zeros are decoded."""
-    return message.device.type == "cpu" and int(message[:8].view(torch.int64)) & ~_IDLE == _EMPTY
+    return message.device.type == "cpu" and _header(message)[0] & ~_IDLE == _EMPTY
 
 
 def flag_idle(message: Tensor) -> None:
     """Mark a stamped message in host memory: not all parameters of its bucket were stepped."""
-    message[:8].view(torch.int64).bitwise_or_(_IDLE)
+    _header(message)[0] |= _IDLE
 
 
 def is_idle(message: Tensor) -> bool:
     """Has a message in host memory this mark?"""
-    return bool(int(message[:8].view(torch.int64)) & _IDLE)
+    return bool(_header(message)[0] & _IDLE)
 
 
 def say_the_same(message: Tensor, other: Tensor) -> Tensor:
@@ -111,7 +118,7 @@ def check(message: Tensor, round: int, sender: int, transport: Transport) -> Non
     """
     if message.device.type != "cpu":
         return
-    magic, got_round, got_bytes, got_sender, checksum = message[:HEADER_BYTES].view(torch.int64).tolist()
+    magic, got_round, got_bytes, got_sender, checksum = _header(message)[:]
     expected = message.numel() - HEADER_BYTES
     me, peer = in_world(transport, transport.rank), in_world(transport, sender)
     if magic == _COMPARES:

@@ -31,7 +31,7 @@ from decent_opt.gossip.passes import SignPasses
 from decent_opt.native import calls as native
 
 LEADING_GAIN = 0.8
-"""At most, of an owner that leads. With 0.9 weights that are set by hand after each step would swing for good."""
+"""At most, of an owner that leads. With the usual gain, weights that are set by hand after each step would explode."""
 
 
 class BucketOwners:
@@ -167,7 +167,7 @@ class BucketOwners:
         if isinstance(compressor, Sign):
             compressor = replace(compressor, gain=gain)
         if (passes := _passes(state, compressor)) is not None:
-            passes.send([wanted], [], 0.0, [torch.zeros_like(s)], out, self._key(n, state), moves=False)
+            passes.send([wanted], [], 0.0, [], out, self._key(n, state), moves=False)
         else:
             compressor.encode(wanted, state.layout, state.encoded(out), self._key(n, state))
         self._add(state, compressor, s, {n: out}, -1.0)

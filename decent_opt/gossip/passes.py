@@ -27,10 +27,10 @@ import torch
 from torch import Tensor
 
 from decent_opt.compression import Compressor, Key, Layout, Sign
-from decent_opt.compression.chunks import table
+from decent_opt.compression.chunks import count, table
 from decent_opt.compression.fused import Fused, Kernels
 from decent_opt.gossip.buckets import Bucket
-from decent_opt.gossip.message import flag_empty, payload
+from decent_opt.gossip.message import HEADER_BYTES, flag_empty, payload
 from decent_opt.native import calls as native
 
 FEW = 2.0  # of two workers to eight, whose steps varied by a factor of 4, none was ever off by more than 1.5
@@ -46,7 +46,8 @@ class SignPasses:
     """
 
     def __init__(self, sign: Sign, layout: Layout) -> None:
-        self._sign, self._layout, self._stretches = sign, layout, table(layout, sign.chunk)
+        self._sign, self._stretches = sign, table(layout, sign.chunk)
+        self._bits = HEADER_BYTES + torch.float32.itemsize * count(layout, sign.chunk)  # where they begin in a message
 
     @classmethod
     def over(cls, bucket: Bucket, compressor: Compressor, layout: Layout) -> SignPasses | None:
@@ -72,7 +73,7 @@ class SignPasses:
     ) -> bool:
         """`mix` with z = sum_j w_j q_j, which is not stored; and what z does to `moments` (`momentum_pull.py`)."""
         cuts = [self._cut(message) for message in messages]
-        return bool(native.signs_add_(self._stretches, x, cuts, weights, copies, FEW * slack, moments).isfinite())
+        return isfinite(native.signs_add_(self._stretches, x, cuts, weights, copies, FEW * slack, moments))
 
     def send(
         self, x: Sequence[Tensor], pulls: Sequence[Tensor], gamma: float, copies: Sequence[Tensor], message: Tensor,
@@ -84,7 +85,7 @@ class SignPasses:
         """
         assert not gamma, "call `mix` before"
         norms = native.signs_encode(self._stretches, x, copies, *self._cut(message), self._sign.gain, moves)
-        if norms[0].isfinite():
+        if isfinite(norms.tolist()[0]):
             return norms
         if moves:
             self.absorb(copies, [message], [-1.0])  # undo what was added before the first such value was found
@@ -95,7 +96,8 @@ class SignPasses:
         return native.signs_add_(self._stretches, pulls, [self._cut(message) for message in messages], weights)
 
     def _cut(self, message: Tensor) -> tuple[Tensor, Tensor]:
-        return self._sign.cut(payload(message), self._layout, torch.float32)
+        """As `Sign.cut`, in fewer calls."""
+        return message[HEADER_BYTES : self._bits].view(torch.float32), message[self._bits :]
 
 
 class GpuPasses:

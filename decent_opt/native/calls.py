@@ -10,7 +10,7 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Callable, Sequence
 from ctypes import byref, c_double, c_float, c_int, c_int64, c_uint64, c_void_p
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -149,14 +149,14 @@ def signs_encode(
     Args:
         stretches: (stretches, 3), int64: segments, rows, width.
         x: float32 pieces.
-        copies: cut like x.
+        copies: cut like x; none: they are 0, and stay so.
         scales, bits: the parts of the message, which are filled.
         gain: of the scales, over the means of |x - copy|.
     """
-    check_lengths(x, copies)
+    check_lengths(x, *([copies] if copies else []))
     norms = (c_double * 2)()
     _function("signs_encode", None)(
-        *_table(stretches), *_vector(x)[1:], _pointers(x), _pointers(copies),
+        *_table(stretches), *_vector(x)[1:], _pointers(x), _pointers(copies) if copies else None,
         c_void_p(scales.data_ptr()), c_int64(scales.numel()), c_void_p(bits.data_ptr()),
         c_float(gain), c_int(moves), norms,
     )  # fmt: skip
@@ -206,9 +206,9 @@ def add_squares_(v: Sequence[Tensor], m: Sequence[Tensor], g: Sequence[Tensor], 
 def _function(name: str, returns: type[ctypes._SimpleCData[Any]] | None) -> Callable[..., Any]:
     found = library()
     assert found is not None, "asked for without available()"
-    function = found[name]  # a new object at each call, so no thread changes another's
+    function: Any = getattr(found, name)  # the same object at each call, and a function has one type
     function.restype = returns
-    return function
+    return cast("Callable[..., Any]", function)
 
 
 def check_lengths(x: Sequence[Tensor], *others: Sequence[Tensor]) -> None:

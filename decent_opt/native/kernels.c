@@ -10,6 +10,7 @@
 
 #define BLOCK 2048 /* elements that stay in the first cache while two loops go over them */
 #ifdef __AVX2__
+#include <immintrin.h>
 #define LANES 8 /* elements of a register */
 #else
 #define LANES 4
@@ -22,6 +23,19 @@ static inline uint32_t bits_of(float x) { uint32_t u; memcpy(&u, &x, 4); return 
 static inline Lanes load(const float *x) { Lanes v; memcpy(&v, x, sizeof v); return v; }
 static inline void store(float *x, Lanes v) { memcpy(x, &v, sizeof v); }
 static inline float float_of(uint32_t u) { float x; memcpy(&x, &u, 4); return x; }
+
+/* ||x||^2, in four sums: with one, each addition would wait for the one before. */
+static float square_of(const float *x, int64_t n) {
+    Lanes sums[4] = {{0}};
+    float square = 0;
+    int64_t k = 0;
+    for (; k + 4 * LANES <= n; k += 4 * LANES)
+        for (int i = 0; i < 4; i++) sums[i] += load(x + k + i * LANES) * load(x + k + i * LANES);
+    for (; k < n; k++) square += x[k] * x[k];
+    Lanes sum = sums[0] + sums[1] + (sums[2] + sums[3]);
+    for (int i = 0; i < LANES; i++) square += sum[i];
+    return square;
+}
 
 /* ---- dense messages ------------------------------------------------------------------------------------------- */
 
@@ -147,12 +161,31 @@ static inline float signed_by(uint8_t bits, int plane, float value) {
     return float_of(bits_of(value) ^ ((uint32_t)bits << (31 - plane) & 0x80000000));
 }
 
+#ifdef __AVX2__
+/* The same for eight bytes. A compiler would widen them in two steps, which takes twice as long. */
+static inline Lanes lanes_signed_by(const uint8_t *bits, int plane, float value) {
+    __m256i wide = _mm256_cvtepu8_epi32(_mm_loadl_epi64((const __m128i *)bits));
+    __m256i signs = _mm256_sllv_epi32(wide, _mm256_set1_epi32(31 - plane)) & _mm256_set1_epi32(INT32_MIN);
+    return (Lanes)(signs ^ _mm256_set1_epi32(bits_of(value)));
+}
+#endif
+
 /* `terms` is a constant where this is inlined. */
 static inline __attribute__((always_inline)) void add_terms(float *restrict sum, const uint8_t *const *bits, int64_t n,
                                                             int plane, const float *value, int terms) {
     const uint8_t *restrict a = bits[0], *restrict b = bits[1], *restrict c = bits[2], *restrict d = bits[3];
     float u = value[0], v = value[1], w = value[2], x = value[3];
-    for (int64_t k = 0; k < n; k++) {
+    int64_t k = 0;
+#ifdef __AVX2__
+    for (; k + LANES <= n; k += LANES) {
+        Lanes total = load(sum + k) + lanes_signed_by(a + k, plane, u);
+        if (terms > 1) total += lanes_signed_by(b + k, plane, v);
+        if (terms > 2) total += lanes_signed_by(c + k, plane, w);
+        if (terms > 3) total += lanes_signed_by(d + k, plane, x);
+        store(sum + k, total);
+    }
+#endif
+    for (; k < n; k++) {
         float total = sum[k] + signed_by(a[k], plane, u);
         if (terms > 1) total += signed_by(b[k], plane, v);
         if (terms > 2) total += signed_by(c[k], plane, w);
@@ -174,26 +207,20 @@ static void decode_span(float *sum, const uint8_t *const bits[4], int64_t n, int
 static float mix_block(float *restrict x, const float *restrict pull, const float *restrict copy, int64_t n, float gamma,
                        float few, float reach) {
     int zeros = 0;
-    float off = 0, square = 0;
+    float off = 0;
     for (int64_t k = 0; k < n; k++) zeros |= x[k] == 0;
     if (zeros) {
 #pragma omp simd reduction(+ : off)
         for (int64_t k = 0; k < n; k++) off += fabsf(x[k] - copy[k]);
         float most = few * (off / (float)n);
-#pragma omp simd reduction(+ : square)
+#pragma omp simd
         for (int64_t k = 0; k < n; k++) {
             float moved = x[k] + gamma * pull[k], heard = fabsf(copy[k] + reach * pull[k]);
             x[k] = (x[k] == 0) & (heard <= most) ? 0 : moved;
-            square += x[k] * x[k];
         }
-        return square;
-    }
-#pragma omp simd reduction(+ : square)
-    for (int64_t k = 0; k < n; k++) {
-        x[k] += gamma * pull[k];
-        square += x[k] * x[k];
-    }
-    return square;
+    } else
+        for (int64_t k = 0; k < n; k++) x[k] += gamma * pull[k];
+    return square_of(x, n);
 }
 
 /* The same for all pieces. */
@@ -246,10 +273,11 @@ void pull_moments(int64_t pieces, const int64_t *lengths, float *const *x, const
 }
 
 /* q = Q(x - copy) into (scales, bits); copy <- copy + q if it moves. norms: ||x - copy||^2 before, ||x||^2.
-   From the first chunk on that is not finite the message says 0, and copies stay. */
+   From the first chunk on that is not finite the message says 0, and copies stay. A `copy` of NULL is 0 for good. */
 void signs_encode(int64_t stretches, const Stretch *stretch, const int64_t *lengths, const float *const *x,
                   float *const *copy, float *scales, int64_t chunks, uint8_t *bits, float gain, int moves,
                   double *norms) {
+    static float zeros[BLOCK];
     float *end = scales + chunks;
     int finite = 1;
     Place begin = {0, 0};
@@ -262,7 +290,7 @@ void signs_encode(int64_t stretches, const Stretch *stretch, const int64_t *leng
                 double total = 0, error = 0;
                 for (int64_t left = s->width, n; left; left -= n, place.at += n) {
                     n = together(&place, lengths, least(left, BLOCK));
-                    const float *a = x[place.piece] + place.at, *b = copy[place.piece] + place.at;
+                    const float *a = x[place.piece] + place.at, *b = copy ? copy[place.piece] + place.at : zeros;
                     float size = 0, difference = 0, square = 0;
 #pragma omp simd reduction(+ : size, difference, square)
                     for (int64_t k = 0; k < n; k++) {
@@ -287,18 +315,18 @@ void signs_encode(int64_t stretches, const Stretch *stretch, const int64_t *leng
                 }
                 *scales = gain * (float)(total / (double)s->width);
                 for (int64_t left = s->width, n; left; left -= n, begin.at += n, element += n) {
-                    n = least(together(&begin, lengths, left), K - element % K);
-                    encode_span(x[begin.piece] + begin.at, copy[begin.piece] + begin.at, bits + element % K, n,
-                                element / K, *scales, moves);
+                    n = least(together(&begin, lengths, least(left, BLOCK)), K - element % K);
+                    encode_span(x[begin.piece] + begin.at, copy ? copy[begin.piece] + begin.at : zeros,
+                                bits + element % K, n, element / K, *scales, copy && moves);
                 }
                 scales++;
             }
     }
 }
 
-/* Have memory read while signs are decoded, which needs none. */
+/* Have the next block read while signs are decoded, which needs no memory. Into the second cache: the first is full. */
 static inline void prefetch(const float *x, int64_t n) {
-    for (int64_t k = 0; k < n; k += 16) __builtin_prefetch(x + k);
+    for (int64_t k = 0; k < n; k += 16) __builtin_prefetch(x + BLOCK + k, 0, 2);
 }
 
 /* sum <- sum + sum_j w_j q_j; returns its new ||sum||^2. With `copy` sum is x, and moves as in `mix`;
@@ -316,7 +344,7 @@ double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengt
             for (int64_t element = 0; element < s->rows * s->width; chunk++)
                 for (int64_t left = s->width, n; left; left -= n, place.at += n, element += n) {
                     n = least(together(&place, lengths, least(left, BLOCK - filled)), K - element % K);
-                    float *z = sum[place.piece] + place.at, square = 0;
+                    float *z = sum[place.piece] + place.at;
                     if (copy) {
                         prefetch(z, n);
                         if (moments && moments[place.piece].m) prefetch(moments[place.piece].m + place.at, n);
@@ -333,11 +361,8 @@ double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengt
                         }
                         decode_span(z, some, n, element / K, value, least(4, terms - j));
                     }
-                    if (!copy) {
-#pragma omp simd reduction(+ : square)
-                        for (int64_t k = 0; k < n; k++) square += z[k] * z[k];
-                        total += square;
-                    } else if ((filled += n) == BLOCK || place.at + n == lengths[place.piece]) {
+                    if (!copy) total += square_of(z, n);
+                    else if ((filled += n) == BLOCK || place.at + n == lengths[place.piece]) {
                         int64_t begin = place.at + n - filled;
                         total += mix_block(sum[place.piece] + begin, pull, copy[place.piece] + begin, filled, 1, few, 1);
                         if (moments) pull_block(moments[place.piece], sum[place.piece], begin, pull, filled);

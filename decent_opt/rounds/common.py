@@ -34,8 +34,7 @@ from decent_opt.rounds.unstepped import UnsteppedTensors
 
 MOST_GAIN = 1.35
 """The largest gain of signs that an owner sends. If something sets weights by hand after each step, as a mask does, the
-common model explodes with an owner's gain of 1.6, and with a gain of 1.1 in the workers' own messages. Where whole rows
-are set, 1.35 is too much as well; saved runs have it."""
+common model explodes with an owner's gain of 1.6, and with a gain of 1.1 in the workers' own messages."""
 
 MOMENTUM_RAMP = 256
 """Steps in which the owners' momentum rises from 0. It makes up for workers whose steps go apart; at first they agree,

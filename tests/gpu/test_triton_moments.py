@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from decent_opt.compression import Sign
-from decent_opt.gossip import momentum_pull
+from decent_opt.gossip import drift, momentum_pull
 from decent_opt.gossip.buckets import Bucket
 from decent_opt.native import calls, gpu, gpu_moments
-from decent_opt.native.calls import Moments
+from decent_opt.native.calls import Drift, Moments
 from decent_opt.rounds import clipping, mean_square, products
 from decent_opt.testing import run_ranks
 from tests.gpu import test_first_moments as on_fake_device
@@ -82,8 +82,23 @@ def test_first_moments(factor) -> None:
     assert not ours[0][2][::3].any() and torch.equal(ours[1][2], drawn(1)[2]) == (factor == 0)
 
 
+def test_drifts() -> None:
+    def run():
+        x, u, late = ([tensor.flatten() for tensor in drawn(seed)] for seed in range(3))
+        x[2][::3] = 0
+        drifts = [Drift(u[i], 0.9, 0.5 + i % 2, 0.2) if i else None for i in range(len(x))]
+        drift.follow_(drifts, late, Bucket(torch.float32, DEVICE, x, numel=sum(map(len, x))))
+        return x, u
+
+    ours, theirs = both_ways(run)
+    torch.testing.assert_close(ours, theirs)
+    assert not ours[0][2][::3].any() and torch.equal(ours[0][0], drawn(0)[0])
+    torch.testing.assert_close(ours[1][2], 0.9 * drawn(1)[2] + drawn(2)[2])
+
+
 @pytest.mark.parametrize(
-    ("module", "kernel"), [(products, "products"), (mean_square, "add_squares_"), (momentum_pull, "pull_")]
+    ("module", "kernel"),
+    [(products, "products"), (mean_square, "add_squares_"), (momentum_pull, "pull_"), (drift, "follow_")],
 )
 def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
     torch.set_default_dtype(torch.bfloat16)  # kernels would take its memory for float32

@@ -1,6 +1,7 @@
 """`optimizer.clip_grad_norm_` clips by the norm that DDP's mean gradient would have."""
 
 import math
+from functools import partial
 
 import pytest
 import torch
@@ -32,9 +33,10 @@ def on_all(*args, **kwargs):
     return map(torch.stack, zip(*found, strict=True))
 
 
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, partial(torch.optim.SGD, momentum=0.9)], ids=["AdamW", "SGD"])
 @pytest.mark.parametrize("mean", [0.0, 0.5, 5.0])
-def test_the_mean_is_as_long_as_under_ddp(mean):
-    gradients, left, norms = on_all(mean)
+def test_the_mean_is_as_long_as_under_ddp(mean, kind):
+    gradients, left, norms = on_all(mean, kind)
     # The moment has noise, too. A worker's own norm is up to twice as large.
     assert norms.tolist() == pytest.approx([float(gradients.mean(0).norm())] * WORKERS, rel=0.08)
     assert float(left.mean(0).norm()) == pytest.approx(1, rel=0.08)

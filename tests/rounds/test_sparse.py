@@ -240,6 +240,21 @@ def test_weights_that_are_set_by_hand_are_borne(options):
     )  # of 1 at the start; with a rate of 2 it stays there
 
 
+def rows_set_back(rank):
+    """As textual inversion does with all rows of an embedding but one."""
+    x, optimizer = make(torch.ones(2048), order="fresh")
+    for step in range(150):
+        x.grad = torch.randn(len(x), generator=torch.Generator().manual_seed(10 * step + rank))
+        optimizer.step()
+        x.detach().fill_(1)
+    optimizer.close()
+    return optimizer.state[x][COPY].std()
+
+
+def test_owners_that_lead_bear_rows_that_are_set_by_hand():
+    assert run_ranks(rows_set_back, 5, "loopback", timeout=200)[0] < 0.1  # five steps
+
+
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
