@@ -7,8 +7,8 @@
 
 A row a cell goes to `benchmarks/results/speed.jsonl`; what is there is not measured again. `seconds` are those of a
 step, `alone` those of a step without an exchange, `processor` those that all threads of a worker compute in a step,
-`bytes` what a host sends per step by its interface's counter. Needs root and iproute2, see cluster.py, and a machine that
-does nothing else.
+`bytes` what a host sends per step by its interface's counter. Needs root and iproute2, see cluster.py, and a machine
+that does nothing else.
 """
 
 from __future__ import annotations

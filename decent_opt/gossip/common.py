@@ -37,8 +37,8 @@ from decent_opt.monitoring.ranges import phase
 from decent_opt.native.calls import Drift, Moments
 from decent_opt.topology import Peers
 
-Pulled = TypeVar("Pulled", Moments, Drift)
-Pull = Callable[[Sequence[Pulled | None], Sequence[Tensor], Bucket], None]
+Pulled = TypeVar("Pulled", bound=Moments | Drift | None)
+Pull = Callable[[Sequence[Pulled], Sequence[Tensor], Bucket], None]
 
 
 class SecondMoments(Protocol):
@@ -140,7 +140,7 @@ class CommonGossip(CompressedGossip):
             return self._mix_late(state, gamma, [], pull_)
         return self._mix_late(state, gamma, self.first_moments.of(state), pull_)
 
-    def _mix_late(self, state: BucketState, gamma: float, moments: list[Pulled | None], pull: Pull[Pulled]) -> bool:
+    def _mix_late(self, state: BucketState, gamma: float, moments: list[Pulled], pull: Pull[Pulled]) -> bool:
         """x_k <- x_k + late_k, and pull these first moments or drifts by it."""
         if state.passes is not None and not state.pulls:
             terms = self.late.get(_identity(state), [])

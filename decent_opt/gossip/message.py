@@ -54,12 +54,12 @@ def stamp(message: Tensor, round: int, sender: int) -> None:
     if message.device.type != "cpu":
         message[:8].view(torch.int64).fill_(_MAGIC)
         return
-    _header(message)[:] = _MAGIC, round, message.numel() - HEADER_BYTES, sender, 0
+    _header(message)[:] = [_MAGIC, round, message.numel() - HEADER_BYTES, sender, 0]
 
 
 def address(message: Tensor, round: int, sender: int) -> None:
     """Complete the header of a message that was copied from an accelerator, and seal it."""
-    _header(message)[1:4] = round, message.numel() - HEADER_BYTES, sender
+    _header(message)[1:4] = [round, message.numel() - HEADER_BYTES, sender]
     seal(message)
 
 

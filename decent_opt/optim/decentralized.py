@@ -263,8 +263,8 @@ class Decentralized(AroundBase):
     def clip_grad_norm_(self, parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> torch.Tensor:
         """`torch.nn.utils.clip_grad_norm_`, by the norm of the workers' mean gradient, as under DDP.
 
-        That norm is estimated, and returned, with `momentum_pull`, which AdamW has if no option is set; nothing is
-        sent for it. Else this is torch's function, and the worker's own norm counts.
+        That norm is estimated, and returned, with `momentum_pull`, which AdamW and momentum SGD have if no option is
+        set; nothing is sent for it. Else this is torch's function, and the worker's own norm counts.
         """
         return clip_grad_norm_(self.rounds, parameters, max_norm, *args, **kwargs)
 

@@ -39,6 +39,11 @@ def common(held: float, workers: int, adam: bool) -> float:
     return held + (workers > 2) * owned + 2 * held / 32 * sign_bits(adam) + min(owned, ROUND)
 
 
+def with_drift(held: float, workers: int) -> float:
+    """As `common` without second moments, and SGD's drift."""
+    return common(held, workers, adam=False) + held
+
+
 def with_momentum(held: float, workers: int) -> float:
     """As `common` without second moments. An owner keeps its momentum, and what it owes also in a pair."""
     return common(held, workers, adam=False) + (1 + (workers == 2)) * held / workers

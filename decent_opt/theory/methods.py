@@ -13,6 +13,7 @@ from typing import Any, Literal
 from decent_opt.config.default_exchange import (
     DEFAULT_EXCHANGE,
     DEFAULT_EXCHANGE_WITH_ADAM,
+    DEFAULT_EXCHANGE_WITH_SGD,
     SPARSE_EXCHANGE,
     slow_exchange,
 )
@@ -175,7 +176,6 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
     group, workers, held = _of(job, mixes)
     adam = job.optimizer == "adamw"
     corrected = {"averaged_moment": True} if adam else {}
-    without_adam = {} if adam else {"averaged_moment": False, "momentum_pull": 0.0}
     in_step = job.gpus_per_host if mixes == "hosts" else 1
     for parts in PARTS:
         name = SHARES.get(parts, f"1/{parts} of the signs")
@@ -194,9 +194,9 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
         yield Method(
             f"a common model, {name} at every step",
             Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
-            memory.common(held, workers, adam),
+            memory.common(held, workers, adam) if adam else memory.with_drift(held, workers),
             "common",
-            {**DEFAULT_EXCHANGE_WITH_ADAM, **without_adam, **in_parts},
+            {**(DEFAULT_EXCHANGE_WITH_ADAM if adam else DEFAULT_EXCHANGE_WITH_SGD), **in_parts},
             parts,
             mixes,
         )

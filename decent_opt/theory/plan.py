@@ -103,7 +103,8 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         )
         seconds = method.warmup * averaged + (1 - method.warmup) * seconds
     if method.options.get("topology") == "common":
-        first = min(1.0, waiting_rounds(method.workers(job), bool(method.options.get("momentum_pull"))) / job.steps)
+        usual = waiting_rounds(method.workers(job), bool(method.options.get("momentum_pull")))
+        first = min(1.0, method.options.get("waiting_rounds", usual) / job.steps)
         waited = seconds_per_step(local, link, processor, replace(method.exchange, when="waits", bucket=math.inf))
         seconds = first * waited + (1 - first) * seconds
     known = ITSELF if method.key == "ddp" else estimate(job, method.key, method.period, method.workers(job))
