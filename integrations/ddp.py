@@ -208,7 +208,7 @@ class GossipState:
         self.rounds.runner.store_corrections()
 
     def _before_load(self, _: torch.optim.Optimizer, state_dict: dict[str, Any]) -> dict[str, Any]:
-        self.rounds.before_load(state_dict)
+        state_dict = self.rounds.before_load(state_dict)
         self._loading = state_dict
         return for_base(state_dict)
 

@@ -62,9 +62,14 @@ class BucketOwners:
         self._buffers: dict[tuple[int, int], Tensor] = {}
 
     def forget(self) -> None:
-        """s <- 0, u <- 0"""
+        """s <- 0, u <- 0, for buckets that may be others."""
         self.residuals.clear()
         self.velocities.clear()
+
+    def restart(self) -> None:
+        """The same in place, so that a saved state has the entries of any other."""
+        for kept in (*self.residuals.values(), *self.velocities.values()):
+            kept.zero_()
 
     def own(self, states: Sequence[BucketState]) -> list[BucketState]:
         """The buckets of a round that this worker owns."""

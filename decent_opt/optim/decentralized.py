@@ -206,7 +206,7 @@ class Decentralized(AroundBase):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state dict of this optimizer, or of a plain base optimizer (then rounds begin from 0)."""
         if self._rounds is not None:
-            self._rounds.before_load(state_dict)
+            state_dict = self._rounds.before_load(state_dict)
         self.base.load_state_dict(for_base(state_dict))
         restore_own_entries(self.base, state_dict)
         if self._rounds is not None:

@@ -31,6 +31,7 @@ from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.start import ExchangeSetup, Gossip
 from decent_opt.rounds.unstepped import UnsteppedTensors
+from decent_opt.rounds.zeros import zeros_kept
 
 MOST_GAIN = 1.35
 """The largest gain of signs that an owner sends. If something sets weights by hand after each step, as a mask does, the
@@ -87,28 +88,36 @@ class CommonRunner(CompressedRunner):
         self.gossip.forget()  # what owners know belongs to another state
         if self.second_moments is not None:
             self.second_moments.check_loaded()
+        if self.drifts is not None and self.transport.rank == 0:
+            self.drifts.warn_if_lost()
 
     def are_equal(self, surely: bool = True) -> None:
         """Nothing is late, no residual is left, and drifts and the owners' momentum begin anew."""
         super().are_equal(surely)
         self.gossip.late = {}
-        self.gossip.owners.forget()
+        self.gossip.owners.restart()
         self.gossip.received_moments = []  # the next round would take them for those of an exact average
         for key in (MOMENTS, OWED, PLACES, VELOCITIES):
             self._first_entries().pop(key, None)
         for entries in self._entries():
             entries.pop(PULL, None)
-            entries.pop(DRIFT, None)
+            if DRIFT in entries:
+                entries[DRIFT].zero_()
 
     @torch.no_grad()
     def include_pending_(self, round: int) -> None:
-        """x_k <- x_k + late_k, and + n s in the buckets that this worker owns: the mean over n workers has s then."""
+        """x_k <- x_k + late_k, and + n s in the buckets that this worker owns: the mean over n workers has s then.
+
+        Collective.
+        """
         self.settle()
-        if round < 0 or self._begins_anew(self.replica.trainable()):
-            return
-        self._restore_owned()
-        self._add_late(round)
-        self._add_residuals()
+        parameters = self.replica.trainable()
+        tensors = list(parameters.values())
+        with zeros_kept(self.transport, tensors, self.own.remainders(tensors)):
+            if round >= 0 and not self._begins_anew(parameters):
+                self._restore_owned()
+                self._add_late(round)
+                self._add_residuals()
 
     @torch.no_grad()
     def leave_buckets(self) -> None:

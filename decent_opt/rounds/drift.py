@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 import torch
@@ -12,10 +13,12 @@ from decent_opt.gossip.buckets import flatten
 from decent_opt.gossip.drift import AHEAD
 from decent_opt.native.calls import Drift
 from decent_opt.rounds.common_moment import can_have_common_moments
-from decent_opt.rounds.hyperparameters import period_now
-from decent_opt.rounds.own_state import DRIFT, like
+from decent_opt.rounds.hyperparameters import ROUND, period_now
+from decent_opt.rounds.own_state import COPY, DRIFT, like
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.second_moment import stepping_optimizer
+
+logger = logging.getLogger(__name__)
 
 
 class Drifts:
@@ -42,6 +45,17 @@ class Drifts:
             elif DRIFT not in entries:
                 entries[DRIFT] = like(p, torch.promote_types(p.dtype, torch.float32))
             self._mixed.append((flatten(entries[DRIFT])[0], decays[id(p)]) if DRIFT in entries else None)
+
+    def warn_if_lost(self) -> None:
+        """Call it after loading. A new optimizer has no drifts, since runs with neighbours would not fit its state."""
+        optimizer = self._replica.optimizer
+        keys = {key for entries in optimizer.state.values() for key in entries}
+        if optimizer.param_groups[0][ROUND] > 1 and COPY in keys and DRIFT not in keys:
+            logger.warning(
+                "the loaded state lacks %s: the run goes on, but not to the bit. torch.distributed.checkpoint reads "
+                "only the entries that a new optimizer has; decent_opt.checkpoint.save and load keep all",
+                DRIFT,
+            )
 
     def of(self, state: BucketState) -> list[Drift | None]:
         """For each piece of a bucket; None where there is no momentum."""

@@ -196,10 +196,13 @@ class Rounds:
         self._entries_ready = False
         self._warming = in_force[STEP] < in_force[WARMUP]
 
-    def before_load(self, state_dict: dict[str, Any]) -> None:
-        """Call it before `load_state_dict`; `ConfigError` if the state is another rank's part."""
+    def before_load(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """Call it before `load_state_dict`, and load what it returns; `ConfigError` for another rank's part."""
         check_part(state_dict["state"], state_dict["param_groups"], self._transports)
+        # These may be the optimizer's own dicts, filled in place, which the next line writes to.
+        state = {index: dict(entries) for index, entries in state_dict["state"].items()}
         self.runner.store_corrections()  # what the neighbours have sent has to be taken, if not used
+        return {**state_dict, "state": state}
 
     def enter_loaded(self) -> None:
         """Call it after `load_state_dict`: what was loaded is in force from here on, also how to exchange."""

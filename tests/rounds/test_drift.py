@@ -133,3 +133,44 @@ def test_no_leap_comes_of_a_learning_rate_near_0():
 def test_the_rule_warns_of_nothing(caplog):
     on_all(2, 2), on_all(2, 2, order="fresh"), on_all(2, 2, **DEFAULT_EXCHANGE_WITH_SGD)
     assert not caplog.records
+
+
+def rolled_back(rank, consensus):
+    """As torch.distributed.checkpoint does it: the optimizer's own state is filled in place, and loaded."""
+    parameters, optimizer = make()
+    steps(rank, parameters, optimizer, range(4))
+    if consensus:
+        optimizer.consensus_()
+    saved, values = copy.deepcopy((optimizer.state_dict(), parameters))
+    steps(rank, parameters, optimizer, range(4, 8))
+    first, template = torch.stack(parameters).detach(), optimizer.state_dict()
+    for index, entries in template["state"].items():
+        for key, tensor in entries.items():
+            tensor.copy_(saved["state"][index][key])
+    optimizer.load_state_dict({**template, "param_groups": saved["param_groups"]})
+    for parameter, value in zip(parameters, values, strict=True):
+        parameter.detach().copy_(value.detach())
+    steps(rank, parameters, optimizer, range(4, 8))
+    optimizer.close()
+    return torch.equal(first, torch.stack(parameters))
+
+
+@pytest.mark.parametrize("consensus", [False, True])
+def test_a_state_may_be_loaded_in_place(consensus, caplog):
+    assert all(run_ranks(rolled_back, 3, "loopback", (consensus,))) and not caplog.records
+
+
+def without_drifts(rank):
+    parameters, optimizer = make()
+    steps(rank, parameters, optimizer, range(4))
+    state = copy.deepcopy(optimizer.state_dict())
+    for entries in state["state"].values():
+        del entries[DRIFT]
+    optimizer.load_state_dict(state)
+    steps(rank, parameters, optimizer, range(4, 6))
+    optimizer.close()
+
+
+def test_a_state_that_has_lost_them_is_told(caplog):
+    run_ranks(without_drifts, 2, "loopback")
+    assert caplog.text.count("lacks decent_drift: the run goes on, but not to the bit") == 1
