@@ -25,7 +25,7 @@ from decent_opt.config.default_exchange import (
 )
 from decent_opt.gossip import drift
 from decent_opt.gossip.common_moment import span
-from decent_opt.gossip.momentum_pull import BOUND, ahead, leads, longest
+from decent_opt.gossip.momentum_pull import BOUND, ahead, leads, longest, most_gain
 from decent_opt.gossip.owners import LEADING_GAIN
 from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
 from decent_opt.rounds.common import MOMENTUM_RAMP
@@ -169,6 +169,7 @@ class Common(Clipping):
     def __init__(self, *args: Any, period: int = 1, order: str = "paper", waiting: int | None = None) -> None:
         super().__init__(*args, period=period, outer_rate=1.0)
         self.order, self.waiting = order, waiting_rounds(self.n, pulled=True) if waiting is None else waiting
+        self.gain = min(self.gain, most_gain(self.n))
         self.heard: list[tuple[Tensor, Tensor]] = []
         self.pulled = [self.optimizer == "adamw" or i not in HIDDEN for i in range(len(SIZES))]
         pulls = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] * torch.tensor(self.pulled)

@@ -26,7 +26,7 @@ default of signs elsewhere, and hardly lower with 1, the most that is stable in 
 
 DEFAULT_EXCHANGE_WITH_ADAM: Mapping[str, Any] = {
     "algorithm": "cpd",
-    "compressor": "sign:chunk=256,gain=1.25",
+    "compressor": "sign:chunk=256,gain=1.35",
     "gamma": 1.0,
     "period": 1,
     "topology": "common",

@@ -45,14 +45,18 @@ BOUND = 3.0
 """Where an owner's signs overshoot, late_k is mostly a little ahead, and now and then 2.35 steps back. A bound that cut
 this off would leave a push forward, by which steps stay long for good, and the training runs away."""
 
+FEW_WORKERS = 4
+"""With more, own steps are so long that signs need other settings. These were chosen on a small GPT with 8 and 16."""
+
+
+def most_gain(workers: int) -> float:
+    """Of owners. With 4 workers the default's 1.35 ended lower than 1.25, with 16 higher."""
+    return math.inf if workers <= FEW_WORKERS else 1.25
+
 
 def leads(workers: int, hidden: bool) -> bool:
-    """Do workers (`ahead`) and owners (`owners.py`) make up for what signs fall behind?
-
-    That counts with many workers, whose own steps are long. A small GPT ended lower with 8 and more and alike with 4;
-    where messages were hidden it gained nothing.
-    """
-    return not hidden and workers > 4
+    """Do workers (`ahead`) and owners (`owners.py`) make up for what signs fall behind? Hidden ones gained nothing."""
+    return not hidden and workers > FEW_WORKERS
 
 
 def ahead(workers: int, hidden: bool, signs: bool) -> float:

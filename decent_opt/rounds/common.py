@@ -156,7 +156,8 @@ class CommonRunner(CompressedRunner):
         if self.drifts is not None:
             gossip.drifts = self.drifts.of
         if isinstance(compressor, Sign):
-            gossip.owners.gain, compressor = min(compressor.gain, MOST_GAIN), replace(compressor, gain=1.0)
+            most = MOST_GAIN if self.first_moments is None else min(MOST_GAIN, momentum_pull.most_gain(workers))
+            gossip.owners.gain, compressor = min(compressor.gain, most), replace(compressor, gain=1.0)
         self._buckets = ModelBuckets(self.replica, compressor, self.config.dense, self.bucket_bytes, workers)
 
     def _gossip(self, tensors: dict[str, Tensor], round: int, looked: Checksums | None) -> None:
