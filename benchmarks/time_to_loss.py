@@ -6,8 +6,8 @@
 
 A step of loss.py's runs is taken to last as long as speed.py measured it, for the model and the computation there. The
 time to DDP's loss is the time until the loss is within 0.5 % of the one that DDP ends with, both as means of the seeds
-that the method was run with. Of a method that was run with several options the best at each link is shown, or with
-`--all` each.
+that the method was run with. Of a method that was run with several options the best at each link is shown, and ours
+without an option; with `--all` each.
 """
 
 from __future__ import annotations
@@ -113,6 +113,8 @@ def best(lines: Sequence[Line]) -> list[Line]:
     chosen: dict[tuple[str, int, str], Line] = {}
     for line in sorted(lines, key=rank):
         chosen.setdefault((line.task, line.mbit, line.method.partition(":")[0]), line)
+        if line.method == "ours" and line not in chosen.values():  # what users get without an option
+            chosen[line.task, line.mbit, ""] = line
     return list(chosen.values())
 
 

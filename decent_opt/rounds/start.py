@@ -139,7 +139,7 @@ def rule_of_new_run(config: DecentConfig, replica: Replica) -> str:
         if not (pulled_groups(replica) and with_rule(config, rule).averaged_moment):
             del rule["momentum_pull"]
         return json.dumps(rule)
-    if groups_with_momentum(replica):
+    if groups_with_momentum(replica) and config.message_path != "device":  # owners send from host memory
         return json.dumps(dict(DEFAULT_EXCHANGE_WITH_SGD))
     return json.dumps({**DEFAULT_EXCHANGE, "averaged_moment": correct})
 

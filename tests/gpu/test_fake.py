@@ -19,6 +19,7 @@ from decent_opt import Decentralized, LocalAdamW
 from decent_opt.communication.loopback import LoopbackTransport, Turns
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import names
+from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.gossip.buckets import not_finite
 from decent_opt.rounds import unstepped
 from decent_opt.testing import run_ranks, seeded
@@ -115,6 +116,7 @@ def path(request: pytest.FixtureRequest) -> Iterator[str]:
 SIGNS = {"algorithm": "cpd", "compressor": "sign"}
 CASES: dict[str, dict[str, Any]] = {
     "unasked": {},
+    "neighbours": {**DEFAULT_EXCHANGE},
     "dense": {"period": 2},
     "overlap": {"period": 2, "overlap_steps": 1},
     "16 bits": {"period": 2, "message_dtype": "bfloat16"},
@@ -138,7 +140,7 @@ CASES: dict[str, dict[str, Any]] = {
     indirect=["path"],
 )
 def test_the_same_values_as_on_the_cpu(path: str, case: str) -> None:
-    options = CASES[case]
+    options = {**CASES[case], "message_path": path}
     expected = [x for x, _ in run_ranks(train, 3, "loopback", ("cpu", options))]
     with mock.patch.object(LoopbackTransport, "post", post_as_nccl) if path == "device" else nullcontext():
         found = [x for x, _ in run_ranks(train, 3, "loopback", ("cuda", options))]
@@ -148,12 +150,15 @@ def test_the_same_values_as_on_the_cpu(path: str, case: str) -> None:
 
 # What is trained -> how often the host may wait in a round, and by how many kernels a round grows with each bucket.
 WAITS: dict[str, tuple[dict[str, Any], int, int]] = {
-    "unasked": ({}, 0, 60),
-    "unasked, buffers": ({"buffers": "average"}, 0, 60),
+    "neighbours": ({**DEFAULT_EXCHANGE}, 0, 60),
+    "neighbours, buffers": ({**DEFAULT_EXCHANGE, "buffers": "average"}, 0, 60),
     "auto": ({"period": 1, "gamma": "auto", "algorithm": "cpd", "compressor": "sign", "steps": 11}, 0, 60),
-    "16 bits": ({"dtype": torch.bfloat16}, 0, 60),
+    "16 bits": ({**DEFAULT_EXCHANGE, "dtype": torch.bfloat16}, 0, 60),
     "lr on the device": ({"lr on the device": True, "period": 1, "averaged_moment": True, **SIGNS}, 0, 60),
-    # Owners decode and encode, too, and send second moments.
+    # Owners decode and encode, too; with Adam they send second moments.
+    "unasked": ({}, 0, 80),
+    "unasked, buffers": ({"buffers": "average"}, 0, 80),
+    "unasked, 16 bits": ({"dtype": torch.bfloat16}, 0, 90),
     "a common model": ({"lr on the device": True, "waiting_rounds": 0}, 0, 100),
     "overlap": ({"period": 2, "overlap_steps": 1}, 0, 40),
     "dense": ({"period": 2}, 1, 40),
@@ -161,12 +166,13 @@ WAITS: dict[str, tuple[dict[str, Any], int, int]] = {
     "exact": ({"period": 2, "global_every": 1}, 1, 40),
     "warm-up": ({"warmup_steps": 9}, 0, 40),
 }
+QUICK = ("neighbours, buffers", "unasked, buffers", "overlap", "exact", "warm-up")
 
 
 @pytest.mark.parametrize(
     ("path", "case"),
     quick(
-        [("device", "dense"), *(("host", case) for case in ("unasked, buffers", "overlap", "exact", "warm-up"))],
+        [("device", "dense"), *(("host", case) for case in QUICK)],
         itertools.product(["host", "device"], WAITS),
     ),
     indirect=["path"],

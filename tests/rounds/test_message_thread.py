@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from decent_opt import Decentralized
 from decent_opt.communication.message_thread import MessageThread
+from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.gossip.passes import SignPasses
 from decent_opt.native.calls import available
 from decent_opt.testing import RankPool, seeded
@@ -19,18 +20,18 @@ from decent_opt.testing import RankPool, seeded
 N, STEPS = 3, 6
 
 
-def train(rank: int, slowly: bool) -> list[Tensor]:
+def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
     """Parameters after each step; between steps all that changes parameters for a while is called."""
     encode = SignPasses.send
 
-    def late(*arguments: Any) -> Tensor | None:
+    def late(*arguments: Any, **options: Any) -> Tensor | None:
         time.sleep(0.05)
-        return encode(*arguments)
+        return encode(*arguments, **options)
 
     with mock.patch.object(SignPasses, "send", late if slowly else encode):
         with seeded(0):
             model = nn.Linear(40, 30)
-        optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9), model=model)
+        optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9), model=model, **rule)
         data, found = torch.Generator().manual_seed(rank), []
         for step in range(STEPS):
             optimizer.zero_grad()
@@ -47,8 +48,9 @@ def train(rank: int, slowly: bool) -> list[Tensor]:
 
 
 @pytest.mark.skipif(not available(), reason="no compiled code on this machine")
-def test_a_slow_encoder_changes_no_bit(ranks: RankPool) -> None:
-    for slow, fast in zip(ranks.run(train, N, (True,)), ranks.run(train, N, (False,)), strict=True):
+@pytest.mark.parametrize("rule", [{}, dict(DEFAULT_EXCHANGE)], ids=["a common model", "neighbours"])
+def test_a_slow_encoder_changes_no_bit(ranks: RankPool, rule: dict[str, Any]) -> None:
+    for slow, fast in zip(ranks.run(train, N, (True, rule)), ranks.run(train, N, (False, rule)), strict=True):
         assert all(torch.equal(a, b) for a, b in zip(slow, fast, strict=True))
 
 

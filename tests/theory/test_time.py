@@ -96,7 +96,8 @@ def test_steps_to_equal_loss_are_those_of_ddp_and_of_one_worker_alone_at_the_end
 
 SPEEDS = Path(__file__).parents[2] / "benchmarks" / "results" / "speed.jsonl"
 BENCHMARKED = {
-    "ours": "signs at every step",
+    "ours": "a common model, signs at every step",
+    "ours:algorithm=cpd,gamma=0.8,period=1,topology=auto": "signs at every step",
     "ours:algorithm=cpd,period=2,parts=2,topology=auto": "half of the signs at every step",
     "ours:algorithm=cpd,gamma=0.8,period=2,parts=2,topology=auto": "half of the signs at every step",
     "ours:algorithm=cpd,gamma=0.8,period=4,parts=4,topology=auto": "a quarter of the signs at every step",
