@@ -62,6 +62,10 @@ def test_who_names_one_gets_the_defaults_of_the_fields(options: dict[str, Any]) 
     assert run_ranks(in_force, 2, "loopback", (options,)) == [old] * 2
 
 
+def test_sgd_stays_with_neighbours_if_messages_are_to_go_from_device_to_device() -> None:
+    assert run_ranks(in_force, 2, "loopback", ({"message_path": "device"},)) == [DEFAULT_EXCHANGE] * 2
+
+
 def corrections(rank: int) -> list[bool]:
     def corrects(kind: type[torch.optim.Optimizer], **options: Any) -> bool:
         config = Decentralized(kind(model_of().parameters(), lr=0.1), **options).rounds.config
