@@ -24,6 +24,7 @@ from decent_opt.testing import seeded
 from tests.combinations import quick
 
 TIMEOUT = 30.0  # nothing here needs it; on a busy machine a living thread may be silent for long
+NEVER = 1e9  # seconds
 
 
 def free_address() -> str:
@@ -62,6 +63,8 @@ class Worker(threading.Thread):
         self.scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, 0.9)
         hand_over(optimizer, scheduler=self.scheduler)
         self.start_step, self.optimizer = optimizer.decent_step, optimizer
+        if partitions.SEEK == NEVER:  # the first call would be made at once, and might mend a cut too early
+            island_of(self)._merger._next = NEVER + time.monotonic()
         random = torch.Generator().manual_seed(self.seed)
         while optimizer.decent_step < self.last_step:
             x = torch.randn(8, 8, generator=random)
@@ -217,7 +220,7 @@ def cut(one: Worker) -> None:
 
 
 def test_after_a_cut_both_sides_train_and_the_smaller_one_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(partitions, "SEEK", 1e9)
+    monkeypatch.setattr(partitions, "SEEK", NEVER)
     address = free_address()
     workers = [Worker(address, 0, {"period": 2})]
     wait_until(lambda: workers[0].steps > 5, workers)
@@ -237,7 +240,7 @@ def test_after_a_cut_both_sides_train_and_the_smaller_one_comes_back(monkeypatch
 
 
 def test_a_newcomer_looks_for_those_whom_the_others_have_lost_before_it_came(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(partitions, "SEEK", 1e9)
+    monkeypatch.setattr(partitions, "SEEK", NEVER)
     address = free_address()
     workers = [Worker(address, 0, {})]
     wait_until(lambda: workers[0].steps > 5, workers)
