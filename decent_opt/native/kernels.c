@@ -162,7 +162,7 @@ static inline float signed_by(uint8_t bits, int plane, float value) {
 }
 
 #ifdef __AVX2__
-/* The same for eight bytes. A compiler would widen them in two steps, which takes twice as long. */
+/* The same for eight bytes. A compiler would widen them in two steps. */
 static inline Lanes lanes_signed_by(const uint8_t *bits, int plane, float value) {
     __m256i wide = _mm256_cvtepu8_epi32(_mm_loadl_epi64((const __m128i *)bits));
     __m256i signs = _mm256_sllv_epi32(wide, _mm256_set1_epi32(31 - plane)) & _mm256_set1_epi32(INT32_MIN);
