@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -108,7 +108,7 @@ class DistributedTransport:
         # Every receive before any send: in the other order gloo runs the two directions of a pair one after
         # the other, at half of the link's rate.
         works: list[tuple[int, dist.Work]] = []
-        away = next((b.device for b in (*sends.values(), *receives.values()) if b.device.type != "cpu"), None)
+        away = next((b.device for b in (*sends.values(), *receives.values()) if not b.is_cpu), None)
         if away is not None and _is_gloo(self.group, away):
             return self._post_through_host(sends, receives, round)
         if away is not None:
@@ -163,10 +163,10 @@ class DistributedTransport:
             self._drop.detach()
 
     def _irecv(self, buffer: Tensor, peer: int) -> dist.Work:
-        return cast(dist.Work, dist.irecv(buffer, group=self.group, group_src=peer))
+        return self.group.recv([buffer], peer, 0)  # the checks of `dist.irecv` would take longer than this
 
     def _isend(self, buffer: Tensor, peer: int) -> dist.Work:
-        return cast(dist.Work, dist.isend(buffer, group=self.group, group_dst=peer))
+        return self.group.send([buffer], peer, 0)
 
     def _collective(self, call: Callable[[], object]) -> None:
         with self._warn_when_slow(lambda: "the other ranks"):

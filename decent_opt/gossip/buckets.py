@@ -227,6 +227,13 @@ def flatten(tensor: Tensor) -> tuple[Tensor, bool]:
     return tensor.reshape(-1), True
 
 
+def piece_of(tensor: Tensor, start: int, stop: int) -> Tensor:
+    """`flatten(tensor)[0][start:stop]` of state, which needs no gradient; mostly in one call of torch."""
+    if tensor.is_contiguous() and not tensor.is_complex() and stop <= tensor.numel():
+        return tensor.as_strided((stop - start,), (1,), tensor.storage_offset() + start)
+    return flatten(tensor)[0][start:stop]
+
+
 def not_finite(tensors: Sequence[Tensor]) -> Tensor:
     """Which tensors have an infinite or NaN element: (len(tensors),), bool. Does not wait for an accelerator."""
     if tensors[0].device.type != "cpu" and len({(t.dtype, t.device) for t in tensors}) == 1:

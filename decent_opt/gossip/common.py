@@ -25,7 +25,7 @@ from decent_opt.compression import Sign
 from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import Bucket
-from decent_opt.gossip.compressed import CompressedGossip
+from decent_opt.gossip.compressed import CompressedGossip, Norms
 from decent_opt.gossip.drift import follow_
 from decent_opt.gossip.exchange import Mixing
 from decent_opt.gossip.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
@@ -220,7 +220,7 @@ class CommonGossip(CompressedGossip):
             buffers.append(torch.empty_like(buffers[0]))
         return buffers
 
-    def _encode(self, state: BucketState, message: Tensor, gamma: float) -> Tensor:
+    def _encode(self, state: BucketState, message: Tensor, gamma: float) -> Norms:
         if self.second_moments is not None and (length := self._moment_bytes(state)):
             self.second_moments.encode(state, self._pass, message[-length:])
         return super()._encode(state, message, gamma)

@@ -18,6 +18,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from decent_opt.native import calls as native
 from decent_opt.native import gpu
 
 EVERY = 64  # turns
@@ -44,10 +45,14 @@ def nbytes(span: slice) -> int:
 
 def encode(values: Tensor, out: Tensor, grid: float = 0) -> None:
     """Fill `out` with numbers >= 0, rounded to the grid of this number; what is not finite counts as 0."""
-    if not len(values):
+    if not values.numel():
+        return
+    shift = 2 ** ((grid * _GOLDEN % 1 - 0.5) / STEPS)
+    if _is_native(out) and _is_native(values) and values.dtype == torch.float32:
+        native.logs_encode(values, shift, out)
         return
     values = values.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
-    most = values.max() * 2 ** ((grid * _GOLDEN % 1 - 0.5) / STEPS)
+    most = values.max() * shift
     out[:_HEAD].view(2, -1).copy_(most.float().view(1).view(torch.uint8))
     codes = values.div_(most).log2_().mul_(STEPS).add_(255).round_()
     out[_HEAD:].copy_(codes.nan_to_num_(nan=0.0, neginf=0.0).clamp_(0, 255))
@@ -55,11 +60,14 @@ def encode(values: Tensor, out: Tensor, grid: float = 0) -> None:
 
 def decode(message: Tensor) -> Tensor:
     """The numbers, float32."""
-    if not len(message):
+    if not message.numel():
         return torch.zeros(0, dtype=torch.float32, device=message.device)
+    shares = gpu.table(_SHARES, torch.float32, message.device)
+    if _is_native(message):
+        native.logs_decode(message, shares, values := shares.new_empty(message.numel() - _HEAD))
+        return values
     most, codes = message[:_HEAD].clone().view(torch.float32)[0], message[_HEAD:]
-    values = gpu.table(_SHARES, torch.float32, message.device) * most
-    return values.index_select(0, codes.int())  # int64 would take twice the room
+    return (shares * most).index_select(0, codes.int())  # int64 would take twice the room
 
 
 def encode_mean(messages: Sequence[Tensor], out: Tensor, grid: int) -> None:
@@ -68,3 +76,7 @@ def encode_mean(messages: Sequence[Tensor], out: Tensor, grid: int) -> None:
     for message in messages:
         mean.add_(decode(message), alpha=1 / len(messages))
     encode(mean, out, grid * 2**0.5)  # which is not tied to the grid of the workers
+
+
+def _is_native(tensor: Tensor) -> bool:
+    return tensor.is_cpu and tensor.is_contiguous() and native.available()

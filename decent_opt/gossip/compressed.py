@@ -39,6 +39,7 @@ from decent_opt.monitoring.ranges import phase
 from decent_opt.topology import Peers, Topology
 
 Part = BucketState  # its name in the first release
+Norms = Tensor | tuple[float, float]  # ||x - xhat||^2 and ||x||^2
 
 
 @dataclass
@@ -136,7 +137,7 @@ class CompressedGossip:
             self._mixing.encode_seconds += time.perf_counter() - began
             self._post(state, message, others)
         if norms:
-            total = torch.stack([n.to(norms[0]) for n in norms]).double().sum(dim=0)
+            total = _total(norms)
             self._mixing.norms, (self._mixing.error, self._mixing.scale) = HostCopy(total), total
         return self._mixing
 
@@ -234,8 +235,8 @@ class CompressedGossip:
     def _length(self, state: BucketState) -> int:
         return state.compressor.nbytes(state.layout, state.bucket.wide)
 
-    def _encode(self, state: BucketState, message: Tensor, gamma: float) -> Tensor:
-        """Mix, fill the message and move the public copy. Return ||x - xhat||^2 and ||x||^2, (2,)."""
+    def _encode(self, state: BucketState, message: Tensor, gamma: float) -> Norms:
+        """Mix, fill the message and move the public copy."""
         key = self._key(self.transport.rank, state)
         if state.passes is not None:
             if gamma and isinstance(state.passes, SignPasses):
@@ -277,7 +278,7 @@ class CompressedGossip:
         weights = {peer: self.peers.receive[peer] for peer in incoming if peer not in empty}
         if state.passes is not None:
             messages = [posted.message, *(incoming[peer] for peer in weights)]
-            return state.passes.absorb(state.pulls, messages, [posted.own_weight, *weights.values()])
+            return torch.as_tensor(state.passes.absorb(state.pulls, messages, [posted.own_weight, *weights.values()]))
         pulled, damping = self._scratch.of(state).zero_(), state.compressor.damping(state.layout)
         for peer, weight in weights.items():
             message = state.encoded(incoming[peer])
@@ -293,6 +294,17 @@ def _all_the_same(posted: _Posted) -> Tensor:
     """(), bool: have all neighbours sent the same as this worker? Random compressors draw differently on each."""
     answers = [say_the_same(message, posted.message) for message in posted.incoming.values()]
     return torch.stack(answers).all() if answers else torch.zeros((), dtype=torch.bool)
+
+
+def _total(norms: Sequence[Norms]) -> Tensor:
+    """(2,), float64, where the first tensor among them is."""
+    tensors, numbers = [n for n in norms if isinstance(n, Tensor)], [n for n in norms if not isinstance(n, Tensor)]
+    if numbers:
+        sums = torch.tensor([sum(column) for column in zip(*numbers, strict=True)], dtype=torch.float64)
+        if not tensors:
+            return sums
+        tensors.append(sums)
+    return torch.stack([n.to(tensors[0]) for n in tensors]).double().sum(dim=0)
 
 
 def _norm(tensors: Sequence[Tensor]) -> Tensor:

@@ -51,7 +51,7 @@ def stamp(message: Tensor, round: int, sender: int) -> None:
     On an accelerator only the magic number is written: a copy from the host would wait for the device. `address` writes
     the rest in host memory.
     """
-    if message.device.type != "cpu":
+    if not message.is_cpu:
         message[:8].view(torch.int64).fill_(_MAGIC)
         return
     _header(message)[:] = [_MAGIC, round, message.numel() - HEADER_BYTES, sender, 0]
@@ -65,14 +65,14 @@ def address(message: Tensor, round: int, sender: int) -> None:
 
 def seal(message: Tensor, checksum: int | None = None) -> None:
     """Write the checksum of a complete payload; only on the CPU, where it is checked. `checksum`: if known already."""
-    if message.device.type == "cpu":
+    if message.is_cpu:
         _header(message)[4] = _checksum(message) if checksum is None else checksum
 
 
 def _checksum(message: Tensor) -> int:
-    body = payload(message)
     if native.available():
-        return native.checksum(body)
+        return native.checksum(message, HEADER_BYTES)
+    body = payload(message)
     words = body.numel() // 8 * 8
     # Sums of int64 wrap around. The last bytes may be less than a word.
     return int(body[:words].view(torch.int64).sum()) ^ int(body[words:].sum())
@@ -91,7 +91,7 @@ def flagged_empty(message: Tensor) -> Tensor:
 
 def is_empty(message: Tensor) -> bool:
     """Is this an empty update? On an accelerator the answer is no, and the zeros are decoded."""
-    return message.device.type == "cpu" and _header(message)[0] & ~_IDLE == _EMPTY
+    return message.is_cpu and _header(message)[0] & ~_IDLE == _EMPTY
 
 
 def flag_idle(message: Tensor) -> None:
@@ -116,7 +116,7 @@ def check(message: Tensor, round: int, sender: int, transport: Transport) -> Non
     Only on the CPU: on an accelerator the host would wait for every bucket, and NCCL itself refuses a message of
     another length.
     """
-    if message.device.type != "cpu":
+    if not message.is_cpu:
         return
     magic, got_round, got_bytes, got_sender, checksum = _header(message)[:]
     expected = message.numel() - HEADER_BYTES

@@ -21,7 +21,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import compress
-from math import isfinite
 
 import torch
 from torch import Tensor
@@ -35,6 +34,7 @@ from decent_opt.native import calls as native
 
 FEW = 2.0  # of two workers to eight, whose steps varied by a factor of 4, none was ever off by more than 1.5
 AROUND = 2048  # elements
+_LARGEST = torch.finfo(torch.float32).max
 
 
 class SignPasses:
@@ -60,7 +60,7 @@ class SignPasses:
     ) -> bool:  # fmt: skip
         """x <- x + gamma z; return whether x is finite."""
         reach = 1 / (1 - self_weight) if self_weight < 1 else 0.0
-        return isfinite(native.mix_(x, pulls, gamma, copies, FEW * slack, reach))
+        return native.mix_(x, pulls, gamma, copies, FEW * slack, reach)
 
     def mix_late(
         self,
@@ -73,31 +73,31 @@ class SignPasses:
     ) -> bool:
         """`mix` with z = sum_j w_j q_j, which is not stored; and what z does to `moments` (`momentum_pull.py`)."""
         cuts = [self._cut(message) for message in messages]
-        return isfinite(native.signs_add_(self._stretches, x, cuts, weights, copies, FEW * slack, moments))
+        return native.signs_mix_(self._stretches, x, cuts, weights, copies, FEW * slack, moments)
 
     def send(
         self, x: Sequence[Tensor], pulls: Sequence[Tensor], gamma: float, copies: Sequence[Tensor], message: Tensor,
         key: Key, moves: bool = True,
-    ) -> Tensor | None:  # fmt: skip
-        """Fill the message and, if it `moves` them, the copies; return ||x - xhat||^2 and ||x||^2, (2,).
+    ) -> tuple[float, float] | None:  # fmt: skip
+        """Fill the message and, if it `moves` them, the copies; return ||x - xhat||^2 and ||x||^2.
 
         If x is not finite, return None: the copies are as before, up to rounding, and the message cannot be used.
         """
         assert not gamma, "call `mix` before"
         norms = native.signs_encode(self._stretches, x, copies, *self._cut(message), self._sign.gain, moves)
-        if isfinite(norms.tolist()[0]):
+        if norms[0] <= _LARGEST:
             return norms
         if moves:
             self.absorb(copies, [message], [-1.0])  # undo what was added before the first such value was found
         return None
 
-    def absorb(self, pulls: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+    def absorb(self, pulls: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> float:
         """z <- z + sum_j w_j q_j; return ||z||."""
         return native.signs_add_(self._stretches, pulls, [self._cut(message) for message in messages], weights)
 
-    def _cut(self, message: Tensor) -> tuple[Tensor, Tensor]:
-        """As `Sign.cut`, in fewer calls."""
-        return message[HEADER_BYTES : self._bits].view(torch.float32), message[self._bits :]
+    def _cut(self, message: Tensor) -> tuple[int, int]:
+        """As `Sign.cut`, as addresses."""
+        return (start := message.data_ptr()) + HEADER_BYTES, start + self._bits
 
 
 class GpuPasses:
@@ -184,7 +184,7 @@ def add_but_to_zeros_(bucket: Bucket, moves: list[Tensor], moved: list[bool]) ->
 def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float, slack: float = 1.0) -> None:
     """x <- 0 where an element stays 0, and 1 elsewhere; for x, xhat and z of shape (n,), in few kernels.
 
-    `native/kernels.c` does the same. Triton's kernels do not: float32 parameters on a GPU move everywhere.
+    `native/signs.c` does the same. Triton's kernels do not: float32 parameters on a GPU move everywhere.
     """
     off = x - copy
     mean = (torch.add(copy, pull, alpha=1 / (1 - self_weight)) if self_weight < 1 else copy.clone()).abs_()

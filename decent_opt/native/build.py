@@ -1,4 +1,4 @@
-"""Compile kernels.c with this machine's compiler, once for all processes of a user, and load it.
+"""Compile the C files with this machine's compiler, once for all processes of a user, and load them.
 
 The result is kept in the user's cache folder, under a name that says what it was made from and for: home folders are
 shared between unlike machines. Many ranks may start at once, so each compiles to a name of its own and renames.
@@ -22,7 +22,7 @@ import torch
 
 logger = logging.getLogger(__name__)
 
-SOURCE = Path(__file__).with_name("kernels.c")
+SOURCE, SIGNS, HEADER = map(Path(__file__).with_name, ("kernels.c", "signs.c", "lanes.h"))
 SWITCH = "DECENT_OPT_NATIVE"  # 0: do not use it
 # Sums have to be those of torch to the bit: a product is added without being rounded, and the order stays.
 OPTIONS = ("-O3", "-ffp-contract=fast", "-fno-math-errno", "-fopenmp-simd", "-shared", "-fPIC")
@@ -54,7 +54,8 @@ def load() -> ctypes.CDLL:
         raise Unavailable(f"{SWITCH}=0")
     options = [*OPTIONS, *_instructions()]
     try:
-        made_from = [SOURCE.read_bytes(), *(option.encode() for option in options), platform.platform().encode()]
+        made_from = [file.read_bytes() for file in (SOURCE, SIGNS, HEADER)]
+        made_from += [text.encode() for text in (*options, platform.platform())]
         name = f"kernels-{hashlib.sha256(b'|'.join(made_from)).hexdigest()[:16]}.so"
         with suppress(OSError, RuntimeError):  # not there yet, or damaged; RuntimeError: there is no home folder
             return ctypes.CDLL(str(cache_folder() / name))
@@ -87,7 +88,7 @@ def _make(options: list[str], folder: Path, name: str | None = None) -> ctypes.C
         raise Unavailable(f"no C compiler ({command[0]}) was found")
     with tempfile.TemporaryDirectory(dir=folder) as own:
         made = Path(own) / "kernels.so"
-        command += [*options, "-o", str(made), str(SOURCE), "-lm"]
+        command += [*options, "-o", str(made), str(SOURCE), str(SIGNS), "-lm"]
         try:
             done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=60, check=False)
         except subprocess.TimeoutExpired as error:

@@ -1,13 +1,17 @@
-"""kernels.c with types: lists of flat float32 tensors on the CPU in place of pointers.
+"""kernels.c and signs.c with types: lists of flat float32 tensors on the CPU in place of pointers.
 
 Every function needs `available()`. The calls release Python's interpreter lock. C reads as far as the first vector's
 lengths say, so each call compares them with those of the others; that a piece is dense and float32 was seen to when it
 was cut (`gossip/bucket_state.py`, `gossip/buckets.py`).
+
+A pass over a bucket leaves the caches cold, and a call of torch then takes ten times as long as usual. So parts of
+messages are given by address, and numbers come back as Python's.
 """
 
 from __future__ import annotations
 
 import ctypes
+import math
 from collections.abc import Callable, Sequence
 from ctypes import byref, c_double, c_float, c_int, c_int64, c_uint64, c_void_p
 from typing import Any, NamedTuple, cast
@@ -17,6 +21,9 @@ from torch import Tensor
 
 from decent_opt.errors import DecentError
 from decent_opt.native.build import library
+
+Memory = Tensor | int  # or its address
+Signs = Sequence[tuple[Memory, Memory]]  # of each message the scales and the bits
 
 
 class Moments(NamedTuple):
@@ -58,9 +65,10 @@ def available() -> bool:
     return library() is not None
 
 
-def checksum(message: Tensor) -> int:
-    """The sum of 8-byte words, as int64."""
-    return _signed(_function("checksum", c_uint64)(c_void_p(message.data_ptr()), c_int64(message.numel())))
+def checksum(message: Tensor, start: int = 0) -> int:
+    """The sum of 8-byte words, from this byte on, as int64."""
+    words = c_void_p(message.data_ptr() + start), c_int64(message.numel() - start)
+    return int(_function("checksum", c_int64)(*words))
 
 
 def gather(pieces: Sequence[Tensor], out: Tensor) -> int | None:
@@ -83,7 +91,7 @@ def average_(
         late: x may have changed since.
     """
     # While x is what was sent it is read in its place: one vector less.
-    others = [None if term.data_ptr() == sent.data_ptr() and not late else term for term in terms]
+    others = [0 if term.data_ptr() == sent.data_ptr() and not late else term for term in terms]
     ours = c_void_p(sent.data_ptr()) if late else None
     square = _function("average", c_double)(
         *_vector(pieces), _pointers(pieces), c_int64(len(terms)), _pointers(others), _floats(weights), ours
@@ -124,25 +132,25 @@ def mix_(
     copies: Sequence[Tensor],
     few: float,
     reach: float,
-) -> float:
-    """x <- x + gamma z but for elements that stay 0; return ||x||^2.
+) -> bool:
+    """x <- x + gamma z but for elements that stay 0; return whether x and its squares are finite.
 
     Args:
         few, reach: FEW and 1 / (1 - w_kk) of `gossip.passes`.
     """
     check_lengths(x, pulls, copies)
-    square = _function("mix", c_double)(
+    finite = _function("mix", c_int)(
         *_vector(x), _pointers(x), _pointers(pulls), _pointers(copies), *map(c_float, (gamma, few, reach))
     )
     torch.autograd.graph.increment_version(x)
-    return float(square)
+    return bool(finite)
 
 
 def signs_encode(
-    stretches: Tensor, x: Sequence[Tensor], copies: Sequence[Tensor], scales: Tensor, bits: Tensor, gain: float = 1.0,
+    stretches: Tensor, x: Sequence[Tensor], copies: Sequence[Tensor], scales: Memory, bits: Memory, gain: float = 1.0,
     moves: bool = True,
-) -> Tensor:  # fmt: skip
-    """q = Q(x - copy);  copy <- copy + q if it `moves`. Return ||x - copy||^2 before, and ||x||^2: (2,).
+) -> tuple[float, float]:  # fmt: skip
+    """q = Q(x - copy);  copy <- copy + q if it `moves`. Return ||x - copy||^2 before, and ||x||^2.
 
     Where the first is not finite, the message says what has been added to the copies until then.
 
@@ -153,45 +161,36 @@ def signs_encode(
         scales, bits: the parts of the message, which are filled.
         gain: of the scales, over the means of |x - copy|.
     """
-    check_lengths(x, *([copies] if copies else []))
+    if copies:
+        check_lengths(x, copies)
     norms = (c_double * 2)()
     _function("signs_encode", None)(
-        *_table(stretches), *_vector(x)[1:], _pointers(x), _pointers(copies) if copies else None,
-        c_void_p(scales.data_ptr()), c_int64(scales.numel()), c_void_p(bits.data_ptr()),
-        c_float(gain), c_int(moves), norms,
+        *_cut(stretches, x), _pointers(copies) if copies else None, c_void_p(_address(scales)),
+        c_void_p(_address(bits)), c_float(gain), c_int(moves), norms,
     )  # fmt: skip
-    return torch.tensor(list(norms), dtype=torch.float32)
+    return norms[0], norms[1]
 
 
-def signs_add_(
-    stretches: Tensor,
-    total: Sequence[Tensor],
-    messages: Sequence[tuple[Tensor, Tensor]],
-    weights: Sequence[float],
-    copies: Sequence[Tensor] | None = None,
-    few: float = 0.0,
-    moments: Sequence[Moments | Drift | None] = (),
-) -> Tensor:
-    """total <- total + sum_j w_j q_j, for messages (scales, bits); return the new ||total||.
+def signs_add_(stretches: Tensor, total: Sequence[Tensor], messages: Signs, weights: Sequence[float]) -> float:
+    """total <- total + sum_j w_j q_j; return the new ||total||, if there is a message."""
+    return math.sqrt(_function("signs_add", c_double)(*_cut(stretches, total), *_terms(messages, weights)))
 
-    Args:
-        copies: then total is x, whose elements that are to stay 0 do.
-        few: FEW of `gossip.passes`.
-        moments: with copies, those of each piece, which the sum pulls.
-    """
-    check_lengths(total, *([] if copies is None else [copies]))
-    square = _function("signs_add", c_double)(
-        *_table(stretches), *_vector(total)[1:], _pointers(total), c_int64(len(messages)),
-        _pointers([scales for scales, _ in messages]), _pointers([bits for _, bits in messages]), _floats(weights),
-        None if copies is None else _pointers(copies), c_float(few), _moments(moments, total) if moments else None,
-    )  # fmt: skip
-    if copies is not None:
-        torch.autograd.graph.increment_version(total)
-    return torch.tensor(square**0.5, dtype=torch.float32)
+
+def signs_mix_(
+    stretches: Tensor, x: Sequence[Tensor], messages: Signs, weights: Sequence[float], copies: Sequence[Tensor],
+    few: float, moments: Sequence[Moments | Drift | None] = (),
+) -> bool:  # fmt: skip
+    """`mix_` and `pull_moments_` with z = sum_j w_j q_j, which is not stored."""
+    check_lengths(x, copies)
+    finite = _function("signs_mix", c_int)(
+        *_cut(stretches, x), *_terms(messages, weights), _pointers(copies), c_float(few), _moments(moments, x)
+    )
+    torch.autograd.graph.increment_version(x)
+    return bool(finite)
 
 
 def pull_moments_(moments: Sequence[Moments | Drift | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
-    """What `signs_add_` does after it has added the sum to x, with a sum that is stored."""
+    """What z, which has been added to x, does to the moments of each piece, and by them to x."""
     check_lengths(x, pulls)
     _function("pull_moments", None)(*_vector(x), _pointers(x), _pointers(pulls), _moments(moments, pulls))
     torch.autograd.graph.increment_version(x)
@@ -201,6 +200,27 @@ def add_squares_(v: Sequence[Tensor], m: Sequence[Tensor], g: Sequence[Tensor], 
     """`rounds.mean_square.prepare_` on dense tensors of one memory order."""
     check_lengths(v, m, g)
     _function("add_squares", None)(*_vector(v), _pointers(v), _pointers(m), _pointers(g), *map(c_float, weights))
+
+
+def logs_encode(values: Tensor, shift: float, message: Tensor) -> None:
+    """`gossip.common_moment.encode`; the message begins with two float32."""
+    head, codes = _head_and_codes(message, values)
+    arguments = c_int64(values.numel()), c_void_p(values.data_ptr()), c_float(shift), codes
+    head[:] = [_function("logs_encode", c_float)(*arguments)] * 2
+
+
+def logs_decode(message: Tensor, shares: Tensor, out: Tensor) -> None:
+    """`gossip.common_moment.decode`, with the 256 numbers that codes stand for."""
+    head, codes = _head_and_codes(message, out)
+    _function("logs_decode", None)(
+        c_int64(out.numel()), codes, c_void_p(shares.data_ptr()), c_float(head[0]), c_void_p(out.data_ptr())
+    )
+
+
+def _head_and_codes(message: Tensor, values: Tensor) -> tuple[ctypes.Array[c_float], c_void_p]:
+    if message.numel() != 8 + values.numel():
+        raise DecentError(f"a message about {values.numel()} second moments has 8 bytes more, got {message.numel()}")
+    return (c_float * 2).from_address(message.data_ptr()), c_void_p(message.data_ptr() + 8)
 
 
 def _function(name: str, returns: type[ctypes._SimpleCData[Any]] | None) -> Callable[..., Any]:
@@ -213,37 +233,53 @@ def _function(name: str, returns: type[ctypes._SimpleCData[Any]] | None) -> Call
 
 def check_lengths(x: Sequence[Tensor], *others: Sequence[Tensor]) -> None:
     """Raise unless all vectors are cut as x is: compiled code would go on behind the end of a short piece."""
-    lengths = [piece.numel() for piece in x]
+    lengths = list(map(Tensor.numel, x))
     for other in others:
-        if (found := [piece.numel() for piece in other]) != lengths:
+        if (found := list(map(Tensor.numel, other))) != lengths:
             raise DecentError(f"a round needs state of its parameters' lengths, {lengths}, got {found}")
 
 
 def _moments(moments: Sequence[Moments | Drift | None], pieces: Sequence[Tensor]) -> ctypes.Array[_Moments]:
     found = (_Moments * len(pieces))()
-    for place, (one, piece) in enumerate(zip(moments, pieces, strict=True)):
+    for place, (one, piece) in enumerate(zip(moments, pieces, strict=True)) if moments else ():
         if isinstance(one, Drift):
-            check_lengths([piece], [one.u])
-            found[place] = _Moments(*_pointers([one.u]), rate=one.rate, ahead=one.ahead, decay=one.decay)
+            found[place] = _Moments(_like(one.u, piece), None, one.rate, 0, one.ahead, 0, one.decay)
         elif one is not None:
-            check_lengths([piece], [one.m], [one.v])
-            found[place] = _Moments(*_pointers([one.m, one.v]), one.rate, one.bound, one.ahead, one.most)
+            m, v = _like(one.m, piece), _like(one.v, piece)
+            found[place] = _Moments(m, v, one.rate, one.bound, one.ahead, one.most)
     return found
 
 
+def _like(state: Tensor, piece: Tensor) -> int:
+    """The address of a piece's state."""
+    if state.numel() != piece.numel():
+        check_lengths([piece], [state])
+    return _address(state)
+
+
 def _vector(pieces: Sequence[Tensor]) -> tuple[c_int64, ctypes.Array[c_int64]]:
-    return c_int64(len(pieces)), (c_int64 * len(pieces))(*[piece.numel() for piece in pieces])
+    return c_int64(len(pieces)), (c_int64 * len(pieces))(*map(Tensor.numel, pieces))
 
 
-def _pointers(tensors: Sequence[Tensor | None]) -> ctypes.Array[c_void_p]:
-    found = [None if t is None else t.data_ptr() for t in tensors]
-    if 0 in found and any(t is not None and t.numel() and not t.data_ptr() for t in tensors):
+def _cut(stretches: Tensor, pieces: Sequence[Tensor]) -> tuple[object, ...]:
+    return c_int64(stretches.numel() // 3), c_void_p(stretches.data_ptr()), _vector(pieces)[1], _pointers(pieces)
+
+
+def _terms(messages: Signs, weights: Sequence[float]) -> tuple[object, ...]:
+    scales, bits = _pointers([one for one, _ in messages]), _pointers([one for _, one in messages])
+    return c_int64(len(messages)), scales, bits, _floats(weights)
+
+
+def _pointers(places: Sequence[Memory]) -> ctypes.Array[c_void_p]:
+    return (c_void_p * len(places))(*map(_address, places))
+
+
+def _address(place: Memory) -> int:
+    if isinstance(place, int):
+        return place
+    if not (address := place.data_ptr()) and place.numel():
         raise DecentError("a round needs its parameters in memory, and that of one was freed before the round was over")
-    return (c_void_p * len(tensors))(*found)
-
-
-def _table(rows: Tensor) -> tuple[c_int64, c_void_p]:
-    return c_int64(len(rows)), c_void_p(rows.data_ptr())
+    return address
 
 
 def _floats(numbers: Sequence[float]) -> ctypes.Array[c_float]:

@@ -1,41 +1,5 @@
-/* What a round does to every element, in as few passes over memory as possible.
-
-   Plain C, called through ctypes (calls.py); gossip/ has the same steps in torch, which are the reference. A bucket's
-   vector lies in pieces: `lengths` are their elements, and x[p], copy[p], ... where piece p begins.
-
-   Sums are sums of float32 within a short stretch, and of doubles from there on. */
-#include <math.h>
-#include <stdint.h>
-#include <string.h>
-
-#define BLOCK 2048 /* elements that stay in the first cache while two loops go over them */
-#ifdef __AVX2__
-#include <immintrin.h>
-#define LANES 8 /* elements of a register */
-#else
-#define LANES 4
-#endif
-
-typedef float Lanes __attribute__((vector_size(4 * LANES)));
-
-static inline int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
-static inline uint32_t bits_of(float x) { uint32_t u; memcpy(&u, &x, 4); return u; }
-static inline Lanes load(const float *x) { Lanes v; memcpy(&v, x, sizeof v); return v; }
-static inline void store(float *x, Lanes v) { memcpy(x, &v, sizeof v); }
-static inline float float_of(uint32_t u) { float x; memcpy(&x, &u, 4); return x; }
-
-/* ||x||^2, in four sums: with one, each addition would wait for the one before. */
-static float square_of(const float *x, int64_t n) {
-    Lanes sums[4] = {{0}};
-    float square = 0;
-    int64_t k = 0;
-    for (; k + 4 * LANES <= n; k += 4 * LANES)
-        for (int i = 0; i < 4; i++) sums[i] += load(x + k + i * LANES) * load(x + k + i * LANES);
-    for (; k < n; k++) square += x[k] * x[k];
-    Lanes sum = sums[0] + sums[1] + (sums[2] + sums[3]);
-    for (int i = 0; i < LANES; i++) square += sum[i];
-    return square;
-}
+/* What a round does to every element, in as few passes over memory as possible; but for signs, see signs.c. */
+#include "lanes.h"
 
 /* ---- dense messages ------------------------------------------------------------------------------------------- */
 
@@ -134,245 +98,6 @@ void choose(int64_t n, int64_t strata, int64_t turn, const float *uniform, int64
     }
 }
 
-/* ---- signs: compression/sign.py says what a message looks like ------------------------------------------------- */
-
-typedef struct { int64_t segments, rows, width; } Stretch; /* compression/chunks.py */
-typedef struct { int64_t piece, at; } Place;               /* of an element in the pieces */
-
-/* How many of the next `most` elements lie side by side. */
-static inline int64_t together(Place *place, const int64_t *lengths, int64_t most) {
-    while (place->at == lengths[place->piece]) *place = (Place){place->piece + 1, 0};
-    return least(most, lengths[place->piece] - place->at);
-}
-
-/* Bit b of byte k is the sign of element b K + k of a segment: `plane` is b, and `bits` begins at k. */
-static void encode_span(const float *restrict x, float *restrict copy, uint8_t *restrict bits, int64_t n, int plane,
-                        float scale, int moves) {
-    uint8_t keep = plane ? 0xFF : 0; /* the first plane finds what was in the buffer before */
-    for (int64_t k = 0; k < n; k++) {
-        uint32_t sign = bits_of(x[k] - copy[k]) & 0x80000000;
-        if (moves) copy[k] += float_of(bits_of(scale) | sign);
-        bits[k] = (bits[k] & keep) | (uint8_t)(sign >> 31 << plane);
-    }
-}
-
-/* What a bit of the plane says: `value`, or the negative of it. */
-static inline float signed_by(uint8_t bits, int plane, float value) {
-    return float_of(bits_of(value) ^ ((uint32_t)bits << (31 - plane) & 0x80000000));
-}
-
-#ifdef __AVX2__
-/* The same for eight bytes. A compiler would widen them in two steps. */
-static inline Lanes lanes_signed_by(const uint8_t *bits, int plane, float value) {
-    __m256i wide = _mm256_cvtepu8_epi32(_mm_loadl_epi64((const __m128i *)bits));
-    __m256i signs = _mm256_sllv_epi32(wide, _mm256_set1_epi32(31 - plane)) & _mm256_set1_epi32(INT32_MIN);
-    return (Lanes)(signs ^ _mm256_set1_epi32(bits_of(value)));
-}
-#endif
-
-/* `terms` is a constant where this is inlined. */
-static inline __attribute__((always_inline)) void add_terms(float *restrict sum, const uint8_t *const *bits, int64_t n,
-                                                            int plane, const float *value, int terms) {
-    const uint8_t *restrict a = bits[0], *restrict b = bits[1], *restrict c = bits[2], *restrict d = bits[3];
-    float u = value[0], v = value[1], w = value[2], x = value[3];
-    int64_t k = 0;
-#ifdef __AVX2__
-    for (; k + LANES <= n; k += LANES) {
-        Lanes total = load(sum + k) + lanes_signed_by(a + k, plane, u);
-        if (terms > 1) total += lanes_signed_by(b + k, plane, v);
-        if (terms > 2) total += lanes_signed_by(c + k, plane, w);
-        if (terms > 3) total += lanes_signed_by(d + k, plane, x);
-        store(sum + k, total);
-    }
-#endif
-    for (; k < n; k++) {
-        float total = sum[k] + signed_by(a[k], plane, u);
-        if (terms > 1) total += signed_by(b[k], plane, v);
-        if (terms > 2) total += signed_by(c[k], plane, w);
-        if (terms > 3) total += signed_by(d[k], plane, x);
-        sum[k] = total;
-    }
-}
-
-/* Up to four messages at a time: a worker's own and those of three neighbours. */
-static void decode_span(float *sum, const uint8_t *const bits[4], int64_t n, int plane, const float value[4],
-                        int64_t terms) {
-    if (terms == 1) add_terms(sum, bits, n, plane, value, 1);
-    else if (terms == 2) add_terms(sum, bits, n, plane, value, 2);
-    else if (terms == 3) add_terms(sum, bits, n, plane, value, 3);
-    else add_terms(sum, bits, n, plane, value, 4);
-}
-
-/* x <- x + gamma pull, but for the elements that stay 0, if there are any: see gossip/passes.py. Returns ||x||^2. */
-static float mix_block(float *restrict x, const float *restrict pull, const float *restrict copy, int64_t n, float gamma,
-                       float few, float reach) {
-    int zeros = 0;
-    float off = 0;
-    for (int64_t k = 0; k < n; k++) zeros |= x[k] == 0;
-    if (zeros) {
-#pragma omp simd reduction(+ : off)
-        for (int64_t k = 0; k < n; k++) off += fabsf(x[k] - copy[k]);
-        float most = few * (off / (float)n);
-#pragma omp simd
-        for (int64_t k = 0; k < n; k++) {
-            float moved = x[k] + gamma * pull[k], heard = fabsf(copy[k] + reach * pull[k]);
-            x[k] = (x[k] == 0) & (heard <= most) ? 0 : moved;
-        }
-    } else
-        for (int64_t k = 0; k < n; k++) x[k] += gamma * pull[k];
-    return square_of(x, n);
-}
-
-/* The same for all pieces. */
-double mix(int64_t pieces, const int64_t *lengths, float *const *x, const float *const *pull, const float *const *copy,
-           float gamma, float few, float reach) {
-    double total = 0;
-    for (int64_t p = 0; p < pieces; p++)
-        for (int64_t i = 0; i < lengths[p]; i += BLOCK)
-            total += mix_block(x[p] + i, pull[p] + i, copy[p] + i, least(BLOCK, lengths[p] - i), gamma, few, reach);
-    return total;
-}
-
-/* Of a piece. m may be NULL; without v it is a drift. */
-typedef struct { float *m; const float *v; float rate, bound, ahead, most, decay; } Moments;
-
-/* x with a size of at most that of `bound`, which is bits: so it needs no branch. */
-static inline float clamp(float x, uint32_t bound) {
-    uint32_t size = bits_of(x) & 0x7FFFFFFF;
-    return float_of((size < bound ? size : bound) | (bits_of(x) & 0x80000000));
-}
-
-/* What `Moments` or `Drift` in calls.py says, from `begin` on; x stays where it is 0. Both callers run this very code
-   on the same blocks, so that a resumed run has the same bits. */
-static __attribute__((noinline)) void pull_block(Moments of, float *piece, int64_t begin, const float *restrict pull,
-                                                 int64_t n) {
-    if (!of.m) return;
-    float *restrict m = of.m + begin, *restrict x = piece + begin;
-    if (!of.v) {
-        for (int64_t k = 0; k < n; k++) {
-            x[k] += float_of(bits_of(of.rate * m[k] + of.ahead * pull[k]) & ((x[k] == 0) - 1u));
-            m[k] = of.decay * m[k] + pull[k];
-        }
-        return;
-    }
-    const float *restrict v = of.v + begin;
-    for (int64_t k = 0; k < n; k++) {
-        float move = clamp(of.rate * pull[k], bits_of(of.bound)), root = sqrtf(fabsf(v[k]));
-        uint32_t own = bits_of(m[k]) & 0x7FFFFFFF, most = bits_of(of.most * root);
-        m[k] = clamp(m[k] - root * move, own > most ? own : most);
-        x[k] += of.ahead * float_of(bits_of(move) & ((x[k] == 0) - 1u));
-    }
-}
-
-/* The same for all pieces. */
-void pull_moments(int64_t pieces, const int64_t *lengths, float *const *x, const float *const *pull,
-                  const Moments *moments) {
-    for (int64_t p = 0; p < pieces; p++)
-        for (int64_t i = 0; i < lengths[p]; i += BLOCK)
-            pull_block(moments[p], x[p], i, pull[p] + i, least(BLOCK, lengths[p] - i));
-}
-
-/* q = Q(x - copy) into (scales, bits); copy <- copy + q if it moves. norms: ||x - copy||^2 before, ||x||^2.
-   From the first chunk on that is not finite the message says 0, and copies stay. A `copy` of NULL is 0 for good. */
-void signs_encode(int64_t stretches, const Stretch *stretch, const int64_t *lengths, const float *const *x,
-                  float *const *copy, float *scales, int64_t chunks, uint8_t *bits, float gain, int moves,
-                  double *norms) {
-    static float zeros[BLOCK];
-    float *end = scales + chunks;
-    int finite = 1;
-    Place begin = {0, 0};
-    norms[0] = norms[1] = 0;
-    for (const Stretch *s = stretch; s < stretch + stretches; s++) {
-        int64_t K = (s->rows * s->width + 7) / 8;
-        for (int64_t segment = 0; segment < s->segments; segment++, bits += K)
-            for (int64_t element = 0; element < s->rows * s->width;) {
-                Place place = begin;
-                double total = 0, error = 0;
-                for (int64_t left = s->width, n; left; left -= n, place.at += n) {
-                    n = together(&place, lengths, least(left, BLOCK));
-                    const float *a = x[place.piece] + place.at, *b = copy ? copy[place.piece] + place.at : zeros;
-                    float size = 0, difference = 0, square = 0;
-#pragma omp simd reduction(+ : size, difference, square)
-                    for (int64_t k = 0; k < n; k++) {
-                        float d = a[k] - b[k];
-                        size += fabsf(d);
-                        difference += d * d;
-                        square += a[k] * a[k];
-                    }
-                    total += size;
-                    error += difference;
-                    norms[1] += square;
-                }
-                norms[0] += error;
-                if (finite && !isfinite(error)) {
-                    memset(scales, 0, (end - scales) * sizeof(float));
-                    finite = 0;
-                }
-                if (!finite) {
-                    begin = place;
-                    element += s->width;
-                    continue;
-                }
-                *scales = gain * (float)(total / (double)s->width);
-                for (int64_t left = s->width, n; left; left -= n, begin.at += n, element += n) {
-                    n = least(together(&begin, lengths, least(left, BLOCK)), K - element % K);
-                    encode_span(x[begin.piece] + begin.at, copy ? copy[begin.piece] + begin.at : zeros,
-                                bits + element % K, n, element / K, *scales, copy && moves);
-                }
-                scales++;
-            }
-    }
-}
-
-/* Have the next block read while signs are decoded, which needs no memory. Into the second cache: the first is full. */
-static inline void prefetch(const float *x, int64_t n) {
-    for (int64_t k = 0; k < n; k += 16) __builtin_prefetch(x + BLOCK + k, 0, 2);
-}
-
-/* sum <- sum + sum_j w_j q_j; returns its new ||sum||^2. With `copy` sum is x, and moves as in `mix`;
-   `moments`, if there are any, are pulled by the same. */
-double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengths, float *const *sum, int64_t terms,
-                 const float *const *scales, const uint8_t *const *bits, const float *w, const float *const *copy,
-                 float few, const Moments *moments) {
-    double total = 0;
-    float pull[BLOCK];
-    int64_t chunk = 0, byte = 0, filled = 0; /* `filled`: elements of `pull` that are still to be added */
-    Place place = {0, 0};
-    for (const Stretch *s = stretch; s < stretch + stretches; s++) {
-        int64_t K = (s->rows * s->width + 7) / 8;
-        for (int64_t segment = 0; segment < s->segments; segment++, byte += K)
-            for (int64_t element = 0; element < s->rows * s->width; chunk++)
-                for (int64_t left = s->width, n; left; left -= n, place.at += n, element += n) {
-                    n = least(together(&place, lengths, least(left, BLOCK - filled)), K - element % K);
-                    float *z = sum[place.piece] + place.at;
-                    if (copy) {
-                        prefetch(z, n);
-                        if (moments && moments[place.piece].m) prefetch(moments[place.piece].m + place.at, n);
-                        if (moments && moments[place.piece].v) prefetch(moments[place.piece].v + place.at, n);
-                        z = memset(pull + filled, 0, n * sizeof(float));
-                    }
-                    for (int64_t j = 0; j < terms; j += 4) {
-                        const uint8_t *some[4];
-                        float value[4];
-                        for (int i = 0; i < 4; i++) {
-                            int64_t term = least(j + i, terms - 1);
-                            some[i] = bits[term] + byte + element % K;
-                            value[i] = w[term] * scales[term][chunk];
-                        }
-                        decode_span(z, some, n, element / K, value, least(4, terms - j));
-                    }
-                    if (!copy) total += square_of(z, n);
-                    else if ((filled += n) == BLOCK || place.at + n == lengths[place.piece]) {
-                        int64_t begin = place.at + n - filled;
-                        total += mix_block(sum[place.piece] + begin, pull, copy[place.piece] + begin, filled, 1, few, 1);
-                        if (moments) pull_block(moments[place.piece], sum[place.piece], begin, pull, filled);
-                        filled = 0;
-                    }
-                }
-    }
-    return total;
-}
-
 /* ---- Adam's second moment with a common model: rounds/mean_square.py -------------------------------------------- */
 
 void add_squares(int64_t pieces, const int64_t *lengths, float *const *second, const float *const *first,
@@ -386,6 +111,32 @@ void add_squares(int64_t pieces, const int64_t *lengths, float *const *second, c
             v[k] = of_v * v[k] + (float_of(kept) + of_m * m[k] * m[k]);
         }
     }
+}
+
+/* ---- second moments as logarithms in 8 bits: gossip/common_moment.py ---------------------------------------------- */
+
+/* Fills `codes`, and returns the value of code 255: the largest one times `shift`. */
+float logs_encode(int64_t n, const float *restrict values, float shift, uint8_t *restrict codes) {
+    uint32_t largest = 0; /* as bits, of those that are positive and finite */
+    for (int64_t k = 0; k < n; k++) {
+        uint32_t bits = bits_of(values[k]) & -(uint32_t)(bits_of(values[k]) < 0x7F800000);
+        largest = bits > largest ? bits : largest;
+    }
+    float most = float_of(largest) * shift;
+    int32_t steps[8]; /* the mantissas from which on the next code is nearer */
+    for (int j = 0; j < 8; j++) steps[j] = bits_of(exp2f((j + 0.5f) / 8)) & 0x7FFFFF;
+    for (int64_t k = 0; k < n; k++) {
+        int32_t share = bits_of(values[k] / most), code = 255 + 8 * ((share >> 23) - 127);
+        for (int j = 0; j < 8; j++) code += (share & 0x7FFFFF) > steps[j];
+        code &= -((bits_of(values[k]) - 1 < 0x7F7FFFFF) & (code > 0));
+        codes[k] = code < 255 ? code : 255;
+    }
+    return most;
+}
+
+/* out <- most shares[codes] */
+void logs_decode(int64_t n, const uint8_t *codes, const float *shares, float most, float *restrict out) {
+    for (int64_t k = 0; k < n; k++) out[k] = shares[codes[k]] * most;
 }
 
 /* ---- the largest of each column (compression/argmax.py) --------------------------------------------------------- */

@@ -16,7 +16,7 @@ from torch import Tensor
 from decent_opt.communication import Transport
 from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
-from decent_opt.gossip.buckets import flatten
+from decent_opt.gossip.buckets import piece_of
 from decent_opt.gossip.host_copy import HostCopy
 from decent_opt.rounds import mean_square
 from decent_opt.rounds.first_gradients import are_noise
@@ -184,7 +184,7 @@ class CommonMoment:
         for index, start, stop in state.bucket.spans:
             begin, end, p = max(span.start, at), min(span.stop, at + stop - start), parameters[index]
             if begin < end and (v := self._v_of(p)) is not None and v.stride() == p.stride():
-                elements = flatten(v)[0][start + begin - at : start + end - at]
+                elements = piece_of(v, start + begin - at, start + end - at)
                 steps, beta2 = max(1, adam_steps(self._replica, p)), float(self._groups[id(p)][0]["betas"][1])
                 yield ParameterSlice(slice(begin - span.start, end - span.start), elements, steps, beta2)
             at += stop - start
@@ -204,7 +204,7 @@ class CommonMoment:
 
 def on_accelerator(number: float | Tensor) -> bool:
     """Would the host have to wait to read it?"""
-    return isinstance(number, Tensor) and number.device.type != "cpu"
+    return isinstance(number, Tensor) and not number.is_cpu
 
 
 def adam_steps(replica: Replica, parameter: Tensor) -> float:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.gossip.bucket_state import BucketState
-from decent_opt.gossip.buckets import flatten
+from decent_opt.gossip.buckets import piece_of
 from decent_opt.gossip.drift import AHEAD
 from decent_opt.native.calls import Drift
 from decent_opt.rounds.common_moment import can_have_common_moments
@@ -30,7 +30,7 @@ class Drifts:
 
     def __init__(self, replica: Replica, pull: float) -> None:
         self._replica, self._pull = replica, pull
-        self._mixed: list[tuple[Tensor, float] | None] = []  # u, flat, and beta^p
+        self._mixed: list[tuple[Tensor, float] | None] = []  # u and beta^p
 
     def look(self) -> None:
         """Call it before a round mixes: parameters may be others, and a schedule may have changed the momentum."""
@@ -44,7 +44,7 @@ class Drifts:
                 entries.pop(DRIFT, None)
             elif DRIFT not in entries:
                 entries[DRIFT] = like(p, torch.promote_types(p.dtype, torch.float32))
-            self._mixed.append((flatten(entries[DRIFT])[0], decays[id(p)]) if DRIFT in entries else None)
+            self._mixed.append((entries[DRIFT], decays[id(p)]) if DRIFT in entries else None)
 
     def warn_if_lost(self) -> None:
         """Call it after loading. A new optimizer has no drifts, since runs with neighbours would not fit its state."""
@@ -59,13 +59,13 @@ class Drifts:
 
     def of(self, state: BucketState) -> list[Drift | None]:
         """For each piece of a bucket; None where there is no momentum."""
-        return [self._drift(index, slice(start, stop)) for index, start, stop in state.bucket.spans]
+        return [self._drift(*span) for span in state.bucket.spans]
 
-    def _drift(self, index: int, elements: slice) -> Drift | None:
+    def _drift(self, index: int, start: int, stop: int) -> Drift | None:
         if (found := self._mixed[index]) is None:
             return None
         u, decay = found
-        return Drift(u[elements], decay, self._pull * decay, self._pull * decay * AHEAD)
+        return Drift(piece_of(u, start, stop), decay, self._pull * decay, self._pull * decay * AHEAD)
 
 
 def groups_with_momentum(replica: Replica) -> list[tuple[dict[str, Any], float]]:

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from decent_opt.compression import Sign
 from decent_opt.gossip.bucket_state import BucketState
-from decent_opt.gossip.buckets import flatten
+from decent_opt.gossip.buckets import piece_of
 from decent_opt.gossip.momentum_pull import BOUND, ahead, longest
 from decent_opt.native.calls import Moments
 from decent_opt.rounds.common_moment import (
@@ -68,15 +68,15 @@ class FirstMoment:
     def of(self, state: BucketState) -> list[Moments | None]:
         """For each piece of a bucket; None where there is nothing to pull."""
         lead = ahead(self._workers, self._hidden, isinstance(state.compressor, Sign))
-        return [self._moments(*self._mixed[i], slice(start, stop), lead) for i, start, stop in state.bucket.spans]
+        return [self._moments(*span, lead) for span in state.bucket.spans]
 
     def is_idle(self, state: BucketState) -> bool:
         """Has the last step left out a parameter of this bucket?"""
         parameters = (self._mixed[index] for index, _, _ in state.bucket.spans)
         return any(group is not None and self._left_out.get(id(p), False) for p, group in parameters)
 
-    def _moments(self, parameter: Tensor, group: dict[str, Any] | None, elements: slice, lead: float) -> Moments | None:
-        optimizer = self._replica.optimizer
+    def _moments(self, index: int, start: int, stop: int, lead: float) -> Moments | None:
+        optimizer, (parameter, group) = self._replica.optimizer, self._mixed[index]
         entries, steps = optimizer.state.get(parameter, {}), adam_steps(self._replica, parameter)
         m, v = entries.get("exp_avg"), entries.get("exp_avg_sq")
         if group is None or not steps or not (is_like(m, parameter) and is_like(v, parameter)):
@@ -90,7 +90,7 @@ class FirstMoment:
         bound = pull * (BOUND * longest(self._workers))
         lead *= float(group["betas"][0]) * lr * math.sqrt(bias_of_v)
         most = longest(self._workers) / math.sqrt(bias_of_v)
-        return Moments(flatten(m)[0][elements], flatten(v)[0][elements], pull / rate, bound, factor, lead, most)
+        return Moments(piece_of(m, start, stop), piece_of(v, start, stop), pull / rate, bound, factor, lead, most)
 
     def _rate(self, group: dict[str, Any], device: torch.device) -> tuple[float, Tensor | None]:
         """(lr, None); or (1, 1 / lr) if lr is on this accelerator, so that the host does not wait for it."""

@@ -6,6 +6,8 @@ import pytest
 import torch
 
 from decent_opt.gossip import common_moment
+from decent_opt.native import calls
+from tests.native.in_torch import in_torch
 
 
 def test_every_element_has_one_turn_in_a_cycle() -> None:
@@ -47,3 +49,19 @@ def test_rounding_errors_of_an_element_cancel_over_its_turns() -> None:
         common_moment.encode_mean([encoded(own, turn) for own in values], answer, turn)
         total += common_moment.decode(answer) / 100
     torch.testing.assert_close(total, values.mean(0), rtol=0.01, atol=0)  # on one grid up to 0.09
+
+
+@pytest.mark.skipif(not calls.available(), reason="no compiled code on this machine")
+@pytest.mark.parametrize("largest", [1e-42, 1e-30, 1.0, 3e38])
+def test_compiled_code_sends_and_reads_what_torch_does(largest: float) -> None:
+    values = largest * torch.rand(5003, generator=torch.Generator().manual_seed(0)) ** 8
+    values[:6] = torch.tensor([0.0, -0.0, -largest, torch.nan, torch.inf, -torch.inf])
+    for grid in range(8):
+        ours = encoded(values, grid)
+        read = common_moment.decode(ours)
+        with in_torch():
+            theirs = encoded(values, grid)
+            torch.testing.assert_close(read, common_moment.decode(ours), rtol=0, atol=0, equal_nan=True)
+        differences = (ours.int() - theirs.int()).abs()
+        assert not differences[:14].any()
+        assert differences.sum() <= 1  # a value between two codes

@@ -22,6 +22,8 @@ WANTED = {
     "decent_opt/integrations/__init__.py",
     "decent_opt/integrations/ddp.py",
     "decent_opt/native/kernels.c",
+    "decent_opt/native/signs.c",
+    "decent_opt/native/lanes.h",
     "decent_opt/recipes/__init__.py",
     "decent_opt/theory/studies.json",
 }
