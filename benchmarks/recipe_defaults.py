@@ -28,7 +28,7 @@ from torch import nn
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, DEFAULT_EXCHANGE_WITH_SGD
 from decent_opt.integrations.ddp import decentralize
-from decent_opt.optim import LocalAdamW
+from decent_opt.optim import Decentralized, LocalAdamW
 from decent_opt.recipes.labelled import FASHION
 from decent_opt.recipes.report import Run
 from decent_opt.testing import RankPool
@@ -56,11 +56,11 @@ class Task(NamedTuple):
 
 PD: list[Change] = [{"period": 4}, {"period": 16}, {"topology": "one-peer-exponential"}, {"topology": "complete"}]
 CPD: list[Change] = [{"compressor": "int8"}, {"compressor": "topk:share=0.05"}, {"gamma": 0.2}, {"gamma": 0.8}]
-# What the library does without an option; the second with Adam and no warm-up, the third with SGD.
+# What the library does without an option; the second with Adam, the third with SGD.
 UNASKED: Change = {"order": "paper", **{name: DEFAULT_EXCHANGE[name] for name in ("gamma", "period", "topology")}}
-UNASKED_COLD: Change = {"order": "paper", **{k: v for k, v in DEFAULT_EXCHANGE_WITH_ADAM.items() if k != "algorithm"}}
+UNASKED_ADAM: Change = {"order": "paper", **{k: v for k, v in DEFAULT_EXCHANGE_WITH_ADAM.items() if k != "algorithm"}}
 UNASKED_SGD: Change = {"order": "paper", **{k: v for k, v in DEFAULT_EXCHANGE_WITH_SGD.items() if k != "algorithm"}}
-NO_WARMUP: Change = {**UNASKED_COLD, "warmup_steps": 0}  # for a recipe that has one
+NO_WARMUP: Change = {**UNASKED_ADAM, "warmup_steps": 0}  # for a recipe that has one
 EVERY_STEP: list[Change] = [
     UNASKED,
     {**UNASKED, "gamma": 0.4},
@@ -72,7 +72,7 @@ EVERY_STEP: list[Change] = [
 MOMENTUM, PAPER = {"outer_momentum": 0.5}, {"order": "paper"}
 LOCAL_ADAMW: list[Change] = [{"optimizer": "LocalAdamW", "outer_momentum": momentum} for momentum in (0.0, 0.5)]
 TASKS = {
-    "plain_loop": Task([MOMENTUM, *({"warmup_steps": steps} for steps in (40, 80, 160))], [PAPER, UNASKED_COLD]),
+    "plain_loop": Task([MOMENTUM, *({"warmup_steps": steps} for steps in (40, 80, 160))], [PAPER, UNASKED_ADAM]),
     "causal_lm": Task([MOMENTUM, {"warmup_steps": 24}, {"warmup_steps": 48}], [PAPER, UNASKED_SGD]),
     "text_classification": Task([MOMENTUM, {"warmup": 0.0}, {"warmup": 0.4}, *LOCAL_ADAMW], [PAPER, *LOCAL_ADAMW]),
     "image_classification": Task([{"outer_momentum": 0.0}, {"warmup": 0.1}, {"warmup": 0.2}], [PAPER], steps=400),
@@ -140,6 +140,9 @@ def with_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
         rest = {name: value for name, value in change.items() if name != "optimizer"}
         with mock.patch.object(recipe, "decentralize", local_adamw):
             return with_loop(recipe, method, rest, seed)
+    if change.get("averaged_moment") and getattr(recipe, "LocalAdamW", None) is LocalAdamW:
+        with mock.patch.object(recipe, "LocalAdamW", around_adamw):
+            return with_loop(recipe, method, change, seed)
     known = {field.name for field in fields(recipe.Settings)}
     flags = {name: value for name, value in change.items() if name in known}
     others = {name: change[name] for name in change.keys() - known}
@@ -160,6 +163,11 @@ def local_adamw(replica: nn.Module, adamw: torch.optim.AdamW, **gossip: Any) -> 
     """`LocalAdamW` where a recipe wraps AdamW."""
     own = {name: adamw.defaults[name] for name in ("lr", "weight_decay")}
     return decentralize(replica, LocalAdamW(replica.parameters(), **own, **gossip))
+
+
+def around_adamw(parameters: Any, lr: float, weight_decay: float, second_moment: str, **gossip: Any) -> Decentralized:
+    """Torch's AdamW where a recipe has `LocalAdamW`, whose moments a common model leaves alone."""
+    return Decentralized(torch.optim.AdamW(parameters, lr=lr, weight_decay=weight_decay), **gossip)
 
 
 def measured(task: str) -> list[dict[str, Any]]:
@@ -251,7 +259,7 @@ def main() -> None:
         if options.defaults:
             only = [("ddp", {}), ("pd", {}), ("cpd", {})]
         elif options.unasked:
-            only = [("ddp", {}), ("cpd", {"plain_loop": UNASKED_COLD, "causal_lm": UNASKED_SGD}.get(task, UNASKED))]
+            only = [("ddp", {}), ("cpd", UNASKED_SGD if task == "causal_lm" else UNASKED_ADAM)]
             only += [("cpd", NO_WARMUP)] if task == "lora" else []
         if not options.show:
             measure(task, options.seeds, only)

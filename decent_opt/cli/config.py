@@ -64,8 +64,7 @@ def check(
         names, adam = ", ".join(DEFAULT_EXCHANGE), json.dumps(dict(DEFAULT_EXCHANGE_WITH_ADAM))
         typer.echo(f"The file leaves open how to exchange: {names} are what a new run takes then.", err=True)
         typer.echo(f"With SGD that has a momentum it takes {json.dumps(dict(DEFAULT_EXCHANGE_WITH_SGD))}.", err=True)
-        if not config.warmup_steps:
-            typer.echo(f"With Adam or AdamW it takes {adam}.", err=True)
+        typer.echo(f"With Adam or AdamW it takes {adam}.", err=True)
     if workers is None:
         typer.echo("Whether the topology suits the workers is checked when their number is known: --size N.", err=True)
     if config.dense or isinstance(config.buffers, dict):

@@ -1,6 +1,6 @@
 """How workers exchange where the user gives no option about it.
 
-A config that does not replace the default (`kinds.py`) gets `DEFAULT_EXCHANGE`; with Adam and no warm-up,
+A config that does not replace the default (`kinds.py`) gets `DEFAULT_EXCHANGE`; with Adam,
 `DEFAULT_EXCHANGE_WITH_ADAM`; with SGD that has a momentum, `DEFAULT_EXCHANGE_WITH_SGD`. Of all that was measured these
 come nearest to the loss of plain DDP in the shortest time.
 """

@@ -132,14 +132,15 @@ may_be_sparse = leaves_moments_open  # its earlier name
 
 def rule_of_new_run(config: DecentConfig, replica: Replica) -> str:
     """The best exchange that these optimizers can have, as JSON."""
+    adam, on_device = any(map(is_adam, replica.stepping)), config.message_path == "device"  # owners use host memory
     # After a warm-up Adam's second moment is that of averaged gradients for about 1 / (1 - beta2) steps.
-    correct = not config.warmup_steps and any(map(is_adam, replica.stepping))
-    if correct and can_have_common_moments(replica):
+    correct = adam and not config.warmup_steps
+    if (correct or (adam and not on_device)) and can_have_common_moments(replica):
         rule = dict(DEFAULT_EXCHANGE_WITH_ADAM)
         if not (pulled_groups(replica) and with_rule(config, rule).averaged_moment):
             del rule["momentum_pull"]
         return json.dumps(rule)
-    if groups_with_momentum(replica) and config.message_path != "device":  # owners send from host memory
+    if groups_with_momentum(replica) and not on_device:
         return json.dumps(dict(DEFAULT_EXCHANGE_WITH_SGD))
     return json.dumps({**DEFAULT_EXCHANGE, "averaged_moment": correct})
 
@@ -265,7 +266,7 @@ def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | No
     if config.waiting_rounds is not None and (not common or (config.order == "fresh" and config.waiting_rounds)):
         logger.warning(
             "waiting_rounds: %d does nothing here; it is for hidden rounds about a common model, which SGD with a "
-            "momentum, and Adam and AdamW without warmup_steps, have without an option of the exchange",
+            "momentum, Adam and AdamW have without an option of the exchange",
             config.waiting_rounds,
         )
     makers = {type(stepping_optimizer(one)).__module__.partition(".")[0] for one in replica.stepping}

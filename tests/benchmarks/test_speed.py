@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from benchmarks import speed
+from benchmarks import processor, speed
 from benchmarks.cluster import Cluster, why_not
 from benchmarks.methods import METHODS, find, installed, without_lr
 from benchmarks.step_time import measure
@@ -45,3 +45,13 @@ def test_names() -> None:
         find("dpd")
     with pytest.raises(ValueError, match="option: needed is NAME=VALUE, got 'period'"):
         find("ours:period")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_the_processors_time_is_measured_in_turns() -> None:
+    if (reason := why_not()) is not None:
+        pytest.skip(reason)
+    (alone, commit, tree), clock = processor.measure("HEAD", "sgd", turns=2).mean(1).unbind(1)
+    assert 0 < alone < min(commit, tree)
+    assert bool((clock > processor.COMPUTE).all())

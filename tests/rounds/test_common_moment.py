@@ -34,10 +34,10 @@ def gradients(mean: float, rank: int) -> Any:
     return lambda: mean + torch.randn(SIZE, generator=generator)
 
 
-def train(rank: int, mean: float, options: dict[str, Any]) -> Tensor:
+def train(rank: int, mean: float, options: dict[str, Any], exchange: dict[str, Any] = COMMON) -> Tensor:
     """v, without the bias of its start, and how far x has moved since then."""
     x, gradient = torch.nn.Parameter(torch.zeros(SIZE)), gradients(mean, rank)
-    optimizer = Decentralized(torch.optim.AdamW([x], lr=1e-3, **options), **COMMON)
+    optimizer = Decentralized(torch.optim.AdamW([x], lr=1e-3, **options), **exchange)
     for step in range(STEPS):
         if step == STARTED:
             optimizer.consensus_()
@@ -72,6 +72,15 @@ def test_the_workers_have_the_second_moment_of_ddp(mean: float, options: dict[st
         assert float(v.mean()) == pytest.approx(float(right[0].mean()), rel=0.12)
         assert float(x.std()) == pytest.approx(float(right[1].std()), rel=0.2) or mean
         assert float(x.mean()) == pytest.approx(float(right[1].mean()), rel=0.1, abs=0.001)
+
+
+@pytest.mark.parametrize("warmup", [2, 30])
+def test_it_is_that_of_ddp_after_a_warm_up_too(warmup: int, monkeypatch) -> None:
+    monkeypatch.setattr(mean_square, "POWER", 1)
+    options = {"betas": (0.9, 0.999)}
+    right, _ = under_ddp(0.0, options)
+    for v, _ in run_ranks(train, WORKERS, "loopback", (0.0, options, {"warmup_steps": warmup}), timeout=60):
+        assert float(v.mean()) == pytest.approx(float(right.mean()), rel=0.12)
 
 
 def first_steps(rank: int, rates: list[float], alike: bool, saved_at: int | None = None) -> Tensor:

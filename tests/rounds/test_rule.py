@@ -74,11 +74,12 @@ def corrections(rank: int) -> list[bool]:
         return with_adam
 
     adam, sgd = torch.optim.AdamW, torch.optim.SGD
-    return [corrects(adam), corrects(adam, warmup_steps=3), corrects(adam, period=8), corrects(sgd)]
+    warm = [corrects(adam, warmup_steps=3), corrects(adam, warmup_steps=3, message_path="device")]
+    return [corrects(adam), *warm, corrects(adam, period=8), corrects(sgd)]
 
 
-def test_adam_without_a_warmup_has_a_rule_of_its_own() -> None:
-    assert run_ranks(corrections, 2, "loopback") == [[True, False, False, False]] * 2
+def test_adam_has_a_rule_of_its_own() -> None:
+    assert run_ranks(corrections, 2, "loopback") == [[True, True, False, False, False]] * 2
 
 
 def algorithms(rank: int) -> list[str]:

@@ -99,7 +99,11 @@ def test_threads_equal_the_twin(n: int, spec: str, options: dict[str, Any], monk
     assert worst(found, torch.stack(rows, 1)) < 1e-10  # rounding in another order
 
 
-@pytest.mark.parametrize(("n", "options"), [(4, {"period": 1}), (2, {"period": 2, "global_every": 20})], ids=str)
+@pytest.mark.parametrize(
+    ("n", "options"),
+    [(4, {"period": 1}), (2, {"period": 2, "global_every": 20}), (4, {"period": 1, "warmup_steps": 5})],
+    ids=str,
+)
 def test_first_moments_equal_the_twin(n: int, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("before_step", "receive"):  # the twin's second moments are Adam's own
         monkeypatch.setattr(CommonMoment, name, lambda *_: None)
