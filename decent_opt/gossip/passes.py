@@ -15,6 +15,8 @@ which is how far copies are off. If the neighbours train it, the mean soon gets 
 needs no message and no state, so a run that is resumed decides alike. Other compressors encode 0 as 0.
 
 Owners with a rate or a momentum amplify the ups and downs of a common model. `slack` times as much is allowed then.
+Adam's first steps have one size, so that signs leave little out, and the copies of zeros are off by far more than the
+others. So in round t < EARLY_ROUNDS the slack is EARLY_ROUNDS / t times as large.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from decent_opt.gossip.message import HEADER_BYTES, flag_empty, payload
 from decent_opt.native import calls as native
 
 FEW = 2.0  # of two workers to eight, whose steps varied by a factor of 4, none was ever off by more than 1.5
+EARLY_ROUNDS = 24
 AROUND = 2048  # elements
 _LARGEST = torch.finfo(torch.float32).max
 

@@ -17,6 +17,7 @@ from decent_opt.gossip import common_moment, drift, momentum_pull
 from decent_opt.gossip.bucket_state import BucketState, cut_alike
 from decent_opt.gossip.buckets import Turn
 from decent_opt.gossip.common import CommonGossip
+from decent_opt.gossip.passes import EARLY_ROUNDS
 from decent_opt.monitoring import Monitor
 from decent_opt.rounds import mean_square, products
 from decent_opt.rounds.checksums import Checksums
@@ -86,6 +87,7 @@ class CommonRunner(CompressedRunner):
     def check_loaded(self, fresh: bool = False) -> None:
         super().check_loaded(fresh)
         self.gossip.forget()  # what owners know belongs to another state
+        self.gossip.slack = self._slack
         if self.second_moments is not None:
             self.second_moments.check_loaded()
         if self.drifts is not None and self.transport.rank == 0:
@@ -145,11 +147,17 @@ class CommonRunner(CompressedRunner):
         self._set_owners(gossip)
         super().regroup(transport, gossip, matrix)
 
+    @property
+    def _slack(self) -> float:
+        """For elements that stay 0, see `gossip/passes.py`."""
+        early = max(1, EARLY_ROUNDS / max(1, self.group[ROUND] / self.parts))
+        return early * max(1, self.config.outer_rate) * (1 + self.config.owner_momentum)
+
     def _set_owners(self, gossip: CommonGossip) -> None:
         """Each worker owns equally many buckets. Signs have their gain only in the owners' messages."""
         gossip.second_moments, gossip.owners.rate = self.second_moments, self.config.outer_rate
         gossip.owners.momentum = self.config.owner_momentum or None
-        gossip.slack = max(1, self.config.outer_rate) * (1 + self.config.owner_momentum)
+        gossip.slack = self._slack
         workers, compressor = gossip.transport.size, self.compressor
         if self.second_moments is not None and self.config.momentum_pull:
             gossip.first_moments = self.first_moments = FirstMoment(self.replica, self.config.momentum_pull, workers)
@@ -161,6 +169,7 @@ class CommonRunner(CompressedRunner):
         self._buckets = ModelBuckets(self.replica, compressor, self.config.dense, self.bucket_bytes, workers)
 
     def _gossip(self, tensors: dict[str, Tensor], round: int, looked: Checksums | None) -> None:
+        self.gossip.slack = self._slack
         if self.first_moments is not None:
             self.first_moments.look(hidden := not self._waits(round))
             self.gossip.owners.leads = momentum_pull.leads(self.transport.size, hidden)

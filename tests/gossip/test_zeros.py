@@ -60,6 +60,25 @@ def test_what_nobody_trains_stays_zero(options: dict[str, Any], dtype: torch.dty
             assert all(bool(part.all()) for part in alike)
 
 
+def padded(rank: int, warmup: int) -> Tensor:
+    """The first row after each step. The workers' gradients are nearly the same."""
+    x = torch.nn.Parameter(torch.randn(64, 32, generator=torch.Generator().manual_seed(0)))
+    x.data[0], own, rows = 0, torch.Generator().manual_seed(rank + 1), []
+    optimizer = Decentralized(torch.optim.AdamW([x], lr=0.01), warmup_steps=warmup, waiting_rounds=20)
+    for _ in range(50):
+        x.grad = x.detach() + 0.1 * torch.randn(64, 32, generator=own)
+        x.grad[0] = 0
+        optimizer.step()
+        rows.append(x.detach()[0].clone())
+    optimizer.close()
+    return torch.stack(rows)
+
+
+@pytest.mark.parametrize(("workers", "warmup"), [(2, 0), (4, 0), (4, 10), (6, 10)])
+def test_a_padding_row_stays_zero_in_adams_first_steps(workers: int, warmup: int) -> None:
+    assert not any(rows.any() for rows in run_ranks(padded, workers, "loopback", (warmup,)))
+
+
 def from_zero(rank: int, sparse: bool) -> tuple[Tensor, Tensor]:
     """Train from 0 to 1: all of it on all workers, as LoRA's B or a bias; or new tokens' rows, each on one worker."""
     x, own = torch.nn.Parameter(torch.zeros(60, 64)), torch.Generator().manual_seed(rank)
