@@ -25,7 +25,7 @@ from decent_opt.config.default_exchange import (
 )
 from decent_opt.gossip import drift
 from decent_opt.gossip.common_moment import span
-from decent_opt.gossip.momentum_pull import BOUND, ahead, leads, longest, most_gain
+from decent_opt.gossip.momentum_pull import BOUND, FEW_WORKERS, ahead, leads, longest, most_gain
 from decent_opt.gossip.owners import LEADING_GAIN
 from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
 from decent_opt.rounds.common import MOMENTUM_RAMP
@@ -154,6 +154,9 @@ class Drifting(Clipping):
     def __init__(self, *args: Any, period: int = 1, pull: float = DEFAULT_EXCHANGE_WITH_SGD["momentum_pull"]) -> None:
         super().__init__(*args, period=period, outer_rate=1.0)
         self.pull, self.U = pull, torch.zeros_like(self.X)
+
+    def norms(self, G: Tensor) -> Tensor:
+        return super().norms(G) if self.n > FEW_WORKERS else G.norm(dim=1, keepdim=True)
 
     def mix(self, part: slice, late: Tensor) -> None:
         u, decay = self.U[:, part], B1**self.period

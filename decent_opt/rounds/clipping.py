@@ -12,6 +12,9 @@ momentum. The rest is taken for noise, tensor by tensor:
 At the start gradients turn faster than m follows, so the own norm counts. Under DDP all batches of a step get one
 factor, and hard ones keep their weight: in the last line a worker's earlier batches stand for those of the others.
 A spike may be one of all workers, which no mean would make smaller.
+
+Steps that overshoot on all workers pass for noise, too, and SGD has no second moment that would shorten them. With few
+workers, whose own norms are at most twice the mean's, that cost more than the estimate gained: there SGD takes the own.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from torch import Tensor
 from torch.nn import utils
 
 from decent_opt.gossip.buckets import flatten
+from decent_opt.gossip.momentum_pull import FEW_WORKERS
 from decent_opt.rounds.drift import groups_with_momentum
 from decent_opt.rounds.first_moment import is_like, pulled_groups
 from decent_opt.rounds.hyperparameters import STEP
@@ -93,9 +97,9 @@ def listed(parameters: Tensor | Iterable[Tensor]) -> list[Tensor]:
 
 
 def _key_of_m(rounds: Rounds) -> str | None:
-    """In the optimizer's state; None if the rounds pull nothing."""
+    """In the optimizer's state; None where the own norm counts."""
     if rounds.runner.drifts is not None:
-        return "momentum_buffer"
+        return "momentum_buffer" if rounds.local_step.workers() > FEW_WORKERS else None
     return None if rounds.runner.first_moments is None else "exp_avg"
 
 

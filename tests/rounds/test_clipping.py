@@ -10,6 +10,7 @@ from decent_opt import Decentralized
 from decent_opt.testing import run_ranks
 
 SIZE, WORKERS = 3000, 4
+SGDM = partial(torch.optim.SGD, momentum=0.9)
 
 
 def clipped(rank, mean, kind=torch.optim.AdamW, options=None, steps=70, last=1.0, norm_type=2, most=1.0):
@@ -28,17 +29,17 @@ def clipped(rank, mean, kind=torch.optim.AdamW, options=None, steps=70, last=1.0
     return gradient, x.grad, norm
 
 
-def on_all(*args, **kwargs):
-    found = run_ranks(lambda rank: clipped(rank, *args, **kwargs), WORKERS, "loopback", timeout=60)
+def on_all(*args, workers=WORKERS, **kwargs):
+    found = run_ranks(lambda rank: clipped(rank, *args, **kwargs), workers, "loopback", timeout=60)
     return map(torch.stack, zip(*found, strict=True))
 
 
-@pytest.mark.parametrize("kind", [torch.optim.AdamW, partial(torch.optim.SGD, momentum=0.9)], ids=["AdamW", "SGD"])
+@pytest.mark.parametrize(("kind", "workers"), [(torch.optim.AdamW, 4), (SGDM, 5)], ids=["AdamW", "SGD"])
 @pytest.mark.parametrize("mean", [0.0, 0.5, 5.0])
-def test_the_mean_is_as_long_as_under_ddp(mean, kind):
-    gradients, left, norms = on_all(mean, kind)
+def test_the_mean_is_as_long_as_under_ddp(mean, kind, workers):
+    gradients, left, norms = on_all(mean, kind, workers=workers)
     # The moment has noise, too. A worker's own norm is up to twice as large.
-    assert norms.tolist() == pytest.approx([float(gradients.mean(0).norm())] * WORKERS, rel=0.08)
+    assert norms.tolist() == pytest.approx([float(gradients.mean(0).norm())] * workers, rel=0.08)
     assert float(left.mean(0).norm()) == pytest.approx(1, rel=0.08)
 
 
@@ -59,7 +60,9 @@ def test_an_overflow_shows_in_the_norm():
 
 
 @pytest.mark.parametrize(
-    "how", [{"kind": torch.optim.SGD}, {"options": {"period": 4}}, {"steps": 0}, {"norm_type": math.inf}], ids=str
+    "how",
+    [{"kind": torch.optim.SGD}, {"kind": SGDM}, {"options": {"period": 4}}, {"steps": 0}, {"norm_type": math.inf}],
+    ids=["no momentum", "SGD with few workers", "parameters", "first step", "largest element"],
 )
 def test_else_the_own_norm_counts(how):
     gradients, left, norms = on_all(0.0, **{"steps": 20, **how})
