@@ -175,7 +175,7 @@ class CompressedGossip:
         return True
 
     def wait_until_read(self) -> None:
-        """Return when the message thread has read x, which may change then."""
+        """Return when the message thread has read x, which may change then, and is done with the moments."""
         self._read.wait()
 
     def complete_pulls(self) -> None:

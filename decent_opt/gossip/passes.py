@@ -74,9 +74,16 @@ class SignPasses:
         moments: Sequence[native.Moments | native.Drift | None] = (),
         slack: float = 1.0,
     ) -> bool:
-        """`mix` with z = sum_j w_j q_j, which is not stored; and what z does to `moments` (`momentum_pull.py`)."""
+        """`mix` with z = sum_j w_j q_j, which is not stored; and what follows for x and drifts by `moments`."""
         cuts = [self._cut(message) for message in messages]
         return native.signs_mix_(self._stretches, x, cuts, weights, copies, FEW * slack, moments)
+
+    def pull_late(
+        self, x: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float],
+        moments: Sequence[native.Moments | native.Drift | None],
+    ) -> None:  # fmt: skip
+        """What the same z does to Adam's first moments (`momentum_pull.py`)."""
+        native.signs_pull_(self._stretches, x, [self._cut(message) for message in messages], weights, moments)
 
     def send(
         self, x: Sequence[Tensor], pulls: Sequence[Tensor], gamma: float, copies: Sequence[Tensor], message: Tensor,
@@ -187,7 +194,7 @@ def add_but_to_zeros_(bucket: Bucket, moves: list[Tensor], moved: list[bool]) ->
 def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float, slack: float = 1.0) -> None:
     """x <- 0 where an element stays 0, and 1 elsewhere; for x, xhat and z of shape (n,), in few kernels.
 
-    `native/signs.c` does the same. Triton's kernels do not: float32 parameters on a GPU move everywhere.
+    `native/mix.c` does the same. Triton's kernels do not: float32 parameters on a GPU move everywhere.
     """
     off = x - copy
     mean = (torch.add(copy, pull, alpha=1 / (1 - self_weight)) if self_weight < 1 else copy.clone()).abs_()

@@ -1,4 +1,4 @@
-"""kernels.c and signs.c with types: lists of flat float32 tensors on the CPU in place of pointers.
+"""The C files with types: lists of flat float32 tensors on the CPU in place of pointers.
 
 Every function needs `available()`. The calls release Python's interpreter lock. C reads as far as the first vector's
 lengths say, so each call compares them with those of the others; that a piece is dense and float32 was seen to when it
@@ -180,13 +180,22 @@ def signs_mix_(
     stretches: Tensor, x: Sequence[Tensor], messages: Signs, weights: Sequence[float], copies: Sequence[Tensor],
     few: float, moments: Sequence[Moments | Drift | None] = (),
 ) -> bool:  # fmt: skip
-    """`mix_` and `pull_moments_` with z = sum_j w_j q_j, which is not stored."""
+    """`mix_` and `pull_moments_` with z = sum_j w_j q_j, which is not stored; Adam's m is left to `signs_pull_`."""
     check_lengths(x, copies)
     finite = _function("signs_mix", c_int)(
         *_cut(stretches, x), *_terms(messages, weights), _pointers(copies), c_float(few), _moments(moments, x)
     )
     torch.autograd.graph.increment_version(x)
     return bool(finite)
+
+
+def signs_pull_(
+    stretches: Tensor, x: Sequence[Tensor], messages: Signs, weights: Sequence[float],
+    moments: Sequence[Moments | Drift | None],
+) -> None:  # fmt: skip
+    """What z = sum_j w_j q_j does to Adam's m. Of x only the lengths are read."""
+    *cut, _ = _cut(stretches, x)
+    _function("signs_pull", None)(*cut, *_terms(messages, weights), _moments(moments, x))
 
 
 def pull_moments_(moments: Sequence[Moments | Drift | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:

@@ -1,4 +1,4 @@
-/* What a round does to every element, in as few passes over memory as possible; but for signs, see signs.c. */
+/* What a round does to every element, in as few passes over memory as possible; but for signs, see signs.h. */
 #include "lanes.h"
 
 /* ---- dense messages ------------------------------------------------------------------------------------------- */
@@ -113,7 +113,7 @@ void add_squares(int64_t pieces, const int64_t *lengths, float *const *second, c
     }
 }
 
-/* ---- second moments as logarithms in 8 bits: gossip/common_moment.py ---------------------------------------------- */
+/* ---- second moments as logarithms in 8 bits: gossip/common_moment.py --------------------------------------------- */
 
 /* Fills `codes`, and returns the value of code 255: the largest one times `shift`. */
 float logs_encode(int64_t n, const float *restrict values, float shift, uint8_t *restrict codes) {

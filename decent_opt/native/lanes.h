@@ -1,4 +1,4 @@
-/* What kernels.c and signs.c are made of.
+/* What the C files are made of.
 
    Plain C, called through ctypes (calls.py); gossip/ has the same steps in torch, which are the reference. A bucket's
    vector lies in pieces: `lengths` are their elements, and x[p], copy[p], ... where piece p begins.
@@ -16,10 +16,37 @@
 #define LANES 4
 #endif
 
+#define INLINE static inline __attribute__((always_inline)) /* so that constant arguments cost nothing */
+
 typedef float Lanes __attribute__((vector_size(4 * LANES)));
+typedef int32_t Words __attribute__((vector_size(4 * LANES)));
 
 static inline int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
 static inline uint32_t bits_of(float x) { uint32_t u; memcpy(&u, &x, 4); return u; }
 static inline Lanes load(const float *x) { Lanes v; memcpy(&v, x, sizeof v); return v; }
 static inline void store(float *x, Lanes v) { memcpy(x, &v, sizeof v); }
 static inline float float_of(uint32_t u) { float x; memcpy(&x, &u, 4); return x; }
+
+#ifdef __AVX2__
+INLINE Lanes multiply_add(Lanes a, Lanes b, Lanes c) { return _mm256_fmadd_ps(a, b, c); }
+INLINE Lanes root_of(Lanes x) { return _mm256_sqrt_ps(x); }
+INLINE Lanes at_most(Lanes x, Lanes bound) { return _mm256_min_ps(bound, x); } /* NaN stays */
+INLINE Lanes at_least(Lanes x, Lanes bound) { return _mm256_max_ps(bound, x); }
+INLINE Words larger(Words a, Words b) { return (Words)_mm256_max_epi32((__m256i)a, (__m256i)b); }
+INLINE Lanes look_up(Lanes table, const uint8_t *places) {
+    return _mm256_permutevar8x32_ps(table, _mm256_cvtepu8_epi32(_mm_loadl_epi64((const __m128i *)places)));
+}
+#else
+#define EACH(value) ({ Lanes each = {0}; for (int i = 0; i < LANES; i++) each[i] = (value); each; })
+INLINE Lanes multiply_add(Lanes a, Lanes b, Lanes c) { return EACH(fmaf(a[i], b[i], c[i])); }
+INLINE Lanes root_of(Lanes x) { return EACH(sqrtf(x[i])); }
+INLINE Lanes choose_lanes(Words mask, Lanes a, Lanes b) { return (Lanes)((mask & (Words)a) | (~mask & (Words)b)); }
+INLINE Lanes at_most(Lanes x, Lanes bound) { return choose_lanes(bound < x, bound, x); }
+INLINE Lanes at_least(Lanes x, Lanes bound) { return choose_lanes(bound > x, bound, x); }
+INLINE Words larger(Words a, Words b) { return (Words)choose_lanes(a > b, (Lanes)a, (Lanes)b); }
+INLINE Lanes look_up(Lanes table, const uint8_t *places) { return EACH(table[places[i]]); }
+#endif
+
+INLINE Lanes all(float x) { return x - (Lanes){0}; }
+INLINE Lanes size_of(Lanes x) { return (Lanes)((Words)x & INT32_MAX); }
+INLINE Lanes clamp(Lanes x, Lanes bound) { return at_most(at_least(x, -bound), bound); }

@@ -16,6 +16,7 @@ class AroundBase(torch.optim.Optimizer):
     @property
     def state(self) -> Any:
         """The base's state, ours included: entries whose keys start with "decent_"."""
+        self.before_change()
         return self.base.state
 
     @state.setter
@@ -45,7 +46,7 @@ class AroundBase(torch.optim.Optimizer):
         self.base.zero_grad(set_to_none)
 
     def before_change(self) -> None:
-        """Called before the base changes parameters outside a step."""
+        """Called before the base changes parameters outside a step, and before the user gets at its state."""
 
     def train(self) -> None:
         """For a base that has a place to train at and another to evaluate at, as Schedule-Free's have."""

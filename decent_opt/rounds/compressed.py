@@ -7,6 +7,7 @@ order "fresh":   send, absorb, mix, outer momentum
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 
 import torch
@@ -84,7 +85,8 @@ class CompressedRunner(RoundRunner):
         round = self.gossip.in_flight
         if round is not None:
             mixing = self.gossip.absorb()
-            mixing.spread = mixing.spread * self.parts**0.5
+            if self.parts > 1:
+                mixing.spread = mixing.spread * self.parts**0.5
             if round != self._noted:  # the message thread has sent it
                 self._note_norms(mixing, round)
             self._restore(mixing, round)
@@ -226,7 +228,7 @@ class CompressedRunner(RoundRunner):
     def _restore(self, mixing: Mixing, round: int) -> None:
         """Restore own parameters that are not finite from the public copies. On an accelerator a round later."""
         bad: list[str] = []
-        if mixing.norms is not None and not mixing.reported and not bool(mixing.norms.read()[0].isfinite()):
+        if mixing.norms is not None and not mixing.reported and not math.isfinite(mixing.norms.read().tolist()[0]):
             trainable = self.replica.trainable()
             flags = not_finite(list(trainable.values())).tolist()
             begun = [COPY in self.optimizer.state.get(p, {}) for p in trainable.values()]

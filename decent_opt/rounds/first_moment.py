@@ -32,6 +32,8 @@ LEAST_RATE = 1e-30  # a learning rate below counts as 0: an exponential decay co
 MOST = 0.5
 """Of the first moment without the bias of its start, which lasts long with a large beta1. With more moments swing."""
 
+Numbers = tuple[float, float, Tensor | None, float, float]  # of `Moments`, after m and v
+
 _PLAIN = (Tensor,)
 
 
@@ -48,6 +50,7 @@ class FirstMoment:
         self._mixed: list[tuple[Tensor, dict[str, Any] | None]] = []
         self._left_out: dict[int, bool] = {}  # by the parameter's id
         self._rates: dict[object, tuple[float, Tensor | None]] = {}  # of this round, by group and device
+        self._numbers: dict[object, Numbers | None] = {}  # of this round, by all that they depend on
         self._hidden = False
 
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
@@ -63,7 +66,7 @@ class FirstMoment:
         self._hidden = hidden
         group_of = {id(p): group for group in pulled_groups(self._replica) for p in group["params"]}
         self._mixed = [(p, group_of.get(id(p))) for p in self._replica.mixed.values()]
-        self._rates = {}
+        self._rates, self._numbers = {}, {}
 
     def of(self, state: BucketState) -> list[Moments | None]:
         """For each piece of a bucket; None where there is nothing to pull."""
@@ -76,13 +79,19 @@ class FirstMoment:
         return any(group is not None and self._left_out.get(id(p), False) for p, group in parameters)
 
     def _moments(self, index: int, start: int, stop: int, lead: float) -> Moments | None:
-        optimizer, (parameter, group) = self._replica.optimizer, self._mixed[index]
-        entries, steps = optimizer.state.get(parameter, {}), adam_steps(self._replica, parameter)
+        parameter, group = self._mixed[index]
+        entries, steps = self._replica.optimizer.state.get(parameter, {}), adam_steps(self._replica, parameter)
         m, v = entries.get("exp_avg"), entries.get("exp_avg_sq")
         if group is None or not steps or not (is_like(m, parameter) and is_like(v, parameter)):
             return None
-        lr, factor = self._rate(group, parameter.device)
-        rate = lr * period_now(optimizer.param_groups[0])
+        if (key := (id(group), parameter.device, steps, lead)) not in self._numbers:
+            self._numbers[key] = self._numbers_of(group, parameter.device, steps, lead)
+        numbers = self._numbers[key]
+        return None if numbers is None else Moments(piece_of(m, start, stop), piece_of(v, start, stop), *numbers)
+
+    def _numbers_of(self, group: dict[str, Any], device: torch.device, steps: float, lead: float) -> Numbers | None:
+        lr, factor = self._rate(group, device)
+        rate = lr * period_now(self._replica.optimizer.param_groups[0])
         if rate <= LEAST_RATE:
             return None
         bias_of_m, bias_of_v = (1 - float(beta) ** steps for beta in group["betas"])
@@ -90,7 +99,7 @@ class FirstMoment:
         bound = pull * (BOUND * longest(self._workers))
         lead *= float(group["betas"][0]) * lr * math.sqrt(bias_of_v)
         most = longest(self._workers) / math.sqrt(bias_of_v)
-        return Moments(piece_of(m, start, stop), piece_of(v, start, stop), pull / rate, bound, factor, lead, most)
+        return pull / rate, bound, factor, lead, most
 
     def _rate(self, group: dict[str, Any], device: torch.device) -> tuple[float, Tensor | None]:
         """(lr, None); or (1, 1 / lr) if lr is on this accelerator, so that the host does not wait for it."""
@@ -112,7 +121,8 @@ def pulled_groups(replica: Replica) -> list[dict[str, Any]]:
 
 def is_like(moment: Any, parameter: Tensor) -> bool:
     """Is it a plain tensor of real numbers that lie in memory as the parameter's do?"""
-    if type(moment) not in _PLAIN or moment.is_complex():
+    if type(moment) not in _PLAIN or moment.dtype != parameter.dtype or moment.dtype.is_complex:
         return False
-    mine, its = ((t.shape, t.is_contiguous() or t.stride(), t.dtype, t.device) for t in (moment, parameter))
-    return mine == its
+    if moment.shape != parameter.shape or moment.device != parameter.device:
+        return False
+    return bool(moment.stride() == parameter.stride() or (moment.is_contiguous() and parameter.is_contiguous()))

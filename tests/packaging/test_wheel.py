@@ -23,7 +23,9 @@ WANTED = {
     "decent_opt/integrations/ddp.py",
     "decent_opt/native/kernels.c",
     "decent_opt/native/signs.c",
+    "decent_opt/native/mix.c",
     "decent_opt/native/lanes.h",
+    "decent_opt/native/signs.h",
     "decent_opt/recipes/__init__.py",
     "decent_opt/theory/studies.json",
 }
