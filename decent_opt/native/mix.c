@@ -33,13 +33,16 @@ enum { NEITHER, DRIFT, ADAM };
 /* x <- x + gamma z, and on ahead unless it is 0 then. Returns |x + gamma z| as bits, which are in the order of the
    values; infinite and NaN are above all. */
 INLINE Words move_lanes(Moments of, int kind, float *x, float *u, Late late, float gamma) {
-    Lanes z = late.z, moved = multiply_add(all(gamma), z, load(x)), ahead = {0};
-    if (kind == ADAM) ahead = of.ahead * late.move;
-    if (kind == DRIFT) {
-        ahead = multiply_add(all(of.rate), load(u), of.ahead * z);
-        store(u, multiply_add(all(of.decay), load(u), z));
+    Lanes z = late.z, moved = multiply_add(all(gamma), z, load(x));
+    if (kind == ADAM) {
+        store(x, multiply_add(all(of.ahead), (Lanes)((Words)late.move & (moved != 0)), moved));
+    } else if (kind == DRIFT) {
+        Lanes drift = load(u), ahead = multiply_add(all(of.rate), drift, of.ahead * z);
+        store(x, moved + (Lanes)((Words)ahead & (moved != 0)));
+        store(u, multiply_add(all(of.decay), drift, z));
+    } else {
+        store(x, moved);
     }
-    store(x, kind == NEITHER ? moved : moved + (Lanes)((Words)ahead & (moved != 0)));
     return (Words)size_of(moved);
 }
 

@@ -75,4 +75,5 @@ def test_a_pull_from_messages_has_the_bits_of_one_in_memory(kind: str, terms: in
 
     assert torch.equal(flat(x, moments), flat(*stored))
     assert torch.allclose(flat(x, moments), flat(*in_torch), atol=1e-5)  # torch rounds each product
-    assert 0 < (x[0] == 0).sum() <= (start(kind)[0][0] == 0).sum() - bool(terms)  # some zeros stay, others hear enough
+    before, after = (int((one[0] == 0).sum()) for one in (start(kind)[0], x))
+    assert 0 < after < before if terms else after == before  # some zeros stay, others hear enough to move
