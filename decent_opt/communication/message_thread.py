@@ -42,6 +42,8 @@ class MessageThread:
             self._thread = threading.Thread(target=_serve, args=(self._calls,), daemon=True, name="decent_opt messages")
             self._thread.start()
             weakref.finalize(self, self._calls.put, None)
+        if torch.is_inference_mode_enabled():  # which holds for one thread; tensors made in it change in it only
+            call = torch.inference_mode()(call)
         _open.add(future)
         future.add_done_callback(_open.discard)
         self._calls.put((call, future, torch.cuda.current_device() if torch.cuda.is_initialized() else None))

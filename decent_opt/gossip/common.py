@@ -9,16 +9,12 @@ owners' rate and momentum, up to their residuals. A worker sends 2 (n - 1) / n m
 
 A round runs as one of CPD-SGDM (compressed.py) in its order "paper", with C as the public copy and late_k as the pull.
 But the pull is decoded from the two messages when it is added, and stored only where a state is saved.
-
-The next forward pass needs x alone. So what a round does to Adam's moments may be put off until `send`, which on the
-CPU the message thread runs.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import torch
@@ -36,14 +32,13 @@ from decent_opt.gossip.host_copy import HostCopy, host_buffer, to_device, wait_f
 from decent_opt.gossip.message import address, flag_idle
 from decent_opt.gossip.momentum_pull import FirstMoments, pull_
 from decent_opt.gossip.owners import BucketOwners
-from decent_opt.gossip.passes import GpuPasses, SignPasses
+from decent_opt.gossip.passes import SignPasses
 from decent_opt.monitoring.ranges import phase
 from decent_opt.native.calls import Drift, Moments
 from decent_opt.topology import Peers
 
 Pulled = TypeVar("Pulled", bound=Moments | Drift | None)
 Pull = Callable[[Sequence[Pulled], Sequence[Tensor], Bucket], None]
-Received = tuple[BucketState, Tensor, Tensor]  # about a bucket's second moments: what this worker has sent, the answer
 
 
 class SecondMoments(Protocol):
@@ -73,17 +68,15 @@ class CommonGossip(CompressedGossip):
         first_moments: Adam's, which are pulled to their mean; None: they are left alone.
         drifts: returns SGD's, for each piece of a bucket (`drift.py`); None: there are none.
         second_moments: Adam's, which are averaged now and then; None: there are none.
-        puts_off: do `average_moments` and `mix` leave the moments to `update_moments`?
         parts: the number of rounds in which all of the model is exchanged once.
         late: late_k of the last round, as the messages that it consists of, by bucket. If other parameters are mixed
             now, a bucket's is left out: it stays in x_k - C, and so in the next message.
-        received_moments: of the last round, for `average_moments`.
+        received_moments: of the last round: (bucket, what this worker has sent, the answer), for `average_moments`.
     """
 
     first_moments: FirstMoments | None = None
     drifts: Callable[[BucketState], list[Drift | None]] | None = None
     second_moments: SecondMoments | None = None
-    puts_off = False
     parts = 1
     moves_copies = False
 
@@ -94,10 +87,8 @@ class CommonGossip(CompressedGossip):
         self._thread = getattr(self.transport, "message_thread", None) or MessageThread()
         self._sent = list[tuple[BucketState, Tensor, HostCopy]]()  # (bucket, q_k, its copy for the host)
         self._means = list[Tensor]()
-        self._appended = list[Received]()
         self.late = dict[object, list[Term]]()
-        self.received_moments = list[Received]()
-        self._put_off = list[Callable[[], None]]()
+        self.received_moments = list[tuple[BucketState, Tensor, Tensor]]()
         self._asked = -1  # the round for which the optimizer was asked
         self._idle = set[int]()  # places of the buckets in which this worker has left out a parameter
 
@@ -127,20 +118,8 @@ class CommonGossip(CompressedGossip):
             self._ask_optimizer(states, round)
         if gamma:
             self.mix(states, gamma)
-        self.update_moments()
         self.late = {}  # its messages are written over
         return super().send(states, round)
-
-    def update_moments(self) -> None:
-        """Do to the optimizer's moments what has been put off."""
-        updates, self._put_off = self._put_off, []
-        for update in updates:
-            update()
-
-    def _update(self, update: Callable[[], None]) -> None:
-        self._put_off.append(update)
-        if not self.puts_off:
-            self.update_moments()
 
     def _ask_optimizer(self, states: Sequence[BucketState], round: int) -> None:
         """Note where this worker was idle."""
@@ -163,23 +142,20 @@ class CommonGossip(CompressedGossip):
 
     def _mix_late(self, state: BucketState, gamma: float, moments: list[Pulled], pull: Pull[Pulled]) -> bool:
         """x_k <- x_k + late_k, and pull these first moments or drifts by it."""
-        x, terms = state.bucket.pieces, self.late.get(_identity(state), [])
-        messages, weights = [term.message for term in terms], [term.weight for term in terms]
-        if isinstance(state.passes, SignPasses) and not state.pulls:
-            if pull is pull_ and any(moments):
-                self._update(partial(state.passes.pull_late, x, messages, weights, moments))
-            return state.passes.mix_late(x, messages, weights, state.copies, moments, self.slack)
-        self.update_moments()  # the pull needs v
-        if isinstance(state.passes, GpuPasses) and not state.pulls:
+        if state.passes is not None and not state.pulls:
+            terms = self.late.get(_identity(state), [])
+            messages, weights = [term.message for term in terms], [term.weight for term in terms]
+            if isinstance(state.passes, SignPasses):
+                return state.passes.mix_late(state.bucket.pieces, messages, weights, state.copies, moments, self.slack)
             if not any(moments):
-                return state.passes.mix_late(x, messages, weights, state.copies)
+                return state.passes.mix_late(state.bucket.pieces, messages, weights, state.copies)
             late = state.bucket.split(self._scratch.of(state).zero_())
             self.add_late(state, late)
-            torch._foreach_add_(x, late)
+            torch._foreach_add_(state.bucket.pieces, late)
             pull(moments, late, state.bucket)
             return True
         if not (state.pulls or any(moments) or isinstance(state.compressor, Sign)):
-            if terms:
+            if terms := self.late.get(_identity(state), []):
                 state.bucket.add(self._decoded(state, terms))
             return True
         if not state.pulls:
@@ -208,20 +184,18 @@ class CommonGossip(CompressedGossip):
             if (device := state.bucket.device).type != "cpu":
                 wait_for_copies(device)
                 self._absorb(state, message, mean)
-        self.received_moments += self._appended
-        self._sent, self._appended = [], []
+            if self._moment_bytes(state):
+                self.received_moments.append((state, state.appended(message), state.appended(mean)))
+        self._sent = []
         return mixing
 
     def average_moments(self, turn: int, since: int) -> None:
         """Hand `received_moments` to the optimizer, before the next round writes over them."""
         received, self.received_moments = self.received_moments, []
-        if received and self.second_moments is not None:
-            self._update(partial(self._average, self.second_moments, received, turn, since))
-
-    def _average(self, moments: SecondMoments, received: list[Received], turn: int, since: int) -> None:
-        for state, *messages in received:
+        for state, *messages in received if self.second_moments is not None else ():
             sent, answer = map(common_moment.decode, messages)
-            moments.receive(state, turn, sent, answer.lerp_(sent, 0.5) if self.owners.in_pair else answer, since)
+            mean = answer.lerp_(sent, 0.5) if self.owners.in_pair else answer
+            self.second_moments.receive(state, turn, sent, mean, since)  # type: ignore[union-attr]
 
     def _moment_bytes(self, state: BucketState) -> int:
         """Bytes about second moments at the end of a message about a bucket."""
@@ -273,8 +247,6 @@ class CommonGossip(CompressedGossip):
             if state.bucket.device.type == "cpu":
                 with phase("decode"):
                     self._absorb(state, message, mean)
-            if self._moment_bytes(state):
-                self._appended.append((state, state.appended(message), state.appended(mean)))
         self._mixing.decode_seconds += time.perf_counter() - began
         if self._mixing.error is not None:
             self._mixing.spread = self._mixing.error.sqrt().float()

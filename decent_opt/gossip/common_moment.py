@@ -78,5 +78,17 @@ def encode_mean(messages: Sequence[Tensor], out: Tensor, grid: int) -> None:
     encode(mean, out, grid * 2**0.5)  # which is not tied to the grid of the workers
 
 
+def average_(v: Tensor, sent: Tensor, mean: Tensor, weight: float) -> None:
+    """v <- v + weight (mean - sent), but where the mean is 0; `sent` and `mean` are as `decode` returns them.
+
+    Where v is far above the mean, what rounding has added to `sent` may be more than the mean. So v keeps half of that.
+    """
+    if _is_native(v) and v.dtype == torch.float32:
+        native.average_squares_(v, sent, mean, weight)
+        return
+    least = torch.minimum(v, mean * (weight / 2))
+    v.add_(mean.addcmul(sent, mean.sign(), value=-1), alpha=weight).clamp_(min=least.to(v.dtype))
+
+
 def _is_native(tensor: Tensor) -> bool:
     return tensor.is_cpu and tensor.is_contiguous() and native.available()

@@ -175,7 +175,7 @@ class CompressedGossip:
         return True
 
     def wait_until_read(self) -> None:
-        """Return when the message thread has read x, which may change then, and is done with the moments."""
+        """Return when the message thread has read x, which may change then."""
         self._read.wait()
 
     def complete_pulls(self) -> None:

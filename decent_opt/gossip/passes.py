@@ -74,16 +74,9 @@ class SignPasses:
         moments: Sequence[native.Moments | native.Drift | None] = (),
         slack: float = 1.0,
     ) -> bool:
-        """`mix` with z = sum_j w_j q_j, which is not stored; and what follows for x and drifts by `moments`."""
+        """`mix` with z = sum_j w_j q_j, which is not stored; and what z does to `moments` (`momentum_pull.py`)."""
         cuts = [self._cut(message) for message in messages]
         return native.signs_mix_(self._stretches, x, cuts, weights, copies, FEW * slack, moments)
-
-    def pull_late(
-        self, x: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float],
-        moments: Sequence[native.Moments | native.Drift | None],
-    ) -> None:  # fmt: skip
-        """What the same z does to Adam's first moments (`momentum_pull.py`)."""
-        native.signs_pull_(self._stretches, x, [self._cut(message) for message in messages], weights, moments)
 
     def send(
         self, x: Sequence[Tensor], pulls: Sequence[Tensor], gamma: float, copies: Sequence[Tensor], message: Tensor,

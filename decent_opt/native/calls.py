@@ -180,22 +180,13 @@ def signs_mix_(
     stretches: Tensor, x: Sequence[Tensor], messages: Signs, weights: Sequence[float], copies: Sequence[Tensor],
     few: float, moments: Sequence[Moments | Drift | None] = (),
 ) -> bool:  # fmt: skip
-    """`mix_` and `pull_moments_` with z = sum_j w_j q_j, which is not stored; Adam's m is left to `signs_pull_`."""
+    """`mix_` and `pull_moments_` with z = sum_j w_j q_j, which is not stored."""
     check_lengths(x, copies)
     finite = _function("signs_mix", c_int)(
         *_cut(stretches, x), *_terms(messages, weights), _pointers(copies), c_float(few), _moments(moments, x)
     )
     torch.autograd.graph.increment_version(x)
     return bool(finite)
-
-
-def signs_pull_(
-    stretches: Tensor, x: Sequence[Tensor], messages: Signs, weights: Sequence[float],
-    moments: Sequence[Moments | Drift | None],
-) -> None:  # fmt: skip
-    """What z = sum_j w_j q_j does to Adam's m. Of x only the lengths are read."""
-    *cut, _ = _cut(stretches, x)
-    _function("signs_pull", None)(*cut, *_terms(messages, weights), _moments(moments, x))
 
 
 def pull_moments_(moments: Sequence[Moments | Drift | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
@@ -223,6 +214,14 @@ def logs_decode(message: Tensor, shares: Tensor, out: Tensor) -> None:
     head, codes = _head_and_codes(message, out)
     _function("logs_decode", None)(
         c_int64(out.numel()), codes, c_void_p(shares.data_ptr()), c_float(head[0]), c_void_p(out.data_ptr())
+    )
+
+
+def average_squares_(v: Tensor, sent: Tensor, mean: Tensor, weight: float) -> None:
+    """`gossip.common_moment.average_`"""
+    check_lengths([v], [sent], [mean])
+    _function("average_squares", None)(
+        c_int64(len(v)), *(c_void_p(_address(t)) for t in (v, sent, mean)), c_float(weight)
     )
 
 

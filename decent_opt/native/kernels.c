@@ -139,6 +139,15 @@ void logs_decode(int64_t n, const uint8_t *codes, const float *shares, float mos
     for (int64_t k = 0; k < n; k++) out[k] = shares[codes[k]] * most;
 }
 
+/* v <- v + weight (mean - sent) where the mean is not 0, but no less than weight / 2 of the mean by that. */
+void average_squares(int64_t n, float *restrict v, const float *sent, const float *mean, float weight) {
+    for (int64_t k = 0; k < n; k++) {
+        float change = float_of(bits_of(mean[k] - sent[k]) & ((mean[k] == 0) - 1u));
+        float half = mean[k] * (weight / 2), lowest = half < v[k] ? half : v[k], averaged = fmaf(weight, change, v[k]);
+        v[k] = averaged < lowest ? lowest : averaged;
+    }
+}
+
 /* ---- the largest of each column (compression/argmax.py) --------------------------------------------------------- */
 
 #define ROWS 31 /* and the code of a column that says nothing */

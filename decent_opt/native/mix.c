@@ -181,7 +181,7 @@ INLINE Pull table_of(Messages q, const Walk *span, uint8_t *restrict which) {
     return pull;
 }
 
-/* `mix`, and `pull_moments` but for Adam's m. */
+/* `mix` and `pull_moments`. */
 int signs_mix(int64_t stretches, const Stretch *stretch, const int64_t *lengths, float *const *x, int64_t terms,
               const float *const *scales, const uint8_t *const *bits, const float *w, const float *const *copy,
               float few, const Moments *moments) {
@@ -201,28 +201,15 @@ int signs_mix(int64_t stretches, const Stretch *stretch, const int64_t *lengths,
             Words found = {0};
             done = done + span.n < block ? done + span.n : 0;
             if (by_table) {
-                found = move_span(moments[p], x[p], span.at, table_of(q, &span, which), span.n, 1);
+                Pull pull = table_of(q, &span, which);
+                found = move_span(moments[p], x[p], span.at, pull, span.n, 1);
+                pull_span(moments[p], span.at, pull, span.n);
             } else {
                 decode_span(z + (span.at - start), q, &span, 0, copy[p] + span.at);
                 if (!done) found = mix_block(moments[p], x[p], start, z, copy[p] + start, block, 1, few, 1);
+                if (!done) pull_span(moments[p], start, (Pull){.z = z}, block);
             }
             largest = larger(largest, found);
         }
     return is_finite(largest);
-}
-
-/* The rest of `pull_moments`. */
-void signs_pull(int64_t stretches, const Stretch *stretch, const int64_t *lengths, int64_t terms,
-                const float *const *scales, const uint8_t *const *bits, const float *w, const Moments *moments) {
-    float z[BLOCK] __attribute__((aligned(4 * LINE)));
-    uint8_t which[BLOCK] __attribute__((aligned(4 * LINE)));
-    Messages q = {terms, scales, bits, w};
-    for (Walk span = walk_through(stretches, stretch, lengths); next_chunk(&span);)
-        while (next_span(&span, BLOCK))
-            if (fits_table(q)) {
-                pull_span(moments[span.piece], span.at, table_of(q, &span, which), span.n);
-            } else {
-                decode_span(z, q, &span, 0, z);
-                pull_span(moments[span.piece], span.at, (Pull){.z = z}, span.n);
-            }
 }

@@ -16,7 +16,6 @@ class AroundBase(torch.optim.Optimizer):
     @property
     def state(self) -> Any:
         """The base's state, ours included: entries whose keys start with "decent_"."""
-        self.before_change()
         return self.base.state
 
     @state.setter
@@ -46,7 +45,7 @@ class AroundBase(torch.optim.Optimizer):
         self.base.zero_grad(set_to_none)
 
     def before_change(self) -> None:
-        """Called before the base changes parameters outside a step, and before the user gets at its state."""
+        """Called before the base changes parameters outside a step."""
 
     def train(self) -> None:
         """For a base that has a place to train at and another to evaluate at, as Schedule-Free's have."""

@@ -139,7 +139,6 @@ class Decentralized(AroundBase):
             at_start=self._at_start,
             sharded=sharded,
         )
-        self._rounds.replica.guards_state = True
         self._at_start = self._rounds.runner.unstepped.at_start
         return self._rounds
 

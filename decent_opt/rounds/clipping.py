@@ -76,7 +76,6 @@ def clip_grad_norm_(
     norms = [utils.get_total_norm([p.grad for p in some], 2, error_if_nonfinite, foreach) for some in by_mesh.values()]
     own = reduce(torch.hypot, ((one.full_tensor() if hasattr(one, "full_tensor") else one).float() for one in norms))
     pulled = _pulled(rounds, parameters)
-    rounds.runner.wait_until_read()  # the message thread pulls m
     averaged_away = (1 - 1 / rounds.local_step.workers()) * (1 - DOUBT ** rounds.group[STEP])
     norm: Tensor = own * (1 - averaged_away * _share_of_noise(rounds, parameters, pulled).to(own.device)).sqrt()
     state = rounds.optimizer.state

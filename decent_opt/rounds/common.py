@@ -129,7 +129,6 @@ class CommonRunner(CompressedRunner):
         self.gossip.mix_parameters(self._buckets.of(self.turn_of(round)))
         self._add_residuals(1 / self.config.outer_rate)
         self._use_received_moments(round)
-        self.gossip.update_moments()
         self.gossip.forget()
 
     def over_usual(self) -> float:
@@ -170,7 +169,7 @@ class CommonRunner(CompressedRunner):
         self._buckets = ModelBuckets(self.replica, compressor, self.config.dense, self.bucket_bytes, workers)
 
     def _gossip(self, tensors: dict[str, Tensor], round: int, looked: Checksums | None) -> None:
-        self.gossip.slack, self.gossip.puts_off = self._slack, self.replica.guards_state and not self._waits(round)
+        self.gossip.slack = self._slack
         if self.first_moments is not None:
             self.first_moments.look(hidden := not self._waits(round))
             self.gossip.owners.leads = momentum_pull.leads(self.transport.size, hidden)

@@ -55,13 +55,14 @@ class CommonMoment:
         self._replica, self._pull = replica, pull
         self._trainable: dict[str, Tensor] = {}
         self._groups: dict[int, tuple[dict[str, Any], GroupMoments]] = {}  # by the parameter's id
+        self._beta2: dict[int, float] = {}  # by the group's id; a schedule may change it while the thread encodes
         self._workers = 1
         self._watches: dict[GroupMoments, GradientWatch] = {}  # during a step
         self._written: dict[GroupMoments, HostCopy] = {}  # what they have found
 
     def check_loaded(self) -> None:
         """Call it when the state may be another one. The host waits for one count that is on an accelerator."""
-        optimizer, self._trainable = self._replica.optimizer, {}
+        optimizer, self._trainable, self._beta2 = self._replica.optimizer, {}, {}
         counts = (entries.get("step") for entries in optimizer.state.values())
         count = float(next(filter(on_accelerator, counts), 0))
         self._replica.earlier_steps = max(0.0, count - optimizer.param_groups[0][STEP])
@@ -90,6 +91,7 @@ class CommonMoment:
                 if (v := moments.second_of(optimizer.state, p)) is not None and (steps := adam_steps(replica, p)):
                     alike[steps, v.dtype, v.device].append((v, moments.first_of(optimizer.state, p), p.grad))
             b1, b2 = map(float, group["betas"])
+            self._beta2[id(group)] = b2
             for (steps, dtype, _), rows in alike.items() if b2 else ():
                 second, first, gradients = map(list, zip(*rows, strict=True))
                 weights = mean_square.weights(workers, steps, (b1, b2), pull, dtype, self._ramp)
@@ -171,12 +173,9 @@ class CommonMoment:
     @torch.no_grad()
     def receive(self, state: BucketState, turn: int, sent: Tensor, mean: Tensor, since: int) -> None:
         """v <- v + mean - sent, of what was sent `since` steps ago."""
-        change = mean.addcmul(sent, mean.sign(), value=-1)  # 0 where the mean is
         for one in self._slices(state, common_moment.span(turn, state.bucket.numel)):
             weight = max(0.0, one.beta2**since - one.beta2**one.steps)
-            # Where v is far above the mean, what rounding has added to `sent` may be more than the mean.
-            least = torch.minimum(one.v, mean[one.place] * (weight / 2))
-            one.v.add_(change[one.place], alpha=weight).clamp_(min=least.to(one.v.dtype))
+            common_moment.average_(one.v, sent[one.place], mean[one.place], weight)
 
     def _slices(self, state: BucketState, span: slice) -> Iterator[ParameterSlice]:
         """Of the parameters in a span of a bucket that have a v."""
@@ -185,7 +184,8 @@ class CommonMoment:
             begin, end, p = max(span.start, at), min(span.stop, at + stop - start), parameters[index]
             if begin < end and (v := self._v_of(p)) is not None and v.stride() == p.stride():
                 elements = piece_of(v, start + begin - at, start + end - at)
-                steps, beta2 = max(1, adam_steps(self._replica, p)), float(self._groups[id(p)][0]["betas"][1])
+                steps, (group, _) = max(1, adam_steps(self._replica, p)), self._groups[id(p)]
+                beta2 = self._beta2[id(group)] if id(group) in self._beta2 else float(group["betas"][1])
                 yield ParameterSlice(slice(begin - span.start, end - span.start), elements, steps, beta2)
             at += stop - start
 

@@ -44,12 +44,9 @@ class Replica(Mixer):
         on_change: called with the trainable parameters when these, or the memory of one, have changed.
         keeps: does this rank step and mix a parameter? With `shard_state` another one of its host may.
         earlier_steps: those that the optimizer had taken before this run, where it counts on an accelerator.
-        guards_state: does a user who asks for the optimizer's state wait for the message thread? Else that leaves the
-            moments alone.
     """
 
     earlier_steps = 0.0
-    guards_state = False
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module | None = None) -> None:
         super().__init__(optimizer)

@@ -225,7 +225,7 @@ class RoundRunner:
                 self._outer_step(parameters)
 
     def wait_until_read(self) -> None:
-        """Return when parameters and moments may change: the message thread may still work on them."""
+        """Return when the parameters may change: the message thread may still encode them."""
 
     @torch.no_grad()
     def store_corrections(self) -> None:

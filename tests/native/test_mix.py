@@ -66,7 +66,6 @@ def test_a_pull_from_messages_has_the_bits_of_one_in_memory(kind: str, terms: in
 
     (x, moments), stored, in_torch = (start(kind) for _ in range(3))
     assert passes.mix_late(x, messages, weights, copies, moments)
-    passes.pull_late(x, messages, weights, moments)
     for its_x, _ in (stored, in_torch):
         passes.mix(its_x, z, 1.0, copies, self_weight=0.0)
     calls.pull_moments_(stored[1], z, stored[0])
