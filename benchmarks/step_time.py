@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from benchmarks.methods import find
 
 LAYERS = 10
-ALONE = 6  # steps without an exchange, to compare with
+ALONE = 6  # first steps without an exchange, which are slower and not measured; as many at least follow
 
 
 class Pause(torch.autograd.Function):
@@ -95,7 +95,8 @@ def measure(
             times.append(time.perf_counter())
         return [end - start for start, end in itertools.pairwise(times)]
 
-    alone = statistics.median(steps(ALONE, model, base)[1:])
+    count = max(ALONE, round(seconds / 2 / largest(min(steps(ALONE, model, base)))))
+    alone = statistics.mean(steps(count, model, base))
     trained = find(method).make(model, base)
     if window:
         steps(window[0] - 1, trained.model, trained.optimizer)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 
@@ -34,6 +36,15 @@ def test_zeros_alone_come_back_as_zeros() -> None:
     message = torch.empty(common_moment.nbytes(slice(0, 5)), dtype=torch.uint8)
     common_moment.encode(torch.zeros(5), message)
     assert common_moment.decode(message).tolist() == [0.0] * 5
+
+
+@pytest.mark.parametrize("compiled", [True, False])
+def test_the_mean_takes_the_place_of_what_was_sent(compiled: bool) -> None:
+    # v has grown since; a mean of 0 says nothing; rounding has added more than the mean; v is below that bound.
+    v, sent, mean = torch.tensor([[5.0, 5, 100, 0.1], [4, 4, 204, 3], [2, 0, 2, 2]]).repeat(1, 9)
+    with nullcontext() if compiled else in_torch():
+        common_moment.average_(v, sent, mean, weight=0.5)
+    assert v.tolist() == pytest.approx([4, 5, 0.5, 0.1] * 9)
 
 
 def encoded(values: torch.Tensor, grid: int) -> torch.Tensor:

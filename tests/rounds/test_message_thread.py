@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from decent_opt import Decentralized
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
+from decent_opt.gossip.common import CommonGossip
 from decent_opt.gossip.passes import SignPasses
 from decent_opt.native.calls import available
 from decent_opt.testing import RankPool, seeded
@@ -51,6 +52,43 @@ def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
 @pytest.mark.parametrize("rule", [{}, dict(DEFAULT_EXCHANGE)], ids=["a common model", "neighbours"])
 def test_a_slow_encoder_changes_no_bit(ranks: RankPool, rule: dict[str, Any]) -> None:
     for slow, fast in zip(ranks.run(train, N, (True, rule)), ranks.run(train, N, (False, rule)), strict=True):
+        assert all(torch.equal(a, b) for a, b in zip(slow, fast, strict=True))
+
+
+def train_adam(rank: int, slowly: bool, inference: bool = False) -> list[Tensor]:
+    """Parameters and moments after each step; between steps beta2 changes, and a moment that was kept is edited."""
+    send = CommonGossip.send
+
+    def late(*arguments: Any) -> Any:
+        time.sleep(0.05)
+        return send(*arguments)
+
+    with mock.patch.object(CommonGossip, "send", late if slowly else send):
+        with seeded(0):
+            model = nn.Linear(40, 30)
+        base = torch.optim.AdamW(model.parameters(), lr=0.01)
+        optimizer = Decentralized(base, model=model, waiting_rounds=1)
+        data, found = torch.Generator().manual_seed(rank), []
+        for step in range(10):  # second moments are sent in the 4th and the 8th
+            optimizer.zero_grad()
+            model(torch.randn(8, 40, generator=data)).square().mean().backward()
+            with torch.inference_mode(inference):
+                optimizer.step()
+                entries = base.state[model.weight]
+                found += [
+                    tensor.detach().clone() for tensor in (model.weight, entries["exp_avg"], entries["exp_avg_sq"])
+                ]
+                if step == 5:
+                    entries["exp_avg"].zero_()
+            time.sleep(0 if slowly else 0.05)
+            base.param_groups[0]["betas"] = 0.9, 1 - 1 / (step + 3)
+        optimizer.close()
+    return found
+
+
+@pytest.mark.parametrize("inference", [False, True])
+def test_a_slow_thread_changes_no_bit_of_adam(ranks: RankPool, inference: bool) -> None:
+    for slow, fast in zip(ranks.run(train_adam, N, (True, inference)), ranks.run(train_adam, N, (False,)), strict=True):
         assert all(torch.equal(a, b) for a, b in zip(slow, fast, strict=True))
 
 
