@@ -103,7 +103,7 @@ static __attribute__((noinline)) Words mix_block(Moments of, float *piece, int64
 #pragma omp simd
         for (int64_t k = 0; k < n; k++) {
             float moved = x[k] + gamma * z[k], heard = fabsf(copy[k] + reach * z[k]);
-            x[k] = (x[k] == 0) & !(heard > most) ? 0 : moved; /* also beside a NaN */
+            x[k] = ((x[k] == 0) & !(heard > most)) ? 0 : moved; /* also beside a NaN */
         }
         gamma = 0;
     }
@@ -157,7 +157,7 @@ void pull_moments(int64_t pieces, const int64_t *lengths, float *const *x, const
 
 /* ---- z = sum_j w_j q_j, which is not stored ---------------------------------------------------------------------- */
 
-/* In a chunk a sum of few messages has few values, and to look them up takes a third of the instructions. */
+/* In a chunk a sum of few messages has few values, and to look them up is faster than to add the terms. */
 INLINE int fits_table(Messages q) { return q.count == 2 || (q.count == 3 && LANES == 8); }
 
 INLINE uint8_t if_set(uint8_t bits, uint8_t bit, uint8_t value) { return -((bits & bit) == bit) & value; }
@@ -206,8 +206,9 @@ int signs_mix(int64_t stretches, const Stretch *stretch, const int64_t *lengths,
                 pull_span(moments[p], span.at, pull, span.n);
             } else {
                 decode_span(z + (span.at - start), q, &span, 0, copy[p] + span.at);
-                if (!done) found = mix_block(moments[p], x[p], start, z, copy[p] + start, block, 1, few, 1);
-                if (!done) pull_span(moments[p], start, (Pull){.z = z}, block);
+                if (done) continue;
+                found = mix_block(moments[p], x[p], start, z, copy[p] + start, block, 1, few, 1);
+                pull_span(moments[p], start, (Pull){.z = z}, block);
             }
             largest = larger(largest, found);
         }
