@@ -15,7 +15,7 @@ class HostCopy:
     def __init__(self, tensor: Tensor) -> None:
         self._ready: torch.cuda.Event | None = None
         if tensor.device.type != "cuda":
-            self._tensor = tensor if tensor.is_cpu else tensor.to("cpu")
+            self._tensor = tensor.to("cpu")
             return
         self._tensor, stream = host_buffer(tensor), copies(tensor.device)
         stream.wait_stream(torch.cuda.current_stream(tensor.device))

@@ -85,8 +85,7 @@ class CompressedRunner(RoundRunner):
         round = self.gossip.in_flight
         if round is not None:
             mixing = self.gossip.absorb()
-            if self.parts > 1:
-                mixing.spread = mixing.spread * self.parts**0.5
+            mixing.spread = mixing.spread * self.parts**0.5
             if round != self._noted:  # the message thread has sent it
                 self._note_norms(mixing, round)
             self._restore(mixing, round)
