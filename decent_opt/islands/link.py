@@ -196,6 +196,7 @@ class Link:
             while True:
                 if (item := self._queue.get_nowait()) is not None:
                     item[2].set_exception(ConnectionError("the connection is closed"))
+        self._queue.put(None)  # the one of `close` may just have been taken, and the sending thread waits for it
 
 
 def _code(key: bytes, number: int, header: bytes | bytearray, body: bytearray | memoryview) -> bytes:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from decent_opt.errors import ConfigError
 from decent_opt.islands.connections import BROKEN
@@ -86,9 +86,9 @@ class PartitionMerger:
     def _call(self, address: str) -> None:
         with suppress(ConfigError, *BROKEN):
             if (link := open_link(address)) is not None:
-                link.send(CONTROL, 0, encode_message(mine := self._own_message()))
-                answer = decode_message(link.receive().body)
-                link.close()
+                with closing(link):
+                    link.send(CONTROL, 0, encode_message(mine := self._own_message()))
+                    answer = decode_message(link.receive().body)
                 if answer["kind"] == "side":
                     self._join_if_smaller(mine, answer)
 
