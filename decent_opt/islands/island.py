@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import atexit
 import logging
+import math
 import threading
 import time
 import uuid
@@ -19,6 +20,7 @@ from decent_opt.islands.link import Link
 from decent_opt.islands.listener import open_link
 from decent_opt.islands.partitions import PartitionMerger
 from decent_opt.islands.serialization import Message
+from decent_opt.islands.silence import Silence
 from decent_opt.islands.transport import IslandTransport
 from decent_opt.islands.views import Member, Membership, View
 
@@ -234,12 +236,16 @@ class Island:
             self._tell(lambda members: members.receive(name, message))
 
     def _lose(self, name: str, why: str) -> None:
+        self._lose_all([name], why)
+
+    def _lose_all(self, names: list[str], why: str) -> None:
         with self._changed:
-            if self._closed or name in self._members.lost:
+            if self._closed or not (gone := [name for name in names if name not in self._members.lost]):
                 return
-            address = next((m.address for m in self.view.members if m.name == name), "a newcomer")
-            logger.warning("island %s: %s is lost: %s", self.me.address, address, why)
-            self._tell(lambda members: members.lose(name))
+            addresses = dict(self.view.members)
+            for name in gone:
+                logger.warning("island %s: %s is lost: %s", self.me.address, addresses.get(name, "a newcomer"), why)
+            self._tell(lambda members: members.lose_all(gone))
 
     def _tell(self, event: Callable[[Membership], object]) -> None:
         """Pass an event to the membership, send its messages, and act on a new view."""
@@ -275,9 +281,9 @@ class Island:
 
     def _beat(self) -> None:
         limit = min(SILENCE, self.timeout)
+        silence = Silence(self.connections, math.ceil(limit / BEAT))
         while not self._closed:
-            for name in self.connections.silent_for(limit):
-                self._lose(name, f"silent for {limit:g} s")
+            self._lose_all(silence.beat(), f"silent for {limit:g} s")
             report = {"kind": "alive", "report": self.report, "steps": self._members.steps}
             self.connections.say_to_all({**report, "view": self.view.as_message()})
             if self._members.belongs:

@@ -19,7 +19,7 @@ There are no sockets, threads or tensors here: messages come in by `receive`, an
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
@@ -117,13 +117,18 @@ class Membership:
 
     def lose(self, name: str, tell: bool = True) -> None:
         """A member is gone, or does not answer; `tell`: tell the others."""
-        if name in self.lost or name == self.me.name:
+        self.lose_all([name], tell)
+
+    def lose_all(self, names: Collection[str], tell: bool = True) -> None:
+        """The same for several. Each is told of itself alone: they may still reach each other, and go on together."""
+        if not (gone := [name for name in names if name not in self.lost and name != self.me.name]):
             return
-        if tell:
-            self._say(self._others(), {"kind": "lost", "who": name})
-        self.lost.add(name)
-        self._applicants.pop(name, None)
-        self._answers = None  # a proposal that includes it is void
+        for name in gone if tell else ():
+            receivers = [other for other in self._others() if other == name or other not in gone]
+            self._say(receivers, {"kind": "lost", "who": name})
+        self.lost.update(gone)
+        self._applicants = {name: member for name, member in self._applicants.items() if name not in gone}
+        self._answers = None  # a proposal that includes one of them is void
         self._react()
 
     def receive(self, sender: str, message: Message) -> None:

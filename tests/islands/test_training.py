@@ -98,12 +98,12 @@ def die(island: Island) -> None:
 
 
 def wait_until(condition: Callable[[], bool], workers: list[Worker]) -> None:
-    until = time.monotonic() + 300
+    until = time.monotonic() + 240  # before the time limit of a test, which would not tell how things stand
     while not condition():
         for worker in workers:
             if worker.failure is not None:
                 raise worker.failure
-        assert time.monotonic() < until, "it takes too long"
+        assert time.monotonic() < until, f"it takes too long; the islands see {[members(w) for w in workers]} members"
         time.sleep(0.01)
 
 
@@ -215,8 +215,10 @@ def test_status() -> None:
 
 def cut(one: Worker) -> None:
     """The link between an island and all others breaks."""
-    for link in list(island_of(one).connections._links.values()):
-        link.close()
+    island = island_of(one)
+    with island._changed:  # at once: else it reports the first loss over the second link, and splits the others
+        for link in list(island.connections._links.values()):
+            link.close()
 
 
 def test_after_a_cut_both_sides_train_and_the_smaller_one_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:

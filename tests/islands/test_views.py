@@ -189,3 +189,13 @@ def test_after_a_cut_a_newcomer_goes_with_one_side() -> None:
     members.receive("one", {"kind": "view", "view": View(3, (one, newcomer)).as_message()})
     members.receive("other", {"kind": "view", "view": View(4, (other, newcomer)).as_message()})
     assert members.view.names == ["one", "newcomer"] and members.lost == {"other"}
+
+
+def test_those_who_are_lost_together_hear_of_themselves_alone() -> None:
+    """Who is not told of itself would blame the sender; who is told of another would drop it."""
+    everybody = tuple(Member(name, "somewhere:1") for name in "abcd")
+    members = Membership(everybody[3], first=False)
+    members.receive("a", {"kind": "view", "view": View(1, everybody).as_message()})
+    members.lose_all(["b", "c"])
+    told = [(receiver, message["who"]) for receiver, message in members.outbox]
+    assert sorted(told) == [("a", "b"), ("a", "c"), ("b", "b"), ("c", "c")]
