@@ -85,6 +85,7 @@ class DistributedTransport:
         store = dist.PrefixStore(f"decent_opt {self.group.group_name}", dist.distributed_c10d._get_default_store())
         self._board = StatusBoard(store, self.rank)
         end_dropped_groups(self, self.group)
+        self.wait_up_to(timeout)  # not before: a rank may have collected its garbage for long
         self._drop = note_drop(self, self.group)
 
     @property

@@ -46,8 +46,8 @@ def new_group(process_group: dist.ProcessGroup | None, timeout: float) -> dist.P
 
     Args:
         process_group: has the members.
-        timeout: seconds that a call of the group waits for a member. Here all wait `PATIENCE` for one that has not come
-            yet, if that is longer.
+        timeout: seconds that all wait for a member, here and in the group's calls until `set_time_limit`; `PATIENCE`,
+            if that is longer.
 
     Raises:
         PeerLost: a member did not come.
@@ -60,7 +60,6 @@ def new_group(process_group: dist.ProcessGroup | None, timeout: float) -> dist.P
         limit = timedelta(seconds=patience)
         group, _ = make(len(members), place, members, _backends(), store, name, timeout=limit, group_desc="decent_opt")
     torch_groups._world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(members)}
-    set_time_limit(group, timeout)
     return group
 
 

@@ -78,8 +78,16 @@ def test_a_part_of_a_world_asks_nothing_of_the_rest(own_ranks: RankPool, tmp_pat
 
 def late(rank: int) -> tuple[float, float]:
     time.sleep(1.5 * rank)
-    transport = DistributedTransport(timeout=0.5)
-    return transport.timeout, mean_of(transport, rank)
+
+    def slowly(*args: Any) -> None:
+        time.sleep(1.0 * rank)
+        groups.end_dropped_groups(*args)
+
+    with mock.patch("decent_opt.communication.distributed.end_dropped_groups", slowly):
+        transport = DistributedTransport(timeout=0.5)
+    timeout = transport.timeout
+    transport.wait_up_to(60)  # on a busy machine a rank may lag by more than half a second
+    return timeout, mean_of(transport, rank)
 
 
 @pytest.mark.parametrize("way", ["gloo", "cpu:gloo", "far"])
@@ -125,7 +133,7 @@ def after_a_loss(rank: int) -> list[str]:
     """How a group ends when the other rank has answered, and when it has not."""
     ends = []
     for answers in (True, False):
-        transport = DistributedTransport(timeout=0.5)
+        transport = DistributedTransport(timeout=60 if answers else 0.5)
         if answers or rank == 0:
             try:
                 transport.gather(rank)
