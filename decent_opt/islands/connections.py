@@ -126,10 +126,9 @@ class Connections:
                 link.finish()
             self.inbox.lose(name)
 
-    def silent_for(self, seconds: float) -> list[str]:
-        """The members from whom no byte has come for so long."""
-        now = time.monotonic()
-        return [name for name, link in list(self._links.items()) if now - link.last_byte > seconds]
+    def silent_since(self, when: float) -> list[str]:
+        """The members from whom no byte has come since then, by `time.monotonic()`."""
+        return [name for name, link in list(self._links.items()) if link.last_byte < when]
 
     def close(self) -> None:
         """Close all when what waits has been sent, or after some seconds."""
@@ -174,6 +173,17 @@ class Connections:
         except BROKEN as error:
             link.close()
             self._lose(name, str(error))
+
+
+def link_to_member(address: str) -> Link:
+    """A link to an island that is a member of the run, or was one a moment ago."""
+    try:
+        if (link := open_link(address)) is not None:
+            return link
+        why = "nobody listens there"
+    except ConfigError as error:
+        why = str(error)
+    raise MembersChanging(f"{address}, which belongs to the run, cannot be reached from here: {why}")
 
 
 def ask_status(address: str) -> list[Message]:

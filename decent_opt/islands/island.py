@@ -7,17 +7,15 @@ from __future__ import annotations
 
 import atexit
 import logging
-import math
 import threading
 import time
 import uuid
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from decent_opt.errors import ConfigError, PeerLost
-from decent_opt.islands.connections import Connections, MembersChanging
+from decent_opt.errors import PeerLost
+from decent_opt.islands.connections import Connections, MembersChanging, link_to_member
 from decent_opt.islands.link import Link
-from decent_opt.islands.listener import open_link
 from decent_opt.islands.partitions import PartitionMerger
 from decent_opt.islands.serialization import Message
 from decent_opt.islands.silence import Silence
@@ -161,7 +159,7 @@ class Island:
         view = View.of(answer["view"])
         for member in view.members:
             if member.name != answer["name"]:
-                self.connections.introduce(_link_to_member(member.address), self._hello())
+                self.connections.introduce(link_to_member(member.address), self._hello())
         return view
 
     def belong(self, view: View) -> View:
@@ -281,23 +279,12 @@ class Island:
 
     def _beat(self) -> None:
         limit = min(SILENCE, self.timeout)
-        silence = Silence(self.connections, math.ceil(limit / BEAT))
+        silence = Silence(self.connections, limit, BEAT)
         while not self._closed:
-            self._lose_all(silence.beat(), f"silent for {limit:g} s")
+            self._lose_all(silence.beat(), f"silent for about {limit:g} s")
             report = {"kind": "alive", "report": self.report, "steps": self._members.steps}
             self.connections.say_to_all({**report, "view": self.view.as_message()})
             if self._members.belongs:
                 with self._changed:
                     self._merger.seek()
             time.sleep(BEAT)
-
-
-def _link_to_member(address: str) -> Link:
-    """A link to an island that is a member of the run, or was one a moment ago."""
-    try:
-        if (link := open_link(address)) is not None:
-            return link
-        why = "nobody listens there"
-    except ConfigError as error:
-        why = str(error)
-    raise MembersChanging(f"{address}, which belongs to the run, cannot be reached from here: {why}")

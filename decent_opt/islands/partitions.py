@@ -1,6 +1,7 @@
 """Merging a run after a network partition. Both sides have trained on; then one joins the other, as newcomers.
 
-both have members of one run      the smaller side joins; of equal ones that without the oldest member
+both have members of one run      the smaller side joins; of equal ones that which is far behind, as after a pause,
+                                  or else that without the oldest member
 they know nothing of each other   the side that has taken fewer steps joins: the machine where the run began may have
                                   been started again, and have begun another run
 
@@ -23,6 +24,8 @@ from decent_opt.islands.views import Member, View
 
 SEEK = 5.0  # seconds between two calls
 PATIENCE = 600.0  # seconds after which a lost member is given up
+# Steps. Not 0: sides of equal speed overtake each other, and two calls at the same time might get opposite answers.
+FAR_BEHIND = 10
 
 
 class PartitionMerger:
@@ -111,6 +114,8 @@ def joins(mine: Message, theirs: Message) -> bool:
         return (int(theirs["steps"]), str(theirs["address"])) > (int(mine["steps"]), str(mine["address"]))
     if len(ours) != len(others):
         return len(ours) < len(others)
+    if abs(behind := int(theirs["steps"]) - int(mine["steps"])) > FAR_BEHIND:
+        return behind > 0
     both = ours | others
     history = max(mine["known"], theirs["known"], key=lambda known: (len(both & set(known)), known))
     return next(name for name in history if name in both) in others

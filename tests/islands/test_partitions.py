@@ -19,6 +19,8 @@ def side(names: str, known: str, steps: int = 5, address: str = "a:1") -> dict[s
     [
         (side("c", "abc"), side("ab", "abc")),  # the smaller one
         (side("b", "ab"), side("a", "ab")),  # without the oldest member
+        (side("b", "ab", steps=48), side("a", "ab", steps=45)),  # also if it is a little ahead
+        (side("a", "ab", steps=45), side("b", "ab", steps=316)),  # the oldest member was paused
         (side("x", "x", steps=3), side("a", "ab", steps=90)),  # another run, which has just begun
         (side("x", "", address="a:1"), side("a", "", address="a:2")),  # equal in all: by the address
         (side("de", "de", steps=3), side("c", "abc", steps=90)),  # they have met, but only in earlier lives
@@ -36,8 +38,8 @@ def test_never_do_both() -> None:
         names = draw.sample("abcdefgh", 6)
         cut = draw.randint(1, 5)
         known = [draw.sample("abcdefgh", draw.randint(0, 8)) for _ in range(2)]
-        one = side("".join(names[:cut]), "".join(known[0]), draw.randint(0, 2), "a:1")
-        other = side("".join(names[cut:]), "".join(known[1]), draw.randint(0, 2), "a:2")
+        one = side("".join(names[:cut]), "".join(known[0]), draw.choice([0, 1, 10, 11, 99]), "a:1")
+        other = side("".join(names[cut:]), "".join(known[1]), draw.choice([0, 1, 10, 11, 99]), "a:2")
         assert not (joins(one, other) and joins(other, one))
         told += joins(one, other) or joins(other, one)
     assert told == 3000  # one of them always does
