@@ -19,7 +19,16 @@ from decent_opt.islands import shard
 from decent_opt.testing import RankPool, seeded
 from tests.combinations import quick
 from tests.islands.test_sharded import OPTIONS, flat
-from tests.islands.test_training import TIMEOUT, Worker, free_address, members, wait_until
+from tests.islands.test_training import (
+    BETWEEN_STEPS,
+    TIMEOUT,
+    Worker,
+    free_address,
+    members,
+    say,
+    stop_soon,
+    wait_until,
+)
 
 
 def make(kind: str, address: str, options: dict[str, Any]) -> tuple[nn.Module, Decentralized]:
@@ -56,11 +65,6 @@ def train(rank: int, kind: str, address: str, folder: str, options: dict[str, An
     return told
 
 
-def say(path: Path, step: int) -> None:
-    path.with_suffix(".new").write_text(str(step))
-    path.with_suffix(".new").rename(path)
-
-
 @pytest.mark.parametrize(
     ("kind", "name"), quick([("shards", "signs")], itertools.product(["one", "copies", "shards"], OPTIONS))
 )
@@ -71,14 +75,14 @@ def test_a_run_begins_again(ranks: RankPool, tmp_path: Path, kind: str, name: st
 
     def end_first_life() -> None:
         wait_until(lambda: members(workers[0]) == 2, workers)
-        say(tmp_path / "stop False", workers[0].optimizer.decent_step + 21)
+        with BETWEEN_STEPS:
+            say(tmp_path / "stop False", workers[0].optimizer.decent_step + 21)
 
     def end_second_life() -> None:
         wait_until((tmp_path / "begun").exists, workers)
         workers.append(Worker(addresses[1], 1, options))
         wait_until(lambda: members(workers[1]) == 2, workers)
-        workers[1].last_step = (workers[1].optimizer.decent_step + 30) | 1
-        say(tmp_path / "stop True", workers[1].last_step)
+        stop_soon(workers[1:], tmp_path / "stop True")
 
     lives = []
     wait_until(lambda: workers[0].steps > 10, workers)

@@ -15,7 +15,7 @@ from decent_opt.integrations.deepspeed import initialize
 from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankPool, seeded
 from tests.islands.test_ranks import flat
-from tests.islands.test_training import TIMEOUT, Worker, free_address, members, wait_until
+from tests.islands.test_training import TIMEOUT, Worker, free_address, members, stop_soon, wait_until
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)
@@ -60,9 +60,7 @@ def test_its_ranks_are_one_island(deepspeed_ranks: RankPool, tmp_path: Path) -> 
 
     def stop() -> None:
         wait_until(lambda: members(worker) == 2, [worker])
-        worker.last_step = (worker.optimizer.decent_step + 50) | 1  # odd: after a round two islands are equal
-        (tmp_path / "new").write_text(str(worker.last_step))
-        (tmp_path / "new").rename(last)
+        stop_soon([worker], last)
 
     wait_until(lambda: worker.steps > 10, [worker])
     stopping = threading.Thread(target=stop, daemon=True)

@@ -18,7 +18,7 @@ from decent_opt import ConfigError
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankFailed, RankPool, seeded
-from tests.islands.test_training import TIMEOUT, Worker, free_address, members, wait_until
+from tests.islands.test_training import TIMEOUT, Worker, free_address, members, stop_soon, wait_until
 
 
 def flat(tensors: Any) -> list[float]:
@@ -63,9 +63,7 @@ def test_the_ranks_of_an_island_stay_equal(ranks: RankPool, tmp_path: Path) -> N
         wait_until(lambda: members(worker) == 2, [worker])
         steps = worker.optimizer.decent_step
         wait_until(lambda: worker.optimizer.decent_step > steps + 20, [worker])
-        worker.last_step = (worker.optimizer.decent_step + 30) | 1  # odd: after a round two islands are equal
-        (tmp_path / "new").write_text(str(worker.last_step))
-        (tmp_path / "new").rename(last)
+        stop_soon([worker], last)
 
     wait_until(lambda: worker.steps > 10, [worker])
     stopping = threading.Thread(target=stop, daemon=True)

@@ -17,7 +17,7 @@ from decent_opt.integrations import fsdp
 from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankPool, seeded
 from tests.combinations import quick
-from tests.islands.test_training import TIMEOUT, Worker, cut, free_address, island_of, members, wait_until
+from tests.islands.test_training import TIMEOUT, Worker, cut, free_address, island_of, members, stop_soon, wait_until
 
 
 def flat(tensors: Any) -> list[float]:
@@ -80,10 +80,7 @@ def test_shards_train_with_whole_models(ranks: RankPool, tmp_path: Path, name: s
         workers.append(Worker(island_of(workers[1]).me.address, 2, options))
         workers[2].evaluates = True
         wait_until(lambda: members(workers[2]) == 3, workers)
-        stop = (workers[1].optimizer.decent_step + 30) | 1  # odd: after a round islands may be equal
-        workers[1].last_step = workers[2].last_step = stop
-        (tmp_path / "new").write_text(str(stop))
-        (tmp_path / "new").rename(last)
+        stop_soon(workers[1:], last)
 
     wait_until(lambda: workers[0].steps > 10, workers)
     conducting = threading.Thread(target=see_to_it, daemon=True)
@@ -114,9 +111,7 @@ def test_shards_come_back_after_a_cut(ranks: RankPool, tmp_path: Path) -> None:
             wait_until(lambda steps=steps: worker.steps > steps + 20, [worker])
             if not cuts:
                 cuts.append(cut(worker))
-        worker.last_step = (worker.optimizer.decent_step + 30) | 1
-        (tmp_path / "new").write_text(str(worker.last_step))
-        (tmp_path / "new").rename(last)
+        stop_soon([worker], last)
 
     cuts: list[None] = []
     wait_until(lambda: worker.steps > 10, [worker])

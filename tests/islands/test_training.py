@@ -6,6 +6,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,7 +25,7 @@ from decent_opt.testing import seeded
 from tests.combinations import quick
 
 TIMEOUT = 30.0  # nothing here needs it; on a busy machine a living thread may be silent for long
-NEVER = 1e9  # seconds
+BETWEEN_STEPS = threading.Lock()  # while a test holds it, no worker begins a step
 
 
 def free_address() -> str:
@@ -63,8 +64,6 @@ class Worker(threading.Thread):
         self.scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, 0.9)
         hand_over(optimizer, scheduler=self.scheduler)
         self.start_step, self.optimizer = optimizer.decent_step, optimizer
-        if partitions.SEEK == NEVER:  # the first call would be made at once, and might mend a cut too early
-            island_of(self)._merger._next = NEVER + time.monotonic()
         random = torch.Generator().manual_seed(self.seed)
         while optimizer.decent_step < self.last_step:
             x = torch.randn(8, 8, generator=random)
@@ -77,6 +76,8 @@ class Worker(threading.Thread):
             if optimizer.decent_step >= self.dies_at:
                 self.ends(island_of(self))
                 return
+            with BETWEEN_STEPS:
+                pass
             time.sleep(0.002)
         if self.evaluates:
             with optimizer.averaged():
@@ -107,11 +108,25 @@ def wait_until(condition: Callable[[], bool], workers: list[Worker]) -> None:
         time.sleep(0.01)
 
 
+def say(path: Path, step: int) -> None:
+    """At once, for whoever reads it meanwhile."""
+    path.with_suffix(".new").write_text(str(step))
+    path.with_suffix(".new").rename(path)
+
+
+def stop_soon(workers: list[Worker], file: Path | None = None) -> None:
+    """Name a last step that nobody has passed yet; islands in other processes read it in the file."""
+    with BETWEEN_STEPS:
+        last = (max(worker.optimizer.decent_step for worker in workers) + 30) | 1  # odd: a round may make them equal
+        for worker in workers:
+            worker.last_step = last
+        if file is not None:
+            say(file, last)
+
+
 def end(workers: list[Worker]) -> None:
     """All stop at the same step, and leave."""
-    last = max(worker.optimizer.decent_step for worker in workers) + 30
-    for worker in workers:
-        worker.last_step = last
+    stop_soon(workers)
     for worker in workers:
         worker.join(60)
         if worker.failure is not None:
@@ -198,12 +213,14 @@ def test_status() -> None:
     wait_until(lambda: workers[0].steps > 5, workers)
     workers.append(Worker(address, 1, {"period": 2}))
 
-    def said() -> list[dict[str, Any]]:
-        members = ask_status(address)
-        return members if len(members) == 2 and all("wait_seconds" in member for member in members) else []
+    said: list[dict[str, Any]] = []
 
-    wait_until(lambda: bool(said()), workers)
-    for member in said():
+    def both_tell_of_a_round() -> bool:
+        said[:] = ask_status(address)
+        return len(said) == 2 and all({"wait_seconds", "distance"} <= member.keys() for member in said)
+
+    wait_until(both_tell_of_a_round, workers)
+    for member in said:
         assert member["step"] > 0 and member["steps_per_second"] > 0 and member["distance"] >= 0
     printed = CliRunner(env={"COLUMNS": "150", "NO_COLOR": "1"}).invoke(app, ["status", address]).output
     assert f"the run at {address}" in printed and printed.count("127.0.0.1") >= 3
@@ -221,8 +238,16 @@ def cut(one: Worker) -> None:
             link.close()
 
 
-def test_after_a_cut_both_sides_train_and_the_smaller_one_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(partitions, "SEEK", NEVER)
+@pytest.fixture
+def reachable(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Until it is set nobody calls a lost member, so a cut stays."""
+    event, seek = threading.Event(), partitions.PartitionMerger.seek
+    monkeypatch.setattr(partitions, "SEEK", 0.1)
+    monkeypatch.setattr(partitions.PartitionMerger, "seek", lambda merger: seek(merger) if event.is_set() else None)
+    return event
+
+
+def test_after_a_cut_both_sides_train_and_the_smaller_one_comes_back(reachable: threading.Event) -> None:
     address = free_address()
     workers = [Worker(address, 0, {"period": 2})]
     wait_until(lambda: workers[0].steps > 5, workers)
@@ -232,17 +257,14 @@ def test_after_a_cut_both_sides_train_and_the_smaller_one_comes_back(monkeypatch
     wait_until(lambda: [members(worker) for worker in workers] == [1, 2, 2], workers)
     steps = [worker.steps for worker in workers]
     wait_until(lambda: all(worker.steps > before + 20 for worker, before in zip(workers, steps, strict=True)), workers)
-    monkeypatch.setattr(partitions, "SEEK", 0.1)
-    for worker in workers:
-        island_of(worker)._merger._next = 0.0
+    reachable.set()
     wait_until(lambda: all(members(worker) == 3 for worker in workers), workers)
     assert shard(workers[0].optimizer) == (2, 3)  # it began the run, and is the youngest now
     end(workers)
     assert len({worker.scheduler.last_epoch for worker in workers}) == 1
 
 
-def test_a_newcomer_looks_for_those_whom_the_others_have_lost_before_it_came(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(partitions, "SEEK", NEVER)
+def test_a_newcomer_looks_for_those_whom_the_others_have_lost_before_it_came(reachable: threading.Event) -> None:
     address = free_address()
     workers = [Worker(address, 0, {})]
     wait_until(lambda: workers[0].steps > 5, workers)
@@ -254,9 +276,7 @@ def test_a_newcomer_looks_for_those_whom_the_others_have_lost_before_it_came(mon
     wait_until(lambda: [members(worker) for worker in workers] == [1, 2, 2], workers)
     workers.pop(1).dies_at = 0  # the only one that has met both
     wait_until(lambda: [members(worker) for worker in workers] == [1, 1], workers)
-    monkeypatch.setattr(partitions, "SEEK", 0.1)
-    for worker in workers:
-        island_of(worker)._merger._next = 0.0
+    reachable.set()
     wait_until(lambda: [members(worker) for worker in workers] == [2, 2], workers)
     end(workers)
 
@@ -280,13 +300,14 @@ def test_a_newcomer_tries_again_while_the_members_change(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It calls everybody who belongs to the run, and one of them has just died without anybody's notice."""
-    address, may_notice, lose = free_address(), threading.Event(), Island._lose
+    address, may_notice, lose = free_address(), threading.Event(), Island._lose_all
 
-    def notice_late(island: Island, name: str, why: str) -> None:
-        may_notice.wait()
-        lose(island, name, why)
+    def notice_late(island: Island, names: list[str], why: str) -> None:
+        if names:
+            may_notice.wait()
+        lose(island, names, why)
 
-    monkeypatch.setattr(Island, "_lose", notice_late)
+    monkeypatch.setattr(Island, "_lose_all", notice_late)
     workers = [Worker(address, 0, {"period": 2})]
     wait_until(lambda: workers[0].steps > 5, workers)
     workers.append(Worker(address, 1, {"period": 2}))

@@ -25,7 +25,9 @@ mkdir -p runs/checkpoint-$(($(ls runs | wc -l) + 1)); touch runs/checkpoint-$(ls
 test "$(ls runs | wc -l)" -gt "$FAILURES" """  # each start saves once; so many of them end with a lost worker
 
 
-TIME_IS_OVER = """kill -USR1 $PPID; sleep 0.3; exit "$ENDS" """  # as SLURM tells the script, and then ends srun
+# As SLURM tells the script, and ends srun later: here when the script has looked for checkpoints.
+TIME_IS_OVER = """rm -f looked; kill -USR1 $PPID; until [ -e looked ]; do sleep 0.02; done; exit "$ENDS" """
+LOOKS = 'touch looked; command -p find "$@"'
 
 
 def told(folder: Path, *flags: str, code: int = 0, **stand_ins: str) -> list[Any]:
@@ -78,10 +80,10 @@ def test_slurm_queues_a_run_again_that_has_saved(ends: int, tmp_path: Path, monk
     monkeypatch.setenv("ENDS", str(ends))
     (tmp_path / "runs" / "checkpoint-5").mkdir(parents=True)
     (tmp_path / "runs" / "checkpoint-5" / "trainer_state.json").touch()
-    told(tmp_path, "lora.py", "--output_dir", "runs", srun=TIME_IS_OVER, code=ends)
+    told(tmp_path, "lora.py", "--output_dir", "runs", srun=TIME_IS_OVER, find=LOOKS, code=ends)
     assert not (tmp_path / "requeued").exists()
     saves = "mkdir runs/checkpoint-9; touch runs/checkpoint-9/trainer_state.json; "
-    told(tmp_path, "lora.py", "--output_dir", "runs", srun=saves + TIME_IS_OVER, code=ends)
+    told(tmp_path, "lora.py", "--output_dir", "runs", srun=saves + TIME_IS_OVER, find=LOOKS, code=ends)
     assert (tmp_path / "requeued").read_text("utf-8") == "123456\n"
 
 
