@@ -18,6 +18,7 @@ from decent_opt.integrations import ddp, fsdp
 from decent_opt.islands import shard
 from decent_opt.testing import RankPool, seeded
 from tests.combinations import quick
+from tests.islands.on_a_host import say
 from tests.islands.test_sharded import OPTIONS, flat
 from tests.islands.test_training import (
     BETWEEN_STEPS,
@@ -25,7 +26,6 @@ from tests.islands.test_training import (
     Worker,
     free_address,
     members,
-    say,
     stop_soon,
     wait_until,
 )

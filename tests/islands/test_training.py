@@ -23,6 +23,7 @@ from decent_opt.islands.island import Island
 from decent_opt.optim import Decentralized
 from decent_opt.testing import seeded
 from tests.combinations import quick
+from tests.islands.on_a_host import say
 
 TIMEOUT = 30.0  # nothing here needs it; on a busy machine a living thread may be silent for long
 BETWEEN_STEPS = threading.Lock()  # while a test holds it, no worker begins a step
@@ -106,12 +107,6 @@ def wait_until(condition: Callable[[], bool], workers: list[Worker]) -> None:
                 raise worker.failure
         assert time.monotonic() < until, f"it takes too long; the islands see {[members(w) for w in workers]} members"
         time.sleep(0.01)
-
-
-def say(path: Path, step: int) -> None:
-    """At once, for whoever reads it meanwhile."""
-    path.with_suffix(".new").write_text(str(step))
-    path.with_suffix(".new").rename(path)
 
 
 def stop_soon(workers: list[Worker], file: Path | None = None) -> None:
