@@ -8,6 +8,8 @@ A default is written as 0, whatever it is. To write the lines of COMMIT:
 
     git worktree add ../then COMMIT
     PYTHONPATH=../then:. python tests/released/interface.py tests/released/format_1/interface.txt
+
+The list of a later commit keeps only the lines that the earlier lists lack.
 """
 
 from __future__ import annotations

@@ -4,8 +4,9 @@ A run either trains for STEPS steps, stores, and goes on for MORE; or it opens w
 the parameters that they end with, and these have to be the same. To store what the code of COMMIT writes:
 
     git worktree add ../then COMMIT
-    PYTHONPATH=../then:. python tests/released/runs.py tests/released/format_1
+    PYTHONPATH=../then:. python tests/released/runs.py tests/released/FOLDER [RUN ...]
 
+`format_1` holds runs of commit cf62263, and `format_1_COMMIT` those of later commits that write the same format.
 What stands here stays as it is: later formats add runs.
 """
 
@@ -88,6 +89,31 @@ def in_checkpoint(make: Callable[[nn.Module], Any], dtype: torch.dtype = torch.f
 
 def around_adamw(**options: Any) -> Callable[[Stored], Any]:
     return in_checkpoint(lambda m: Decentralized(torch.optim.AdamW(m.parameters(), lr=0.01), model=m, **options))
+
+
+def default_method(base: Callable[[nn.Module], Any], steps: int) -> Callable[[Stored], Any]:
+    """A run with default options and clipping that is saved after `steps` steps, with messages in flight."""
+
+    def run(stored: Stored) -> list[float]:
+        model = net()
+        optimizer = Decentralized(base(model), model=model)
+        if not stored.writes:
+            checkpoint.load(stored.folder, model=model, optimizer=optimizer)
+        for step in range(0 if stored.writes else steps, steps + MORE):
+            if stored.writes and step == steps:
+                checkpoint.save(stored.folder, model=model, optimizer=optimizer)
+            optimizer.zero_grad()
+            loss(model, stored.rank, step).backward()
+            if hasattr(optimizer, "clip_grad_norm_"):  # commit e56415f has none
+                optimizer.clip_grad_norm_(model.parameters(), 0.5)
+            optimizer.step()
+        return values(model)
+
+    return run
+
+
+def adamw(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(model.parameters(), lr=0.01)
 
 
 def no_option(stored: Stored) -> list[float]:
@@ -193,6 +219,28 @@ def pickled(make: Callable[[nn.Module], Any], by_torch: bool = True) -> Callable
             model, optimizer = torch.load(file, weights_only=False)
         else:
             model, optimizer = pickle.loads(file.read_bytes())
+        train(model, optimizer, stored.rank, STEPS, STEPS + MORE)
+        return values(model)
+
+    return run
+
+
+def pickled_hook(make: Callable[[DistributedDataParallel, Any], tuple[Any, Any]]) -> Callable[[Stored], Any]:
+    """The state of a DDP hook, pickled whole."""
+
+    def run(stored: Stored) -> list[float]:
+        file = stored.folder / f"{stored.rank}.pt"
+        model = DistributedDataParallel(net())
+        optimizer = sgd(model)
+        state, hook = make(model, optimizer)
+        if not stored.writes:
+            weights, momenta, state = torch.load(file, weights_only=False)
+            model.load_state_dict(weights)
+            optimizer.load_state_dict(momenta)
+        model.register_comm_hook(state, hook)
+        if stored.writes:
+            train(model, optimizer, stored.rank, STEPS)
+            torch.save((model.state_dict(), optimizer.state_dict(), state), file)
         train(model, optimizer, stored.rank, STEPS, STEPS + MORE)
         return values(model)
 
@@ -333,9 +381,16 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "deepspeed": deepspeed(stage=0),
     "zero": deepspeed(stage=2),
     "fsdp": fsdp,
+    "default_adamw": default_method(adamw, steps=70),  # the first 64 rounds block
+    "default_adamw_early": default_method(adamw, steps=STEPS),
+    "default_sgd": default_method(sgd, steps=40),
+    "pickled_default_adamw": pickled(lambda m: Decentralized(adamw(m), model=m)),
+    "pickled_default_sgd": pickled(lambda m: Decentralized(sgd(m), model=m)),
+    "pickled_blocks_hook": pickled_hook(blocks),
+    "pickled_signs_hook": pickled_hook(signs),
 }
-RANKS = {"zero": 4, "fsdp": 4}
-"""Two, unless a replica is of two ranks itself."""
+RANKS = {"zero": 4, "fsdp": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
+"""Two by default. A sharded replica takes two ranks itself, and reducers keep residuals only with three or more."""
 
 
 def run(rank: int, name: str, folder: str, writes: bool, scratch: str) -> list[float]:
@@ -343,12 +398,12 @@ def run(rank: int, name: str, folder: str, writes: bool, scratch: str) -> list[f
     return RUNS[name](Stored(rank, Path(folder, name), writes, Path(scratch)))
 
 
-def write(folder: Path) -> None:
-    """Store every run that the folder has not yet, and the parameters that each rank ends with."""
+def write(folder: Path, names: list[str]) -> None:
+    """Store those of these runs that the folder has not yet, and the parameters that each rank ends with."""
     ends = folder / "ends.json"
     known = json.loads(ends.read_text("utf-8")) if ends.exists() else {}
     with RankPool(timeout=600, preload=["transformers.trainer"]) as pool, TemporaryDirectory() as scratch:
-        for name in [name for name in RUNS if name not in known]:
+        for name in [name for name in names if name not in known]:
             shutil.rmtree(folder / name, ignore_errors=True)  # of a run that failed
             (folder / name).mkdir(parents=True)
             known[name] = pool.run(run, RANKS.get(name, 2), (name, str(folder), True, scratch))
@@ -358,4 +413,4 @@ def write(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    write(Path(sys.argv[1]).resolve())
+    write(Path(sys.argv[1]).resolve(), sys.argv[2:] or list(RUNS))
