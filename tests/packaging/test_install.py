@@ -1,0 +1,260 @@
+"""Every way to install the package gives a complete, working package, with or without the checkout's symlinks.
+
+The tests build from a copy of the working tree, so they include uncommitted changes. They do not use the network.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tarfile
+import venv
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from decent_opt.recipes import catalogue
+
+CHECKOUT = Path(__file__).resolve().parents[2]
+TRAINING_SCRIPT = Path(__file__).with_name("train_installed.py")
+BUILD_FILES = ("pyproject.toml", "setup.py", "MANIFEST.in", "LICENSE", "README.md")
+LINKED_FOLDERS = ("integrations", "recipes")
+# Added to the copy: new subpackages and data files must be packaged without a change to the configuration.
+NEW_FILES = (
+    "decent_opt/added/__init__.py",
+    "integrations/_added/__init__.py",
+    "integrations/_added/nested/__init__.py",
+    "recipes/added/__init__.py",
+    "recipes/added_data/two_nodes.yaml",
+    "recipes/added_data/run.sh",
+)
+RECIPE_FILES = {file for name in catalogue.RECIPES for file in catalogue.files_of(name)}
+# With build isolation, pip would download setuptools.
+OFFLINE = ("--no-deps", "--no-build-isolation", "--no-index", "--no-cache-dir", "--quiet")
+
+pytestmark = pytest.mark.timeout(300)
+needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
+
+
+def run(*command: object, cwd: Path) -> str:
+    """Run a command without the PYTHONPATH and the git settings of the caller, and return its output."""
+    env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH" and not name.startswith("GIT_")}
+    env["GIT_CONFIG_GLOBAL"] = os.devnull
+    env["GIT_CONFIG_NOSYSTEM"] = "1"
+    done = subprocess.run(list(map(str, command)), cwd=cwd, env=env, capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def files_in(folder: Path) -> set[str]:
+    paths = (path for path in folder.rglob("*") if path.is_file() and "__pycache__" not in path.parts)
+    return {path.relative_to(folder).as_posix() for path in paths}
+
+
+def write(file: Path, text: str = "") -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(text, "utf-8")
+
+
+def copy_checkout(target: Path, *, symlinks: bool) -> Path:
+    """Copy the files that a build reads. Without symlinks, write the text files that git creates in their place."""
+    for name in ("decent_opt", *LINKED_FOLDERS):
+        ignore = shutil.ignore_patterns("__pycache__", ".*", "*~")
+        shutil.copytree(CHECKOUT / name, target / name, symlinks=True, ignore=ignore)
+    for name in BUILD_FILES:
+        shutil.copy(CHECKOUT / name, target)
+    for name in NEW_FILES:
+        write(target / name)
+    for name in LINKED_FOLDERS:
+        link = target / "decent_opt" / name
+        link.unlink()
+        if symlinks:
+            link.symlink_to(f"../{name}")
+        else:
+            write(link, f"../{name}")
+    return target
+
+
+def build_wheel(source: Path, into: Path) -> Path:
+    run(sys.executable, "-m", "pip", "wheel", *OFFLINE, "--wheel-dir", into, source, cwd=into)
+    (wheel,) = into.glob("decent_opt-*.whl")
+    return wheel
+
+
+def build_sdist(source: Path, into: Path) -> Path:
+    code = "import sys; from setuptools import build_meta; build_meta.build_sdist(sys.argv[1])"
+    run(sys.executable, "-c", code, into, cwd=source)
+    (sdist,) = into.glob("decent_opt-*.tar.gz")
+    return sdist
+
+
+class Environment:
+    """A temporary virtual environment that uses the dependencies of the current one, but not its editable install."""
+
+    def __init__(self, folder: Path) -> None:
+        venv.create(folder, symlinks=True)
+        self.folder = folder
+        self.python = folder / "bin" / "python"
+        (self.site_packages,) = folder.glob("lib/python*/site-packages")
+        # Python does not process the .pth files of a folder that is itself added by a .pth file.
+        write(self.site_packages / "dependencies.pth", sysconfig.get_path("purelib"))
+
+    def install(self, *arguments: object, cwd: Path | None = None) -> None:
+        options = (*OFFLINE, "--ignore-installed", "--no-compile")
+        run(self.python, "-m", "pip", "install", *options, *arguments, cwd=cwd or self.folder)
+
+    def check_contents(self, expected: set[str]) -> None:
+        assert files_in(self.site_packages / "decent_opt") == expected
+        names = {path.name for path in self.site_packages.iterdir() if path.suffix != ".dist-info"}
+        assert names == {"decent_opt", "dependencies.pth"}
+
+    def train(self, imported_from: Path | None = None) -> None:
+        run(self.python, TRAINING_SCRIPT, imported_from or self.site_packages, cwd=self.folder)
+
+
+@pytest.fixture
+def environment(tmp_path: Path) -> Environment:
+    return Environment(tmp_path / "venv")
+
+
+@pytest.fixture(scope="module")
+def expected(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
+    """Every file of the three source folders, as a path relative to the installed package."""
+    source = copy_checkout(tmp_path_factory.mktemp("expected"), symlinks=False)
+    names = files_in(source / "decent_opt") - set(LINKED_FOLDERS)
+    for folder in LINKED_FOLDERS:
+        names |= {f"{folder}/{name}" for name in files_in(source / folder)}
+    assert names >= {"py.typed", "native/kernels.c", "integrations/ddp.py", "recipes/added_data/run.sh"}
+    return names
+
+
+@pytest.fixture(scope="module")
+def installed_wheel(tmp_path_factory: pytest.TempPathFactory) -> Environment:
+    """An environment with a wheel that was built without symlinks and next to a stale build folder."""
+    folder = tmp_path_factory.mktemp("wheel")
+    source = copy_checkout(folder / "source", symlinks=False)
+    write(source / "build/lib/decent_opt/integrations/deleted.py")
+    write(source / "build/lib/decent_opt/__init__.py", "raise ImportError('stale build folder')")
+    write(source / "build/lib/recipes/__init__.py")
+    environment = Environment(folder / "venv")
+    environment.install(build_wheel(source, folder))
+    return environment
+
+
+@pytest.fixture(scope="module")
+def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A git repository with one commit, which contains the working tree and its symlinks."""
+    folder = copy_checkout(tmp_path_factory.mktemp("repository"), symlinks=True)
+    run("git", "init", cwd=folder)
+    run("git", "add", ".", cwd=folder)
+    run("git", "-c", "user.name=test", "-c", "user.email=test@example.invalid", "commit", "-m", "test", cwd=folder)
+    return folder
+
+
+def test_wheel_contains_the_package_and_nothing_else(installed_wheel: Environment, expected: set[str]) -> None:
+    installed_wheel.check_contents(expected)
+    assert list(installed_wheel.site_packages.glob("*.dist-info/licenses/LICENSE"))
+
+
+def test_installed_wheel_trains(installed_wheel: Environment) -> None:
+    installed_wheel.train()
+
+
+def test_installed_wheel_copies_the_recipes(installed_wheel: Environment, tmp_path: Path) -> None:
+    code = """
+import sys
+from decent_opt.cli import app
+for name in sys.argv[1:]:
+    app(["recipes", "copy", name], standalone_mode=False)
+"""
+    printed = run(installed_wheel.python, "-c", code, *catalogue.RECIPES, cwd=tmp_path)
+    assert files_in(tmp_path) == RECIPE_FILES
+    for recipe in catalogue.RECIPES.values():
+        for line in recipe.launches:
+            assert line in printed
+
+
+def test_sdist_contains_each_file_once_despite_a_stale_egg_info(expected: set[str], tmp_path: Path) -> None:
+    source = copy_checkout(tmp_path / "source", symlinks=True)
+    stale = ("decent_opt/integrations/ddp.py", "decent_opt/recipes/catalogue.py", "decent_opt/deleted.py")
+    write(source / "decent_opt.egg-info/SOURCES.txt", "\n".join(stale))
+    with tarfile.open(build_sdist(source, tmp_path)) as archive:
+        members = [member for member in archive if not member.isdir()]
+    assert all(member.isfile() for member in members)
+    names = {member.name.partition("/")[2] for member in members}
+    sources = {name for name in names if name.partition("/")[0] in ("decent_opt", *LINKED_FOLDERS)}
+    assert sources == {name if name.partition("/")[0] in LINKED_FOLDERS else f"decent_opt/{name}" for name in expected}
+    assert names >= set(BUILD_FILES)
+
+
+def test_editable_install_without_symlinks_imports_from_the_root(environment: Environment, tmp_path: Path) -> None:
+    source = copy_checkout(tmp_path / "source", symlinks=False)
+    environment.install("--editable", ".", cwd=source)
+
+    # In the root folder, Python finds decent_opt through the working directory before it asks the editable install.
+    write(source / "integrations/added_after_install/__init__.py")
+    code = """
+import decent_opt.integrations.added_after_install, decent_opt.integrations.ddp, decent_opt.recipes.catalogue
+print(decent_opt.integrations.ddp.__file__)
+"""
+    imported = Path(run(environment.python, "-c", code, cwd=source).strip())
+    assert imported.samefile(source / "integrations/ddp.py")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("symlinks", [False, True])
+def test_editable_install_trains(symlinks: bool, environment: Environment, tmp_path: Path) -> None:
+    source = copy_checkout(tmp_path / "source", symlinks=symlinks)
+    environment.install("--editable", ".", cwd=source)
+    environment.train(imported_from=source)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("symlinks", [False, True])
+def test_sdist_installs_and_trains(
+    symlinks: bool, environment: Environment, expected: set[str], tmp_path: Path
+) -> None:
+    source = copy_checkout(tmp_path / "source", symlinks=symlinks)
+    environment.install(build_sdist(source, tmp_path))
+    environment.check_contents(expected)
+    environment.train()
+
+
+@pytest.mark.long
+@needs_git
+def test_git_url_installs_and_trains(repository: Path, environment: Environment, expected: set[str]) -> None:
+    environment.install(f"git+{repository.as_uri()}")
+    environment.check_contents(expected)
+    environment.train()
+
+
+@pytest.mark.long
+@needs_git
+def test_zip_archive_installs_and_trains(
+    repository: Path, environment: Environment, expected: set[str], tmp_path: Path
+) -> None:
+    archive = tmp_path / "archive.zip"
+    # GitHub's archives have one top-level folder, like this one.
+    run("git", "archive", "--format=zip", "--prefix=decent-opt-main/", "--output", archive, "HEAD", cwd=repository)
+    with zipfile.ZipFile(archive) as opened:
+        assert opened.read("decent-opt-main/decent_opt/integrations") == b"../integrations"
+    environment.install(archive)
+    environment.check_contents(expected)
+    environment.train()
+
+
+@pytest.mark.long
+@needs_git
+def test_clone_without_symlinks_installs_and_trains(
+    repository: Path, environment: Environment, expected: set[str], tmp_path: Path
+) -> None:
+    clone = tmp_path / "clone"
+    run("git", "clone", "-c", "core.symlinks=false", repository, clone, cwd=tmp_path)
+    assert (clone / "decent_opt/integrations").is_file()
+    environment.install(".", cwd=clone)
+    environment.check_contents(expected)
+    environment.train()
