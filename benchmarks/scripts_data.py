@@ -17,7 +17,8 @@ from transformers import BertConfig, BertModel, PreTrainedTokenizerFast, T5Confi
 
 from decent_opt.recipes.labelled import load_texts
 from decent_opt.recipes.models import new_model
-from decent_opt.recipes.text import load_corpus, read_text, split
+from decent_opt.recipes.pieces import read_text
+from decent_opt.recipes.text import load_corpus, split
 from decent_opt.recipes.text_classification import default_model
 from decent_opt.testing import seeded
 

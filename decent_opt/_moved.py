@@ -1,126 +1,274 @@
-"""Modules that have moved are found under their old names, too: programs, copied recipes and pickles go on to work.
+"""Keep old import paths and names working, for programs, copied recipes and pickles of earlier releases.
 
-`import decent_opt.optim.rounds` gives the module `decent_opt.rounds.worker`, the same object.
+This is the only file that knows old names; `tests/released` lists those that must stay. After a move or a rename, add
+a line to one of the tables:
+
+    MODULES    `import decent_opt.rounds.worker` returns the module `decent_opt.worker.worker`, the same object
+    PACKAGES   packages that no longer exist; each is imported as an empty package
+    NAMES      classes, functions and constants that were renamed, or that left their module
+    MEMBERS    methods and attributes that were renamed
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from dataclasses import fields, is_dataclass
+from functools import wraps
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from inspect import isfunction
 from types import ModuleType
+from typing import Any
 
-MOVED = {
-    "optim.own_state": "rounds.own_state",
-    "optim.hyperparameters": "rounds.hyperparameters",
-    "optim.replica": "rounds.replica",
-    "optim.claims": "rounds.claims",
-    "optim.schedule": "rounds.hyperparameters",
-    "optim.consensus": "rounds.consensus",
-    "optim.gradients": "rounds.gradients",
-    "optim.outer": "rounds.outer",
-    "optim.survival": "rounds.survival",
-    "optim.healing": "rounds.nonfinite",
-    "optim.amp": "rounds.local_step",
-    "optim.compressed_setup": "rounds.compressed_setup",
-    "optim.rounds": "rounds.worker",
-    "optim.round_runner": "rounds.runner",
-    "optim.compressed_runner": "rounds.compressed",
+from torch import Tensor
+
+_PREFIX = "decent_opt."  # left out of all module names in the tables
+
+# Old module -> current module.
+MODULES: dict[str, str] = {
     "checkpoint_files": "checkpoint.files",
     "checkpoint_resized": "checkpoint.resized",
-    "config_sources": "config",
-    "options": "config.options",
+    "communication.beside": "communication.message_thread",
+    "communication.board": "communication.status_board",
+    "communication.by_host": "communication.host_transport",
+    "communication.interface": "communication.network_interface",
+    "communication.new_group": "communication.groups",
+    "compressors_cli": "cli.compressors",
     "config.unasked": "config.default_exchange",
     "config_cli": "cli.config",
-    "compressors_cli": "cli.compressors",
-    "recipes_cli": "cli.recipes",
+    "config_sources": "config",
     "doctor": "cli.doctor",
-    "topology.report": "cli.topology_report",
-    "topology.drawing": "cli.drawing",
+    "gossip.finite": "gossip.buckets",
+    "gossip.gpu_passes": "gossip.passes",
+    "gossip.hosts": "gossip.periodic",
+    "gossip.notice": "gossip.message",
+    "gossip.parts": "gossip.bucket_state",
+    "gossip.retired": "_moved",
+    "gossip.signs": "gossip.passes",
+    "gossip.squares": "gossip.common_moment",
+    "gossip.turns": "gossip.buckets",
+    "gossip.zeros": "gossip.passes",
+    "integrations.accelerate_fsdp": "integrations.inside.hugging_face.accelerate_fsdp",
     "integrations.block_routes": "integrations.inside.ddp.block_routes",
     "integrations.bucket_layout": "integrations.inside.ddp.bucket_layout",
+    "integrations.deepspeed_blocks": "integrations.inside.deepspeed.blocks",
+    "integrations.deepspeed_checkpoint": "integrations.inside.deepspeed.checkpoint",
+    "integrations.deepspeed_checks": "integrations.inside.deepspeed.checks",
     "integrations.deepspeed_engine": "integrations.inside.deepspeed.engine",
     "integrations.deepspeed_private": "integrations.inside.deepspeed.private",
-    "integrations.deepspeed_checks": "integrations.inside.deepspeed.checks",
-    "integrations.deepspeed_checkpoint": "integrations.inside.deepspeed.checkpoint",
-    "integrations.deepspeed_blocks": "integrations.inside.deepspeed.blocks",
     "integrations.deepspeed_start": "integrations.inside.deepspeed.start",
-    "integrations.horovod_transport": "integrations.inside.horovod.transport",
+    "integrations.hook_state": "integrations.inside.ddp.hook_state",
     "integrations.horovod_compression": "integrations.inside.horovod.compression",
     "integrations.horovod_gather": "integrations.inside.horovod.gather",
-    "integrations.accelerate_fsdp": "integrations.inside.hugging_face.accelerate_fsdp",
+    "integrations.horovod_transport": "integrations.inside.horovod.transport",
     "integrations.rank_parts": "integrations.inside.hugging_face.rank_parts",
     "integrations.round_metrics": "integrations.inside.hugging_face.round_metrics",
     "integrations.trainer_checks": "integrations.inside.hugging_face.trainer_checks",
-    "integrations.hook_state": "integrations.inside.ddp.hook_state",
-    "communication.beside": "communication.message_thread",
-    "communication.board": "communication.status_board",
-    "communication.interface": "communication.network_interface",
-    "communication.by_host": "communication.host_transport",
-    "communication.new_group": "communication.groups",
     "islands.company": "islands.training",
-    "islands.crew": "islands.ranks",
     "islands.copies": "islands.ranks",
+    "islands.crew": "islands.ranks",
     "islands.doors": "islands.listener",
-    "islands.plain": "islands.serialization",
     "islands.messages": "islands.serialization",
     "islands.notice": "islands.termination",
-    "islands.sides": "islands.partitions",
+    "islands.plain": "islands.serialization",
     "islands.rest": "islands.state",
+    "islands.sides": "islands.partitions",
     "islands.status": "islands.connections",
-    "gossip.parts": "gossip.bucket_state",
-    "gossip.turns": "gossip.buckets",
-    "gossip.finite": "gossip.buckets",
-    "gossip.signs": "gossip.passes",
-    "gossip.gpu_passes": "gossip.passes",
-    "gossip.hosts": "gossip.periodic",
-    "rounds.plain": "rounds.runner",
-    "rounds.outside": "rounds.unstepped",
-    "rounds.pace": "rounds.auto_period",
-    "rounds.healing": "rounds.nonfinite",
+    "optim.amp": "rounds.local_step",
+    "optim.claims": "rounds.claims",
+    "optim.compressed_runner": "rounds.compressed",
+    "optim.compressed_setup": "rounds.compressed_setup",
+    "optim.consensus": "rounds.consensus",
+    "optim.gradients": "rounds.gradients",
+    "optim.healing": "rounds.nonfinite",
+    "optim.hyperparameters": "rounds.hyperparameters",
+    "optim.outer": "rounds.outer",
+    "optim.own_state": "rounds.own_state",
+    "optim.replica": "rounds.replica",
+    "optim.round_runner": "rounds.runner",
+    "optim.rounds": "rounds.worker",
+    "optim.schedule": "rounds.hyperparameters",
+    "optim.survival": "rounds.survival",
+    "options": "config.options",
+    "recipes_cli": "cli.recipes",
     "rounds.amp": "rounds.local_step",
-    "rounds.state_probe": "rounds.local_step",
-    "rounds.rule": "rounds.start",
-    "rounds.cuts": "rounds.compressed_setup",
-    "rounds.schedule": "rounds.hyperparameters",
-    "rounds.uneven": "rounds.survival",
-    "gossip.notice": "gossip.message",
-    "gossip.squares": "gossip.common_moment",
-    "gossip.zeros": "gossip.passes",
     "rounds.counts": "rounds.moments",
+    "rounds.cuts": "rounds.compressed_setup",
     "rounds.everyone": "rounds.claims",
-    "rounds.layout": "rounds.claims",
+    "rounds.healing": "rounds.nonfinite",
     "rounds.memory": "rounds.checksums",
+    "rounds.outside": "rounds.unstepped",
     "rounds.owners": "rounds.mixers",
+    "rounds.pace": "rounds.auto_period",
     "rounds.part": "rounds.replica",
     "rounds.places": "rounds.positions",
+    "rounds.plain": "rounds.runner",
+    "rounds.rule": "rounds.start",
+    "rounds.schedule": "rounds.hyperparameters",
     "rounds.small_copy": "rounds.positions",
+    "rounds.state_probe": "rounds.local_step",
+    "rounds.uneven": "rounds.survival",
+    "topology.drawing": "cli.drawing",
+    "topology.report": "cli.topology_report",
 }
+
+PACKAGES: set[str] = set()
+
+# Current module, or one of PACKAGES -> {old name: "name" in the same module, or "other.module:name"}.
+NAMES: dict[str, dict[str, str]] = {
+    "cli.plan": {"answer": "cli.plan_shown:answer"},
+    "config.default_exchange": {"EXCHANGE_OPTIONS": "config.kinds:EXCHANGE_OPTIONS"},
+    "gossip.buckets": {"blank_": "_moved:blank_"},
+    "gossip.compressed": {
+        "Part": "BucketState",
+        "memory_row": "gossip.bucket_state:memory_row",
+        "restart": "gossip.bucket_state:restart",
+    },
+    "integrations.fsdp": {"Shard": "integrations.inside.fsdp.shards:Shard"},
+    "integrations.inside.hugging_face.accelerate_fsdp": {
+        "check_sharded": "integrations.inside.hugging_face.accelerator_checks:check_sharded"
+    },
+    "recipes.labelled": {"load_split": "recipes.tables:load_split", "read_columns": "recipes.tables:read_columns"},
+    "recipes.text": {
+        "find": "recipes.files:find",
+        "read_columns": "recipes.tables:read_columns",
+        "read_text": "recipes.pieces:read_text",
+        "text_of": "recipes.files:text_of",
+    },
+    "rounds.common": {"WAITING_ROUNDS": "config.default_exchange:WAITING_ROUNDS"},
+    "rounds.compressed": {"Watched": "_moved:Watched"},
+    "rounds.local_step": {"needs_closure": "rounds.layout:needs_closure"},
+    "rounds.start": {"may_be_sparse": "leaves_moments_open"},
+    "theory.plan": {"MOST_NEIGHBOURS": "theory.methods:MOST_NEIGHBOURS", "neighbours": "theory.methods:neighbours"},
+}
+
+# Current module -> class -> {old member: current member}.
+MEMBERS: dict[str, dict[str, dict[str, str]]] = {}
+
+
+def keep_old_names() -> None:
+    """Make the old names available, in the modules that are imported already and in all later ones."""
+    if any(isinstance(finder, OldNames) for finder in sys.meta_path):
+        return
+    # First, because a leftover __pycache__ folder of a removed package would be imported as a namespace package.
+    sys.meta_path.insert(0, OldNames())
+    for name in NAMES | MEMBERS:
+        if _PREFIX + name in sys.modules:
+            _add_old_names(sys.modules[_PREFIX + name])
+    for old, current in MODULES.items():
+        # An import binds the module in its package. That must not replace a function such as `optim.proximal`.
+        package, _, child = old.rpartition(".")
+        if child in getattr(sys.modules.get(_PREFIX + package), "__all__", ()):
+            sys.modules[_PREFIX + old] = import_module(_PREFIX + current)
 
 
 class OldNames(MetaPathFinder, Loader):
-    """Asked last, for names below decent_opt that no file has."""
+    """Import hook that finds modules by their old paths, and adds old names to current modules."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """A spec for a module that has moved."""
-        package, _, rest = name.partition(".")
-        return ModuleSpec(name, self) if package == "decent_opt" and rest in MOVED else None
+        """Return a spec for a module in one of the tables, and None for any other."""
+        if not name.startswith(_PREFIX):
+            return None
+        short = name.removeprefix(_PREFIX)
+        if short in MODULES or short in PACKAGES:
+            return ModuleSpec(name, self, is_package=short in PACKAGES)
+        if short in NAMES or short in MEMBERS:
+            return self._find_current(name, path, target)
+        return None
 
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        """The module itself, under its new name."""
-        module = import_module(f"decent_opt.{MOVED[spec.name.partition('.')[2]]}")
+    def _find_current(self, name: str, path: Sequence[str] | None, target: ModuleType | None) -> ModuleSpec | None:
+        """Let the other finders find a module, and add its old names once it has run."""
+        specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if not isinstance(finder, OldNames))
+        spec = next(filter(None, specs), None)
+        if spec is None or spec.loader is None:
+            return spec
+        execute = spec.loader.exec_module
+
+        def execute_and_add_names(module: ModuleType) -> None:
+            execute(module)
+            _add_old_names(module)
+
+        spec.loader.exec_module = execute_and_add_names  # type: ignore[method-assign]
+        return spec
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
+        """Return the current module for an old path; None lets Python create an empty package."""
+        short = spec.name.removeprefix(_PREFIX)
+        if short in PACKAGES:
+            return None
+        module = import_module(_PREFIX + MODULES[short])
         spec.loader_state = module.__spec__
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        """It has run already; the import system has only put the old name's spec in the place of its own."""
+        """Fill an empty package, or give a current module back the spec that the import system has overwritten."""
         assert module.__spec__ is not None
-        module.__spec__ = module.__spec__.loader_state
+        if module.__spec__.loader_state is None:
+            _add_old_names(module)
+        else:
+            module.__spec__ = module.__spec__.loader_state
 
 
-def keep_old_names() -> None:
-    """From here on Python finds the old names."""
-    if not any(isinstance(finder, OldNames) for finder in sys.meta_path):
-        sys.meta_path.append(OldNames())
+def _add_old_names(module: ModuleType) -> None:
+    short = module.__name__.removeprefix(_PREFIX)
+    exported = getattr(module, "__all__", None)
+    for old, location in NAMES.get(short, {}).items():
+        source, _, current = location.rpartition(":")
+        setattr(module, old, getattr(import_module(_PREFIX + source) if source else module, current))
+        if exported is not None and current in exported:
+            exported.append(old)
+    for name, members in MEMBERS.get(short, {}).items():
+        cls = getattr(module, name)
+        for old, current in members.items():
+            setattr(cls, old, _forward(cls, current))
+        if is_dataclass(cls) and {field.name for field in fields(cls)}.issuperset(members.values()):
+            _accept_old_keywords(cls, members)
+
+
+def _forward(cls: type, name: str) -> Any:
+    """Return a method or property that forwards to the member `name`, also where a subclass overrides it."""
+    member = getattr(cls, name, None)
+    if not isfunction(member):
+        return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
+
+    @wraps(member, updated=())
+    def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self, name)(*args, **kwargs)
+
+    return method
+
+
+def _accept_old_keywords(cls: Any, renamed: dict[str, str]) -> None:
+    """Let the constructor of a dataclass take its fields by their old names, too."""
+    construct = cls.__init__
+
+    def construct_with_old_keywords(self: Any, *args: Any, **kwargs: Any) -> None:
+        construct(self, *args, **{renamed.get(name, name): value for name, value in kwargs.items()})
+
+    cls.__init__ = construct_with_old_keywords
+
+
+# -- released names that the package itself no longer uses ------------------------------------------------------------
+
+
+class Watched:
+    """Holds a tensor of an accelerator until the host reads it; superseded by `HostCopy`."""
+
+    def __init__(self) -> None:
+        self._copy: Any = None
+
+    def put(self, numbers: Tensor) -> None:
+        """Start the copy to the host."""
+        self._copy = import_module(_PREFIX + "gossip.host_copy").HostCopy(numbers)
+
+    def take(self) -> list[float] | None:
+        """Return the numbers, or None if `put` was never called."""
+        return None if self._copy is None else self._copy.read().tolist()
+
+
+def blank_(tensors: Sequence[Tensor], where: Tensor) -> None:
+    """Set the tensors to 0 if the scalar `where` is true, without synchronizing with the host."""
+    for tensor in tensors:
+        tensor.masked_fill_(where.to(tensor.device), 0)

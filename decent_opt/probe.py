@@ -21,7 +21,8 @@ import torch
 import torch.distributed as dist
 import typer
 
-from decent_opt.cli.plan import Optimizer, show
+from decent_opt.cli.plan import Optimizer
+from decent_opt.cli.plan_shown import show
 from decent_opt.cli.quantities import PARAMETERS, STEP, STEPS
 from decent_opt.cli.tables import rounded
 from decent_opt.cli.topology_report import in_bytes

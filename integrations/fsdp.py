@@ -31,7 +31,6 @@ from decent_opt.config import Source
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.inside.fsdp.groups import mesh_of, shard_groups
 from decent_opt.integrations.inside.fsdp.muon import orthogonalize_whole
-from decent_opt.integrations.inside.fsdp.shards import Shard as Shard  # was here
 from decent_opt.integrations.inside.fsdp.shards import ShardedModel
 from decent_opt.integrations.inside.fsdp.whole import WholeModel, free_gathered
 from decent_opt.integrations.inside.patience import wait_as_long_as

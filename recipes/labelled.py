@@ -26,8 +26,6 @@ from decent_opt.errors import ConfigError
 from decent_opt.recipes.files import is_data
 from decent_opt.recipes.images import folder_examples, hub_examples, range_of, read_images, to_tensor
 from decent_opt.recipes.rows import same
-from decent_opt.recipes.tables import load_split as load_split  # found here since format 1, as the next one
-from decent_opt.recipes.tables import read_columns as read_columns
 from decent_opt.recipes.tables import read_rows
 
 FASHION = Path("/usr/share/datasets/fashion-mnist")

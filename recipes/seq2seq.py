@@ -24,9 +24,10 @@ from transformers import (
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.transformers import DecentArguments, DecentTrainerMixin  # (*)
 from decent_opt.recipes.models import pretrained
+from decent_opt.recipes.pieces import read_text
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.tables import read_columns
-from decent_opt.recipes.text import read_text, split
+from decent_opt.recipes.text import split
 from decent_opt.recipes.trainer_report import Start, parse_flags, run_of_trainer
 from decent_opt.recipes.workers import leave_together, one_first
 

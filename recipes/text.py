@@ -29,11 +29,7 @@ from tqdm import tqdm
 from transformers import PreTrainedTokenizerFast
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.files import find as find  # copied recipes look for this and the next three here
-from decent_opt.recipes.files import text_of as text_of
 from decent_opt.recipes.pieces import pieces_of
-from decent_opt.recipes.pieces import read_text as read_text
-from decent_opt.recipes.tables import read_columns as read_columns
 
 END_OF_TEXT = "<|endoftext|>"
 VALIDATION_SHARE = 0.05

@@ -13,9 +13,7 @@ from typing import Annotated
 import typer
 
 from decent_opt.cli import quantities as ask
-from decent_opt.cli.plan_shown import answer as answer  # programs may look for them here
-from decent_opt.cli.plan_shown import as_data as as_data
-from decent_opt.cli.plan_shown import show as show
+from decent_opt.cli.plan_shown import as_data, show
 from decent_opt.cli.quantities import Quantity
 from decent_opt.config.sources import VARIABLE, shown
 from decent_opt.errors import ConfigError

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from decent_opt.config.fields import DecentConfig
-from decent_opt.config.kinds import EXCHANGE_OPTIONS as EXCHANGE_OPTIONS
 from decent_opt.config.kinds import replaces_default
 
 DEFAULT_EXCHANGE: Mapping[str, Any] = {

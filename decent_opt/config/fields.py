@@ -16,7 +16,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
-from decent_opt.config.allowed import ALLOWED as ALLOWED
+from decent_opt.config.allowed import ALLOWED
 from decent_opt.config.kinds import replaces_default
 from decent_opt.config.sources import as_written, read, shown, unknown
 from decent_opt.config.values import (

@@ -27,8 +27,6 @@ from torch import Tensor
 from decent_opt.communication import Transport
 from decent_opt.compression import PHILOX, Key, Sign
 from decent_opt.gossip.bucket_state import BucketState, Mixable, Scratch, cut
-from decent_opt.gossip.bucket_state import memory_row as memory_row  # programs may look for it here, as for the next
-from decent_opt.gossip.bucket_state import restart as restart
 from decent_opt.gossip.buckets import ALL, Turn
 from decent_opt.gossip.exchange import Mixing
 from decent_opt.gossip.host_copy import HostCopy
@@ -38,7 +36,6 @@ from decent_opt.gossip.passes import SignPasses, mix_but_zeros_
 from decent_opt.monitoring.ranges import phase
 from decent_opt.topology import Peers, Topology
 
-Part = BucketState  # its name in the first release
 Norms = Tensor | tuple[float, float]  # ||x - xhat||^2 and ||x||^2
 
 

@@ -11,7 +11,6 @@ from torch import Tensor
 
 from decent_opt.communication import Transport
 from decent_opt.compression import Sign
-from decent_opt.config.default_exchange import WAITING_ROUNDS as WAITING_ROUNDS  # programs may look for it here
 from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.gossip import common_moment, drift, momentum_pull
 from decent_opt.gossip.bucket_state import BucketState, cut_alike

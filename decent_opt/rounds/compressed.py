@@ -18,7 +18,6 @@ from decent_opt.gossip import CompressedGossip, Mixing, not_finite, restart
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import flatten
 from decent_opt.gossip.host_copy import HostCopy
-from decent_opt.gossip.retired import Watched as Watched
 from decent_opt.monitoring import Monitor
 from decent_opt.rounds.checksums import Checksums
 from decent_opt.rounds.claims import ask_everyone

@@ -12,9 +12,9 @@ from decent_opt.communication import Transport
 from decent_opt.gossip import average_, broadcast_, make_buckets
 from decent_opt.rounds import outer
 from decent_opt.rounds.hyperparameters import ROUND
+from decent_opt.rounds.layout import Transports
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.sharded_state import ShardedState
-from decent_opt.rounds.start import Transports
 from decent_opt.rounds.survival import Surviving
 
 Remainders = Sequence[Tensor | None]

@@ -36,8 +36,7 @@ from decent_opt.rounds.drift import groups_with_momentum
 from decent_opt.rounds.first_moment import pulled_groups
 from decent_opt.rounds.gradients import LearnsFromAverages
 from decent_opt.rounds.hyperparameters import RULE, STEP
-from decent_opt.rounds.layout import Transports as Transports
-from decent_opt.rounds.layout import check_layout
+from decent_opt.rounds.layout import Transports, check_layout
 from decent_opt.rounds.left_alone import is_left_alone
 from decent_opt.rounds.replica import Replica, describe
 from decent_opt.rounds.second_moment import is_adam, stepping_optimizer
@@ -125,9 +124,6 @@ def is_for_slow_links(rule: str | None) -> bool:
 def leaves_moments_open(config: DecentConfig) -> bool:
     """Does the config leave Adam's moments and the owners' to us? The rule for slow links changes both."""
     return not config.model_fields_set & {"averaged_moment", "momentum_pull", "owner_momentum"}
-
-
-may_be_sparse = leaves_moments_open  # its earlier name
 
 
 def rule_of_new_run(config: DecentConfig, replica: Replica) -> str:

@@ -28,13 +28,12 @@ from decent_opt.rounds.compressed_setup import digests
 from decent_opt.rounds.consensus import Consensus
 from decent_opt.rounds.gradients import LearnsFromAverages
 from decent_opt.rounds.hyperparameters import DUE, GAMMA, OUTER, PERIOD, ROUND, RULE, STEP, WARMUP, round_is_due
-from decent_opt.rounds.layout import check_part
+from decent_opt.rounds.layout import Transports, check_part
 from decent_opt.rounds.local_step import LocalStep
 from decent_opt.rounds.replica import Replica, describe
 from decent_opt.rounds.sharded_state import ShardedState
 from decent_opt.rounds.start import (
     ExchangeSetup,
-    Transports,
     agree,
     bytes_of_buckets,
     make_setup,

@@ -12,10 +12,14 @@ from dataclasses import dataclass, replace
 from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.theory import memory
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
-from decent_opt.theory.methods import DDP as DDP  # programs may look for it here, as for the next
-from decent_opt.theory.methods import MOST_NEIGHBOURS as MOST_NEIGHBOURS
-from decent_opt.theory.methods import SHARDED_DDP, SIGN_CODEC, Method, averaging, methods
-from decent_opt.theory.methods import neighbours as neighbours
+from decent_opt.theory.methods import (
+    DDP,
+    SHARDED_DDP,
+    SIGN_CODEC,
+    Method,
+    averaging,
+    methods,
+)
 from decent_opt.theory.time import Job, Link, Processor, seconds_per_step
 
 WORTH_IT = 1.05

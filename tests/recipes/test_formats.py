@@ -18,8 +18,9 @@ import pytest
 from decent_opt import ConfigError
 from decent_opt.recipes import files, pieces
 from decent_opt.recipes.labelled import class_names
+from decent_opt.recipes.pieces import read_text
 from decent_opt.recipes.tables import read_columns
-from decent_opt.recipes.text import load_corpus, read_text
+from decent_opt.recipes.text import load_corpus
 from tests.recipes.toys import write_text
 
 ROWS = [("Good, cheap", "1"), ("Très bon", "12")]

@@ -21,8 +21,8 @@ from decent_opt.communication import Hosts, Transport, agreement
 from decent_opt.communication.distributed import time_limit
 from decent_opt.communication.hosts import consecutive_ranks, groups_of, ranks_by_name
 from decent_opt.errors import ConfigError
+from decent_opt.rounds.layout import needs_closure
 from decent_opt.rounds.left_alone import left_alone
-from decent_opt.rounds.local_step import needs_closure
 from decent_opt.rounds.worker import Rounds
 
 logger = logging.getLogger(__name__)

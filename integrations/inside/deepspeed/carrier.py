@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import Tensor
 
-from decent_opt.integrations.inside.deepspeed.private import Masters
+from decent_opt.integrations.inside.deepspeed.masters import Masters
 from decent_opt.rounds.hyperparameters import OURS
 from decent_opt.rounds.replica import OWN_PREFIX
 

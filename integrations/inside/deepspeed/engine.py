@@ -22,7 +22,8 @@ from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
 from decent_opt.gossip import average_, broadcast_
 from decent_opt.integrations.inside.deepspeed.carrier import Carrier
-from decent_opt.integrations.inside.deepspeed.private import Masters, before_update, scale_first, silence, unsilence
+from decent_opt.integrations.inside.deepspeed.masters import Masters
+from decent_opt.integrations.inside.deepspeed.private import before_update, scale_first, silence, unsilence
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.rounds.hyperparameters import DUE, ROUND
 from decent_opt.rounds.local_step import Scaling

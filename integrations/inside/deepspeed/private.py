@@ -14,8 +14,15 @@ from typing import Any
 import torch
 
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.inside.deepspeed.masters import TESTED, Fused, Partitions, Unfused, Weights, look_for
-from decent_opt.integrations.inside.deepspeed.masters import Masters as Masters
+from decent_opt.integrations.inside.deepspeed.masters import (
+    TESTED,
+    Fused,
+    Masters,
+    Partitions,
+    Unfused,
+    Weights,
+    look_for,
+)
 
 logger = logging.getLogger(__name__)
 

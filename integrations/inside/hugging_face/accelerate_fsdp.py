@@ -23,7 +23,6 @@ from torch import nn
 from decent_opt.config import Source
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.fsdp import decentralize
-from decent_opt.integrations.inside.hugging_face.accelerator_checks import check_sharded as check_sharded  # was here
 from decent_opt.optim import Decentralized
 
 REPLICATE, SHARD = "dp_replicate", "dp_shard"
