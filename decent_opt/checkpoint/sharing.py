@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.communication import Transport
-from decent_opt.gossip import average_
+from decent_opt.gossip.exact import average_
 from decent_opt.rounds.checksums import checksums
 
 _BATCH = 64 * 2**20  # bytes that are averaged at once

@@ -4,9 +4,9 @@ from decent_opt.gossip.bucket_state import Mixable, restart
 from decent_opt.gossip.buckets import Bucket, make_buckets, not_finite
 from decent_opt.gossip.compressed import CompressedGossip
 from decent_opt.gossip.exact import average_, broadcast_
-from decent_opt.gossip.exchange import Mixing
 from decent_opt.gossip.overlapped import OverlappedGossip, apply_corrections
 from decent_opt.gossip.periodic import HostGossip, PeriodicGossip
+from decent_opt.gossip.stats import Mixing
 
 __all__ = [
     "Bucket",

@@ -27,12 +27,12 @@ from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.buckets import Bucket
 from decent_opt.gossip.compressed import CompressedGossip, Norms
 from decent_opt.gossip.drift import follow_
-from decent_opt.gossip.exchange import Mixing
 from decent_opt.gossip.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
 from decent_opt.gossip.message import address, flag_idle
 from decent_opt.gossip.momentum_pull import FirstMoments, pull_
 from decent_opt.gossip.owners import BucketOwners
 from decent_opt.gossip.passes import SignPasses
+from decent_opt.gossip.stats import Mixing
 from decent_opt.monitoring.ranges import phase
 from decent_opt.native.calls import Drift, Moments
 from decent_opt.topology import Peers
@@ -83,7 +83,7 @@ class CommonGossip(CompressedGossip):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self.peers = Peers(0.0, {}, ())  # there are no neighbours
-        self.owners = BucketOwners(self.transport, self._key)
+        self.owners = BucketOwners(self.transport, self._key, common_moment.encode_mean)
         self._thread = getattr(self.transport, "message_thread", None) or MessageThread()
         self._sent = list[tuple[BucketState, Tensor, HostCopy]]()  # (bucket, q_k, its copy for the host)
         self._means = list[Tensor]()

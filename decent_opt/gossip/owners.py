@@ -23,7 +23,6 @@ from torch import Tensor
 
 from decent_opt.communication import Pending, Traffic, Transport
 from decent_opt.compression import Compressor, Key, Sign
-from decent_opt.gossip import common_moment
 from decent_opt.gossip.bucket_state import BucketState
 from decent_opt.gossip.host_copy import copying
 from decent_opt.gossip.message import check, flag_idle, is_empty, is_idle, say_the_same, seal, stamp
@@ -52,7 +51,13 @@ class BucketOwners:
         idle: places of all buckets in which a worker had not stepped every parameter before the last round.
     """
 
-    def __init__(self, transport: Transport, key: Callable[[int, BucketState], Key]) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        key: Callable[[int, BucketState], Key],
+        encode_mean: Callable[[Sequence[Tensor], Tensor, int], None],
+    ) -> None:
+        self._encode_appended_mean = encode_mean
         self._transport, self._key, self.empty_from, self._equal = transport, key, list[int](), list[bool]()
         self.residuals, self.velocities = dict[int, Tensor](), dict[int, Tensor]()
         self.rate, self.gain, self.leads = 1.0, 1.0, False
@@ -145,7 +150,7 @@ class BucketOwners:
                 there = torch.empty_like(answer, device=device) if device.type != "cpu" else answer
                 self._encode_mean(state, finite, there)
                 if len(moments := state.appended(there)):
-                    common_moment.encode_mean(list(map(state.appended, finite.values())), moments, round)
+                    self._encode_appended_mean(list(map(state.appended, finite.values())), moments, round)
                 answer.copy_(there)
         stamp(answer, round, me)
         if any(map(is_idle, received.values())):

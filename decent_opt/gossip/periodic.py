@@ -20,7 +20,8 @@ from torch import Tensor
 
 from decent_opt.communication import Transport
 from decent_opt.gossip.buckets import Bucket, Turn
-from decent_opt.gossip.exchange import BucketExchange, Mixing
+from decent_opt.gossip.exchange import BucketExchange
+from decent_opt.gossip.stats import Mixing
 from decent_opt.topology import Peers, Topology
 
 

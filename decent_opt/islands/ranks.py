@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import nn
 
 from decent_opt.communication import DistributedTransport, Transport, agreement
-from decent_opt.gossip import broadcast_
+from decent_opt.gossip.exact import broadcast_
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.state import HasState, SmallState, share_of
 from decent_opt.islands.termination import TerminationSignal

@@ -28,8 +28,8 @@ from decent_opt.communication.host_transport import HostTransport
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import slow_exchange
 from decent_opt.config.values import share_of_pace
-from decent_opt.gossip import HostGossip
 from decent_opt.gossip.common import CommonGossip
+from decent_opt.gossip.periodic import HostGossip
 from decent_opt.rounds.claims import ask_everyone
 from decent_opt.rounds.common import CommonRunner
 from decent_opt.rounds.hyperparameters import ROUND, RULE, STEP, write

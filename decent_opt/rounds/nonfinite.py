@@ -10,7 +10,8 @@ from torch import Tensor
 
 from decent_opt.communication import Transport, in_world
 from decent_opt.errors import NotFinite
-from decent_opt.gossip import Mixing, not_finite
+from decent_opt.gossip.buckets import not_finite
+from decent_opt.gossip.stats import Mixing
 from decent_opt.rounds import outer
 from decent_opt.rounds.own_state import COPY, PULL, REMAINDER
 from decent_opt.rounds.replica import Replica

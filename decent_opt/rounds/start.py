@@ -26,8 +26,11 @@ from decent_opt.config.default_exchange import (
 )
 from decent_opt.config.values import periods_of
 from decent_opt.errors import ConfigError
-from decent_opt.gossip import CompressedGossip, HostGossip, OverlappedGossip, PeriodicGossip, broadcast_
 from decent_opt.gossip.common import CommonGossip
+from decent_opt.gossip.compressed import CompressedGossip
+from decent_opt.gossip.exact import broadcast_
+from decent_opt.gossip.overlapped import OverlappedGossip
+from decent_opt.gossip.periodic import HostGossip, PeriodicGossip
 from decent_opt.rounds import hyperparameters
 from decent_opt.rounds.claims import claims_of, digest_of
 from decent_opt.rounds.common_moment import can_have_common_moments

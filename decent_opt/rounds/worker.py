@@ -19,7 +19,7 @@ from torch import Tensor
 from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, PeerLost
-from decent_opt.gossip import broadcast_
+from decent_opt.gossip.exact import broadcast_
 from decent_opt.monitoring import Monitor
 from decent_opt.rounds import hyperparameters, outer
 from decent_opt.rounds.auto_period import AutoPeriod

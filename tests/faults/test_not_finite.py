@@ -13,7 +13,9 @@ from torch import Tensor, nn
 
 from decent_opt import Decentralized, LocalAdamW, NotFinite
 from decent_opt.communication import connect
-from decent_opt.gossip import OverlappedGossip, PeriodicGossip, average_
+from decent_opt.gossip.exact import average_
+from decent_opt.gossip.overlapped import OverlappedGossip
+from decent_opt.gossip.periodic import PeriodicGossip
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
 from decent_opt.topology import make_topology
 from tests.combinations import each_once

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from decent_opt.communication import connect
-from decent_opt.gossip import PeriodicGossip
+from decent_opt.gossip.periodic import PeriodicGossip
 from decent_opt.testing import RankPool
 from decent_opt.topology import make_topology
 from tests.combinations import quick

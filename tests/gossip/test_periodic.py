@@ -8,8 +8,9 @@ import torch
 from torch import Tensor
 
 from decent_opt.communication import connect
-from decent_opt.gossip import PeriodicGossip, average_, broadcast_
+from decent_opt.gossip.exact import average_, broadcast_
 from decent_opt.gossip.message import HEADER_BYTES
+from decent_opt.gossip.periodic import PeriodicGossip
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
 from tests.combinations import quick

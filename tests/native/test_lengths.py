@@ -7,8 +7,7 @@ import torch
 
 from decent_opt import ConfigError, DecentError
 from decent_opt.compression import make_compressor
-from decent_opt.gossip import Mixable
-from decent_opt.gossip.bucket_state import cut
+from decent_opt.gossip.bucket_state import Mixable, cut
 from decent_opt.native import calls
 
 x, short = torch.ones(100), torch.ones(60)

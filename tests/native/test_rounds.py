@@ -13,8 +13,11 @@ from torch import Tensor
 
 from decent_opt.communication import connect
 from decent_opt.compression import make_compressor
-from decent_opt.gossip import CompressedGossip, Mixable, OverlappedGossip, PeriodicGossip
+from decent_opt.gossip.bucket_state import Mixable
+from decent_opt.gossip.compressed import CompressedGossip
 from decent_opt.gossip.message import payload
+from decent_opt.gossip.overlapped import OverlappedGossip
+from decent_opt.gossip.periodic import PeriodicGossip
 from decent_opt.native import calls
 from decent_opt.native.calls import available
 from decent_opt.optim import Decentralized
