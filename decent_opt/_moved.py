@@ -40,16 +40,24 @@ MODULES: dict[str, str] = {
     "config_cli": "cli.config",
     "config_sources": "config",
     "doctor": "cli.doctor",
-    "gossip.finite": "gossip.buckets",
-    "gossip.gpu_passes": "gossip.passes",
+    "gossip.bucket_state": "buckets.compressed",
+    "gossip.buckets": "buckets.bucket",
+    "gossip.exact": "buckets.collectives",
+    "gossip.finite": "buckets.bucket",
+    "gossip.gpu_passes": "buckets.fused_ops",
+    "gossip.host_copy": "buckets.host_copy",
     "gossip.hosts": "gossip.periodic",
-    "gossip.notice": "gossip.message",
-    "gossip.parts": "gossip.bucket_state",
+    "gossip.mail": "buckets.send_recv",
+    "gossip.message": "buckets.message",
+    "gossip.notice": "buckets.message",
+    "gossip.owners": "buckets.compressed_allreduce",
+    "gossip.parts": "buckets.compressed",
+    "gossip.passes": "buckets.fused_ops",
     "gossip.retired": "_moved",
-    "gossip.signs": "gossip.passes",
+    "gossip.signs": "buckets.fused_ops",
     "gossip.squares": "gossip.common_moment",
-    "gossip.turns": "gossip.buckets",
-    "gossip.zeros": "gossip.passes",
+    "gossip.turns": "buckets.bucket",
+    "gossip.zeros": "buckets.fused_ops",
     "integrations.accelerate_fsdp": "integrations.inside.hugging_face.accelerate_fsdp",
     "integrations.block_routes": "integrations.inside.ddp.block_routes",
     "integrations.bucket_layout": "integrations.inside.ddp.bucket_layout",
@@ -110,6 +118,7 @@ MODULES: dict[str, str] = {
     "rounds.small_copy": "rounds.positions",
     "rounds.state_probe": "rounds.local_step",
     "rounds.uneven": "rounds.survival",
+    "rounds.untraced": "_compile",
     "topology.drawing": "cli.drawing",
     "topology.report": "cli.topology_report",
 }
@@ -118,13 +127,13 @@ PACKAGES: set[str] = set()
 
 # Current module, or one of PACKAGES -> {old name: "name" in the same module, or "other.module:name"}.
 NAMES: dict[str, dict[str, str]] = {
+    "buckets.bucket": {"blank_": "_moved:blank_"},
     "cli.plan": {"answer": "cli.plan_shown:answer"},
     "config.default_exchange": {"EXCHANGE_OPTIONS": "config.kinds:EXCHANGE_OPTIONS"},
-    "gossip.buckets": {"blank_": "_moved:blank_"},
     "gossip.compressed": {
         "Part": "BucketState",
-        "memory_row": "gossip.bucket_state:memory_row",
-        "restart": "gossip.bucket_state:restart",
+        "memory_row": "buckets.compressed:memory_row",
+        "restart": "buckets.compressed:restart",
     },
     "integrations.fsdp": {"Shard": "integrations.inside.fsdp.shards:Shard"},
     "integrations.inside.hugging_face.accelerate_fsdp": {
@@ -261,7 +270,7 @@ class Watched:
 
     def put(self, numbers: Tensor) -> None:
         """Start the copy to the host."""
-        self._copy = import_module(_PREFIX + "gossip.host_copy").HostCopy(numbers)
+        self._copy = import_module(_PREFIX + "buckets.host_copy").HostCopy(numbers)
 
     def take(self) -> list[float] | None:
         """Return the numbers, or None if `put` was never called."""

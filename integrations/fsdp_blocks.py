@@ -20,10 +20,10 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 
+from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import agreement, connect, ring_all_reduce_bytes
 from decent_opt.config import shown
 from decent_opt.errors import ConfigError
-from decent_opt.gossip.exact import broadcast_
 from decent_opt.integrations.fsdp import ShardedModel, free_gathered, shard_groups
 from decent_opt.integrations.inside.ddp.block_routes import use_stream
 from decent_opt.monitoring import Monitor, RoundRecord

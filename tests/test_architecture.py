@@ -15,11 +15,12 @@ ROOT = "the package itself"  # `import decent_opt`: its public names, for those 
 
 # Low to high. Folders of the same layer do not import each other.
 LAYERS: list[set[str]] = [
-    {"_version", "_extras", "_moved", "errors"},
+    {"_version", "_compile", "_extras", "_moved", "errors"},
     {"config", "monitoring", "native"},
     {"topology", "compression", "communication"},
-    {"theory", "gossip", "sparsification"},
-    {"rounds"},
+    {"theory", "buckets"},
+    {"gossip", "state"},
+    {"rounds", "sparsification"},
     {"optim", "simulation"},
     {"checkpoint", "testing", "islands"},
     {"integrations"},

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from benchmarks.simulator.local import B1, B2, Workers
 from benchmarks.simulator.task import HIDDEN, SIZES
+from decent_opt.buckets.compressed_allreduce import LEADING_GAIN
 from decent_opt.compression import ArgMax, Key, Layout, make_compressor
 from decent_opt.config.default_exchange import (
     DEFAULT_EXCHANGE,
@@ -26,7 +27,6 @@ from decent_opt.config.default_exchange import (
 from decent_opt.gossip import drift
 from decent_opt.gossip.common_moment import span
 from decent_opt.gossip.momentum_pull import BOUND, FEW_WORKERS, ahead, leads, longest, most_gain
-from decent_opt.gossip.owners import LEADING_GAIN
 from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
 from decent_opt.rounds.common import MOMENTUM_RAMP
 from decent_opt.rounds.first_moment import MOST

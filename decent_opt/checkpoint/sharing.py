@@ -15,8 +15,8 @@ from typing import NamedTuple, cast
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.collectives import average_
 from decent_opt.communication import Transport
-from decent_opt.gossip.exact import average_
 from decent_opt.rounds.checksums import checksums
 
 _BATCH = 64 * 2**20  # bytes that are averaged at once

@@ -20,19 +20,19 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import Bucket
+from decent_opt.buckets.compressed import BucketState
+from decent_opt.buckets.compressed_allreduce import BucketOwners
+from decent_opt.buckets.fused_ops import SignPasses
+from decent_opt.buckets.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
+from decent_opt.buckets.message import address, flag_idle
+from decent_opt.buckets.stats import Mixing
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import Sign
 from decent_opt.gossip import common_moment
-from decent_opt.gossip.bucket_state import BucketState
-from decent_opt.gossip.buckets import Bucket
 from decent_opt.gossip.compressed import CompressedGossip, Norms
 from decent_opt.gossip.drift import follow_
-from decent_opt.gossip.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
-from decent_opt.gossip.message import address, flag_idle
 from decent_opt.gossip.momentum_pull import FirstMoments, pull_
-from decent_opt.gossip.owners import BucketOwners
-from decent_opt.gossip.passes import SignPasses
-from decent_opt.gossip.stats import Mixing
 from decent_opt.monitoring.ranges import phase
 from decent_opt.native.calls import Drift, Moments
 from decent_opt.topology import Peers

@@ -24,15 +24,15 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import ALL, Turn
+from decent_opt.buckets.compressed import BucketState, Mixable, Scratch, cut
+from decent_opt.buckets.fused_ops import SignPasses, mix_but_zeros_
+from decent_opt.buckets.host_copy import HostCopy
+from decent_opt.buckets.message import HEADER_BYTES, flag_empty, is_empty, say_the_same, seal, stamp
+from decent_opt.buckets.send_recv import Mail
+from decent_opt.buckets.stats import Mixing
 from decent_opt.communication import Transport
 from decent_opt.compression import PHILOX, Key, Sign
-from decent_opt.gossip.bucket_state import BucketState, Mixable, Scratch, cut
-from decent_opt.gossip.buckets import ALL, Turn
-from decent_opt.gossip.host_copy import HostCopy
-from decent_opt.gossip.mail import Mail
-from decent_opt.gossip.message import HEADER_BYTES, flag_empty, is_empty, say_the_same, seal, stamp
-from decent_opt.gossip.passes import SignPasses, mix_but_zeros_
-from decent_opt.gossip.stats import Mixing
 from decent_opt.monitoring.ranges import phase
 from decent_opt.topology import Peers, Topology
 

@@ -16,10 +16,8 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from decent_opt.communication import Transport
-from decent_opt.gossip.buckets import Bucket, not_finite
-from decent_opt.gossip.mail import Mail
-from decent_opt.gossip.message import (
+from decent_opt.buckets.bucket import Bucket, not_finite
+from decent_opt.buckets.message import (
     HEADER_BYTES,
     flag_empty,
     flagged_empty,
@@ -29,7 +27,9 @@ from decent_opt.gossip.message import (
     seal,
     stamp,
 )
-from decent_opt.gossip.stats import Mixing
+from decent_opt.buckets.send_recv import Mail
+from decent_opt.buckets.stats import Mixing
+from decent_opt.communication import Transport
 from decent_opt.monitoring.ranges import phase
 from decent_opt.native import calls as native
 from decent_opt.topology import Peers

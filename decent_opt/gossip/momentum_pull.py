@@ -30,9 +30,9 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from decent_opt.gossip.bucket_state import BucketState
-from decent_opt.gossip.buckets import Bucket
-from decent_opt.gossip.passes import add_but_to_zeros_
+from decent_opt.buckets.bucket import Bucket
+from decent_opt.buckets.compressed import BucketState
+from decent_opt.buckets.fused_ops import add_but_to_zeros_
 from decent_opt.native import calls as native
 from decent_opt.native import gpu, gpu_moments
 from decent_opt.native.calls import Moments

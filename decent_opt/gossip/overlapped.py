@@ -15,11 +15,11 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import Bucket, Turn, flatten, make_buckets
+from decent_opt.buckets.stats import Mixing
 from decent_opt.communication import Transport
-from decent_opt.gossip.buckets import Bucket, Turn, flatten, make_buckets
 from decent_opt.gossip.exchange import BucketExchange
 from decent_opt.gossip.periodic import message_dtype_of
-from decent_opt.gossip.stats import Mixing
 from decent_opt.topology import Peers, Topology
 
 

@@ -17,8 +17,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import DistributedTransport, Transport, agreement
-from decent_opt.gossip.exact import broadcast_
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.state import HasState, SmallState, share_of
 from decent_opt.islands.termination import TerminationSignal

@@ -9,11 +9,11 @@ from typing import Any, cast
 
 from torch import Tensor
 
+from decent_opt.buckets.message import all_compare
 from decent_opt.communication import Transport, agreement
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.gossip.message import all_compare
 from decent_opt.rounds.hyperparameters import HYPERPARAMETERS
 from decent_opt.rounds.replica import describe
 from decent_opt.topology import Peers, Topology

@@ -29,14 +29,14 @@ import torch
 from torch import Tensor
 from torch.nn import utils
 
-from decent_opt.gossip.buckets import flatten
+from decent_opt._compile import untraced
+from decent_opt.buckets.bucket import flatten
 from decent_opt.gossip.momentum_pull import FEW_WORKERS
 from decent_opt.rounds.drift import groups_with_momentum
 from decent_opt.rounds.first_moment import is_like, pulled_groups
 from decent_opt.rounds.hyperparameters import STEP
 from decent_opt.rounds.own_state import NORM
 from decent_opt.rounds.products import products
-from decent_opt.rounds.untraced import untraced
 from decent_opt.rounds.worker import Rounds
 
 FIRST_STEPS = 32

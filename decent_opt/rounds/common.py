@@ -9,14 +9,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import Turn
+from decent_opt.buckets.compressed import BucketState, cut_alike
+from decent_opt.buckets.fused_ops import EARLY_ROUNDS
 from decent_opt.communication import Transport
 from decent_opt.compression import Sign
 from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.gossip import common_moment, drift, momentum_pull
-from decent_opt.gossip.bucket_state import BucketState, cut_alike
-from decent_opt.gossip.buckets import Turn
 from decent_opt.gossip.common import CommonGossip
-from decent_opt.gossip.passes import EARLY_ROUNDS
 from decent_opt.monitoring import Monitor
 from decent_opt.rounds import mean_square, products
 from decent_opt.rounds.checksums import Checksums

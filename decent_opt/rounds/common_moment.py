@@ -13,11 +13,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from decent_opt._compile import untraced
+from decent_opt.buckets.bucket import piece_of
+from decent_opt.buckets.compressed import BucketState
+from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Transport
 from decent_opt.gossip import common_moment
-from decent_opt.gossip.bucket_state import BucketState
-from decent_opt.gossip.buckets import piece_of
-from decent_opt.gossip.host_copy import HostCopy
 from decent_opt.rounds import mean_square
 from decent_opt.rounds.first_gradients import are_noise
 from decent_opt.rounds.gradient_watch import GradientWatch
@@ -25,7 +26,6 @@ from decent_opt.rounds.hyperparameters import FIRST_LR, OWN_MOMENT, STEP, period
 from decent_opt.rounds.moments import GroupMoments, moments_of
 from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.second_moment import stepping_optimizer
-from decent_opt.rounds.untraced import untraced
 
 
 class ParameterSlice(NamedTuple):

@@ -13,12 +13,12 @@ from collections import deque
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import flatten, not_finite
+from decent_opt.buckets.compressed import BucketState, restart
+from decent_opt.buckets.host_copy import HostCopy
+from decent_opt.buckets.stats import Mixing
 from decent_opt.communication import Transport, in_world
-from decent_opt.gossip.bucket_state import BucketState, restart
-from decent_opt.gossip.buckets import flatten, not_finite
 from decent_opt.gossip.compressed import CompressedGossip
-from decent_opt.gossip.host_copy import HostCopy
-from decent_opt.gossip.stats import Mixing
 from decent_opt.monitoring import Monitor
 from decent_opt.rounds.checksums import Checksums
 from decent_opt.rounds.claims import ask_everyone

@@ -9,12 +9,12 @@ from fnmatch import fnmatchcase
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import Turn
+from decent_opt.buckets.compressed import BucketState, Mixable, cut
 from decent_opt.compression import Compressor, Identity, Layout, make_compressor
 from decent_opt.compression.base import PHILOX, Key
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.gossip.bucket_state import BucketState, Mixable, cut
-from decent_opt.gossip.buckets import Turn
 from decent_opt.rounds.own_state import COPY, PULL, REMAINDER
 from decent_opt.rounds.replica import Replica
 from decent_opt.theory import choco_gamma, stale_gamma

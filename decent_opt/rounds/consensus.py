@@ -8,9 +8,9 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import make_buckets
+from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
-from decent_opt.gossip.buckets import make_buckets
-from decent_opt.gossip.exact import average_, broadcast_
 from decent_opt.rounds import outer
 from decent_opt.rounds.hyperparameters import ROUND
 from decent_opt.rounds.layout import Transports

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt.gossip.bucket_state import BucketState
-from decent_opt.gossip.buckets import piece_of
+from decent_opt.buckets.bucket import piece_of
+from decent_opt.buckets.compressed import BucketState
 from decent_opt.gossip.drift import AHEAD
 from decent_opt.native.calls import Drift
 from decent_opt.rounds.common_moment import can_have_common_moments

@@ -13,8 +13,8 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import flatten
 from decent_opt.communication import Transport
-from decent_opt.gossip.buckets import flatten
 
 SAMPLE = 1024  # elements
 NOISE = 0.1

@@ -12,9 +12,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import piece_of
+from decent_opt.buckets.compressed import BucketState
 from decent_opt.compression import Sign
-from decent_opt.gossip.bucket_state import BucketState
-from decent_opt.gossip.buckets import piece_of
 from decent_opt.gossip.momentum_pull import BOUND, ahead, longest
 from decent_opt.native.calls import Moments
 from decent_opt.rounds.common_moment import (

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt.gossip.host_copy import HostCopy
+from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.rounds.moments import sample_of
 
 

@@ -8,10 +8,10 @@ from typing import Protocol, runtime_checkable
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.collectives import average_
 from decent_opt.communication import Transport, in_world
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.gossip.exact import average_
 
 logger = logging.getLogger(__name__)
 

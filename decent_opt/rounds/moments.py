@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
-from decent_opt.gossip.host_copy import HostCopy
+from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.rounds.left_alone import is_left_alone
 from decent_opt.rounds.replica import OWN_PREFIX
 

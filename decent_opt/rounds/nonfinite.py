@@ -8,14 +8,14 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
+from decent_opt._compile import untraced
+from decent_opt.buckets.bucket import not_finite
+from decent_opt.buckets.stats import Mixing
 from decent_opt.communication import Transport, in_world
 from decent_opt.errors import NotFinite
-from decent_opt.gossip.buckets import not_finite
-from decent_opt.gossip.stats import Mixing
 from decent_opt.rounds import outer
 from decent_opt.rounds.own_state import COPY, PULL, REMAINDER
 from decent_opt.rounds.replica import Replica
-from decent_opt.rounds.untraced import untraced
 
 logger = logging.getLogger(__name__)
 

@@ -32,7 +32,7 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from decent_opt.gossip.buckets import flatten
+from decent_opt.buckets.bucket import flatten
 from decent_opt.rounds import outer
 from decent_opt.rounds.hyperparameters import without_ours
 from decent_opt.rounds.replica import OWN_PREFIX

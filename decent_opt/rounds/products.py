@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-from decent_opt.gossip.buckets import flatten
+from decent_opt.buckets.bucket import flatten
 from decent_opt.native import gpu, gpu_moments
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import Tensor
 
+from decent_opt.buckets.stats import Mixing
 from decent_opt.communication import ring_all_reduce_bytes
-from decent_opt.gossip.stats import Mixing
 from decent_opt.monitoring import RoundRecord
 from decent_opt.rounds.hyperparameters import GAMMA, STEP
 

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from decent_opt.buckets.bucket import check_mixable
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
-from decent_opt.gossip.buckets import check_mixable
 from decent_opt.rounds.hyperparameters import KEEPERS
 from decent_opt.rounds.left_alone import is_left_alone, left_alone
 from decent_opt.rounds.mixers import Mixer

@@ -17,14 +17,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import Turn
+from decent_opt.buckets.collectives import average_
+from decent_opt.buckets.host_copy import HostCopy
+from decent_opt.buckets.stats import Mixing
 from decent_opt.communication import Transport, in_world
-from decent_opt.gossip.buckets import Turn
 from decent_opt.gossip.compressed import CompressedGossip
-from decent_opt.gossip.exact import average_
-from decent_opt.gossip.host_copy import HostCopy
 from decent_opt.gossip.overlapped import OverlappedGossip, apply_corrections
 from decent_opt.gossip.periodic import PeriodicGossip
-from decent_opt.gossip.stats import Mixing
 from decent_opt.monitoring import Monitor
 from decent_opt.rounds import hyperparameters, outer
 from decent_opt.rounds.checksums import Checksums

@@ -19,9 +19,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt._compile import untraced
 from decent_opt.rounds.gradients import LearnsFromAverages
 from decent_opt.rounds.moments import SteppedParameters, has_betas, moments_of
-from decent_opt.rounds.untraced import untraced
 
 
 def is_adam(optimizer: Any) -> bool:

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import Transport
-from decent_opt.gossip.exact import broadcast_
 from decent_opt.rounds.hyperparameters import KEEPERS, SHARD
 from decent_opt.rounds.layout import name_of_part
 from decent_opt.rounds.own_state import OF_BUCKETS

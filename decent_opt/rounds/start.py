@@ -12,6 +12,7 @@ from typing import TypeAlias, cast
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import Transport, agreement
 from decent_opt.communication.host_transport import HostTransport
 from decent_opt.compression import Compressor
@@ -28,7 +29,6 @@ from decent_opt.config.values import periods_of
 from decent_opt.errors import ConfigError
 from decent_opt.gossip.common import CommonGossip
 from decent_opt.gossip.compressed import CompressedGossip
-from decent_opt.gossip.exact import broadcast_
 from decent_opt.gossip.overlapped import OverlappedGossip
 from decent_opt.gossip.periodic import HostGossip, PeriodicGossip
 from decent_opt.rounds import hyperparameters

@@ -16,11 +16,11 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from decent_opt.buckets.bucket import MIXABLE
+from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
 from decent_opt.config import BufferRule, shown
 from decent_opt.errors import ConfigError
-from decent_opt.gossip.buckets import MIXABLE
-from decent_opt.gossip.exact import average_, broadcast_
 from decent_opt.rounds.buffer_rules import asked_rule, check_patterns, persistent_buffers, rule_by_values
 from decent_opt.rounds.checksums import Checksums, MemoryRanges, checksums
 from decent_opt.rounds.claims import ask_everyone

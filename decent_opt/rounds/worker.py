@@ -16,10 +16,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt._compile import untraced
+from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, PeerLost
-from decent_opt.gossip.exact import broadcast_
 from decent_opt.monitoring import Monitor
 from decent_opt.rounds import hyperparameters, outer
 from decent_opt.rounds.auto_period import AutoPeriod
@@ -43,7 +44,6 @@ from decent_opt.rounds.start import (
 )
 from decent_opt.rounds.survival import ElasticGroup, Survival, UnevenData
 from decent_opt.rounds.unstepped import UnsteppedTensors
-from decent_opt.rounds.untraced import untraced
 
 logger = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import Bucket, make_buckets
 from decent_opt.communication import Transport
-from decent_opt.gossip.buckets import Bucket, make_buckets
 
 PIECE = 2**22  # bytes; so few that a weight is seldom 0 by chance, on one worker
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from decent_opt import ConfigError, Decentralized
-from decent_opt.gossip.message import HEADER_BYTES
+from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.testing import RankPool, run_ranks
 
 NORMAL: dict[str, Any] = {"period": 4, "topology": "ring"}

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from decent_opt import Decentralized
+from decent_opt.buckets.compressed import Mixable
 from decent_opt.communication import Traffic
 from decent_opt.compression import Layout, make_compressor
-from decent_opt.gossip.bucket_state import Mixable
 from decent_opt.gossip.compressed import CompressedGossip
 from decent_opt.testing import RankPool
 from decent_opt.topology import make_topology

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.collectives import average_, broadcast_
+from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.communication import connect
-from decent_opt.gossip.exact import average_, broadcast_
-from decent_opt.gossip.message import HEADER_BYTES
 from decent_opt.gossip.periodic import PeriodicGossip
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology

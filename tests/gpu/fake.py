@@ -31,8 +31,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_map
 
 from decent_opt import native
-from decent_opt.gossip.host_copy import copies
-from decent_opt.gossip.owners import BucketOwners
+from decent_opt.buckets.compressed_allreduce import BucketOwners
+from decent_opt.buckets.host_copy import copies
 from decent_opt.native import gpu
 from decent_opt.rounds import first_moment
 

@@ -16,11 +16,11 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, LocalAdamW
+from decent_opt.buckets.bucket import not_finite
 from decent_opt.communication.loopback import LoopbackTransport, Turns
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import names
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
-from decent_opt.gossip.buckets import not_finite
 from decent_opt.rounds import unstepped
 from decent_opt.testing import run_ranks, seeded
 from tests.combinations import quick

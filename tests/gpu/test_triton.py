@@ -14,10 +14,10 @@ import pytest
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.fused_ops import GpuPasses
+from decent_opt.buckets.message import HEADER_BYTES, is_empty, payload, stamp
 from decent_opt.compression import PHILOX, Int2, Int4, Int8, Key, Layout, Sign, chunks, fused, philox, row_of
 from decent_opt.compression.fused import Kernels
-from decent_opt.gossip.message import HEADER_BYTES, is_empty, payload, stamp
-from decent_opt.gossip.passes import GpuPasses
 from decent_opt.native import gpu
 from decent_opt.testing import run_ranks
 from tests.combinations import quick

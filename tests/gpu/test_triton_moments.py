@@ -9,9 +9,9 @@ from unittest import mock
 import pytest
 import torch
 
+from decent_opt.buckets.bucket import Bucket
 from decent_opt.compression import Sign
 from decent_opt.gossip import drift, momentum_pull
-from decent_opt.gossip.buckets import Bucket
 from decent_opt.native import calls, gpu, gpu_moments
 from decent_opt.native.calls import Drift, Moments
 from decent_opt.rounds import clipping, mean_square, products

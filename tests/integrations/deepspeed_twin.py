@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.func import functional_call
 
+from decent_opt.buckets.fused_ops import FEW
 from decent_opt.compression import Key, Layout, make_compressor, row_of
-from decent_opt.gossip.passes import FEW
 from decent_opt.simulation import SGDM, CompressedTwin, PeriodicTwin
 from decent_opt.topology import make_topology
 from tests.integrations.small_deepspeed import MOMENTUM, PERIOD, Cell, loss, net, sgd

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import ConfigError
-from decent_opt.gossip.message import HEADER_BYTES
+from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.simulation import SGDM, PeriodicTwin
 from decent_opt.testing import RankPool, run_ranks, seeded

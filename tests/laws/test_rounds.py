@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from decent_opt import PDSGDM
-from decent_opt.gossip.message import HEADER_BYTES
+from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.simulation import SGDM, PeriodicTwin
 from decent_opt.testing import run_ranks
 from decent_opt.topology import NAMES, make_topology

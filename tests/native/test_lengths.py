@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from decent_opt import ConfigError, DecentError
+from decent_opt.buckets.compressed import Mixable, cut
 from decent_opt.compression import make_compressor
-from decent_opt.gossip.bucket_state import Mixable, cut
 from decent_opt.native import calls
 
 x, short = torch.ones(100), torch.ones(60)

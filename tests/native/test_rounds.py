@@ -11,11 +11,11 @@ import pytest
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.compressed import Mixable
+from decent_opt.buckets.message import payload
 from decent_opt.communication import connect
 from decent_opt.compression import make_compressor
-from decent_opt.gossip.bucket_state import Mixable
 from decent_opt.gossip.compressed import CompressedGossip
-from decent_opt.gossip.message import payload
 from decent_opt.gossip.overlapped import OverlappedGossip
 from decent_opt.gossip.periodic import PeriodicGossip
 from decent_opt.native import calls

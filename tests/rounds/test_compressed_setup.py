@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from decent_opt.buckets import bucket
+from decent_opt.buckets.bucket import Turn
 from decent_opt.compression import make_compressor
-from decent_opt.gossip import buckets
-from decent_opt.gossip.buckets import Turn
 from decent_opt.rounds.compressed_setup import ModelBuckets
 from decent_opt.rounds.own_state import PULL, OwnState
 from decent_opt.rounds.replica import Replica
@@ -58,8 +58,8 @@ def addresses(tensors: list[Tensor]) -> set[int]:
 
 def test_many_parts_cut_the_model_once() -> None:
     x, parts = torch.arange(3000.0), 100
-    buckets._spans.cache_clear()
-    with mock.patch.object(buckets, "Bucket", wraps=buckets.Bucket) as made:
+    bucket._spans.cache_clear()
+    with mock.patch.object(bucket, "Bucket", wraps=bucket.Bucket) as made:
         found = [bucket for part in range(parts) for bucket in Turn(0, part, parts).buckets([x], 10**6)]
     assert torch.equal(torch.cat([piece for bucket in found for piece in bucket.pieces]), x)
-    assert (made.call_count, buckets._spans.cache_info().misses) == (parts, 1)
+    assert (made.call_count, bucket._spans.cache_info().misses) == (parts, 1)

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
+from decent_opt.buckets.fused_ops import SignPasses
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.gossip.common import CommonGossip
-from decent_opt.gossip.passes import SignPasses
 from decent_opt.native.calls import available
 from decent_opt.testing import RankPool, seeded
 

@@ -18,9 +18,9 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
+from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
-from decent_opt.gossip.exact import average_, broadcast_
 from decent_opt.integrations.inside.deepspeed.carrier import Carrier
 from decent_opt.integrations.inside.deepspeed.masters import Masters
 from decent_opt.integrations.inside.deepspeed.private import before_update, scale_first, silence, unsilence

@@ -9,10 +9,10 @@ from typing import cast
 import torch
 from torch import Tensor, nn
 
+from decent_opt.buckets.bucket import MIXABLE
+from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.given import to_all
 from decent_opt.communication import Transport
-from decent_opt.gossip.buckets import MIXABLE
-from decent_opt.gossip.exact import average_
 from decent_opt.integrations.inside.hugging_face.shown import fingerprints, values_of
 from decent_opt.rounds.worker import Rounds
 

@@ -18,9 +18,9 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import checkpoint
+from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.parts import save_together
 from decent_opt.errors import ConfigError
-from decent_opt.gossip.exact import average_
 from decent_opt.integrations.inside.hugging_face.round_metrics import RoundMetrics
 from decent_opt.optim import Decentralized
 from decent_opt.rounds.hyperparameters import ask_again

@@ -6,9 +6,9 @@ from typing import Any
 
 import torch
 
+from decent_opt._compile import untraced
 from decent_opt.monitoring import RoundRecord
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.untraced import untraced
 
 
 class RoundMetrics:

@@ -11,8 +11,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from decent_opt import DecentError, Decentralized, PeerLost
+from decent_opt.buckets import send_recv
 from decent_opt.communication import distributed
-from decent_opt.gossip import mail
 from decent_opt.rounds.replica import Replica
 from decent_opt.testing import RankPool, run_ranks, seeded
 
@@ -24,7 +24,7 @@ def train(rank: int, options: dict[str, Any], elsewhere: bool, members: list[int
     group = dist.new_group(members) if len(members) < dist.get_world_size() else None
     if rank not in members:
         return None
-    with mock.patch.object(mail, "is_on_accelerator", return_value=elsewhere):
+    with mock.patch.object(send_recv, "is_on_accelerator", return_value=elsewhere):
         with seeded(0):
             model = nn.Sequential(nn.Linear(20, 30), nn.Tanh(), nn.Linear(30, 1))
         data = torch.Generator().manual_seed(rank)
@@ -50,7 +50,7 @@ def test_any_way_gives_the_same_bits(ranks: RankPool, options: dict[str, Any], m
 
 def out_of_step(rank: int) -> str:
     x = nn.Parameter(torch.zeros(5))
-    with mock.patch.object(mail, "is_on_accelerator", return_value=True):
+    with mock.patch.object(send_recv, "is_on_accelerator", return_value=True):
         optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), period=1, timeout=5)
         try:
             for step in range(6):

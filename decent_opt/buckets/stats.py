@@ -8,9 +8,9 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import Bucket, indices
+from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Traffic
-from decent_opt.gossip.buckets import Bucket, indices
-from decent_opt.gossip.host_copy import HostCopy
 from decent_opt.topology import Peers
 
 _Number = TypeVar("_Number", int, float)

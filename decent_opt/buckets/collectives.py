@@ -8,9 +8,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import MIXABLE, Bucket, indices, make_buckets, not_finite
+from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Transport
-from decent_opt.gossip.buckets import MIXABLE, Bucket, indices, make_buckets, not_finite
-from decent_opt.gossip.host_copy import HostCopy
 
 
 class Averaged(NamedTuple):

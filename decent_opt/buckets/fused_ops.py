@@ -27,11 +27,11 @@ from itertools import compress
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import Bucket
+from decent_opt.buckets.message import HEADER_BYTES, flag_empty, payload
 from decent_opt.compression import Compressor, Key, Layout, Sign
 from decent_opt.compression.chunks import count, table
 from decent_opt.compression.fused import Fused, Kernels
-from decent_opt.gossip.buckets import Bucket
-from decent_opt.gossip.message import HEADER_BYTES, flag_empty, payload
 from decent_opt.native import calls as native
 
 FEW = 2.0  # of two workers to eight, whose steps varied by a factor of 4, none was ever off by more than 1.5

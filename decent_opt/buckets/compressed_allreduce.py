@@ -21,12 +21,12 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.compressed import BucketState
+from decent_opt.buckets.fused_ops import SignPasses
+from decent_opt.buckets.host_copy import copying
+from decent_opt.buckets.message import check, flag_idle, is_empty, is_idle, say_the_same, seal, stamp
 from decent_opt.communication import Pending, Traffic, Transport
 from decent_opt.compression import Compressor, Key, Sign
-from decent_opt.gossip.bucket_state import BucketState
-from decent_opt.gossip.host_copy import copying
-from decent_opt.gossip.message import check, flag_idle, is_empty, is_idle, say_the_same, seal, stamp
-from decent_opt.gossip.passes import SignPasses
 from decent_opt.native import calls as native
 
 LEADING_GAIN = 0.8

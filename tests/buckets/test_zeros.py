@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from decent_opt import Decentralized
-from decent_opt.gossip import passes
-from decent_opt.gossip.passes import FEW, moves_
+from decent_opt.buckets import fused_ops
+from decent_opt.buckets.fused_ops import FEW, moves_
 from decent_opt.native import calls
 from decent_opt.testing import run_ranks
 from tests.native.in_torch import in_torch
@@ -95,7 +95,7 @@ def from_zero(rank: int, sparse: bool) -> tuple[Tensor, Tensor]:
 @pytest.mark.parametrize("sparse", [False, True])
 def test_what_begins_at_zero_is_trained_as_without(sparse: bool) -> None:
     found = run_ranks(from_zero, N, "loopback", (sparse,))
-    with patch.object(passes, "FEW", -1.0):  # everything moves
+    with patch.object(fused_ops, "FEW", -1.0):  # everything moves
         free = run_ranks(from_zero, N, "loopback", (sparse,))
     for (x, mean), (x_free, mean_free) in zip(found, free, strict=True):
         if not sparse:  # nothing is 0 after the first step

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import ALL, Bucket, Turn, flatten
+from decent_opt.buckets.fused_ops import GpuPasses, SignPasses
+from decent_opt.buckets.message import payload
 from decent_opt.compression import Compressor, Layout, row_of
 from decent_opt.errors import ConfigError
-from decent_opt.gossip.buckets import ALL, Bucket, Turn, flatten
-from decent_opt.gossip.message import payload
-from decent_opt.gossip.passes import GpuPasses, SignPasses
 
 
 @dataclass(frozen=True)
