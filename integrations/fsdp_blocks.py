@@ -27,8 +27,8 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations.fsdp import ShardedModel, free_gathered, shard_groups
 from decent_opt.integrations.inside.ddp.block_routes import use_stream
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.rounds.left_alone import is_left_alone
 from decent_opt.sparsification import Aggregation, BlockMean, EstimatorName, Masks
+from decent_opt.state.ddp_ignored import is_left_alone
 
 __all__ = ["ShardedBlocks"]
 

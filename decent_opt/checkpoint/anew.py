@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from decent_opt.rounds.own_state import COPY, CORRECTION, DRIFT, NORM, OF_BUCKETS, PULL, REMAINDER, RETIRED
+from decent_opt.state.optimizer_state import COPY, CORRECTION, DRIFT, NORM, OF_BUCKETS, PULL, REMAINDER, RETIRED
 
 OF_ONE_RUN = RETIRED | OF_BUCKETS | {COPY, PULL, DRIFT, CORRECTION, NORM}
 """Entries that only fit the others' of the same run."""

@@ -22,7 +22,7 @@ from decent_opt.checkpoint.sharing import Held, Kind, averages, deal_out, kinds,
 from decent_opt.communication import Transport, agreement, connect, place, time_limit
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.left_alone import is_left_alone
+from decent_opt.state.ddp_ignored import is_left_alone
 
 
 class HasState(Protocol):

@@ -21,8 +21,8 @@ from decent_opt.checkpoint.source import Source, first_there, goes_on, saved_rep
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.hyperparameters import SHARD, STEP
-from decent_opt.rounds.left_alone import left_alone
+from decent_opt.state.ddp_ignored import left_alone
+from decent_opt.state.param_groups import SHARD, STEP
 
 logger = logging.getLogger(__name__)
 

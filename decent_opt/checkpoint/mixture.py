@@ -16,7 +16,7 @@ from typing import Any
 from torch import nn
 
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.hyperparameters import WARMUP
+from decent_opt.state.param_groups import WARMUP
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from decent_opt.checkpoint.files import Part, filled, names_in
 from decent_opt.checkpoint.layout import Cut, Here
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.hyperparameters import KEEPERS, SHARD
+from decent_opt.state.param_groups import KEEPERS, SHARD
 
 
 class Replica:

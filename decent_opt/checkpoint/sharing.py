@@ -17,7 +17,7 @@ from torch import Tensor
 
 from decent_opt.buckets.collectives import average_
 from decent_opt.communication import Transport
-from decent_opt.rounds.checksums import checksums
+from decent_opt.state.checksums import checksums
 
 _BATCH = 64 * 2**20  # bytes that are averaged at once
 

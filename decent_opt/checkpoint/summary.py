@@ -10,7 +10,7 @@ from typing import Any
 
 from decent_opt.checkpoint.files import Part, parts_in, the_one_number
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.hyperparameters import STEP
+from decent_opt.state.param_groups import STEP
 
 BESIDE = "decent_opt"
 """The folder of the workers' parts in that of a framework's checkpoint."""

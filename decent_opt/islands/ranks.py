@@ -24,7 +24,7 @@ from decent_opt.islands.state import HasState, SmallState, share_of
 from decent_opt.islands.termination import TerminationSignal
 from decent_opt.islands.training import IslandTraining
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.hyperparameters import DUE, ROUND
+from decent_opt.state.param_groups import DUE, ROUND
 
 # What rank 0 may have changed: parameters and buffers; or the moments and the counters, too.
 VALUES, EVERYTHING = 1, 2

@@ -21,7 +21,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.islands.ranks import IslandRanks, SharedModel
 from decent_opt.islands.training import IslandTraining
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.hyperparameters import DUE, PERIOD, STEP, WARMUP, round_is_due
+from decent_opt.state.param_groups import DUE, PERIOD, STEP, WARMUP, round_is_due
 
 # What rank 0 may ask for while the others wait to be told what it has changed.
 GATHER, GATHER_ALL = 3, 4

@@ -25,7 +25,7 @@ from decent_opt.islands.island import Island, StateRequest
 from decent_opt.islands.link import STATE
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.views import View
-from decent_opt.rounds.own_state import OF_ROUNDS
+from decent_opt.state.optimizer_state import OF_ROUNDS
 
 CHUNK = 4_000_000  # bytes of a frame; other messages are sent between two frames
 State: TypeAlias = dict[str, dict[Any, Any]]

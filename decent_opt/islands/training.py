@@ -23,7 +23,7 @@ from decent_opt.islands.state import SmallState, receive_state, send_state, shar
 from decent_opt.islands.transport import IslandTransport
 from decent_opt.islands.views import View
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.hyperparameters import STEP
+from decent_opt.state.param_groups import STEP
 
 logger = logging.getLogger(__name__)
 REPORT = 2.0  # seconds between two reports

@@ -10,7 +10,7 @@ from decent_opt.optim.isaga import ISAGA
 from decent_opt.optim.local_adamw import LocalAdamW
 from decent_opt.optim.pdsgdm import PDSGDM
 from decent_opt.optim.proximal import L1, L2, Box, Regularizer, proximal
-from decent_opt.rounds.replica import POSITIONS
+from decent_opt.state.replica import POSITIONS
 
 __all__ = [
     "CPDSGDM",

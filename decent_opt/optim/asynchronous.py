@@ -29,8 +29,8 @@ from torch.optim.optimizer import ParamsT
 from decent_opt.communication import agreement, connect
 from decent_opt.errors import ConfigError, PeerLost
 from decent_opt.optim.master import HEADER, PAUSE, Master, contents, message_of
-from decent_opt.rounds.replica import describe
 from decent_opt.sparsification import BlockSampler
+from decent_opt.state.replica import describe
 
 logger = logging.getLogger(__name__)
 

@@ -35,7 +35,7 @@ from torch.optim.optimizer import ParamsT
 
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.replica import OWN_PREFIX
+from decent_opt.state.replica import OWN_PREFIX
 
 logger = logging.getLogger(__name__)
 SecondMoment = Literal["trend", "frozen", "refreshed", "local"]

@@ -30,12 +30,12 @@ from decent_opt.config.default_exchange import slow_exchange
 from decent_opt.config.values import share_of_pace
 from decent_opt.gossip.common import CommonGossip
 from decent_opt.gossip.periodic import HostGossip
-from decent_opt.rounds.claims import ask_everyone
 from decent_opt.rounds.common import CommonRunner
-from decent_opt.rounds.hyperparameters import ROUND, RULE, STEP, write
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.second_moment import is_adam
 from decent_opt.rounds.start import SPARSE, is_for_slow_links, leaves_moments_open, rule_of_new_run
+from decent_opt.state.consistency import ask_everyone
+from decent_opt.state.param_groups import ROUND, RULE, STEP, write
 from decent_opt.theory.memory import SPARSE_BITS, sign_bits
 from decent_opt.theory.plan import sooner
 from decent_opt.theory.time import CPU_COPIES, FLOAT32, GPU_COPIES, Job, Link, Processor, with_rounds

@@ -34,10 +34,10 @@ from decent_opt.buckets.bucket import flatten
 from decent_opt.gossip.momentum_pull import FEW_WORKERS
 from decent_opt.rounds.drift import groups_with_momentum
 from decent_opt.rounds.first_moment import is_like, pulled_groups
-from decent_opt.rounds.hyperparameters import STEP
-from decent_opt.rounds.own_state import NORM
 from decent_opt.rounds.products import products
 from decent_opt.rounds.worker import Rounds
+from decent_opt.state.optimizer_state import NORM
+from decent_opt.state.param_groups import STEP
 
 FIRST_STEPS = 32
 DOUBT = 0.95

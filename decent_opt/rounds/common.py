@@ -19,19 +19,19 @@ from decent_opt.gossip import common_moment, drift, momentum_pull
 from decent_opt.gossip.common import CommonGossip
 from decent_opt.monitoring import Monitor
 from decent_opt.rounds import mean_square, products
-from decent_opt.rounds.checksums import Checksums
 from decent_opt.rounds.common_moment import CommonMoment, can_have_common_moments
 from decent_opt.rounds.compressed import CompressedRunner
 from decent_opt.rounds.compressed_setup import ModelBuckets
 from decent_opt.rounds.drift import Drifts, groups_with_momentum
 from decent_opt.rounds.first_moment import FirstMoment
-from decent_opt.rounds.hyperparameters import ROUND, STEP, period_now
-from decent_opt.rounds.own_state import COPY, DRIFT, IDLE, MOMENTS, OWED, PLACES, PULL, VELOCITIES, like
-from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.start import ExchangeSetup, Gossip
-from decent_opt.rounds.unstepped import UnsteppedTensors
 from decent_opt.rounds.zeros import zeros_kept
+from decent_opt.state.buffers import UnsteppedTensors
+from decent_opt.state.checksums import Checksums
+from decent_opt.state.optimizer_state import COPY, DRIFT, IDLE, MOMENTS, OWED, PLACES, PULL, VELOCITIES, like
+from decent_opt.state.param_groups import ROUND, STEP, period_now
+from decent_opt.state.replica import Replica
 
 MOST_GAIN = 1.35
 """The largest gain of signs that an owner sends. If something sets weights by hand after each step, as a mask does, the

@@ -22,10 +22,10 @@ from decent_opt.gossip import common_moment
 from decent_opt.rounds import mean_square
 from decent_opt.rounds.first_gradients import are_noise
 from decent_opt.rounds.gradient_watch import GradientWatch
-from decent_opt.rounds.hyperparameters import FIRST_LR, OWN_MOMENT, STEP, period_now
 from decent_opt.rounds.moments import GroupMoments, moments_of
-from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.second_moment import stepping_optimizer
+from decent_opt.state.param_groups import FIRST_LR, OWN_MOMENT, STEP, period_now
+from decent_opt.state.replica import Replica
 
 
 class ParameterSlice(NamedTuple):

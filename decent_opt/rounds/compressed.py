@@ -20,16 +20,16 @@ from decent_opt.buckets.stats import Mixing
 from decent_opt.communication import Transport, in_world
 from decent_opt.gossip.compressed import CompressedGossip
 from decent_opt.monitoring import Monitor
-from decent_opt.rounds.checksums import Checksums
-from decent_opt.rounds.claims import ask_everyone
 from decent_opt.rounds.compressed_setup import ModelBuckets, first_gamma, try_out
-from decent_opt.rounds.hyperparameters import AUTO, DRAWS, GAMMA, MATRIX, OUTER
-from decent_opt.rounds.nonfinite import restore_from_copies_
-from decent_opt.rounds.own_state import COPY
-from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.start import ExchangeSetup
-from decent_opt.rounds.unstepped import UnsteppedTensors
+from decent_opt.state.buffers import UnsteppedTensors
+from decent_opt.state.checksums import Checksums
+from decent_opt.state.consistency import ask_everyone
+from decent_opt.state.nonfinite import restore_from_copies_
+from decent_opt.state.optimizer_state import COPY
+from decent_opt.state.param_groups import AUTO, DRAWS, GAMMA, MATRIX, OUTER
+from decent_opt.state.replica import Replica
 from decent_opt.theory.step_size import BLOCK, AutoGamma, GrowthGuard
 
 logger = logging.getLogger(__name__)

@@ -15,8 +15,8 @@ from decent_opt.compression import Compressor, Identity, Layout, make_compressor
 from decent_opt.compression.base import PHILOX, Key
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.own_state import COPY, PULL, REMAINDER
-from decent_opt.rounds.replica import Replica
+from decent_opt.state.optimizer_state import COPY, PULL, REMAINDER
+from decent_opt.state.replica import Replica
 from decent_opt.theory import choco_gamma, stale_gamma
 from decent_opt.topology import Topology
 from decent_opt.topology.factory import COMMON

@@ -11,12 +11,12 @@ from torch import Tensor
 from decent_opt.buckets.bucket import make_buckets
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
-from decent_opt.rounds import outer
-from decent_opt.rounds.hyperparameters import ROUND
-from decent_opt.rounds.layout import Transports
 from decent_opt.rounds.runner import RoundRunner
-from decent_opt.rounds.sharded_state import ShardedState
 from decent_opt.rounds.survival import Surviving
+from decent_opt.state import outer_momentum
+from decent_opt.state.param_groups import ROUND
+from decent_opt.state.sharded_state import ShardedState
+from decent_opt.state.sharding import Transports
 
 Remainders = Sequence[Tensor | None]
 
@@ -49,7 +49,12 @@ class Consensus:
             runner.unstepped.agree(runner.transport)
             tensors, remainders = self._shared()
             state = runner.optimizer.state
-            outers = [state[t][k] for t in tensors for k in (outer.X_PREV, outer.VELOCITY) if k in state.get(t, {})]
+            outers = [
+                state[t][k]
+                for t in tensors
+                for k in (outer_momentum.X_PREV, outer_momentum.VELOCITY)
+                if k in state.get(t, {})
+            ]
             everything = [*remainders, *[None] * len(outers)]
             runner.include_pending_(runner.group[ROUND] - 1)
             average_(runner.transport, [*tensors, *outers], runner.bucket_bytes, everything)

@@ -13,10 +13,10 @@ from decent_opt.buckets.compressed import BucketState
 from decent_opt.gossip.drift import AHEAD
 from decent_opt.native.calls import Drift
 from decent_opt.rounds.common_moment import can_have_common_moments
-from decent_opt.rounds.hyperparameters import ROUND, period_now
-from decent_opt.rounds.own_state import COPY, DRIFT, like
-from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.second_moment import stepping_optimizer
+from decent_opt.state.optimizer_state import COPY, DRIFT, like
+from decent_opt.state.param_groups import ROUND, period_now
+from decent_opt.state.replica import Replica
 
 logger = logging.getLogger(__name__)
 

@@ -24,8 +24,8 @@ from decent_opt.rounds.common_moment import (
     on_accelerator,
     steps_as_adam,
 )
-from decent_opt.rounds.hyperparameters import period_now
-from decent_opt.rounds.replica import Replica
+from decent_opt.state.param_groups import period_now
+from decent_opt.state.replica import Replica
 
 LEAST_RATE = 1e-30  # a learning rate below counts as 0: an exponential decay comes to some whose inverse is no float32
 

@@ -21,8 +21,8 @@ from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.rounds.left_alone import is_left_alone
-from decent_opt.rounds.replica import OWN_PREFIX
+from decent_opt.state.ddp_ignored import is_left_alone
+from decent_opt.state.replica import OWN_PREFIX
 
 _AT_ONCE = 2**26  # elements that are corrected together, which takes copies of them
 _LOOKS = 10  # steps that are checked at most; a step with gradients of 0 decides nothing

@@ -11,7 +11,7 @@ from torch import Tensor
 from decent_opt.buckets.stats import Mixing
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.monitoring import RoundRecord
-from decent_opt.rounds.hyperparameters import GAMMA, STEP
+from decent_opt.state.param_groups import GAMMA, STEP
 
 
 def record_of(

@@ -26,19 +26,19 @@ from decent_opt.gossip.compressed import CompressedGossip
 from decent_opt.gossip.overlapped import OverlappedGossip, apply_corrections
 from decent_opt.gossip.periodic import PeriodicGossip
 from decent_opt.monitoring import Monitor
-from decent_opt.rounds import hyperparameters, outer
-from decent_opt.rounds.checksums import Checksums
-from decent_opt.rounds.claims import LastMixed
 from decent_opt.rounds.common_moment import CommonMoment
 from decent_opt.rounds.drift import Drifts
 from decent_opt.rounds.first_moment import FirstMoment
-from decent_opt.rounds.hyperparameters import DUE, GAMMA, GLOBAL, MATRIX, OUTER, PERIOD, ROUND, STEP, SYNC
-from decent_opt.rounds.nonfinite import NonFiniteRecovery, nothing_left
-from decent_opt.rounds.own_state import REMAINDER, OwnState
 from decent_opt.rounds.records import exact_mixing, record_of
-from decent_opt.rounds.replica import Replica
 from decent_opt.rounds.start import ExchangeSetup, Gossip, bytes_of_buckets
-from decent_opt.rounds.unstepped import UnsteppedTensors
+from decent_opt.state import outer_momentum, param_groups
+from decent_opt.state.buffers import UnsteppedTensors
+from decent_opt.state.checksums import Checksums
+from decent_opt.state.consistency import LastMixed
+from decent_opt.state.nonfinite import NonFiniteRecovery, nothing_left
+from decent_opt.state.optimizer_state import REMAINDER, OwnState
+from decent_opt.state.param_groups import DUE, GAMMA, GLOBAL, MATRIX, OUTER, PERIOD, ROUND, STEP, SYNC
+from decent_opt.state.replica import Replica
 
 logger = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ class RoundRunner:
     @property
     def group(self) -> dict[str, Any]:
         """The first parameter group, whose entries are in force."""
-        return hyperparameters.in_force(self.optimizer)
+        return param_groups.in_force(self.optimizer)
 
     @torch.no_grad()
     def run(self) -> None:
@@ -129,7 +129,7 @@ class RoundRunner:
         return Turn.of(round, self.parts)
 
     def _wants_exact_average(self, round: int) -> bool:
-        return hyperparameters.is_exact_average(round, self.group[GLOBAL], self.parts)
+        return param_groups.is_exact_average(round, self.group[GLOBAL], self.parts)
 
     @torch.no_grad()
     def regroup(self, transport: Transport, gossip: Gossip, matrix: str) -> None:
@@ -149,8 +149,8 @@ class RoundRunner:
         self.unstepped.agree(transport)
         self.unstepped.make_equal_(transport, self.bucket_bytes)
         if self.group[OUTER]:
-            self.own.create(parameters, outer_momentum=True)
-            outer.restart(self.optimizer, parameters)
+            self.own.create(parameters, with_outer_momentum=True)
+            outer_momentum.restart(self.optimizer, parameters)
         self.are_equal()
         self.record("average", round, mixing, parameters)
         self.no_exchange_before = step
@@ -182,7 +182,7 @@ class RoundRunner:
     def _gossip(self, tensors: dict[str, Tensor], round: int, looked: Checksums | None) -> None:
         assert not isinstance(self.gossip, CompressedGossip)
         names, mixed, turn = list(tensors), list(tensors.values()), self.turn_of(round)
-        self.own.create(self.replica.trainable().values(), outer_momentum=False)  # of new parameters
+        self.own.create(self.replica.trainable().values(), with_outer_momentum=False)  # of new parameters
         if isinstance(self.gossip, OverlappedGossip):
             self.unstepped.compare(self.transport, looked, self._hides)
             gamma = self.group[GAMMA] or 1.0
@@ -257,10 +257,10 @@ class RoundRunner:
         if not beta:
             return
         for parameter in parameters:
-            if outer.X_PREV in state.get(parameter, {}):
-                outer.apply_(state[parameter], parameter, beta, state[parameter].get(REMAINDER))
+            if outer_momentum.X_PREV in state.get(parameter, {}):
+                outer_momentum.apply_(state[parameter], parameter, beta, state[parameter].get(REMAINDER))
         # For a parameter that was unfrozen since the last round, outer momentum begins here.
-        self.own.create(self.replica.trainable().values(), outer_momentum=True)
+        self.own.create(self.replica.trainable().values(), with_outer_momentum=True)
 
     def _set(self, name: str, value: int | str | None) -> None:
         for group in self.optimizer.param_groups:

@@ -31,18 +31,18 @@ from decent_opt.gossip.common import CommonGossip
 from decent_opt.gossip.compressed import CompressedGossip
 from decent_opt.gossip.overlapped import OverlappedGossip
 from decent_opt.gossip.periodic import HostGossip, PeriodicGossip
-from decent_opt.rounds import hyperparameters
-from decent_opt.rounds.claims import claims_of, digest_of
 from decent_opt.rounds.common_moment import can_have_common_moments
 from decent_opt.rounds.compressed_setup import check_topology, compressor_and_gamma, digests
 from decent_opt.rounds.drift import groups_with_momentum
 from decent_opt.rounds.first_moment import pulled_groups
 from decent_opt.rounds.gradients import LearnsFromAverages
-from decent_opt.rounds.hyperparameters import RULE, STEP
-from decent_opt.rounds.layout import Transports, check_layout
-from decent_opt.rounds.left_alone import is_left_alone
-from decent_opt.rounds.replica import Replica, describe
 from decent_opt.rounds.second_moment import is_adam, stepping_optimizer
+from decent_opt.state import param_groups
+from decent_opt.state.consistency import claims_of, digest_of
+from decent_opt.state.ddp_ignored import is_left_alone
+from decent_opt.state.param_groups import RULE, STEP
+from decent_opt.state.replica import Replica, describe
+from decent_opt.state.sharding import Transports, check_layout
 from decent_opt.theory import late_gamma
 from decent_opt.topology import Topology, make_topology
 from decent_opt.topology.factory import COMMON
@@ -177,9 +177,9 @@ def agree(
             kinds = " and ".join(type(stepping_optimizer(one)).__name__ for one in replica.stepping)
             raise ConfigError(f"averaged_moment: allowed is False with {kinds}, True with Adam and AdamW")
         for group in groups[1:]:
-            hyperparameters.check_alike(replica.optimizer, group)
+            param_groups.check_alike(replica.optimizer, group)
         setup = make_setup(replica, config, transports)
-        in_force = hyperparameters.enter(replica.optimizer, setup.config, setup.gamma, setup.rule)
+        in_force = param_groups.enter(replica.optimizer, setup.config, setup.gamma, setup.rule)
         claims.update(claims_of(setup.config, setup.matrix, setup.compressor, in_force))
         if setup.compressor is not None and fresh and not config.sync_init and transports.across.size > 1:
             claims.update(digests(parameters()))

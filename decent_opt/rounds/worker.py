@@ -22,17 +22,12 @@ from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.monitoring import Monitor
-from decent_opt.rounds import hyperparameters, outer
 from decent_opt.rounds.auto_period import AutoPeriod
 from decent_opt.rounds.common import make_runner
 from decent_opt.rounds.compressed_setup import digests
 from decent_opt.rounds.consensus import Consensus
 from decent_opt.rounds.gradients import LearnsFromAverages
-from decent_opt.rounds.hyperparameters import DUE, GAMMA, OUTER, PERIOD, ROUND, RULE, STEP, WARMUP, round_is_due
-from decent_opt.rounds.layout import Transports, check_part
 from decent_opt.rounds.local_step import LocalStep
-from decent_opt.rounds.replica import Replica, describe
-from decent_opt.rounds.sharded_state import ShardedState
 from decent_opt.rounds.start import (
     ExchangeSetup,
     agree,
@@ -43,7 +38,12 @@ from decent_opt.rounds.start import (
     warn_about_options,
 )
 from decent_opt.rounds.survival import ElasticGroup, Survival, UnevenData
-from decent_opt.rounds.unstepped import UnsteppedTensors
+from decent_opt.state import outer_momentum, param_groups
+from decent_opt.state.buffers import UnsteppedTensors
+from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, ROUND, RULE, STEP, WARMUP, round_is_due
+from decent_opt.state.replica import Replica, describe
+from decent_opt.state.sharded_state import ShardedState
+from decent_opt.state.sharding import Transports, check_part
 
 logger = logging.getLogger(__name__)
 
@@ -172,7 +172,7 @@ class Rounds:
     @property
     def group(self) -> dict[str, Any]:
         """The first parameter group, which holds the counters and the hyperparameters that are in force."""
-        return hyperparameters.in_force(self.optimizer)
+        return param_groups.in_force(self.optimizer)
 
     @property
     def alone(self) -> bool:
@@ -188,10 +188,10 @@ class Rounds:
 
     def enter_hyperparameters(self) -> None:
         """Write hyperparameters and counters into every group; the first group's win."""
-        in_force = hyperparameters.enter(self.optimizer, self.config, self._gamma, self._rule)
+        in_force = param_groups.enter(self.optimizer, self.config, self._gamma, self._rule)
         for group in self.optimizer.param_groups if self.sharded_state is None else ():
-            group.pop(hyperparameters.SHARD, None)  # of a file with groups alone, which stands beside the ranks' parts
-            group.pop(hyperparameters.KEEPERS, None)
+            group.pop(param_groups.SHARD, None)  # of a file with groups alone, which stands beside the ranks' parts
+            group.pop(param_groups.KEEPERS, None)
         self._entries_ready = False
         self._warming = in_force[STEP] < in_force[WARMUP]
 
@@ -245,13 +245,13 @@ class Rounds:
         """Call it after a parameter group was added, which every rank does at the same step; collective."""
         self.replica.claim()
         if self.alone:
-            hyperparameters.check_alike(self.optimizer, group)
+            param_groups.check_alike(self.optimizer, group)
             self.enter_hyperparameters()
             return
         added = {id(p) for p in group["params"]}
         new = {name: p for name, p in self.replica.parameters().items() if id(p) in added}
         with agreement(self.transport) as claims:
-            hyperparameters.check_alike(self.optimizer, group)
+            param_groups.check_alike(self.optimizer, group)
             self.enter_hyperparameters()
             claims.update(describe(new))
             if self.config.algorithm == "cpd" and not self.config.sync_init:
@@ -318,8 +318,8 @@ class Rounds:
         self._warming = False
         if self.group[OUTER]:
             parameters = list(self.replica.trainable().values())
-            self.runner.own.create(parameters, outer_momentum=True)
-            outer.restart(self.optimizer, parameters)
+            self.runner.own.create(parameters, with_outer_momentum=True)
+            outer_momentum.restart(self.optimizer, parameters)
         self.runner.are_equal(surely=False)
         self.local_step.end_learning()
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from decent_opt import DecentError, Decentralized, PeerLost
 from decent_opt.buckets import send_recv
 from decent_opt.communication import distributed
-from decent_opt.rounds.replica import Replica
+from decent_opt.state.replica import Replica
 from decent_opt.testing import RankPool, run_ranks, seeded
 
 STEPS = 9

@@ -21,7 +21,7 @@ from decent_opt.communication.loopback import LoopbackTransport, Turns
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import names
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
-from decent_opt.rounds import unstepped
+from decent_opt.state import buffers
 from decent_opt.testing import run_ranks, seeded
 from tests.combinations import quick
 from tests.gpu.fake import Cuda, Log, Mode, catch_up, fake_cuda, module_to_cuda, to_cuda
@@ -109,7 +109,7 @@ def path(request: pytest.FixtureRequest) -> Iterator[str]:
         through_host = request.param == "host"
         patches.enter_context(mock.patch.object(LoopbackTransport, "through_host", through_host, create=True))
         patches.enter_context(mock.patch.object(LoopbackTransport, "message_thread", message_thread, create=True))
-        patches.enter_context(mock.patch.object(unstepped, "_PLAIN", (*unstepped._PLAIN, Cuda)))
+        patches.enter_context(mock.patch.object(buffers, "_PLAIN", (*buffers._PLAIN, Cuda)))
         yield request.param
 
 

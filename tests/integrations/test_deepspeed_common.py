@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.integrations.ddp import decentralize
-from decent_opt.rounds.hyperparameters import RULE
+from decent_opt.state.param_groups import RULE
 from decent_opt.testing import RankPool
 from tests.combinations import quick
 from tests.integrations import small_deepspeed as small

@@ -16,7 +16,7 @@ from decent_opt import ConfigError, Disagreement, checkpoint
 from decent_opt.checkpoint.export import export
 from decent_opt.integrations.ddp import GossipState, decentralize, host_groups
 from decent_opt.optim import LocalAdamW
-from decent_opt.rounds.own_state import OF_BUCKETS
+from decent_opt.state.optimizer_state import OF_BUCKETS
 from decent_opt.testing import RankPool, seeded
 from decent_opt.theory import memory
 from tests.integrations.test_framework_hosts import AUTO, accelerated, run, same, trained

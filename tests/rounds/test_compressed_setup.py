@@ -13,8 +13,8 @@ from decent_opt.buckets import bucket
 from decent_opt.buckets.bucket import Turn
 from decent_opt.compression import make_compressor
 from decent_opt.rounds.compressed_setup import ModelBuckets
-from decent_opt.rounds.own_state import PULL, OwnState
-from decent_opt.rounds.replica import Replica
+from decent_opt.state.optimizer_state import PULL, OwnState
+from decent_opt.state.replica import Replica
 
 
 def move(model: nn.Linear, optimizer: torch.optim.Optimizer) -> None:

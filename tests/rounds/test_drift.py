@@ -8,8 +8,8 @@ import torch
 
 from decent_opt import Decentralized
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_SGD
-from decent_opt.rounds.hyperparameters import RULE
-from decent_opt.rounds.own_state import COPY, DRIFT
+from decent_opt.state.optimizer_state import COPY, DRIFT
+from decent_opt.state.param_groups import RULE
 from decent_opt.testing import run_ranks
 from tests.native.in_torch import in_torch
 

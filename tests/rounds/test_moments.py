@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from decent_opt import Decentralized
-from decent_opt.rounds.nonfinite import clean_state_
 from decent_opt.rounds.second_moment import correct_second_moment_, note_before_step
+from decent_opt.state.nonfinite import clean_state_
 from decent_opt.testing import run_ranks
 from tests.gpu.fake import Log, Mode, catch_up, fake_cuda, to_cuda
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from decent_opt import PDSGDM, Decentralized, LocalAdamW
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, DEFAULT_EXCHANGE_WITH_SGD
 from decent_opt.optim import POSITIONS
-from decent_opt.rounds.hyperparameters import RULE
+from decent_opt.state.param_groups import RULE
 from decent_opt.testing import run_ranks, seeded
 
 OLD = {"period": 8, "topology": "ring"}

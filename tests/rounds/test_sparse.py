@@ -13,7 +13,7 @@ from torch import nn
 from decent_opt import ConfigError, DecentConfig, Decentralized
 from decent_opt.config.default_exchange import SPARSE_EXCHANGE, slow_exchange
 from decent_opt.rounds import auto_period, runner
-from decent_opt.rounds.own_state import COPY
+from decent_opt.state.optimizer_state import COPY
 from decent_opt.testing import run_ranks
 
 SIZE, WORKERS = 48_000, 3

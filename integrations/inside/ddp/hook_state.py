@@ -21,7 +21,7 @@ from decent_opt.compression.base import wide
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.inside.ddp.bucket_layout import Bucket
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.rounds.replica import describe
+from decent_opt.state.replica import describe
 
 logger = logging.getLogger(__name__)
 # The newer name of the same call; the older one warns where both exist.

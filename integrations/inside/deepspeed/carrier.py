@@ -12,8 +12,8 @@ from typing import Any
 from torch import Tensor
 
 from decent_opt.integrations.inside.deepspeed.masters import Masters
-from decent_opt.rounds.hyperparameters import OURS
-from decent_opt.rounds.replica import OWN_PREFIX
+from decent_opt.state.param_groups import OURS
+from decent_opt.state.replica import OWN_PREFIX
 
 _FOLLOWED = ("lr", "betas")
 _ADAMS = {"FusedAdam", "DeepSpeedCPUAdam"}

@@ -24,7 +24,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations.inside.deepspeed.checks import said_by_all, told_to_all
 from decent_opt.integrations.inside.deepspeed.engine import DecentEngine
 from decent_opt.integrations.inside.deepspeed.replicas import average_of_all, is_first_here, load_mean, written_by
-from decent_opt.rounds.hyperparameters import STEP
+from decent_opt.state.param_groups import STEP
 
 
 class Checkpoints:

@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt.communication import ShardedHosts
 from decent_opt.config import shown
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.left_alone import is_left_alone, leave_alone, left_alone
+from decent_opt.state.ddp_ignored import is_left_alone, leave_alone, left_alone
 
 logger = logging.getLogger(__name__)
 

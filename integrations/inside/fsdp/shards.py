@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.left_alone import is_left_alone, leave_alone
+from decent_opt.state.ddp_ignored import is_left_alone, leave_alone
 
 
 class Shard(nn.Parameter):

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, distribute_tensor
 
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.replica import OWN_PREFIX
+from decent_opt.state.replica import OWN_PREFIX
 
 
 class WholeModel:

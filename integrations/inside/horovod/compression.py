@@ -29,7 +29,7 @@ from decent_opt.compression import Compressor, CompressorSpec, Key, Layout, Rand
 from decent_opt.compression.base import wide
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.inside.horovod.transport import REDUCIBLE, HorovodTransport, ProcessSet
-from decent_opt.rounds.replica import describe
+from decent_opt.state.replica import describe
 
 logger = logging.getLogger(__name__)
 _COMMON = -1  # the rank in the key of what all workers draw together

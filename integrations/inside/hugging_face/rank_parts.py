@@ -23,7 +23,7 @@ from decent_opt.checkpoint.parts import save_together
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.inside.hugging_face.round_metrics import RoundMetrics
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.hyperparameters import ask_again
+from decent_opt.state.param_groups import ask_again
 
 logger = logging.getLogger(__name__)
 

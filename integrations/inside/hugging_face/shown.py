@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from decent_opt.checkpoint.mixture import stop_watching
-from decent_opt.rounds.checksums import checksums
+from decent_opt.state.checksums import checksums
 
 logger = logging.getLogger(__name__)
 

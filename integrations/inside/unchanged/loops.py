@@ -29,7 +29,7 @@ from decent_opt.integrations.inside.unchanged.telling import replaced, tell, tel
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 from decent_opt.rounds import clipping
-from decent_opt.rounds.layout import needs_closure
+from decent_opt.state.sharding import needs_closure
 
 _models: WeakSet[DistributedDataParallel] = WeakSet()
 _known: WeakSet[Optimizer] = WeakSet()  # looked at already

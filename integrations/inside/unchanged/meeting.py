@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
 
 from decent_opt.integrations.inside.unchanged.after_import import after_import
-from decent_opt.rounds.hyperparameters import STEP
+from decent_opt.state.param_groups import STEP
 
 _equal_since: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # after how many steps the workers took their average
 

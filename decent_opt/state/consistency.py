@@ -14,8 +14,8 @@ from decent_opt.communication import Transport, agreement
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.hyperparameters import HYPERPARAMETERS
-from decent_opt.rounds.replica import describe
+from decent_opt.state.param_groups import HYPERPARAMETERS
+from decent_opt.state.replica import describe
 from decent_opt.topology import Peers, Topology
 
 COMMON = (

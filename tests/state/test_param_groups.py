@@ -11,7 +11,7 @@ from torch import Tensor
 
 from decent_opt import Decentralized
 from decent_opt.optim.together import together
-from decent_opt.rounds.hyperparameters import HYPERPARAMETERS, OURS, PERIOD, SHOWN, WARMUP
+from decent_opt.state.param_groups import HYPERPARAMETERS, OURS, PERIOD, SHOWN, WARMUP
 from decent_opt.testing import run_ranks
 
 

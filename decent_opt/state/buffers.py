@@ -21,12 +21,12 @@ from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
 from decent_opt.config import BufferRule, shown
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.buffer_rules import asked_rule, check_patterns, persistent_buffers, rule_by_values
-from decent_opt.rounds.checksums import Checksums, MemoryRanges, checksums
-from decent_opt.rounds.claims import ask_everyone
-from decent_opt.rounds.left_alone import left_alone
-from decent_opt.rounds.mixers import mixer_of
-from decent_opt.rounds.replica import Replica
+from decent_opt.state.buffer_rules import asked_rule, check_patterns, persistent_buffers, rule_by_values
+from decent_opt.state.checksums import Checksums, MemoryRanges, checksums
+from decent_opt.state.consistency import ask_everyone
+from decent_opt.state.ddp_ignored import left_alone
+from decent_opt.state.mixers import mixer_of
+from decent_opt.state.replica import Replica
 
 logger = logging.getLogger(__name__)
 

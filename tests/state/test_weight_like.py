@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, LocalAdamW
-from decent_opt.rounds.positions import Positions, find_positions
+from decent_opt.state.weight_like import Positions, find_positions
 from decent_opt.testing import run_ranks
 
 
@@ -148,7 +148,7 @@ NOTHING = Positions()
 def test_what_the_state_holds(
     make: Callable[[Any], torch.optim.Optimizer], places: Positions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("decent_opt.rounds.positions._KNOWN", ())
+    monkeypatch.setattr("decent_opt.state.weight_like._KNOWN", ())
     before, optimizer = torch.get_rng_state(), make(parameters())
     values = [p.detach().clone() for group in optimizer.param_groups for p in group["params"]]
     assert find_positions(optimizer) == places
@@ -163,7 +163,7 @@ KINDS = [kind for kind in vars(torch.optim).values() if isinstance(kind, type) a
 @pytest.mark.parametrize("shape", [(), (1,), (1, 1), (2,), (3, 2)], ids=str)
 def test_moments_of_a_few_numbers_are_no_places(shape: tuple[int, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     """Of torch's optimizers, and of the base of `LocalAdamW`, which may then have outer momentum."""
-    monkeypatch.setattr("decent_opt.rounds.positions._KNOWN", ())
+    monkeypatch.setattr("decent_opt.state.weight_like._KNOWN", ())
     for kind in KINDS:
         if kind is not torch.optim.SparseAdam and (kind is not torch.optim.Muon or len(shape) == 2):
             assert find_positions(kind([nn.Parameter(torch.zeros(shape))])) == NOTHING, kind

@@ -19,10 +19,10 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import Transport
-from decent_opt.rounds.hyperparameters import KEEPERS, SHARD
-from decent_opt.rounds.layout import name_of_part
-from decent_opt.rounds.own_state import OF_BUCKETS
-from decent_opt.rounds.replica import Replica
+from decent_opt.state.optimizer_state import OF_BUCKETS
+from decent_opt.state.param_groups import KEEPERS, SHARD
+from decent_opt.state.replica import Replica
+from decent_opt.state.sharding import name_of_part
 
 
 class ShardedState:

@@ -13,9 +13,9 @@ from decent_opt.buckets.bucket import not_finite
 from decent_opt.buckets.stats import Mixing
 from decent_opt.communication import Transport, in_world
 from decent_opt.errors import NotFinite
-from decent_opt.rounds import outer
-from decent_opt.rounds.own_state import COPY, PULL, REMAINDER
-from decent_opt.rounds.replica import Replica
+from decent_opt.state import outer_momentum
+from decent_opt.state.optimizer_state import COPY, PULL, REMAINDER
+from decent_opt.state.replica import Replica
 
 logger = logging.getLogger(__name__)
 
@@ -98,8 +98,8 @@ def clean_state_(optimizer: torch.optim.Optimizer, parameter: Tensor) -> None:
         for part in _parts(value):
             if part.is_floating_point() or part.is_complex():
                 part.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
-    if outer.X_PREV in optimizer.state.get(parameter, {}):
-        outer.restart(optimizer, [parameter])
+    if outer_momentum.X_PREV in optimizer.state.get(parameter, {}):
+        outer_momentum.restart(optimizer, [parameter])
 
 
 def _parts(value: object) -> Iterator[Tensor]:

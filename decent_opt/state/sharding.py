@@ -11,8 +11,8 @@ import torch
 from decent_opt.communication import Transport
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.hyperparameters import SHARD
-from decent_opt.rounds.replica import Replica
+from decent_opt.state.param_groups import SHARD
+from decent_opt.state.replica import Replica
 
 
 class Transports(NamedTuple):

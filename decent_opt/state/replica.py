@@ -14,10 +14,10 @@ from torch.utils.weak import WeakIdKeyDictionary
 from decent_opt.buckets.bucket import check_mixable
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.hyperparameters import KEEPERS
-from decent_opt.rounds.left_alone import is_left_alone, left_alone
-from decent_opt.rounds.mixers import Mixer
-from decent_opt.rounds.positions import Positions, find_positions, fits, near
+from decent_opt.state.ddp_ignored import is_left_alone, left_alone
+from decent_opt.state.mixers import Mixer
+from decent_opt.state.param_groups import KEEPERS
+from decent_opt.state.weight_like import Positions, find_positions, fits, near
 
 OWN_PREFIX = "decent_"  # our entries in optimizer.state[param] and in param_groups start with this
 

@@ -33,9 +33,9 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from decent_opt.buckets.bucket import flatten
-from decent_opt.rounds import outer
-from decent_opt.rounds.hyperparameters import without_ours
-from decent_opt.rounds.replica import OWN_PREFIX
+from decent_opt.state import outer_momentum
+from decent_opt.state.param_groups import without_ours
+from decent_opt.state.replica import OWN_PREFIX
 
 REMAINDER = OWN_PREFIX + "remainder"
 CORRECTION = OWN_PREFIX + "correction"
@@ -48,7 +48,7 @@ PLACES = OWN_PREFIX + "owed_places"
 MOMENTS = OWN_PREFIX + "second_moments"
 IDLE = OWN_PREFIX + "idle"
 NORM = OWN_PREFIX + "gradient_norm"
-OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, PULL, DRIFT, outer.X_PREV, outer.VELOCITY])
+OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, PULL, DRIFT, outer_momentum.X_PREV, outer_momentum.VELOCITY])
 OF_BUCKETS = frozenset([OWED, VELOCITIES, PLACES, MOMENTS, IDLE])
 # From these earlier releases computed Adam's second moment, which is saved beside them and is all that a run needs.
 RETIRED = frozenset(OWN_PREFIX + name for name in ("squares", "own_squares", "heard"))
@@ -89,14 +89,14 @@ class OwnState:
                 entries[PULL] = like(parameter, entries[COPY].dtype)  # there was a common model until now
         self.know(trainable.values())
 
-    def create(self, parameters: Iterable[Tensor], outer_momentum: bool) -> None:
+    def create(self, parameters: Iterable[Tensor], with_outer_momentum: bool) -> None:
         """Make the entries that are missing: x_prev = x, v = 0, remainder = 0; xhat = x, z = 0."""
         state = self.optimizer.state
         for parameter in parameters:
             if parameter.dtype.itemsize == 2 and REMAINDER not in state.get(parameter, {}):
                 state[parameter][REMAINDER] = like(parameter, torch.float32)
-            if outer_momentum and outer.X_PREV not in state.get(parameter, {}):
-                outer.create(state[parameter], parameter)
+            if with_outer_momentum and outer_momentum.X_PREV not in state.get(parameter, {}):
+                outer_momentum.create(state[parameter], parameter)
             if self.public_copies and COPY not in state.get(parameter, {}):
                 wide = torch.promote_types(parameter.dtype, torch.float32)
                 state[parameter][COPY] = like(parameter, wide).copy_(parameter.detach())
@@ -156,7 +156,7 @@ def _fits(entry: Tensor, key: str, parameter: Tensor) -> bool:
     if (entry.shape, entry.dtype, entry.device) != (parameter.shape, wide, parameter.device):
         return False
     order = sorted(_order(parameter)) if flatten(parameter)[1] else _order(parameter)
-    return key in (outer.X_PREV, outer.VELOCITY) or (_order(entry) == order and not flatten(entry)[1])
+    return key in (outer_momentum.X_PREV, outer_momentum.VELOCITY) or (_order(entry) == order and not flatten(entry)[1])
 
 
 def _order(tensor: Tensor) -> list[int]:

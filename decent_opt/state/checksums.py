@@ -10,7 +10,7 @@ from torch import Tensor
 
 from decent_opt.buckets.bucket import flatten
 from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.rounds.buffer_rules import is_averageable
+from decent_opt.state.buffer_rules import is_averageable
 
 _PIECE, _ODD = 1 << 20, 0x9E3779B97F4A7C1  # words that are summed in one go; an odd number with many bits
 
