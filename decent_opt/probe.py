@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 import typer
 
+from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip, Mixable
 from decent_opt.cli.plan import Optimizer
 from decent_opt.cli.plan_shown import show
 from decent_opt.cli.quantities import PARAMETERS, STEP, STEPS
@@ -30,7 +31,6 @@ from decent_opt.communication import Transport, connect, host_groups
 from decent_opt.compression import make_compressor
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.errors import ConfigError
-from decent_opt.gossip.compressed import CompressedGossip, Mixable
 from decent_opt.theory.collectives import Group
 from decent_opt.theory.plan import plan
 from decent_opt.theory.time import Job, Link, Processor

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import islands
+from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
 from decent_opt.config import Source, resolve
@@ -33,7 +34,6 @@ from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim import Decentralized
 from decent_opt.optim.decentralized import is_state_probe
 from decent_opt.optim.together import together
-from decent_opt.rounds.gradients import LearnsFromAverages
 from decent_opt.rounds.local_step import Scaling, called
 from decent_opt.rounds.worker import Rounds
 from decent_opt.state.optimizer_state import for_base, restore_own_entries

@@ -13,6 +13,12 @@ from torch import Tensor
 
 from benchmarks.simulator.local import B1, B2, Workers
 from benchmarks.simulator.task import HIDDEN, SIZES
+from decent_opt.algorithms.onebit import drift
+from decent_opt.algorithms.onebit.algorithm import MOMENTUM_RAMP
+from decent_opt.algorithms.onebit.first_moment import MOST
+from decent_opt.algorithms.onebit.mean_square import prepare_, weights
+from decent_opt.algorithms.onebit.momentum_pull import BOUND, FEW_WORKERS, ahead, leads, longest, most_gain
+from decent_opt.algorithms.onebit.second_moment_sync import span
 from decent_opt.buckets.compressed_allreduce import LEADING_GAIN
 from decent_opt.compression import ArgMax, Key, Layout, make_compressor
 from decent_opt.config.default_exchange import (
@@ -24,13 +30,7 @@ from decent_opt.config.default_exchange import (
     slow_exchange,
     waiting_rounds,
 )
-from decent_opt.gossip import drift
-from decent_opt.gossip.common_moment import span
-from decent_opt.gossip.momentum_pull import BOUND, FEW_WORKERS, ahead, leads, longest, most_gain
 from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
-from decent_opt.rounds.common import MOMENTUM_RAMP
-from decent_opt.rounds.first_moment import MOST
-from decent_opt.rounds.mean_square import prepare_, weights
 from decent_opt.topology import make_topology
 
 CHUNK = 256

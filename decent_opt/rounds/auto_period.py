@@ -23,17 +23,17 @@ from typing import cast
 
 import torch
 
+from decent_opt.algorithms.adam.local_correction import is_adam
+from decent_opt.algorithms.base import RoundRunner
+from decent_opt.algorithms.onebit.algorithm import CommonRunner
+from decent_opt.algorithms.onebit.exchange import CommonGossip
+from decent_opt.algorithms.pd_sgdm.gossip import HostGossip
+from decent_opt.algorithms.setup import SPARSE, is_for_slow_links, leaves_moments_open, rule_of_new_run
 from decent_opt.communication import Transport, in_world
 from decent_opt.communication.host_transport import HostTransport
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import slow_exchange
 from decent_opt.config.values import share_of_pace
-from decent_opt.gossip.common import CommonGossip
-from decent_opt.gossip.periodic import HostGossip
-from decent_opt.rounds.common import CommonRunner
-from decent_opt.rounds.runner import RoundRunner
-from decent_opt.rounds.second_moment import is_adam
-from decent_opt.rounds.start import SPARSE, is_for_slow_links, leaves_moments_open, rule_of_new_run
 from decent_opt.state.consistency import ask_everyone
 from decent_opt.state.param_groups import ROUND, RULE, STEP, write
 from decent_opt.theory.memory import SPARSE_BITS, sign_bits

@@ -30,11 +30,11 @@ from torch import Tensor
 from torch.nn import utils
 
 from decent_opt._compile import untraced
+from decent_opt.algorithms.onebit.first_moment import is_like, pulled_groups
+from decent_opt.algorithms.onebit.grad_noise import products
+from decent_opt.algorithms.onebit.momentum_pull import FEW_WORKERS
+from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.buckets.bucket import flatten
-from decent_opt.gossip.momentum_pull import FEW_WORKERS
-from decent_opt.rounds.drift import groups_with_momentum
-from decent_opt.rounds.first_moment import is_like, pulled_groups
-from decent_opt.rounds.products import products
 from decent_opt.rounds.worker import Rounds
 from decent_opt.state.optimizer_state import NORM
 from decent_opt.state.param_groups import STEP

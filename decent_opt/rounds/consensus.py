@@ -8,10 +8,10 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
+from decent_opt.algorithms.base import RoundRunner
 from decent_opt.buckets.bucket import make_buckets
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
-from decent_opt.rounds.runner import RoundRunner
 from decent_opt.rounds.survival import Surviving
 from decent_opt.state import outer_momentum
 from decent_opt.state.param_groups import ROUND

@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from decent_opt._compile import untraced
-from decent_opt.rounds.gradients import LearnsFromAverages, average_gradients_
-from decent_opt.rounds.records import exact_mixing
-from decent_opt.rounds.runner import RoundRunner
-from decent_opt.rounds.second_moment import correct_second_moment_, is_adam, note_before_step
+from decent_opt.algorithms.adam.local_correction import correct_second_moment_, is_adam, note_before_step
+from decent_opt.algorithms.base import RoundRunner
+from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages, average_gradients_
+from decent_opt.algorithms.records import exact_mixing
 from decent_opt.rounds.survival import Surviving, UnevenData
 from decent_opt.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
 

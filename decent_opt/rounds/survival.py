@@ -14,10 +14,10 @@ from typing import Protocol, TypeAlias
 
 import torch
 
+from decent_opt.algorithms.base import RoundRunner
+from decent_opt.algorithms.setup import make_gossip
 from decent_opt.communication import DistributedTransport, RollCall, SurvivorsTransport, agreement, in_world
 from decent_opt.errors import ConfigError, PeerLost
-from decent_opt.rounds.runner import RoundRunner
-from decent_opt.rounds.start import make_gossip
 from decent_opt.state.consistency import digest_of
 from decent_opt.state.sharding import Transports
 from decent_opt.topology import make_topology

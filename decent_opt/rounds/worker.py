@@ -17,18 +17,10 @@ import torch
 from torch import Tensor
 
 from decent_opt._compile import untraced
-from decent_opt.buckets.collectives import broadcast_
-from decent_opt.communication import DistributedTransport, Transport, agreement
-from decent_opt.config import DecentConfig
-from decent_opt.errors import ConfigError, DecentError, PeerLost
-from decent_opt.monitoring import Monitor
-from decent_opt.rounds.auto_period import AutoPeriod
-from decent_opt.rounds.common import make_runner
-from decent_opt.rounds.compressed_setup import digests
-from decent_opt.rounds.consensus import Consensus
-from decent_opt.rounds.gradients import LearnsFromAverages
-from decent_opt.rounds.local_step import LocalStep
-from decent_opt.rounds.start import (
+from decent_opt.algorithms.cpd_sgdm.setup import digests
+from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages
+from decent_opt.algorithms.onebit.algorithm import make_runner
+from decent_opt.algorithms.setup import (
     ExchangeSetup,
     agree,
     bytes_of_buckets,
@@ -37,6 +29,14 @@ from decent_opt.rounds.start import (
     take_values_of_rank_0,
     warn_about_options,
 )
+from decent_opt.buckets.collectives import broadcast_
+from decent_opt.communication import DistributedTransport, Transport, agreement
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError, DecentError, PeerLost
+from decent_opt.monitoring import Monitor
+from decent_opt.rounds.auto_period import AutoPeriod
+from decent_opt.rounds.consensus import Consensus
+from decent_opt.rounds.local_step import LocalStep
 from decent_opt.rounds.survival import ElasticGroup, Survival, UnevenData
 from decent_opt.state import outer_momentum, param_groups
 from decent_opt.state.buffers import UnsteppedTensors

@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, LocalAdamW, NotFinite
+from decent_opt.algorithms.pd_sgdm.gossip import PeriodicGossip
+from decent_opt.algorithms.pd_sgdm.overlapped import OverlappedGossip
 from decent_opt.buckets.collectives import average_
 from decent_opt.communication import connect
-from decent_opt.gossip.overlapped import OverlappedGossip
-from decent_opt.gossip.periodic import PeriodicGossip
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
 from decent_opt.topology import make_topology
 from tests.combinations import each_once

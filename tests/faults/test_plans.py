@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, LocalAdamW
-from decent_opt.gossip import exchange
 from decent_opt.testing import RankFailed, run_ranks, seeded
 from tests.combinations import quick
 

@@ -31,10 +31,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_map
 
 from decent_opt import native
+from decent_opt.algorithms.onebit import first_moment
 from decent_opt.buckets.compressed_allreduce import BucketOwners
 from decent_opt.buckets.host_copy import copies
 from decent_opt.native import gpu
-from decent_opt.rounds import first_moment
 
 DEVICE = torch.device("cuda", 0)
 STOPS = {"_local_scalar_dense", "equal", "nonzero", "masked_select", "is_nonzero", "unique_dim", "_unique2"}

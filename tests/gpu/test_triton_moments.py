@@ -9,12 +9,12 @@ from unittest import mock
 import pytest
 import torch
 
+from decent_opt.algorithms.onebit import drift, grad_noise, mean_square, momentum_pull
 from decent_opt.buckets.bucket import Bucket
 from decent_opt.compression import Sign
-from decent_opt.gossip import drift, momentum_pull
 from decent_opt.native import calls, gpu, gpu_moments
 from decent_opt.native.calls import Drift, Moments
-from decent_opt.rounds import clipping, mean_square, products
+from decent_opt.rounds import clipping
 from decent_opt.testing import run_ranks
 from tests.gpu import test_first_moments as on_fake_device
 from tests.gpu.fake import fake_triton
@@ -49,7 +49,7 @@ def test_products() -> None:
             short = gpu_moments.products([torch.arange(19.0, device=DEVICE)], [torch.ones(19, device=DEVICE)])
         gpu_moments._stretches.cache_clear()
     assert short.tolist() == [[171, 2109, 19]]
-    ours, theirs = both_ways(lambda: products.products(drawn(0), drawn(1), DEVICE))
+    ours, theirs = both_ways(lambda: grad_noise.products(drawn(0), drawn(1), DEVICE))
     torch.testing.assert_close(ours, theirs, rtol=1e-5, atol=1e-3)  # sums of 16 thousand, in another order
 
 

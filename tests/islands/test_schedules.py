@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import torch
 
+from decent_opt.algorithms.base import RoundRunner
 from decent_opt.islands import partitions
 from decent_opt.islands.island import Island
 from decent_opt.islands.training import IslandTraining
 from decent_opt.islands.transport import IslandTransport
 from decent_opt.islands.views import View
-from decent_opt.rounds.runner import RoundRunner
 from decent_opt.state.param_groups import ROUND, STEP
 from tests.islands.test_training import Worker, die, end, free_address, island_of, members, wait_until
 

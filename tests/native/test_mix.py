@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import Tensor
 
+from decent_opt.algorithms.onebit.drift import _follow_in_torch_
+from decent_opt.algorithms.onebit.momentum_pull import _pull_in_torch_
 from decent_opt.buckets.bucket import Bucket
 from decent_opt.buckets.fused_ops import SignPasses
 from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.compression import Key, Layout, Sign
-from decent_opt.gossip.drift import _follow_in_torch_
-from decent_opt.gossip.momentum_pull import _pull_in_torch_
 from decent_opt.native import build, calls
 from decent_opt.native.calls import Drift, Moments
 

@@ -11,13 +11,13 @@ import pytest
 import torch
 from torch import Tensor
 
+from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
+from decent_opt.algorithms.pd_sgdm.gossip import PeriodicGossip
+from decent_opt.algorithms.pd_sgdm.overlapped import OverlappedGossip
 from decent_opt.buckets.compressed import Mixable
 from decent_opt.buckets.message import payload
 from decent_opt.communication import connect
 from decent_opt.compression import make_compressor
-from decent_opt.gossip.compressed import CompressedGossip
-from decent_opt.gossip.overlapped import OverlappedGossip
-from decent_opt.gossip.periodic import PeriodicGossip
 from decent_opt.native import calls
 from decent_opt.native.calls import available
 from decent_opt.optim import Decentralized

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from decent_opt import CPDSGDM, Decentralized
+from decent_opt.algorithms.onebit.second_moment import CommonMoment
 from decent_opt.compression import PHILOX, Key, Layout, make_compressor
 from decent_opt.config.default_exchange import WAITING_ROUNDS
-from decent_opt.rounds.common_moment import CommonMoment
 from decent_opt.simulation import SGDM, AdamW
 from decent_opt.simulation.common import CommonTwin
 from decent_opt.testing import RankPool, run_ranks

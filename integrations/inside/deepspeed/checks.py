@@ -10,12 +10,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.compression import make_compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.gradients import LearnsFromAverages
 from decent_opt.topology import make_topology
 
 # A path in DeepSpeed's settings, what it may be, and what to set.

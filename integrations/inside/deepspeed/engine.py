@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
+from decent_opt.algorithms.records import exact_mixing
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
@@ -26,7 +27,6 @@ from decent_opt.integrations.inside.deepspeed.masters import Masters
 from decent_opt.integrations.inside.deepspeed.private import before_update, scale_first, silence, unsilence
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.rounds.local_step import Scaling
-from decent_opt.rounds.records import exact_mixing
 from decent_opt.rounds.worker import Rounds
 from decent_opt.state.param_groups import DUE, ROUND
 

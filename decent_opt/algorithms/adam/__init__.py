@@ -1,0 +1,1 @@
+"""Adam's moments in any optimizer's state, for all algorithms."""

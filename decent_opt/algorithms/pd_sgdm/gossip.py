@@ -1,0 +1,191 @@
+"""One round of PD-SGDM: every worker replaces its tensors by a weighted average with its neighbours'.
+
+    x_k <- sum_j w_kj x_j          (arXiv 2008.10435, the communication step of PD-SGDM; also D-PSGD at p = 1)
+
+With messages narrower than the tensors (q = x rounded to bfloat16, say) the difference is applied instead,
+x_k <- x_k + sum_j w_kj q_j - q_k, which keeps the workers' average whatever the rounding.
+
+A round has two phases. `start` encodes and posts the first bucket. `finish` waits for it, mixes it in place, and goes
+on bucket by bucket. A round never holds more than degree + 2 buckets: its own message, one from each neighbour, and the
+sum.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from decent_opt.algorithms.pd_sgdm.bucket_exchange import BucketExchange
+from decent_opt.buckets.bucket import Bucket, Turn
+from decent_opt.buckets.stats import Mixing
+from decent_opt.communication import Transport
+from decent_opt.topology import Peers, Topology
+
+
+class PeriodicGossip:
+    """Mixes a list of tensors with the neighbours of a topology.
+
+    Args:
+        transport: this worker's access to the others.
+        topology: mixing matrix of each round.
+        bucket_bytes: upper limit of one message's payload.
+        message_dtype: of the messages, where it is narrower than the tensors; None sends them as they are.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        topology: Topology,
+        bucket_bytes: int,
+        message_dtype: torch.dtype | None = None,
+    ) -> None:
+        self.transport, self.topology, self.bucket_bytes = transport, topology, bucket_bytes
+        self.message_dtype = message_dtype
+        self._pools: dict[object, Tensor] = {}
+
+    def start(
+        self,
+        tensors: Sequence[Tensor],
+        round: int,
+        remainders: Sequence[Tensor | None] | None = None,
+        turn: Turn | None = None,
+    ) -> None:
+        """Encode and post the first bucket. The tensors must not change before `finish`.
+
+        Args:
+            turn: the part of them that is exchanged; None: all.
+        """
+        self._round, self._turn = round, turn or Turn(round)
+        self._peers = self.peers_in(self._turn)
+        self._buckets = self._turn.buckets(tensors, self._limit(tensors), remainders)
+        self._mixing, self._norms = Mixing(), list[Tensor]()
+        self._post_first()
+
+    def peers_in(self, turn: Turn) -> Peers:
+        """Whom this worker exchanges with."""
+        return self.topology.peers(self.transport.rank, turn.graph)
+
+    def _limit(self, tensors: Sequence[Tensor]) -> int:
+        """The upper limit of a bucket of these tensors."""
+        return self.bucket_bytes
+
+    def _post_first(self) -> None:
+        if self._buckets:
+            self._exchange = self._post(self._buckets[0])
+
+    def finish(self) -> Mixing:
+        """x <- sum_j w_kj x_j, in place and bucket by bucket; return what was moved."""
+        for index, bucket in enumerate(self._buckets):
+            self._mix(bucket)
+            if index + 1 < len(self._buckets):
+                self._exchange = self._post(self._buckets[index + 1])
+        return self._done()
+
+    def _done(self) -> Mixing:
+        self._mixing.estimate_spread(self._norms, self._peers, self._turn.parts)
+        self._buckets = []
+        # On the CPU they are kept for the next round: page faults of new memory take as long as the round's own work.
+        self._pools = {key: pool for key, pool in self._pools.items() if pool.device.type == "cpu"}
+        return self._mixing
+
+    def _post(self, bucket: Bucket) -> BucketExchange:
+        dtype = message_dtype_of(bucket, self.message_dtype)
+
+        def allocate(slot: str, nbytes: int) -> Tensor:
+            return self._pool(bucket, slot, nbytes)
+
+        exchange = BucketExchange(self.transport, self._peers, self._round, bucket, dtype, allocate, self._mixing)
+        exchange.fetch()
+        return exchange
+
+    def _mix(self, bucket: Bucket) -> None:
+        """Mix the bucket that has been posted."""
+        exchange = self._exchange
+        exchange.wait()
+        if exchange.can_mix:
+            self._norms.append(exchange.mix_())
+            return
+        wide = self._pool(bucket, "sum", bucket.numel * bucket.wide.itemsize).view(bucket.wide)
+        mixed = exchange.mixed(wide)
+        began = time.perf_counter()
+        if exchange.dtype == bucket.wide or exchange.dtype == bucket.dtype:
+            bucket.write(mixed)
+            # The sends are done, so the message can hold the correction.
+            self._norms.append(torch.linalg.vector_norm(exchange.own.sub_(mixed)))
+        else:
+            correction = mixed.sub_(exchange.own)
+            self._norms.append(torch.linalg.vector_norm(correction))
+            bucket.add(correction, exchange.lost)
+        self._mixing.decode_seconds += time.perf_counter() - began
+
+    def _pool(self, bucket: Bucket, slot: str, nbytes: int) -> Tensor:
+        # All buckets of a round use one allocation per slot, one after the other. With a new one for each bucket the
+        # heap would grow by the size of the model: the next bucket does not quite fit into the holes.
+        key = (slot, bucket.kind)
+        if key not in self._pools or self._pools[key].numel() < nbytes:
+            longest = max(b.numel for b in self._buckets if b.kind == bucket.kind)
+            most = nbytes + (longest - bucket.numel) * bucket.wide.itemsize
+            self._pools[key] = torch.empty(most, dtype=torch.uint8, device=bucket.device)
+        return self._pools[key][:nbytes]
+
+
+class HostGossip(PeriodicGossip):
+    """`PeriodicGossip` between hosts, whose workers hold the same parameters and share the work of mixing them.
+
+    Of g workers on a host, worker i exchanges every g-th bucket with its counterparts on the neighbouring hosts, and
+    broadcasts the result inside its host. So a host sends each parameter once per neighbour, over all its network
+    cards, and its workers stay equal bit for bit.
+
+    Args:
+        transport: to the counterparts on the other hosts.
+        inside: to the workers of the own host.
+        topology, bucket_bytes, message_dtype: as in `PeriodicGossip`; the topology's workers are the hosts.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        inside: Transport,
+        topology: Topology,
+        bucket_bytes: int,
+        message_dtype: torch.dtype | None = None,
+    ) -> None:
+        super().__init__(transport, topology, bucket_bytes, message_dtype)
+        self.inside = inside
+
+    def _limit(self, tensors: Sequence[Tensor]) -> int:
+        # At least one bucket for each worker of the host.
+        workers = self.inside.size * self._turn.parts
+        share = -(-sum(t.nbytes for t in tensors) // workers)
+        return max(1, min(self.bucket_bytes, share))
+
+    def _post_first(self) -> None:
+        if self.inside.rank < len(self._buckets):
+            self._exchange = self._post(self._buckets[self.inside.rank])
+
+    def finish(self) -> Mixing:
+        """Mix this worker's buckets, and exchange the results inside the host."""
+        g, me = self.inside.size, self.inside.rank
+        for wave in range(0, len(self._buckets), g):
+            if wave + me < len(self._buckets):
+                self._mix(self._buckets[wave + me])
+            for place, bucket in enumerate(self._buckets[wave : wave + g]):
+                values = torch.empty(bucket.numel, dtype=bucket.wide, device=bucket.device)
+                if place == me:
+                    bucket.read(values)
+                self.inside.broadcast_([values], source=place)
+                if place != me:
+                    bucket.write(values)
+            if wave + g + me < len(self._buckets):
+                self._exchange = self._post(self._buckets[wave + g + me])
+        self._norms = [norm * g**0.5 for norm in self._norms]  # this worker has seen one g-th of the elements
+        return self._done()
+
+
+def message_dtype_of(bucket: Bucket, wanted: torch.dtype | None) -> torch.dtype:
+    """The dtype of the messages about a bucket: what is wanted if that is narrower, else that of its full value."""
+    full = bucket.wide if bucket.remainders else bucket.dtype
+    return wanted if wanted is not None and wanted.itemsize < full.itemsize else full

@@ -1,0 +1,83 @@
+"""Runs with a common model that change between hiding their messages and waiting for them."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+
+from decent_opt import Decentralized
+from decent_opt.testing import run_ranks
+from tests.algorithms.onebit.test_slow_links import WORKERS, make, steps
+from tests.algorithms.onebit.test_slow_links import link as link
+
+
+def waits(rank, optimizer, which, signs, latency=0.0):
+    steps(rank, optimizer, which, signs, latency=latency)
+    return optimizer.rounds.runner.gossip.in_flight is None
+
+
+@pytest.mark.parametrize(
+    ("signs", "latency", "options", "expected"),
+    [
+        (0.03, 0.0, {}, True),
+        (0.06, 0.0, {}, False),
+        (0.01, 0.05, {}, False),
+        (0.1, 0.0, {"period": "auto:share=0.2"}, True),
+        (0.0, 0.0, {"order": "paper"}, False),
+        (0.0, 0.0, {"period": 1, "algorithm": "cpd", "topology": "common"}, False),
+    ],
+)
+@pytest.mark.usefixtures("link")
+def test_auto_waits_for_messages_where_the_share_pays_for_it(signs, latency, options, expected):
+    options = {"period": "auto", "waiting_rounds": 0, **options}
+    found = run_ranks(lambda r: waits(r, make(**options)[1], range(10), signs, latency), WORKERS, "loopback")
+    assert found == [expected] * WORKERS
+
+
+def waiting_and_not(rank, saved):
+    options = {"period": "auto", "waiting_rounds": 0}
+    x, optimizer = make(**options)
+    found = []
+    for which, signs in ((range(2), 0.5), (range(2, 7), 0.01), (range(7, 10), 0.5), (range(10, 18), 0.01)):
+        for step in which:
+            if step == saved:
+                state, values, (x, optimizer) = copy.deepcopy(optimizer.state_dict()), x.detach(), make(**options)
+                optimizer.load_state_dict(state)
+                x.detach().copy_(values)
+            found.append(waits(rank, optimizer, [step], signs))
+    return found, x.detach()
+
+
+@pytest.mark.usefixtures("link")
+def test_it_waits_as_long_as_the_link_is_fast_also_after_loading():
+    (found, x), *_ = run_ranks(waiting_and_not, WORKERS, "loopback", (None,))
+    assert [found[step] for step in (2, 4, 6, 9, 14, 17)] == [False, True, True, False, False, True]
+    (again, y), *_ = run_ranks(waiting_and_not, WORKERS, "loopback", (16,))  # just as the workers begin to wait
+    assert again[17] and torch.equal(x, y)
+
+
+def with_another_order(rank):
+    """Two steps that hide their messages, then one that waits, and does not move."""
+    x = nn.Parameter(torch.zeros(3000, dtype=torch.float64))
+    options = {"algorithm": "cpd", "topology": "common", "period": 1, "waiting_rounds": 0}
+    optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **options)
+    x.grad = gradient = torch.randn(3000, dtype=x.dtype, generator=torch.Generator().manual_seed(rank))
+    optimizer.step()
+    optimizer.step()
+    state, y = copy.deepcopy(optimizer.state_dict()), nn.Parameter(torch.zeros_like(x))
+    again = Decentralized(torch.optim.SGD([y], lr=1.0), order="fresh", **options)
+    again.load_state_dict(state)
+    y.detach().copy_(x.detach())
+    with again.averaged():
+        before = y.detach().clone()
+    y.grad = torch.zeros_like(y)
+    again.step()
+    again.consensus_()
+    return gradient, before, y.detach()
+
+
+def test_what_is_late_is_not_lost_when_a_run_goes_on_with_rounds_that_wait():
+    gradients, *means = map(torch.stack, zip(*run_ranks(with_another_order, WORKERS, "loopback"), strict=True))
+    for mean in means:
+        torch.testing.assert_close(mean[0], -2 * gradients.mean(dim=0))

@@ -1,0 +1,98 @@
+"""Signs at every step are encoded by a thread beside the training one: whoever changes parameters waits for it."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from decent_opt import Decentralized
+from decent_opt.algorithms.onebit.exchange import CommonGossip
+from decent_opt.buckets.fused_ops import SignPasses
+from decent_opt.communication.message_thread import MessageThread
+from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
+from decent_opt.native.calls import available
+from decent_opt.testing import RankPool, seeded
+
+N, STEPS = 3, 6
+
+
+def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
+    """Parameters after each step; between steps all that changes parameters for a while is called."""
+    encode = SignPasses.send
+
+    def late(*arguments: Any, **options: Any) -> Tensor | None:
+        time.sleep(0.05)
+        return encode(*arguments, **options)
+
+    with mock.patch.object(SignPasses, "send", late if slowly else encode):
+        with seeded(0):
+            model = nn.Linear(40, 30)
+        optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9), model=model, **rule)
+        data, found = torch.Generator().manual_seed(rank), []
+        for step in range(STEPS):
+            optimizer.zero_grad()
+            model(torch.randn(8, 40, generator=data)).square().mean().backward()
+            optimizer.step()
+            if step == 2:
+                with optimizer.averaged():
+                    pass
+            elif step == 3:
+                optimizer.consensus_()
+            found.append(torch.cat([p.detach().reshape(-1) for p in model.parameters()]))
+        optimizer.close()
+    return found
+
+
+@pytest.mark.skipif(not available(), reason="no compiled code on this machine")
+@pytest.mark.parametrize("rule", [{}, dict(DEFAULT_EXCHANGE)], ids=["a common model", "neighbours"])
+def test_a_slow_encoder_changes_no_bit(ranks: RankPool, rule: dict[str, Any]) -> None:
+    for slow, fast in zip(ranks.run(train, N, (True, rule)), ranks.run(train, N, (False, rule)), strict=True):
+        assert all(torch.equal(a, b) for a, b in zip(slow, fast, strict=True))
+
+
+def train_adam(rank: int, slowly: bool, inference: bool = False) -> list[Tensor]:
+    """Parameters and moments after each step; between steps beta2 changes, and a moment that was kept is edited."""
+    send = CommonGossip.send
+
+    def late(*arguments: Any) -> Any:
+        time.sleep(0.05)
+        return send(*arguments)
+
+    with mock.patch.object(CommonGossip, "send", late if slowly else send):
+        with seeded(0):
+            model = nn.Linear(40, 30)
+        base = torch.optim.AdamW(model.parameters(), lr=0.01)
+        optimizer = Decentralized(base, model=model, waiting_rounds=1)
+        data, found = torch.Generator().manual_seed(rank), []
+        for step in range(10):  # second moments are sent in the 4th and the 8th
+            optimizer.zero_grad()
+            model(torch.randn(8, 40, generator=data)).square().mean().backward()
+            with torch.inference_mode(inference):
+                optimizer.step()
+                entries = base.state[model.weight]
+                found += [
+                    tensor.detach().clone() for tensor in (model.weight, entries["exp_avg"], entries["exp_avg_sq"])
+                ]
+                if step == 5:
+                    entries["exp_avg"].zero_()
+            time.sleep(0 if slowly else 0.05)
+            base.param_groups[0]["betas"] = 0.9, 1 - 1 / (step + 3)
+        optimizer.close()
+    return found
+
+
+@pytest.mark.parametrize("inference", [False, True])
+def test_a_slow_thread_changes_no_bit_of_adam(ranks: RankPool, inference: bool) -> None:
+    for slow, fast in zip(ranks.run(train_adam, N, (True, inference)), ranks.run(train_adam, N, (False,)), strict=True):
+        assert all(torch.equal(a, b) for a, b in zip(slow, fast, strict=True))
+
+
+def test_a_call_of_the_thread_itself_is_done_at_once() -> None:
+    thread = MessageThread()
+    assert thread(lambda: thread(lambda: 5).result(timeout=5)).result(timeout=10) == 5
+    thread.close()

@@ -1,0 +1,340 @@
+"""With a common model second moments are near that of DDP's Adam."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from copy import deepcopy
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from decent_opt import Decentralized
+from decent_opt.algorithms.onebit import mean_square
+from decent_opt.integrations.ddp import GossipState, gossip_hook
+from decent_opt.testing import run_ranks
+from tests.native.in_torch import in_torch
+
+SIZE, WORKERS, STEPS = 3000, 8, 70
+STARTED = 32  # steps, after which the start is over
+COMMON = {
+    "algorithm": "cpd",
+    "compressor": "sign:chunk=64,gain=1.35",
+    "topology": "common",
+    "period": 1,
+    "averaged_moment": True,
+    "momentum_pull": 0.4,
+}
+
+
+def gradients(mean: float, rank: int) -> Any:
+    generator = torch.Generator().manual_seed(rank)
+    return lambda: mean + torch.randn(SIZE, generator=generator)
+
+
+def train(rank: int, mean: float, options: dict[str, Any], exchange: dict[str, Any] = COMMON) -> Tensor:
+    """v, without the bias of its start, and how far x has moved since then."""
+    x, gradient = torch.nn.Parameter(torch.zeros(SIZE)), gradients(mean, rank)
+    optimizer = Decentralized(torch.optim.AdamW([x], lr=1e-3, **options), **exchange)
+    for step in range(STEPS):
+        if step == STARTED:
+            optimizer.consensus_()
+            before = x.detach().clone()
+        x.grad = gradient()
+        optimizer.step()
+    optimizer.consensus_()
+    entries = optimizer.state[x]
+    return torch.stack([entries["exp_avg_sq"] / (1 - options["betas"][1] ** STEPS), x.detach() - before])
+
+
+def under_ddp(mean: float, options: dict[str, Any]) -> Tensor:
+    x, workers = torch.nn.Parameter(torch.zeros(SIZE)), [gradients(mean, rank) for rank in range(WORKERS)]
+    optimizer = torch.optim.AdamW([x], lr=1e-3, **options)
+    for step in range(STEPS):
+        if step == STARTED:
+            before = x.detach().clone()
+        x.grad = torch.stack([gradient() for gradient in workers]).mean(0)
+        optimizer.step()
+    return torch.stack([optimizer.state[x]["exp_avg_sq"] / (1 - options["betas"][1] ** STEPS), x.detach() - before])
+
+
+@pytest.mark.parametrize(
+    ("mean", "options"),
+    [(0.0, {"betas": (0.9, 0.999)}), (1.0, {"betas": (0.9, 0.999)}), (0.3, {"betas": (0.9, 0.95), "foreach": True})],
+)
+def test_the_workers_have_the_second_moment_of_ddp(mean: float, options: dict[str, Any], monkeypatch) -> None:
+    monkeypatch.setattr(mean_square, "POWER", 1)
+    found, right = run_ranks(train, WORKERS, "loopback", (mean, options), timeout=60), under_ddp(mean, options)
+    for v, x in found:
+        # Each worker's own squares would be mean^2 + 1, up to eight times as much.
+        assert float(v.mean()) == pytest.approx(float(right[0].mean()), rel=0.12)
+        assert float(x.std()) == pytest.approx(float(right[1].std()), rel=0.2) or mean
+        assert float(x.mean()) == pytest.approx(float(right[1].mean()), rel=0.1, abs=0.001)
+
+
+@pytest.mark.parametrize("warmup", [2, 30])
+def test_it_is_that_of_ddp_after_a_warm_up_too(warmup: int, monkeypatch) -> None:
+    monkeypatch.setattr(mean_square, "POWER", 1)
+    options = {"betas": (0.9, 0.999)}
+    right, _ = under_ddp(0.0, options)
+    for v, _ in run_ranks(train, WORKERS, "loopback", (0.0, options, {"warmup_steps": warmup}), timeout=60):
+        assert float(v.mean()) == pytest.approx(float(right.mean()), rel=0.12)
+
+
+def first_steps(rank: int, rates: list[float], alike: bool, saved_at: int | None = None) -> Tensor:
+    """v of gradients that are noise, without the bias of its start; `alike`: the first is the same on all workers."""
+    x, gradient = torch.nn.Parameter(torch.zeros(SIZE)), gradients(0.0, rank)
+    optimizer = Decentralized(torch.optim.AdamW([x]))
+    for step, lr in enumerate(rates):
+        if step == saved_at:
+            state, own = deepcopy(optimizer.state_dict()), x.detach().clone()
+            x = torch.nn.Parameter(torch.zeros(SIZE))
+            optimizer = Decentralized(torch.optim.AdamW([x]))
+            x.data.copy_(own)
+            optimizer.load_state_dict(state)
+        optimizer.param_groups[0]["lr"], x.grad = lr, gradients(0.0, 9)() if alike and not step else gradient()
+        optimizer.step()
+    return optimizer.state[x]["exp_avg_sq"] / (1 - 0.999 ** len(rates))
+
+
+@pytest.mark.parametrize(
+    ("rates", "alike", "ramp"),
+    [
+        ([1e-3] * 13, True, 24),
+        ([1e-3] * 13, False, 8),
+        ([1e-3 * 0.99**step for step in range(13)], True, 24),
+        ([1e-4 * (step + 1) for step in range(13)], True, 8),
+        ([1e-4 * max(0, step - 1) for step in range(13)], True, 8),  # as DeepSpeed's WarmupLR begins
+    ],
+)
+def test_steps_lengthen_more_slowly_without_a_warm_up_of_the_rate(rates: list[float], alike: bool, ramp: int) -> None:
+    v, *_ = run_ranks(first_steps, 4, "loopback", (rates, alike), timeout=60)
+    # The two differ by a factor of 2.2. What is more is noise that the first m had.
+    assert 1 <= float(v.mean()) / 4 ** (-1.125 * min(1, 12 / ramp)) < 1.5
+    assert torch.equal(run_ranks(first_steps, 4, "loopback", (rates, alike, 3), timeout=60)[0], v)
+
+
+def of_many_sizes(rank: int) -> Tensor:
+    """v over the variance of its gradients, where exact averages stand between the rounds."""
+    sizes, noise = 10 ** torch.linspace(-20, 20, SIZE).sin(), gradients(0.0, rank)
+    x = torch.nn.Parameter(torch.zeros(SIZE))
+    optimizer = Decentralized(torch.optim.AdamW([x], lr=1e-3), **COMMON, global_every=6)
+    for _ in range(STEPS):
+        x.grad = sizes * noise()
+        optimizer.step()
+    optimizer.consensus_()
+    return optimizer.state[x]["exp_avg_sq"] / (1 - 0.999**STEPS) / sizes**2
+
+
+def test_each_element_gets_its_own_second_moment() -> None:
+    for ratio in run_ranks(of_many_sizes, 3, "loopback", timeout=60):
+        # From 1/3, of a mean of three, to 1 where moves say nothing; that of another element can be 100 times as large.
+        assert float(ratio.min()) > 0.1
+        assert float(ratio.max()) < 3
+
+
+def pulled_to_one(rank: int, how: str, options: dict[str, Any]) -> Tensor:
+    """The workers' average after 150 steps on gradients x - 1 and noise."""
+    x, other = (torch.nn.Parameter(torch.zeros(400)) for _ in range(2))
+    adamw, noise = torch.optim.AdamW([x, other], lr=0.05, weight_decay=0), gradients(0.0, rank)
+    optimizer = Decentralized(adamw, **options)
+    for step in range(150):
+        is_used = how not in ("late", "seldom") or (step >= 40 and how == "late") or step % 7 == 0
+        for parameter in (x, other):
+            parameter.grad = parameter.detach() - 1 + 0.5 * noise()[:400] if is_used or parameter is x else None
+        if step == 60 and how == "outlier" and rank == 0:
+            x.grad *= 1e4
+        if step == 60 and how == "not finite":
+            x.grad += float("nan")
+        optimizer.step()
+        if how == "held":
+            with torch.no_grad():
+                other[40:] = 0
+    with optimizer.averaged():
+        return torch.stack([x.detach(), other.detach()])
+
+
+@pytest.mark.parametrize(
+    ("how", "options"),
+    [
+        *((how, {}) for how in ("late", "seldom", "outlier", "not finite", "held")),
+        ("held", {**COMMON, "compressor": "sign:chunk=64,gain=1.9"}),
+    ],
+    ids=str,
+)
+def test_no_leap_comes_of_what_is_seldom_or_set_by_hand(how: str, options: dict[str, Any]) -> None:
+    for x, other in run_ranks(pulled_to_one, 2, "loopback", (how, options), timeout=60):
+        if how == "held":
+            assert float(other[40:].abs().max()) < 0.2
+            other = other[:40]
+        # After an outlier v is large for a thousand steps, as under DDP.
+        assert float((x - 1).abs().max()) < (0.8 if how == "outlier" else 0.4)
+        assert float((other - 1).abs().max()) < (1.1 if how == "seldom" else 0.4)  # after 22 steps
+
+
+def second_moment(rank: int, steps: int, size: Any, dtype: torch.dtype = torch.float32) -> Tensor:
+    """v, without the bias of its start, after noise of this size."""
+    x, noise = torch.nn.Parameter(torch.zeros(SIZE, dtype=dtype)), gradients(0.0, rank)
+    optimizer = Decentralized(torch.optim.AdamW([x], lr=1e-3))
+    for step in range(steps):
+        x.grad = (size(rank, step) * noise()).to(dtype)
+        optimizer.step()
+    optimizer.close()
+    return optimizer.state[x]["exp_avg_sq"].float() / (1 - 0.999**steps)
+
+
+@pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.parametrize(("seen", "steps"), [(10, 32), (70, 140)])
+def test_what_one_worker_has_seen_comes_to_all(workers: int, seen: int, steps: int) -> None:
+    """Also of the elements whose message was on its way just then."""
+    size = lambda rank, step: 1000.0 if (rank, step) == (0, seen) else 1.0  # noqa: E731
+    v = torch.stack(run_ranks(second_moment, workers, "loopback", (steps, size), timeout=60))
+    noise = gradients(0.0, 0)
+    spike = [1000 * noise() for _ in range(seen + 1)][-1]
+    expected = spike**2 / workers**2.125 * 0.001 * 0.999 ** (steps - seen) / (1 - 0.999**steps)
+    ratios = (v / expected)[:, spike.abs() > 500]
+    assert 0.7 < float(ratios.min()) < float(ratios.max()) < 1.4  # three roundings, and m^2 of the steps after it
+
+
+@pytest.mark.parametrize("compiled", [True, False])
+def test_it_follows_growing_gradients_without_a_message(compiled: bool) -> None:
+    with nullcontext() if compiled else in_torch():
+        found = run_ranks(second_moment, 4, "loopback", (60, lambda _, step: 30.0 if step >= 40 else 1.0), timeout=60)
+    assert [float(v.mean()) for v in found] == pytest.approx([(20 * 30**2 + 40) / 60 / 4**1.125] * 4, rel=0.1)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("b2", [0.9, 0.95, 0.999])
+@pytest.mark.parametrize("workers", [2, 64, 1024])
+def test_rounding_leaves_no_second_moment_below_0(dtype: torch.dtype, workers: int, b2: float) -> None:
+    g = torch.logspace(-25, 1, 20_000).to(dtype)
+    v, m = torch.zeros_like(g), torch.zeros_like(g)
+    mean_square.prepare_([v], [m], [g], mean_square.weights(workers, 100, (0.9, b2), 0.4, dtype), None)
+    assert float(v.mul_(b2).addcmul_(g, g, value=1 - b2).min()) >= 0
+
+
+@pytest.mark.parametrize("steps", [3, 100])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_skipped_step_changes_nothing_and_another_as_much_as_without_a_scaler(steps: int, dtype) -> None:
+    noise, weights = gradients(0.0, 0), mean_square.weights(8, steps, (0.9, 0.999), 0.4, torch.float32)
+    v, m, g = torch.stack([noise() ** 2, noise(), noise()]).to(dtype)
+    found = v.clone()
+    mean_square.prepare_([found], [m], [g * torch.inf], weights, torch.ones(()))
+    assert torch.equal(found, v)
+    mean_square.prepare_([found], [m], [g], weights, torch.zeros(()))
+    mean_square.prepare_([v], [m], [g], weights, None)
+    torch.testing.assert_close(found, v)
+
+
+@pytest.mark.parametrize("compiled", [True, False])
+@pytest.mark.parametrize("directions", [1, 4, 64])
+def test_noise_of_few_directions_counts_as_noise(compiled: bool, directions: int) -> None:
+    """As a classifier's, whose gradients often point against the first moment by chance."""
+    random, steps = torch.Generator().manual_seed(0), 2000
+    basis = torch.randn(directions, 512, generator=random)
+    v, m, squares = torch.zeros(3, 512)
+    with nullcontext() if compiled else in_torch():
+        for step, g in enumerate(torch.randn(steps, directions, generator=random) @ basis):
+            mean_square.prepare_([v], [m], [g], mean_square.weights(8, 100 + step, (0.9, 0.999), 0, g.dtype), None)
+            v.mul_(0.999).addcmul_(g, g, value=0.001)
+            m.lerp_(g, 0.1)
+            squares.lerp_(g**2, 0.001)
+    assert float(v.sum() / squares.sum()) == pytest.approx(8**-1.125, rel=0.1)
+
+
+def with_late_gradients(rank: int, how: str, by_hooks: bool) -> Tensor:
+    torch.manual_seed(0)
+    model, noise = torch.nn.Linear(SIZE, 1, bias=False), gradients(0.0, rank)
+    x, adamw = model.weight, torch.optim.AdamW(model.parameters())
+    if by_hooks:
+        model = torch.nn.parallel.DistributedDataParallel(model)
+        model.register_comm_hook(ours := GossipState(adamw, ddp=model), gossip_hook)
+    optimizer = adamw if by_hooks else (ours := Decentralized(adamw))
+
+    def closure() -> float:
+        adamw.zero_grad()
+        model(noise() * (4 if how == "hook" else 1)).backward()
+        return 7.0
+
+    def shrink(*_: object) -> None:
+        x.grad /= 4
+
+    if how == "hook":
+        adamw.register_step_pre_hook(shrink)
+    for _ in range(12):
+        if how == "closure":
+            assert optimizer.step(closure) == 7.0
+        else:
+            closure()
+            optimizer.step()
+    ours.rounds.close()
+    return x.detach()
+
+
+@pytest.mark.parametrize("by_hooks", [False, True])
+def test_closures_and_hooks_may_set_gradients_inside_the_step(ranks, by_hooks: bool) -> None:
+    plain, *others = (ranks.run(with_late_gradients, 2, (how, by_hooks))[0] for how in ("plain", "closure", "hook"))
+    assert all(torch.equal(plain, other) for other in others)
+
+
+class Clipping(torch.optim.AdamW):
+    def step(self, closure: None = None) -> None:
+        torch.nn.utils.clip_grad_norm_(self.param_groups[0]["params"], self.param_groups[0]["max_grad_norm"])
+        super().step()
+
+
+class Changing(torch.optim.AdamW):
+    """Does something to the gradient in its step."""
+
+    def __init__(self, params: Any, change: Any) -> None:
+        super().__init__(params)
+        self.change = change
+
+    def step(self, closure: None = None) -> None:
+        (x,) = self.param_groups[0]["params"]
+        given = x.grad
+        x.grad = self.change(given)
+        super().step()
+        x.grad = given
+
+
+OTHER_RULES = {
+    "clips a later spike": partial(Changing, change=lambda g: g.clamp_(-10, 10)),
+    "centres .data": partial(Changing, change=lambda g: g.data.sub_(g.mean())),
+    "normalises a copy": partial(Changing, change=lambda g: g / g.norm()),
+    "Adamax": torch.optim.Adamax,
+}
+
+
+@pytest.mark.parametrize("saved_at", [None, 1, 4])
+@pytest.mark.parametrize("rule", OTHER_RULES)
+def test_nothing_is_taken_from_a_second_moment_that_the_step_would_not_add_again(rule: str, saved_at) -> None:
+    def train(rank: int, wrap: Any = Decentralized) -> Tensor:
+        x, noise = torch.nn.Parameter(torch.zeros(SIZE)), gradients(1.0, rank)
+        optimizer = wrap(OTHER_RULES[rule]([x]))
+        for step in range(7):
+            if step == saved_at:
+                state, x = deepcopy(optimizer.state_dict()), torch.nn.Parameter(x.detach().clone())
+                optimizer = wrap(OTHER_RULES[rule]([x]))
+                optimizer.load_state_dict(state)
+            x.grad = noise() * (100 if step == 4 else 1)
+            optimizer.step()
+        assert x.isfinite().all()
+        return optimizer.state[x]["exp_inf" if rule == "Adamax" else "exp_avg_sq"]
+
+    assert torch.equal(run_ranks(train, 2, "loopback", timeout=60)[0], train(0, lambda base: base))
+
+
+def test_an_optimizer_that_clips_keeps_its_own_squares(caplog) -> None:
+    def train(rank: int) -> float:
+        x, noise = torch.nn.Parameter(torch.zeros(SIZE)), gradients(0.0, rank)
+        optimizer = Decentralized(Clipping([{"params": [x], "max_grad_norm": 1.0}]))
+        for _ in range(6):
+            x.grad = noise()
+            optimizer.step()
+        return float(optimizer.state[x]["exp_avg_sq"].sum()) / (1 - 0.999**6)
+
+    assert run_ranks(train, 2, "loopback", timeout=60) == pytest.approx([1, 1], rel=0.01)
+    assert "it clips gradients in its step" in caplog.text

@@ -1,0 +1,271 @@
+"""Slow links: the owners' rate and momentum, and how `period="auto"` goes from the default to them and back."""
+
+import copy
+import json
+import threading
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from decent_opt import ConfigError, DecentConfig, Decentralized
+from decent_opt.algorithms import base
+from decent_opt.config.default_exchange import SPARSE_EXCHANGE, slow_exchange
+from decent_opt.rounds import auto_period
+from decent_opt.state.optimizer_state import COPY
+from decent_opt.testing import run_ranks
+
+SIZE, WORKERS = 48_000, 3
+SIGNS = 2 * (1 - 1 / WORKERS) * 1.25 * SIZE / 8  # bytes that a worker sends about all of the model
+clock = threading.local()
+
+
+@pytest.fixture
+def link(monkeypatch):
+    """A step takes a second, and signs of all of the model `clock.signs` seconds; nothing else takes time."""
+
+    def record_of(*args, real=base.record_of):
+        record = real(*args)
+        way = clock.latency + clock.signs * sum(record.bytes_sent.values()) / SIGNS
+        return replace(record, encode_seconds=getattr(clock, "codec", 0.0), decode_seconds=0.0, wait_seconds={-1: way})
+
+    monkeypatch.setattr(base, "record_of", record_of)
+    monkeypatch.setattr(auto_period, "empty_round", lambda _: clock.latency)
+    monkeypatch.setattr(auto_period, "time", SimpleNamespace(perf_counter=lambda: clock.now))
+
+
+def steps(rank, optimizer, which, signs=0.0, mask=1, latency=0.0):
+    """Towards 1, with noise."""
+    (x,), clock.signs, clock.latency = optimizer.param_groups[0]["params"], signs, latency
+    for clock.now in which:
+        noise = torch.rand(len(x), generator=torch.Generator().manual_seed(10 * clock.now + rank)) - 0.5
+        x.grad = x.detach() - 1 + noise
+        optimizer.step()
+        x.detach().mul_(mask)
+    config = optimizer.rounds.config
+    return "slow" if config.owner_momentum else config.compressor.partition(":")[0], optimizer.param_groups[0]["period"]
+
+
+def make(x=None, **options):
+    x = nn.Parameter(torch.zeros(SIZE) if x is None else x.detach().clone())
+    return x, Decentralized(torch.optim.AdamW([x], lr=0.02, weight_decay=0), **options)
+
+
+@pytest.mark.parametrize(
+    ("signs", "options", "taken"),
+    [
+        (0.9, {}, ("sign", 1)),  # although the rounds that measure carry all second moments
+        (1.8, {}, ("sign", 2)),
+        (5.8, {}, ("slow", 6)),
+        (13.6, {}, ("slow", 16)),  # 12, and headers, which are a quarter of so short messages
+        (6.3, {"momentum_pull": 0.3}, ("sign", 7)),
+        (6.3, {"owner_momentum": 0}, ("sign", 7)),
+    ],
+)
+@pytest.mark.usefixtures("link")
+def test_auto_takes_the_most_exact_scheme_that_hides(signs, options, taken):
+    found = run_ranks(lambda r: steps(r, make(period="auto", **options)[1], range(18), signs), WORKERS, "loopback")
+    assert found == [taken] * WORKERS
+
+
+@pytest.mark.usefixtures("link")
+def test_the_momentum_follows_the_period():
+    def train(rank):
+        _, optimizer = make(period="auto")
+        links = ((range(3), 5.8), (range(3, 18), 13.6))
+        return [(steps(rank, optimizer, *link)[1], optimizer.rounds.config.owner_momentum) for link in links]
+
+    found, *_ = run_ranks(train, WORKERS, "loopback")
+    assert found == [(6, 0.41), (16, 0.29)]  # mu = (1 - 3^-0.6) p / (p + 1); 1 - 1.3 (1 - mu)
+
+
+@pytest.mark.usefixtures("link")
+def test_latency_does_not_make_the_period_longer():
+    found = run_ranks(lambda r: steps(r, make(period="auto")[1], range(66), 0.01, latency=4), WORKERS, "loopback")
+    assert found == [("sign", 1)] * WORKERS
+
+
+@pytest.mark.usefixtures("link")
+def test_a_save_does_not_count_as_a_step():
+    times = [*range(12), *range(500, 505)]
+    assert run_ranks(lambda r: steps(r, make(period="auto")[1], times, 13.6), WORKERS, "loopback")[0] == ("slow", 16)
+
+
+@pytest.mark.usefixtures("link")
+def test_a_fixed_cost_of_encoding_does_not_drive_the_period_up():
+    def train(rank):
+        clock.codec = 0.1  # twice of what the share allows
+        return steps(rank, make(period="auto")[1], range(66), 5.8)
+
+    assert run_ranks(train, WORKERS, "loopback")[0] == ("slow", 6)
+
+
+def there_and_back(rank):
+    x, optimizer = make(period="auto")
+    assert steps(rank, optimizer, range(20), 0.5) == ("sign", 1)
+    assert steps(rank, optimizer, range(20, 100), 5.8) == ("slow", 6)
+    assert steps(rank, optimizer, range(100, 200), 0.5) == ("sign", 1)
+    optimizer.close()
+    assert not optimizer.monitor.totals["average"].bytes_sent  # that would take minutes on such a link
+    return optimizer.state[x][COPY]
+
+
+@pytest.mark.usefixtures("link")
+def test_a_run_follows_its_link():
+    first, *others = run_ranks(there_and_back, WORKERS, "loopback")
+    assert all(torch.equal(first, other) for other in others) and (first - 1).abs().mean() < 0.05
+
+
+def resumed(rank, at):
+    x, optimizer = make(period="auto")
+    steps(rank, optimizer, range(at), 5.8)
+    y, again = make(period="auto")
+    again.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+    y.detach().copy_(x.detach())
+    assert steps(rank, optimizer, range(at, at + 9), 5.8) == steps(rank, again, range(at, at + 9), 5.8)
+    assert torch.equal(x, y)
+
+
+@pytest.mark.parametrize("at", [2, 3, 70])
+@pytest.mark.usefixtures("link")
+def test_it_resumes_to_the_bit(at):
+    run_ranks(resumed, WORKERS, "loopback", (at,))
+
+
+@pytest.mark.usefixtures("link")
+def test_a_saved_run_goes_back_to_signs_if_it_asks_for_their_moments():
+    def train(rank):
+        (_, optimizer), (_, again) = make(period="auto"), make(momentum_pull=0.3)
+        steps(rank, optimizer, range(3), 13.6)
+        again.load_state_dict(optimizer.state_dict())
+        return steps(rank, again, range(3))
+
+    assert run_ranks(train, WORKERS, "loopback") == [("sign", 1)] * WORKERS
+
+
+@pytest.mark.usefixtures("link")
+def test_one_slow_measurement_is_made_good():
+    def train(rank):
+        _, optimizer = make(period="auto")
+        return [steps(rank, optimizer, range(4 * i, 4 * i + 4), way, latency=0.4)[0] for i, way in enumerate((9, 0.1))]
+
+    assert run_ranks(train, WORKERS, "loopback") == [["slow", "sign"]] * WORKERS
+
+
+@pytest.mark.usefixtures("link")
+def test_a_run_that_was_saved_with_sparse_messages_goes_on_with_them():
+    def train(rank):
+        (_, optimizer), (_, again) = make(**SPARSE_EXCHANGE), make(period="auto")
+        steps(rank, optimizer, range(3), 13.6)
+        optimizer.param_groups[0]["decent_rule"] = json.dumps(dict(SPARSE_EXCHANGE))
+        again.load_state_dict(optimizer.state_dict())
+        return steps(rank, again, range(18), 13.6), steps(rank, again, range(18, 66), 0.5)
+
+    assert run_ranks(train, WORKERS, "loopback") == [(("argmax", 3), ("sign", 1))] * WORKERS
+
+
+def speed(rank, momentum):
+    """Of the common model, in steps of SGD on a gradient that stays."""
+    x = nn.Parameter(torch.zeros(600))
+    optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **{**slow_exchange(2, 1), "owner_momentum": momentum})
+    x.grad, ends = torch.full((600,), -1.0 - rank), []
+    for _ in range(2):
+        for _ in range(300):
+            optimizer.step()
+        optimizer.state_dict()
+        ends.append(float(optimizer.state[x][COPY].mean()))
+    return (ends[1] - ends[0]) / 300
+
+
+def test_the_momentum_makes_a_lasting_move_longer():
+    assert run_ranks(speed, 2, "loopback", (0.75,)) == pytest.approx([1.5 / (1 - 0.75)] * 2, rel=0.01)
+
+
+def untrained(rank, options):
+    trained = torch.rand(6000, generator=torch.Generator().manual_seed(0)) < 0.5
+    x, optimizer = make(trained.float(), **options)
+    for step in range(400):
+        noise = torch.randn(6000, generator=torch.Generator().manual_seed(10 * step + rank))
+        x.grad = (x.detach() - 1 + 3 * noise) * trained
+        optimizer.step()
+    optimizer.close()
+    return int(x[~trained].count_nonzero())
+
+
+@pytest.mark.parametrize("options", [{}, {**slow_exchange(64, 60), "period": 6}], ids=["default", "momentum"])
+def test_what_no_worker_trains_stays_0(options):
+    assert run_ranks(untrained, 4, "loopback", (options,), timeout=100) == [0] * 4
+
+
+def moved(rank, rate):
+    """One step, then rounds alone, while the period changes."""
+    x = nn.Parameter(torch.zeros(3000, dtype=torch.float64))
+    options = {**SPARSE_EXCHANGE, "period": "auto", "outer_rate": rate}
+    optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **options)
+    x.grad = first = torch.randn(3000, dtype=x.dtype, generator=torch.Generator().manual_seed(rank))
+    for clock.now in range(135):
+        clock.signs, clock.latency = 1 if clock.now.bit_length() % 2 else 200, 0
+        optimizer.step()
+        x.grad = torch.zeros_like(x)
+    assert optimizer.param_groups[0]["period"] == 1
+    optimizer.rounds.runner.leave_buckets()
+    agreed = optimizer.state[x][COPY]
+    return first, agreed + rate * (x.detach() - agreed)
+
+
+@pytest.mark.parametrize("rate", [1.0, 1.75])
+@pytest.mark.usefixtures("link")
+def test_no_move_is_lost_when_the_period_changes(rate):
+    gradients, ends = map(torch.stack, zip(*run_ranks(moved, WORKERS, "loopback", (rate,)), strict=True))
+    torch.testing.assert_close(ends.mean(dim=0), -rate * gradients.mean(dim=0))
+
+
+def masked(rank, options):
+    drawn = torch.Generator().manual_seed(0)
+    x, optimizer = make(torch.randn(6000, generator=drawn), **options)
+    steps(rank, optimizer, range(300), mask=(mask := torch.rand(6000, generator=drawn) < 0.5))
+    optimizer.close()
+    return optimizer.state[x][COPY][~mask].std()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [SPARSE_EXCHANGE, *({**slow_exchange(64, period), "period": 2, "parts": 2} for period in (15, 60))],
+    ids=["rate", "momentum", "both"],
+)
+def test_weights_that_are_set_by_hand_are_borne(options):
+    assert (
+        run_ranks(masked, WORKERS, "loopback", (options,))[0] < 0.3
+    )  # of 1 at the start; with a rate of 2 it stays there
+
+
+def rows_set_back(rank):
+    """As textual inversion does with all rows of an embedding but one."""
+    x, optimizer = make(torch.ones(2048), order="fresh")
+    for step in range(150):
+        x.grad = torch.randn(len(x), generator=torch.Generator().manual_seed(10 * step + rank))
+        optimizer.step()
+        x.detach().fill_(1)
+    optimizer.close()
+    return optimizer.state[x][COPY].std()
+
+
+def test_owners_that_lead_bear_rows_that_are_set_by_hand():
+    assert run_ranks(rows_set_back, 5, "loopback", timeout=200)[0] < 0.1  # five steps
+
+
+@pytest.mark.parametrize(
+    ("options", "sentence"),
+    [
+        ({"outer_rate": 2}, 'outer_rate: allowed is 1 without algorithm="cpd", topology="common", got 2'),
+        ({**SPARSE_EXCHANGE, "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with an outer_rate above 1, got 0.4"),
+        ({**SPARSE_EXCHANGE, "outer_momentum": 0.5}, "outer_momentum: allowed is 0 with an outer_rate above 1"),
+        ({"owner_momentum": 0.5}, 'owner_momentum: allowed is 0 without algorithm="cpd", topology="common", got 0.5'),
+        ({**slow_exchange(4, 8), "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with owner_momentum, got 0.4"),
+    ],
+)
+def test_the_owners_step_is_refused_where_it_cannot_work(options, sentence):
+    with pytest.raises(ConfigError, match=sentence):
+        DecentConfig(**options)
