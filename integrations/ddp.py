@@ -34,9 +34,9 @@ from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim import Decentralized
 from decent_opt.optim.decentralized import is_state_probe
 from decent_opt.optim.together import together
-from decent_opt.rounds.local_step import Scaling, called
-from decent_opt.rounds.worker import Rounds
 from decent_opt.state.optimizer_state import for_base, restore_own_entries
+from decent_opt.worker.local_step import Scaling, called
+from decent_opt.worker.worker import Rounds
 
 __all__ = ["GossipState", "Hosts", "decentralize", "gossip_hook", "host_groups", "silence"]
 

@@ -21,7 +21,7 @@ LAYERS: list[set[str]] = [
     {"theory", "buckets"},
     {"state"},
     {"algorithms", "sparsification"},
-    {"rounds"},
+    {"worker"},
     {"optim", "simulation"},
     {"checkpoint", "testing", "islands"},
     {"integrations"},

@@ -30,8 +30,8 @@ from decent_opt.config.default_exchange import (
     slow_exchange,
     waiting_rounds,
 )
-from decent_opt.rounds.clipping import DOUBT, FIRST_STEPS, SPIKE
 from decent_opt.topology import make_topology
+from decent_opt.worker.clip_grad import DOUBT, FIRST_STEPS, SPIKE
 
 CHUNK = 256
 

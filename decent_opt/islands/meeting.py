@@ -25,8 +25,8 @@ from decent_opt.islands.sharded import GatheredModel, ShardedIslandRanks, Sharde
 from decent_opt.islands.state import CHUNK, HasState
 from decent_opt.islands.training import IslandTraining
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.worker import Rounds
 from decent_opt.state.replica import describe
+from decent_opt.worker.worker import Rounds
 
 logger = logging.getLogger(__name__)
 VARIABLE = "DECENT_OPT_MEET"

@@ -19,12 +19,12 @@ from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim.around_base import AroundBase
-from decent_opt.rounds.clipping import clip_grad_norm_
-from decent_opt.rounds.local_step import Scaling, called, is_state_probe
-from decent_opt.rounds.worker import Rounds
 from decent_opt.state.optimizer_state import apart_from_base, for_base, restore_own_entries, without_own_entries
 from decent_opt.state.param_groups import ROUND, STEP
 from decent_opt.state.sharding import needs_closure
+from decent_opt.worker.clip_grad import clip_grad_norm_
+from decent_opt.worker.local_step import Scaling, called, is_state_probe
+from decent_opt.worker.worker import Rounds
 
 Closure = Callable[[], Any]
 # Optimizers that share work or parameters between ranks, and count on equal gradients.

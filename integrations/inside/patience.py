@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch.distributed as dist
 
 from decent_opt.communication import DistributedTransport, time_limit
-from decent_opt.rounds.worker import Rounds
+from decent_opt.worker.worker import Rounds
 
 
 def wait_as_long_as(process_group: dist.ProcessGroup | None, rounds: Rounds) -> None:

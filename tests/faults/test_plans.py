@@ -13,6 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, LocalAdamW
+from decent_opt.algorithms.pd_sgdm import bucket_exchange
+from decent_opt.buckets import collectives
 from decent_opt.testing import RankFailed, run_ranks, seeded
 from tests.combinations import quick
 
@@ -139,7 +141,7 @@ def test_plans(batch: int) -> None:
 
 @pytest.mark.long
 def test_without_the_guard_twenty_plans_fail(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (exchange, exact):
+    for module in (bucket_exchange, collectives):
         monkeypatch.setattr(module, "not_finite", lambda tensors: torch.zeros(len(tensors), dtype=torch.bool))
     failed = 0
     for plan in map(plan_of, range(PLANS)):

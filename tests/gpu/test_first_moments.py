@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
-from decent_opt.rounds import clipping
 from decent_opt.testing import run_ranks
+from decent_opt.worker import clip_grad
 from tests.gpu.fake import Log, Mode, catch_up, to_cuda
 from tests.gpu.test_fake import path as path
 
@@ -47,7 +47,7 @@ def train(rank: int, device: str, pull: float, lr_there: bool = False) -> tuple[
 def test_both_are_as_on_the_cpu_and_the_host_does_not_wait(
     path: str, lr_there: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(clipping, "FIRST_STEPS", FIRST_STEPS)
+    monkeypatch.setattr(clip_grad, "FIRST_STEPS", FIRST_STEPS)
     alone, expected = (run_ranks(train, 2, "loopback", ("cpu", pull)) for pull in (0.0, 0.4))
     found = run_ranks(train, 2, "loopback", ("cuda", 0.4, lr_there))
     for (moments, share, stops), (same, same_share, _) in zip(found, expected, strict=True):

@@ -14,8 +14,8 @@ from decent_opt.buckets.bucket import Bucket
 from decent_opt.compression import Sign
 from decent_opt.native import calls, gpu, gpu_moments
 from decent_opt.native.calls import Drift, Moments
-from decent_opt.rounds import clipping
 from decent_opt.testing import run_ranks
+from decent_opt.worker import clip_grad
 from tests.gpu import test_first_moments as on_fake_device
 from tests.gpu.fake import fake_triton
 from tests.gpu.test_fake import path as path
@@ -98,7 +98,7 @@ def test_drifts() -> None:
 
 @pytest.mark.parametrize(
     ("module", "kernel"),
-    [(products, "products"), (mean_square, "add_squares_"), (momentum_pull, "pull_"), (drift, "follow_")],
+    [(grad_noise, "products"), (mean_square, "add_squares_"), (momentum_pull, "pull_"), (drift, "follow_")],
 )
 def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
     torch.set_default_dtype(torch.bfloat16)  # kernels would take its memory for float32
@@ -113,7 +113,7 @@ def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a real one")
 @pytest.mark.parametrize("path", ["host"], indirect=True)
 def test_training_uses_them_and_the_host_does_not_wait(path, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(clipping, "FIRST_STEPS", on_fake_device.FIRST_STEPS)
+    monkeypatch.setattr(clip_grad, "FIRST_STEPS", on_fake_device.FIRST_STEPS)
     monkeypatch.setattr(Sign, "kernels", lambda *_: None)  # the interpreter would take minutes for them
     expected = run_ranks(on_fake_device.train, 2, "loopback", ("cpu", 0.4))
     with fake_triton(), mock.patch.object(gpu_moments, "_launch", wraps=gpu_moments._launch) as launch:

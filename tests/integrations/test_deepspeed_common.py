@@ -159,7 +159,7 @@ def test_a_run_that_sent_signs_to_neighbours_goes_on_so(deepspeed_ranks: RankPoo
 def on_a_slow_link(rank: int) -> None:
     cell = Cell(2)
     engine = engine_of(cell, {"period": "auto"})
-    with mock.patch("decent_opt.rounds.auto_period.TO_SLOW", -1 if rank % 2 else torch.inf):
+    with mock.patch("decent_opt.worker.auto_period.TO_SLOW", -1 if rank % 2 else torch.inf):
         assert trained(engine, cell, rank, range(120)).isfinite().all()
     rounds = [record for record in engine.decent.monitor.records if record.kind == "gossip"]
     assert any(record.compressor.endswith("gain=1.2") for record in rounds) == bool(rank % 2)

@@ -22,8 +22,8 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt import ConfigError, DecentError, Decentralized, LocalAdamW, checkpoint
 from decent_opt.integrations import ddp
 from decent_opt.integrations.fsdp import decentralize
-from decent_opt.rounds.clipping import FIRST_STEPS
 from decent_opt.testing import RankPool, run_ranks, seeded
+from decent_opt.worker.clip_grad import FIRST_STEPS
 from tests.combinations import quick
 from tests.integrations.hugging_face import diff_of, side, table
 from tests.integrations.small_fsdp import (

@@ -18,8 +18,8 @@ from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
-from decent_opt.rounds.worker import Rounds
 from decent_opt.testing import run_ranks, seeded
+from decent_opt.worker.worker import Rounds
 
 
 class Keys(nn.Module):

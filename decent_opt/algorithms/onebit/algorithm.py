@@ -12,7 +12,7 @@ from torch import Tensor
 from decent_opt.algorithms.base import RoundRunner
 from decent_opt.algorithms.cpd_sgdm.algorithm import CompressedRunner
 from decent_opt.algorithms.cpd_sgdm.setup import ModelBuckets
-from decent_opt.algorithms.onebit import drift, mean_square, momentum_pull, second_moment_sync
+from decent_opt.algorithms.onebit import drift, grad_noise, mean_square, momentum_pull, second_moment_sync
 from decent_opt.algorithms.onebit.exchange import CommonGossip
 from decent_opt.algorithms.onebit.first_moment import FirstMoment
 from decent_opt.algorithms.onebit.keep_zeros import zeros_kept
@@ -51,10 +51,10 @@ class CommonRunner(CompressedRunner):
         self.own.keeps_pulls, self._shards = False, setup.shards
         if self.config.averaged_moment and can_have_common_moments(self.replica):
             self.second_moments = CommonMoment(self.replica, self.config.momentum_pull)
-            self._compile(mean_square, momentum_pull, products)
+            self._compile(mean_square, momentum_pull, grad_noise)
         elif self.config.momentum_pull and groups_with_momentum(replica):
             self.drifts = Drifts(replica, self.config.momentum_pull)
-            self._compile(drift, products)
+            self._compile(drift, grad_noise)
         self._set_owners(self.gossip)
 
     def _compile(self, *modules: ModuleType) -> None:

@@ -21,9 +21,9 @@ from decent_opt.communication import Hosts, Transport, agreement
 from decent_opt.communication.distributed import time_limit
 from decent_opt.communication.hosts import consecutive_ranks, groups_of, ranks_by_name
 from decent_opt.errors import ConfigError
-from decent_opt.rounds.worker import Rounds
 from decent_opt.state.ddp_ignored import left_alone
 from decent_opt.state.sharding import needs_closure
+from decent_opt.worker.worker import Rounds
 
 logger = logging.getLogger(__name__)
 

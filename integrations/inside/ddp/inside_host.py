@@ -11,9 +11,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt._compile import untraced
 from decent_opt.integrations.inside.ddp.host_choice import JOIN, refuse
-from decent_opt.rounds.local_step import is_state_probe
-from decent_opt.rounds.worker import Rounds
 from decent_opt.state.checksums import checksums
+from decent_opt.worker.local_step import is_state_probe
+from decent_opt.worker.worker import Rounds
 
 FIRST_STEPS, EVERY = 3, 100  # more than one at first: a run often begins with a learning rate of 0
 

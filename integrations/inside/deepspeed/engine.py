@@ -26,9 +26,9 @@ from decent_opt.integrations.inside.deepspeed.carrier import Carrier
 from decent_opt.integrations.inside.deepspeed.masters import Masters
 from decent_opt.integrations.inside.deepspeed.private import before_update, scale_first, silence, unsilence
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.rounds.local_step import Scaling
-from decent_opt.rounds.worker import Rounds
 from decent_opt.state.param_groups import DUE, ROUND
+from decent_opt.worker.local_step import Scaling
+from decent_opt.worker.worker import Rounds
 
 
 class DecentEngine:

@@ -19,7 +19,7 @@ from decent_opt.checkpoint.sharing import stop_marking, who_sees
 from decent_opt.communication import connect, time_limit
 from decent_opt.integrations.inside.deepspeed.checks import told_to_all
 from decent_opt.integrations.inside.deepspeed.engine import DecentEngine
-from decent_opt.rounds.consensus import averaged
+from decent_opt.worker.averaging import averaged
 
 
 @contextmanager

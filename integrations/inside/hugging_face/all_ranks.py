@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decent_opt.rounds.worker import Rounds
+from decent_opt.worker.worker import Rounds
 
 
 def on_any_rank(rounds: Rounds, answer: bool) -> bool:

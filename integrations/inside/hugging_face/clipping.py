@@ -8,7 +8,7 @@ from weakref import ref
 from accelerate import Accelerator
 
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.clipping import estimates_mean, listed
+from decent_opt.worker.clip_grad import estimates_mean, listed
 
 
 def clip_for_mean(accelerator: Accelerator, optimizer: Decentralized) -> None:

@@ -14,7 +14,7 @@ from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.given import to_all
 from decent_opt.communication import Transport
 from decent_opt.integrations.inside.hugging_face.shown import fingerprints, values_of
-from decent_opt.rounds.worker import Rounds
+from decent_opt.worker.worker import Rounds
 
 logger = logging.getLogger(__name__)
 

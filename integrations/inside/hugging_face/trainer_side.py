@@ -31,8 +31,8 @@ from decent_opt.integrations.inside.hugging_face.shown import Shown, fingerprint
 from decent_opt.integrations.inside.hugging_face.workers import Workers
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
-from decent_opt.rounds.worker import Rounds
 from decent_opt.state.param_groups import STEP
+from decent_opt.worker.worker import Rounds
 
 if TYPE_CHECKING:
     from transformers import Trainer

@@ -28,8 +28,8 @@ from decent_opt.integrations.inside.unchanged.meeting import will_meet
 from decent_opt.integrations.inside.unchanged.telling import replaced, tell, tell_replaced, workers
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
-from decent_opt.rounds import clipping
 from decent_opt.state.sharding import needs_closure
+from decent_opt.worker import clip_grad
 
 _models: WeakSet[DistributedDataParallel] = WeakSet()
 _known: WeakSet[Optimizer] = WeakSet()  # looked at already
@@ -97,10 +97,10 @@ def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
 
     @functools.wraps(clip)
     def clip_grad_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
-        parameters = clipping.listed(parameters)
+        parameters = clip_grad.listed(parameters)
         for state in (state for model in _models for _, state in model._comm_hooks):
-            if isinstance(state, InPlace) and clipping.estimates_mean(state.rounds, parameters):
-                return clipping.clip_grad_norm_(state.rounds, parameters, max_norm, *args, **kwargs)
+            if isinstance(state, InPlace) and clip_grad.estimates_mean(state.rounds, parameters):
+                return clip_grad.clip_grad_norm_(state.rounds, parameters, max_norm, *args, **kwargs)
         return clip(parameters, max_norm, *args, **kwargs)
 
     return clip_grad_norm_

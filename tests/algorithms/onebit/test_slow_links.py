@@ -13,9 +13,9 @@ from torch import nn
 from decent_opt import ConfigError, DecentConfig, Decentralized
 from decent_opt.algorithms import base
 from decent_opt.config.default_exchange import SPARSE_EXCHANGE, slow_exchange
-from decent_opt.rounds import auto_period
 from decent_opt.state.optimizer_state import COPY
 from decent_opt.testing import run_ranks
+from decent_opt.worker import auto_period
 
 SIZE, WORKERS = 48_000, 3
 SIGNS = 2 * (1 - 1 / WORKERS) * 1.25 * SIZE / 8  # bytes that a worker sends about all of the model

@@ -34,16 +34,16 @@ from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.monitoring import Monitor
-from decent_opt.rounds.auto_period import AutoPeriod
-from decent_opt.rounds.consensus import Consensus
-from decent_opt.rounds.local_step import LocalStep
-from decent_opt.rounds.survival import ElasticGroup, Survival, UnevenData
 from decent_opt.state import outer_momentum, param_groups
 from decent_opt.state.buffers import UnsteppedTensors
 from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, ROUND, RULE, STEP, WARMUP, round_is_due
 from decent_opt.state.replica import Replica, describe
 from decent_opt.state.sharded_state import ShardedState
 from decent_opt.state.sharding import Transports, check_part
+from decent_opt.worker.auto_period import AutoPeriod
+from decent_opt.worker.averaging import Consensus
+from decent_opt.worker.local_step import LocalStep
+from decent_opt.worker.peer_loss import ElasticGroup, Survival, UnevenData
 
 logger = logging.getLogger(__name__)
 

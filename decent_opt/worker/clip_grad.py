@@ -35,9 +35,9 @@ from decent_opt.algorithms.onebit.grad_noise import products
 from decent_opt.algorithms.onebit.momentum_pull import FEW_WORKERS
 from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.buckets.bucket import flatten
-from decent_opt.rounds.worker import Rounds
 from decent_opt.state.optimizer_state import NORM
 from decent_opt.state.param_groups import STEP
+from decent_opt.worker.worker import Rounds
 
 FIRST_STEPS = 32
 DOUBT = 0.95

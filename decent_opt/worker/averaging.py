@@ -12,11 +12,11 @@ from decent_opt.algorithms.base import RoundRunner
 from decent_opt.buckets.bucket import make_buckets
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
-from decent_opt.rounds.survival import Surviving
 from decent_opt.state import outer_momentum
 from decent_opt.state.param_groups import ROUND
 from decent_opt.state.sharded_state import ShardedState
 from decent_opt.state.sharding import Transports
+from decent_opt.worker.peer_loss import Surviving
 
 Remainders = Sequence[Tensor | None]
 

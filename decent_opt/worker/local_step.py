@@ -21,8 +21,8 @@ from decent_opt.algorithms.adam.local_correction import correct_second_moment_, 
 from decent_opt.algorithms.base import RoundRunner
 from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages, average_gradients_
 from decent_opt.algorithms.records import exact_mixing
-from decent_opt.rounds.survival import Surviving, UnevenData
 from decent_opt.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
+from decent_opt.worker.peer_loss import Surviving, UnevenData
 
 logger = logging.getLogger(__name__)
 Closure = Callable[[], Any]

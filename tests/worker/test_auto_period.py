@@ -14,9 +14,9 @@ from torch import nn
 from decent_opt import ConfigError, DecentConfig, Decentralized
 from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
 from decent_opt.monitoring import Monitor
-from decent_opt.rounds.auto_period import LONGEST, AutoPeriod
-from decent_opt.rounds.worker import Rounds
 from decent_opt.testing import RankPool, run_ranks
+from decent_opt.worker.auto_period import LONGEST, AutoPeriod
+from decent_opt.worker.worker import Rounds
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def advice(step: float, way: float) -> list[str]:
         transport=SimpleNamespace(rank=0, size=4),
     )  # fmt: skip
     pace = AutoPeriod(0.05, hides=True)
-    with mock.patch("decent_opt.rounds.auto_period.logger.info") as info:
+    with mock.patch("decent_opt.worker.auto_period.logger.info") as info:
         for _ in range(2):
             pace._advise(runner, step, 0.02, way)
     return [call.args[1] for call in info.call_args_list]

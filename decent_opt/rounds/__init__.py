@@ -1,1 +1,0 @@
-"""What a worker does besides the base optimizer's step: `worker.Rounds`."""
