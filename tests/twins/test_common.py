@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from decent_opt.compression import PHILOX, Key, Layout, make_compressor
 from decent_opt.config.default_exchange import WAITING_ROUNDS
 from decent_opt.simulation import SGDM, AdamW
 from decent_opt.simulation.common import CommonTwin
+from decent_opt.simulation.common_moment import LONG_RAMP, SHORT_RAMP
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
 from tests.twins.test_compressed import Diagonal, worst
@@ -139,3 +141,121 @@ def test_processes_equal_threads(ranks: RankPool, spec: str) -> None:
     arguments = (3, WAITING_ROUNDS + 10, torch.float32, {"compressor": spec, "period": 1})
     virtual = run_ranks(train, 3, "loopback", arguments, timeout=60)
     assert all(torch.equal(a, b) for a, b in zip(ranks.run(train, 3, arguments), virtual, strict=True))
+
+
+# -- 1-bit sync, the default with AdamW: public API only, nothing patched --------------------------------------------
+
+BUCKET = 300  # elements in each of n tensors: one bucket per reducer, with one full and one partial chunk of signs
+
+SCHEDULES: dict[str, Callable[[int], float]] = {
+    "constant": lambda step: 0.01,
+    "warm-up": lambda step: 0.01 * min(1, step / 10),
+    "warm-up from 0": lambda step: 0.01 * min(1, (step - 1) / 10),
+    "late rise": lambda step: 0.01 if step < 6 else 0.02,
+    # After the drop, pending corrections are many steps long, so the momentum correction reaches its bound.
+    "drop": lambda step: 0.01 if step < 50 else 0.0005,
+}
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """A training run with AdamW on noisy quadratics.
+
+    Attributes:
+        signal: the size of the part of the gradient that all workers share; the noise has size 1.
+        ramp: the ramp of the second-moment estimate that this run is meant to exercise.
+        saves: whether `state_dict()` is called after every step. That is the public way to read the global model, but
+            it also waits for the overlapped round, so other runs go without it.
+    """
+
+    workers: int
+    schedule: str
+    ramp: int
+    signal: float = 1.0
+    betas: tuple[float, float] = (0.9, 0.999)
+    steps: int = 68
+    saves: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.workers} workers, {self.schedule}, signal {self.signal}" + ", saves" * self.saves
+
+    def start(self) -> Tensor:
+        return torch.randn(self.workers * BUCKET, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+
+    def gradient(self, worker: int, x: Tensor, step: int) -> Tensor:
+        generator = torch.Generator().manual_seed(1000 * step + worker)
+        gradient = self.signal * x + torch.randn(len(x), generator=generator, dtype=torch.float64)
+        gradient[::50] *= 1e-6  # these second moments are below the range of the 8-bit code
+        return gradient
+
+
+def train_with_defaults(rank: int, scenario: Scenario) -> dict[str, Tensor]:
+    """Return one worker's state after every step, each entry of shape (steps, d)."""
+    parameters = [torch.nn.Parameter(piece.clone()) for piece in scenario.start().split(BUCKET)]
+    optimizer = Decentralized(torch.optim.AdamW(parameters, betas=scenario.betas))
+    history = []
+    for step in range(1, scenario.steps + 1):
+        gradient = scenario.gradient(rank, torch.cat(parameters).detach(), step)
+        for parameter, piece in zip(parameters, gradient.split(BUCKET), strict=True):
+            parameter.grad = piece.clone()
+        optimizer.param_groups[0]["lr"] = SCHEDULES[scenario.schedule](step)
+        optimizer.step()
+
+        state = {
+            "parameters": torch.cat(parameters).detach(),
+            "first moments": torch.cat([optimizer.state[p]["exp_avg"] for p in parameters]),
+            "second moments": torch.cat([optimizer.state[p]["exp_avg_sq"] for p in parameters]),
+        }
+        if scenario.saves:
+            saved = optimizer.state_dict()["state"]
+            state["global model"] = torch.cat([saved[i]["decent_public_copy"] for i in range(len(parameters))])
+        history.append(state)
+    optimizer.close()
+    return {name: torch.stack([state[name] for state in history]) for name in history[0]}
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        Scenario(2, "constant", LONG_RAMP),
+        Scenario(2, "warm-up from 0", SHORT_RAMP, saves=True),
+        Scenario(2, "constant", SHORT_RAMP, signal=0.2, steps=10),  # just on the noise side of the first-gradient test
+        Scenario(3, "late rise", SHORT_RAMP, betas=(0.6, 0.95), steps=16),  # a small beta1 caps the weight of m^2
+        Scenario(4, "drop", LONG_RAMP),
+        Scenario(4, "constant", SHORT_RAMP, signal=0.0, steps=10, saves=True),
+        Scenario(5, "warm-up", SHORT_RAMP, saves=True),  # more than 4 workers: a lower gain, and the reducer leads
+        # The partial syncs of second moments wrap around in round 128.
+        pytest.param(Scenario(3, "constant", LONG_RAMP, steps=132), marks=pytest.mark.long),
+        # More than 8 workers block for n^2 rounds.
+        pytest.param(Scenario(9, "drop", LONG_RAMP, steps=84), marks=pytest.mark.long),
+    ],
+    ids=str,
+)
+def test_default_with_adamw_equals_the_reference(scenario: Scenario) -> None:
+    n = scenario.workers
+    workers = run_ranks(train_with_defaults, n, "loopback", (scenario,), timeout=120)
+    found = {name: torch.stack([worker[name] for worker in workers], dim=1) for name in workers[0]}
+
+    adamw = AdamW(lr=0.0, betas=scenario.betas)
+    twin = CommonTwin.one_bit_sync(scenario.start(), scenario.gradient, adamw, workers=n, bucket_sizes=[BUCKET] * n)
+    for step in range(1, scenario.steps + 1):
+        twin.rule.lr = SCHEDULES[scenario.schedule](step)
+        twin.step()
+
+        # One flipped sign moves a parameter by about the learning rate, and one flipped 8-bit code changes a second
+        # moment by 9 %; the runs would then diverge. So both run in float64, where a flip is very unlikely, and the
+        # reference rounds to float32 wherever the wire format does. What remains is float64 rounding in a different
+        # order, about 1e-12 at most. Parameters are of size 1; moments are compared relative to each element's scale.
+        M = twin.rule.state["m"]
+        V = twin.rule.state["v"]
+        errors = {
+            "parameters": found["parameters"][step - 1] - twin.X,
+            "first moments": (found["first moments"][step - 1] - M) / twin.rule.corrected_v().sqrt(),
+            "second moments": (found["second moments"][step - 1] - V) / V,
+        }
+        if scenario.saves:
+            errors["global model"] = found["global model"][step - 1] - twin.copies
+        for name, error in errors.items():
+            assert float(error.abs().max()) < 1e-10, f"{name} after step {step}"
+
+    assert twin.rule.ramp == scenario.ramp
