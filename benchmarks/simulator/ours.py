@@ -1,6 +1,7 @@
 """The package's exchanges on all rows at once; `tests/benchmarks/test_simulator.py` compares the two.
 
-Compressors and constants are the package's. There are no buckets, and second moments are sent without rounding.
+Compressors and constants are the package's; the weights of the second-moment estimate are those of the reference
+implementation. There are no buckets, and second moments are sent without rounding.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from benchmarks.simulator.task import HIDDEN, SIZES
 from decent_opt.algorithms.onebit import drift
 from decent_opt.algorithms.onebit.algorithm import MOMENTUM_RAMP
 from decent_opt.algorithms.onebit.first_moment import MOST
-from decent_opt.algorithms.onebit.mean_square import prepare_, weights
+from decent_opt.algorithms.onebit.mean_square import Weights, prepare_
 from decent_opt.algorithms.onebit.momentum_pull import BOUND, FEW_WORKERS, ahead, leads, longest, most_gain
 from decent_opt.algorithms.onebit.second_moment_sync import span
 from decent_opt.buckets.compressed_allreduce import LEADING_GAIN
@@ -30,6 +31,7 @@ from decent_opt.config.default_exchange import (
     slow_exchange,
     waiting_rounds,
 )
+from decent_opt.simulation.common_moment import SHORT_RAMP, estimate_weights
 from decent_opt.topology import make_topology
 from decent_opt.worker.clip_grad import DOUBT, FIRST_STEPS, SPIKE
 
@@ -182,7 +184,9 @@ class Common(Clipping):
         if self.t > 1:
             pull = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] / self.period
             rows = ([row for piece in whole.split(SIZES, dim=1) for row in piece] for whole in (self.a, self.m, G))
-            prepare_(*rows, weights(self.n, self.t - 1, (B1, B2), pull, G.dtype), None)
+            of_v, of_m, of_g = estimate_weights(self.n, self.t - 1, (B1, B2), pull, SHORT_RAMP)
+            # Adam's update a <- B2 a + (1 - B2) G^2 follows, so take it out of the weights.
+            prepare_(*rows, Weights(of_v / B2, of_m / B2, (of_g - (1 - B2)) / B2), None)
 
     def answer(self, s: Tensor, d: Tensor) -> Tensor:
         if self.sends_signs and leads(self.n, not self.waits):
