@@ -24,7 +24,7 @@ def train(rank: int, options: dict[str, Any], elsewhere: bool, members: list[int
     group = dist.new_group(members) if len(members) < dist.get_world_size() else None
     if rank not in members:
         return None
-    with mock.patch.object(send_recv, "is_on_accelerator", return_value=elsewhere):
+    with mock.patch.object(send_recv, "is_on_accelerator", return_value=elsewhere) as is_on_accelerator:
         with seeded(0):
             model = nn.Sequential(nn.Linear(20, 30), nn.Tanh(), nn.Linear(30, 1))
         data = torch.Generator().manual_seed(rank)
@@ -36,6 +36,8 @@ def train(rank: int, options: dict[str, Any], elsewhere: bool, members: list[int
             optimizer.step()
         optimizer.consensus_()
         optimizer.close()
+    if options:  # the default method does not use `mail`
+        is_on_accelerator.assert_called()
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
@@ -50,7 +52,7 @@ def test_any_way_gives_the_same_bits(ranks: RankPool, options: dict[str, Any], m
 
 def out_of_step(rank: int) -> str:
     x = nn.Parameter(torch.zeros(5))
-    with mock.patch.object(send_recv, "is_on_accelerator", return_value=True):
+    with mock.patch.object(send_recv, "is_on_accelerator", return_value=True) as is_on_accelerator:
         optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), period=1, timeout=5)
         try:
             for step in range(6):
@@ -60,6 +62,7 @@ def out_of_step(rank: int) -> str:
                         group["decent_round"] += rank
                 optimizer.step()
         except PeerLost as error:
+            is_on_accelerator.assert_called()
             return str(error)
     return ""
 

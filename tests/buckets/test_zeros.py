@@ -98,7 +98,9 @@ def test_what_begins_at_zero_is_trained_as_without(sparse: bool) -> None:
     with patch.object(fused_ops, "FEW", -1.0):  # everything moves
         free = run_ranks(from_zero, N, "loopback", (sparse,))
     for (x, mean), (x_free, mean_free) in zip(found, free, strict=True):
-        if not sparse:  # nothing is 0 after the first step
+        if sparse:  # rows that other workers train stay 0 for a while, unless the patch took effect
+            assert not torch.equal(x, x_free)
+        else:  # nothing is 0 after the first step
             assert torch.equal(x, x_free)
         assert bool((x != 0).all())
         # A worker that follows a round late holds the others back by as much, once.

@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -141,8 +142,10 @@ def test_plans(batch: int) -> None:
 
 @pytest.mark.long
 def test_without_the_guard_twenty_plans_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+    stubs = {}
     for module in (bucket_exchange, collectives):
-        monkeypatch.setattr(module, "not_finite", lambda tensors: torch.zeros(len(tensors), dtype=torch.bool))
+        stubs[module] = mock.Mock(side_effect=lambda tensors: torch.zeros(len(tensors), dtype=torch.bool))
+        monkeypatch.setattr(module, "not_finite", stubs[module])
     failed = 0
     for plan in map(plan_of, range(PLANS)):
         if failed < 20 and {"nan", "inf"} & {fault.kind for fault in plan.faults}:
@@ -151,3 +154,5 @@ def test_without_the_guard_twenty_plans_fail(monkeypatch: pytest.MonkeyPatch) ->
             except (AssertionError, RankFailed):
                 failed += 1
     assert failed == 20
+    for module, stub in stubs.items():
+        assert stub.called, f"the patch of {module.__name__} had no effect"

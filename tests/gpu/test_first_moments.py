@@ -37,6 +37,8 @@ def train(rank: int, device: str, pull: float, lr_there: bool = False) -> tuple[
             optimizer.param_groups[0]["lr"] *= 0.9  # a tensor in place, as by a scheduler
             if step >= WAITING_ROUNDS:
                 stops += log.stops
+        if pull:  # the norm is smoothed, and so stored, this early only if the patch of FIRST_STEPS took effect
+            assert "decent_gradient_norm" in optimizer.state[parameters[0]]
         optimizer.close()
         moments = torch.cat([optimizer.state[p]["exp_avg"] for p in parameters])
     return moments.cpu(), norm.cpu() / gradients.norm(), stops

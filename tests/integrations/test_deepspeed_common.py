@@ -141,8 +141,9 @@ def test_a_run_goes_on_to_the_bit(deepspeed_ranks: RankPool, tmp_path: Path, cel
 
 def saved_with_neighbours(rank: int, folder: str) -> None:
     cell, rule = Cell(), json.dumps({**DEFAULT_EXCHANGE, "averaged_moment": True})
-    with mock.patch("decent_opt.algorithms.setup.rule_of_new_run", return_value=rule):
+    with mock.patch("decent_opt.algorithms.setup.rule_of_new_run", return_value=rule) as rule_of_new_run:
         engine = engine_of(cell, {})
+    rule_of_new_run.assert_called()
     list(small.train(engine, cell, rank, range(3)))
     engine.save_checkpoint(folder)
     expected = trained(engine, cell, rank, range(3, 6))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -16,6 +17,15 @@ from decent_opt.testing import run_ranks
 
 def parameters() -> list[nn.Parameter]:
     return [nn.Parameter(torch.ones(8, 8)), nn.Parameter(torch.zeros(8))]
+
+
+@pytest.fixture
+def try_every_optimizer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make `find_positions` run its trial on SGD, Adam and AdamW too, which it normally skips."""
+    monkeypatch.setattr("decent_opt.state.weight_like._KNOWN", ())
+    with mock.patch("decent_opt.state.weight_like._find") as trial:
+        find_positions(torch.optim.AdamW(parameters()))
+    trial.assert_called()
 
 
 class Base(torch.optim.Optimizer):
@@ -145,10 +155,8 @@ NOTHING = Positions()
         (lambda p: torch.optim.Muon(p[:1]), NOTHING),
     ],
 )
-def test_what_the_state_holds(
-    make: Callable[[Any], torch.optim.Optimizer], places: Positions, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("decent_opt.state.weight_like._KNOWN", ())
+@pytest.mark.usefixtures("try_every_optimizer")
+def test_what_the_state_holds(make: Callable[[Any], torch.optim.Optimizer], places: Positions) -> None:
     before, optimizer = torch.get_rng_state(), make(parameters())
     values = [p.detach().clone() for group in optimizer.param_groups for p in group["params"]]
     assert find_positions(optimizer) == places
@@ -161,9 +169,9 @@ KINDS = [kind for kind in vars(torch.optim).values() if isinstance(kind, type) a
 
 
 @pytest.mark.parametrize("shape", [(), (1,), (1, 1), (2,), (3, 2)], ids=str)
-def test_moments_of_a_few_numbers_are_no_places(shape: tuple[int, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("try_every_optimizer")
+def test_moments_of_a_few_numbers_are_no_places(shape: tuple[int, ...]) -> None:
     """Of torch's optimizers, and of the base of `LocalAdamW`, which may then have outer momentum."""
-    monkeypatch.setattr("decent_opt.state.weight_like._KNOWN", ())
     for kind in KINDS:
         if kind is not torch.optim.SparseAdam and (kind is not torch.optim.Muon or len(shape) == 2):
             assert find_positions(kind([nn.Parameter(torch.zeros(shape))])) == NOTHING, kind

@@ -142,6 +142,8 @@ def on_two_hosts(rank: int, inside: list[LoopbackWorld], across: list[LoopbackWo
 
 def test_all_ranks_of_all_hosts_have_one_period() -> None:
     inside, across = ([LoopbackWorld(2, timeout=10) for _ in range(2)] for _ in range(2))
-    with mock.patch.object(AutoPeriod, "period", lambda _, step, codec, way: 2 + int(1e9 * codec) % 7):
+    period = mock.Mock(side_effect=lambda step, codec, way: 2 + int(1e9 * codec) % 7)
+    with mock.patch.object(AutoPeriod, "period", period):
         results = run_ranks(on_two_hosts, 4, "loopback", (inside, across), timeout=20)
+    period.assert_called()
     assert all(periods == results[0] for periods in results) and results[0][-1] > 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from typing import Any
 from unittest import mock
@@ -19,13 +20,18 @@ from decent_opt.native.calls import available
 from decent_opt.testing import RankPool, seeded
 
 N, STEPS = 3, 6
+MESSAGE_THREAD = "decent_opt messages"  # the name of the thread
 
 
 def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
     """Parameters after each step; between steps all that changes parameters for a while is called."""
     encode = SignPasses.send
+    slowed_threads = []
 
     def late(*arguments: Any, **options: Any) -> Tensor | None:
+        copies = arguments[4]
+        if copies:  # this call reads the parameters; a reducer encodes its mean without copies
+            slowed_threads.append(threading.current_thread().name)
         time.sleep(0.05)
         return encode(*arguments, **options)
 
@@ -45,6 +51,8 @@ def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
                 optimizer.consensus_()
             found.append(torch.cat([p.detach().reshape(-1) for p in model.parameters()]))
         optimizer.close()
+    if slowly:
+        assert MESSAGE_THREAD in slowed_threads
     return found
 
 
@@ -58,8 +66,10 @@ def test_a_slow_encoder_changes_no_bit(ranks: RankPool, rule: dict[str, Any]) ->
 def train_adam(rank: int, slowly: bool, inference: bool = False) -> list[Tensor]:
     """Parameters and moments after each step; between steps beta2 changes, and a moment that was kept is edited."""
     send = CommonGossip.send
+    slowed_threads = []
 
     def late(*arguments: Any) -> Any:
+        slowed_threads.append(threading.current_thread().name)
         time.sleep(0.05)
         return send(*arguments)
 
@@ -83,9 +93,13 @@ def train_adam(rank: int, slowly: bool, inference: bool = False) -> list[Tensor]
             time.sleep(0 if slowly else 0.05)
             base.param_groups[0]["betas"] = 0.9, 1 - 1 / (step + 3)
         optimizer.close()
+    if slowly:
+        # The first round blocks and sends from the training thread. The other nine are overlapped.
+        assert slowed_threads == [threading.current_thread().name] + [MESSAGE_THREAD] * 9
     return found
 
 
+@pytest.mark.skipif(not available(), reason="only compiled code encodes on the message thread")
 @pytest.mark.parametrize("inference", [False, True])
 def test_a_slow_thread_changes_no_bit_of_adam(ranks: RankPool, inference: bool) -> None:
     for slow, fast in zip(ranks.run(train_adam, N, (True, inference)), ranks.run(train_adam, N, (False,)), strict=True):

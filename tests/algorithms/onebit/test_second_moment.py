@@ -60,12 +60,21 @@ def under_ddp(mean: float, options: dict[str, Any]) -> Tensor:
     return torch.stack([optimizer.state[x]["exp_avg_sq"] / (1 - options["betas"][1] ** STEPS), x.detach() - before])
 
 
+@pytest.fixture
+def unbiased_estimate(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Weight the variance by exactly 1 / n, so that the estimate matches DDP's second moment on average."""
+    monkeypatch.setattr(mean_square, "POWER", 1)
+    weights = mean_square.weights(WORKERS, STEPS, (0.9, 0.999), 0.4, torch.float32)
+    weight_of_mean = weights.of_m * 0.999 / (1 - 0.999)
+    assert weight_of_mean == pytest.approx(1 - 1 / WORKERS), "the patch of POWER had no effect"
+
+
+@pytest.mark.usefixtures("unbiased_estimate")
 @pytest.mark.parametrize(
     ("mean", "options"),
     [(0.0, {"betas": (0.9, 0.999)}), (1.0, {"betas": (0.9, 0.999)}), (0.3, {"betas": (0.9, 0.95), "foreach": True})],
 )
-def test_the_workers_have_the_second_moment_of_ddp(mean: float, options: dict[str, Any], monkeypatch) -> None:
-    monkeypatch.setattr(mean_square, "POWER", 1)
+def test_the_workers_have_the_second_moment_of_ddp(mean: float, options: dict[str, Any]) -> None:
     found, right = run_ranks(train, WORKERS, "loopback", (mean, options), timeout=60), under_ddp(mean, options)
     for v, x in found:
         # Each worker's own squares would be mean^2 + 1, up to eight times as much.
@@ -74,9 +83,9 @@ def test_the_workers_have_the_second_moment_of_ddp(mean: float, options: dict[st
         assert float(x.mean()) == pytest.approx(float(right[1].mean()), rel=0.1, abs=0.001)
 
 
+@pytest.mark.usefixtures("unbiased_estimate")
 @pytest.mark.parametrize("warmup", [2, 30])
-def test_it_is_that_of_ddp_after_a_warm_up_too(warmup: int, monkeypatch) -> None:
-    monkeypatch.setattr(mean_square, "POWER", 1)
+def test_it_is_that_of_ddp_after_a_warm_up_too(warmup: int) -> None:
     options = {"betas": (0.9, 0.999)}
     right, _ = under_ddp(0.0, options)
     for v, _ in run_ranks(train, WORKERS, "loopback", (0.0, options, {"warmup_steps": warmup}), timeout=60):

@@ -25,15 +25,27 @@ clock = threading.local()
 @pytest.fixture
 def link(monkeypatch):
     """A step takes a second, and signs of all of the model `clock.signs` seconds; nothing else takes time."""
+    called = set()
 
     def record_of(*args, real=base.record_of):
+        called.add("record_of")
         record = real(*args)
         way = clock.latency + clock.signs * sum(record.bytes_sent.values()) / SIGNS
         return replace(record, encode_seconds=getattr(clock, "codec", 0.0), decode_seconds=0.0, wait_seconds={-1: way})
 
+    def empty_round(_):
+        called.add("empty_round")
+        return clock.latency
+
+    def perf_counter():
+        called.add("perf_counter")
+        return clock.now
+
     monkeypatch.setattr(base, "record_of", record_of)
-    monkeypatch.setattr(auto_period, "empty_round", lambda _: clock.latency)
-    monkeypatch.setattr(auto_period, "time", SimpleNamespace(perf_counter=lambda: clock.now))
+    monkeypatch.setattr(auto_period, "empty_round", empty_round)
+    monkeypatch.setattr(auto_period, "time", SimpleNamespace(perf_counter=perf_counter))
+    yield
+    assert called == {"record_of", "empty_round", "perf_counter"}, "a patch of the simulated link had no effect"
 
 
 def steps(rank, optimizer, which, signs=0.0, mask=1, latency=0.0):
