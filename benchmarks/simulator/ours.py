@@ -14,11 +14,10 @@ from torch import Tensor
 
 from benchmarks.simulator.local import B1, B2, Workers
 from benchmarks.simulator.task import HIDDEN, SIZES
-from decent_opt.algorithms.onebit import drift
+from decent_opt.algorithms.onebit import sgd_momentum
 from decent_opt.algorithms.onebit.algorithm import MOMENTUM_RAMP
-from decent_opt.algorithms.onebit.first_moment import MOST
-from decent_opt.algorithms.onebit.mean_square import Weights, prepare_
-from decent_opt.algorithms.onebit.momentum_pull import BOUND, FEW_WORKERS, ahead, leads, longest, most_gain
+from decent_opt.algorithms.onebit.first_moment import BOUND, FEW_WORKERS, MOST, ahead, leads, longest, most_gain
+from decent_opt.algorithms.onebit.second_moment import Weights, prepare_
 from decent_opt.algorithms.onebit.second_moment_sync import span
 from decent_opt.buckets.compressed_allreduce import LEADING_GAIN
 from decent_opt.compression import ArgMax, Key, Layout, make_compressor
@@ -162,7 +161,7 @@ class Drifting(Clipping):
 
     def mix(self, part: slice, late: Tensor) -> None:
         u, decay = self.U[:, part], B1**self.period
-        self.X[:, part] += late + self.pull * decay * (u + drift.AHEAD * late)
+        self.X[:, part] += late + self.pull * decay * (u + sgd_momentum.AHEAD * late)
         u.mul_(decay).add_(late)
 
 

@@ -5,13 +5,15 @@ with overlap:     the exchange is started, and its correction is applied some st
 
 `CompressedRunner` (compressed.py) replaces the exchange by that of CPD-SGDM, and `CommonRunner` (common.py) by that
 with a common model.
+
+The record of an exchange.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -21,16 +23,14 @@ from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
 from decent_opt.algorithms.onebit.first_moment import FirstMoment
 from decent_opt.algorithms.onebit.second_moment import CommonMoment
 from decent_opt.algorithms.onebit.sgd_momentum import Drifts
-from decent_opt.algorithms.pd_sgdm.gossip import PeriodicGossip
-from decent_opt.algorithms.pd_sgdm.overlapped import OverlappedGossip, apply_corrections
-from decent_opt.algorithms.records import exact_mixing, record_of
+from decent_opt.algorithms.pd_sgdm.gossip import OverlappedGossip, PeriodicGossip, apply_corrections
 from decent_opt.algorithms.setup import ExchangeSetup, Gossip, bytes_of_buckets
 from decent_opt.buckets.bucket import Turn
 from decent_opt.buckets.collectives import average_
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.buckets.stats import Mixing
-from decent_opt.communication import Transport, in_world
-from decent_opt.monitoring import Monitor
+from decent_opt.communication import Transport, in_world, ring_all_reduce_bytes
+from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.state import outer_momentum, param_groups
 from decent_opt.state.buffers import UnsteppedTensors
 from decent_opt.state.checksums import Checksums
@@ -318,3 +318,44 @@ class RoundRunner:
         """Emit the record of an exchange of these parameters or gradients."""
         workers, codec = self.transport.size, self.codec
         self.monitor.emit(record_of(kind, self.group, round, mixing, mixed, workers, codec))
+
+
+def record_of(
+    kind: str,
+    group: Mapping[str, Any],
+    round: int,
+    mixing: Mixing,
+    mixed: Iterable[Tensor],
+    workers: int,
+    codec: str | None,
+) -> RoundRecord:
+    """What an exchange of these parameters or gradients cost.
+
+    Args:
+        group: the parameter group with the counters.
+        codec: what the messages of gossip are encoded with.
+    """
+    gossip = kind == "gossip"
+    return RoundRecord(
+        kind=kind,
+        step=group[STEP] + (kind == "gradient"),  # gradients are averaged before their step is counted
+        round=round,
+        bytes_sent=mixing.sent,
+        bytes_received=mixing.received,
+        allreduce_bytes=ring_all_reduce_bytes(sum(t.nbytes for t in mixed), workers),
+        encode_seconds=mixing.encode_seconds,
+        wait_seconds=mixing.wait_seconds,
+        decode_seconds=mixing.decode_seconds,
+        distance=mixing.spread if gossip else None,
+        compressor=codec if gossip else None,
+        gamma=group[GAMMA] if gossip else None,
+        error=mixing.error,
+        not_finite=mixing.reported,
+        workers=workers,
+    )
+
+
+def exact_mixing(sent: int, began: float) -> Mixing:
+    """What an exact average since `began` cost; it does not tell peers apart."""
+    seconds = time.perf_counter() - began
+    return Mixing(sent={-1: sent}, received={-1: sent}, wait_seconds={-1: seconds})

@@ -20,8 +20,7 @@ from decent_opt.algorithms.onebit.exchange import CommonGossip
 from decent_opt.algorithms.onebit.first_moment import pulled_groups
 from decent_opt.algorithms.onebit.second_moment import can_have_common_moments
 from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
-from decent_opt.algorithms.pd_sgdm.gossip import HostGossip, PeriodicGossip
-from decent_opt.algorithms.pd_sgdm.overlapped import OverlappedGossip
+from decent_opt.algorithms.pd_sgdm.gossip import HostGossip, OverlappedGossip, PeriodicGossip
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import Transport, agreement
 from decent_opt.communication.host_transport import HostTransport

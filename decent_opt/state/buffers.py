@@ -25,8 +25,7 @@ from decent_opt.state.buffer_rules import asked_rule, check_patterns, persistent
 from decent_opt.state.checksums import Checksums, MemoryRanges, checksums
 from decent_opt.state.consistency import ask_everyone
 from decent_opt.state.ddp_ignored import left_alone
-from decent_opt.state.mixers import mixer_of
-from decent_opt.state.replica import Replica
+from decent_opt.state.replica import Replica, mixer_of
 
 logger = logging.getLogger(__name__)
 

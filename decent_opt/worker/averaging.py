@@ -14,8 +14,7 @@ from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
 from decent_opt.state import outer_momentum
 from decent_opt.state.param_groups import ROUND
-from decent_opt.state.sharded_state import ShardedState
-from decent_opt.state.sharding import Transports
+from decent_opt.state.sharding import ShardedState, Transports
 from decent_opt.worker.peer_loss import Surviving
 
 Remainders = Sequence[Tensor | None]

@@ -30,9 +30,8 @@ from torch import Tensor
 from torch.nn import utils
 
 from decent_opt._compile import untraced
-from decent_opt.algorithms.onebit.first_moment import is_like, pulled_groups
+from decent_opt.algorithms.onebit.first_moment import FEW_WORKERS, is_like, pulled_groups
 from decent_opt.algorithms.onebit.grad_noise import products
-from decent_opt.algorithms.onebit.momentum_pull import FEW_WORKERS
 from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.buckets.bucket import flatten
 from decent_opt.state.optimizer_state import NORM

@@ -18,9 +18,8 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt.algorithms.adam.local_correction import correct_second_moment_, is_adam, note_before_step
-from decent_opt.algorithms.base import RoundRunner
+from decent_opt.algorithms.base import RoundRunner, exact_mixing
 from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages, average_gradients_
-from decent_opt.algorithms.records import exact_mixing
 from decent_opt.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.worker.peer_loss import Surviving, UnevenData
 

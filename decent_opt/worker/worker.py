@@ -38,8 +38,7 @@ from decent_opt.state import outer_momentum, param_groups
 from decent_opt.state.buffers import UnsteppedTensors
 from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, ROUND, RULE, STEP, WARMUP, round_is_due
 from decent_opt.state.replica import Replica, describe
-from decent_opt.state.sharded_state import ShardedState
-from decent_opt.state.sharding import Transports, check_part
+from decent_opt.state.sharding import ShardedState, Transports, check_part
 from decent_opt.worker.auto_period import AutoPeriod
 from decent_opt.worker.averaging import Consensus
 from decent_opt.worker.local_step import LocalStep

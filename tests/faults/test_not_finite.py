@@ -12,8 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, LocalAdamW, NotFinite
-from decent_opt.algorithms.pd_sgdm.gossip import PeriodicGossip
-from decent_opt.algorithms.pd_sgdm.overlapped import OverlappedGossip
+from decent_opt.algorithms.pd_sgdm.gossip import OverlappedGossip, PeriodicGossip
 from decent_opt.buckets.collectives import average_
 from decent_opt.communication import connect
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.algorithms.onebit import drift, grad_noise, mean_square, momentum_pull
+from decent_opt.algorithms.onebit import first_moment, grad_noise, second_moment, sgd_momentum
 from decent_opt.buckets.bucket import Bucket
 from decent_opt.compression import Sign
 from decent_opt.native import calls, gpu, gpu_moments
@@ -59,7 +59,7 @@ def test_second_moments(found_inf) -> None:
         v, m, g = [tensor.abs_() for tensor in drawn(0)], drawn(1), drawn(2)
         g[4].mul_(math.inf if found_inf else 1)
         flag = None if found_inf is None else torch.tensor([found_inf], device=DEVICE)
-        mean_square.prepare_(v, m, g, mean_square.weights(8, 5, (0.9, 0.9), 0.4, torch.float32), flag)
+        second_moment.prepare_(v, m, g, second_moment.weights(8, 5, (0.9, 0.9), 0.4, torch.float32), flag)
         return v
 
     ours, theirs = both_ways(run)
@@ -74,7 +74,7 @@ def test_first_moments(factor) -> None:
         x[2][::3] = 0
         there = None if factor is None else torch.tensor(factor, device=DEVICE)
         moments = [Moments(m[i], v[i], 1.0 + i % 2, 1.5, there, 0.3, 0.8) if i else None for i in range(len(x))]
-        momentum_pull.pull_(moments, late, Bucket(torch.float32, DEVICE, x, numel=sum(map(len, x))))
+        first_moment.pull_(moments, late, Bucket(torch.float32, DEVICE, x, numel=sum(map(len, x))))
         return x, m
 
     ours, theirs = both_ways(run)
@@ -87,7 +87,7 @@ def test_drifts() -> None:
         x, u, late = ([tensor.flatten() for tensor in drawn(seed)] for seed in range(3))
         x[2][::3] = 0
         drifts = [Drift(u[i], 0.9, 0.5 + i % 2, 0.2) if i else None for i in range(len(x))]
-        drift.follow_(drifts, late, Bucket(torch.float32, DEVICE, x, numel=sum(map(len, x))))
+        sgd_momentum.follow_(drifts, late, Bucket(torch.float32, DEVICE, x, numel=sum(map(len, x))))
         return x, u
 
     ours, theirs = both_ways(run)
@@ -98,7 +98,7 @@ def test_drifts() -> None:
 
 @pytest.mark.parametrize(
     ("module", "kernel"),
-    [(grad_noise, "products"), (mean_square, "add_squares_"), (momentum_pull, "pull_"), (drift, "follow_")],
+    [(grad_noise, "products"), (second_moment, "add_squares_"), (first_moment, "pull_"), (sgd_momentum, "follow_")],
 )
 def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
     torch.set_default_dtype(torch.bfloat16)  # kernels would take its memory for float32

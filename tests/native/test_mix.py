@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.onebit.drift import _follow_in_torch_
-from decent_opt.algorithms.onebit.momentum_pull import _pull_in_torch_
+from decent_opt.algorithms.onebit.first_moment import _pull_in_torch_
+from decent_opt.algorithms.onebit.sgd_momentum import _follow_in_torch_
 from decent_opt.buckets.bucket import Bucket
 from decent_opt.buckets.fused_ops import SignPasses
 from decent_opt.buckets.message import HEADER_BYTES

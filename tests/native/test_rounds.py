@@ -12,8 +12,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
-from decent_opt.algorithms.pd_sgdm.gossip import PeriodicGossip
-from decent_opt.algorithms.pd_sgdm.overlapped import OverlappedGossip
+from decent_opt.algorithms.pd_sgdm.gossip import OverlappedGossip, PeriodicGossip
 from decent_opt.buckets.compressed import Mixable
 from decent_opt.buckets.message import payload
 from decent_opt.communication import connect

@@ -6,6 +6,11 @@ show whether they are:
     m <- b1 m + (1 - b1) g        v <- b2 v + (1 - b2) g^2        g: the gradient, as it is after the step
 
 They are not if weight decay goes into the gradient, or if another rule keeps something else under Adam's names.
+
+Notices an optimizer that changes gradients in its step, as by clipping or centring them.
+
+It adds other squares to its second moment than `mean_square.py` has taken away, and would take the root of a negative
+number.
 """
 
 from __future__ import annotations
@@ -290,3 +295,23 @@ def sample_of(tensor: Tensor) -> Tensor:
     # A rank's shard may be empty, and has no row then.
     row = tensor[(0,) * (tensor.dim() - 1)] if tensor.dim() > 1 and tensor.numel() else tensor.reshape(-1)
     return row[:_SAMPLE]
+
+
+class GradientWatch:
+    """Make it right before a step of this parameter group, and call `after_step` right after."""
+
+    def __init__(self, group: dict[str, Any]) -> None:
+        found = (p.grad for p in group["params"] if p.grad is not None)
+        self._gradients = [g for g in found if g.layout == torch.strided and not g.is_inference()]
+        # Clipping writes also where it changes nothing yet. So does a fused step, which may have to unscale.
+        self._versions = None if group.get("fused") else [g._version for g in self._gradients]
+        self._before = self._samples()  # writes through `.data` are not counted
+
+    def after_step(self) -> HostCopy:
+        """(), true if the step has written to a gradient. The host does not wait for an accelerator."""
+        written = self._versions not in (None, [g._version for g in self._gradients])
+        return HostCopy((self._samples() != self._before).any() | written)
+
+    def _samples(self) -> Tensor:
+        samples = [sample_of(g).to(self._gradients[0].device) for g in self._gradients]
+        return torch.cat(samples).nan_to_num() if samples else torch.zeros(0)

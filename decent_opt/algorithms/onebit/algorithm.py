@@ -12,7 +12,7 @@ from torch import Tensor
 from decent_opt.algorithms.base import RoundRunner
 from decent_opt.algorithms.cpd_sgdm.algorithm import CompressedRunner
 from decent_opt.algorithms.cpd_sgdm.setup import ModelBuckets
-from decent_opt.algorithms.onebit import drift, grad_noise, mean_square, momentum_pull, second_moment_sync
+from decent_opt.algorithms.onebit import first_moment, grad_noise, second_moment, second_moment_sync, sgd_momentum
 from decent_opt.algorithms.onebit.exchange import CommonGossip
 from decent_opt.algorithms.onebit.first_moment import FirstMoment
 from decent_opt.algorithms.onebit.keep_zeros import zeros_kept
@@ -51,10 +51,10 @@ class CommonRunner(CompressedRunner):
         self.own.keeps_pulls, self._shards = False, setup.shards
         if self.config.averaged_moment and can_have_common_moments(self.replica):
             self.second_moments = CommonMoment(self.replica, self.config.momentum_pull)
-            self._compile(mean_square, momentum_pull, grad_noise)
+            self._compile(second_moment, first_moment, grad_noise)
         elif self.config.momentum_pull and groups_with_momentum(replica):
             self.drifts = Drifts(replica, self.config.momentum_pull)
-            self._compile(drift, grad_noise)
+            self._compile(sgd_momentum, grad_noise)
         self._set_owners(self.gossip)
 
     def _compile(self, *modules: ModuleType) -> None:
@@ -162,7 +162,7 @@ class CommonRunner(CompressedRunner):
         if self.drifts is not None:
             gossip.drifts = self.drifts.of
         if isinstance(compressor, Sign):
-            most = MOST_GAIN if self.first_moments is None else min(MOST_GAIN, momentum_pull.most_gain(workers))
+            most = MOST_GAIN if self.first_moments is None else min(MOST_GAIN, first_moment.most_gain(workers))
             gossip.owners.gain, compressor = min(compressor.gain, most), replace(compressor, gain=1.0)
         self._buckets = ModelBuckets(self.replica, compressor, self.config.dense, self.bucket_bytes, workers)
 
@@ -170,7 +170,7 @@ class CommonRunner(CompressedRunner):
         self.gossip.slack = self._slack
         if self.first_moments is not None:
             self.first_moments.look(hidden := not self._waits(round))
-            self.gossip.owners.leads = momentum_pull.leads(self.transport.size, hidden)
+            self.gossip.owners.leads = first_moment.leads(self.transport.size, hidden)
         if self.drifts is not None:
             self.drifts.look()
         if round == 0 and self.group[STEP] == 1 and self.second_moments is not None:  # later the ramp has begun

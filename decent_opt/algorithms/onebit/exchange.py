@@ -22,8 +22,8 @@ from torch import Tensor
 
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip, Norms
 from decent_opt.algorithms.onebit import second_moment_sync
-from decent_opt.algorithms.onebit.drift import follow_
-from decent_opt.algorithms.onebit.momentum_pull import FirstMoments, pull_
+from decent_opt.algorithms.onebit.first_moment import FirstMoments, pull_
+from decent_opt.algorithms.onebit.sgd_momentum import follow_
 from decent_opt.buckets.bucket import Bucket
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.compressed_allreduce import BucketOwners

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
-from decent_opt.algorithms.records import exact_mixing
+from decent_opt.algorithms.base import exact_mixing
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from decent_opt.algorithms.onebit.first_gradients import are_noise
+from decent_opt.algorithms.onebit.second_moment import are_noise
 from decent_opt.communication import connect
 from decent_opt.testing import run_ranks
 

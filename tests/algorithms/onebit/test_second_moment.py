@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from decent_opt import Decentralized
-from decent_opt.algorithms.onebit import mean_square
+from decent_opt.algorithms.onebit import second_moment
 from decent_opt.integrations.ddp import GossipState, gossip_hook
 from decent_opt.testing import run_ranks
 from tests.native.in_torch import in_torch
@@ -63,8 +63,8 @@ def under_ddp(mean: float, options: dict[str, Any]) -> Tensor:
 @pytest.fixture
 def unbiased_estimate(monkeypatch: pytest.MonkeyPatch) -> None:
     """Weight the variance by exactly 1 / n, so that the estimate matches DDP's second moment on average."""
-    monkeypatch.setattr(mean_square, "POWER", 1)
-    weights = mean_square.weights(WORKERS, STEPS, (0.9, 0.999), 0.4, torch.float32)
+    monkeypatch.setattr(second_moment, "POWER", 1)
+    weights = second_moment.weights(WORKERS, STEPS, (0.9, 0.999), 0.4, torch.float32)
     weight_of_mean = weights.of_m * 0.999 / (1 - 0.999)
     assert weight_of_mean == pytest.approx(1 - 1 / WORKERS), "the patch of POWER had no effect"
 
@@ -183,7 +183,7 @@ def test_no_leap_comes_of_what_is_seldom_or_set_by_hand(how: str, options: dict[
         assert float((other - 1).abs().max()) < (1.1 if how == "seldom" else 0.4)  # after 22 steps
 
 
-def second_moment(rank: int, steps: int, size: Any, dtype: torch.dtype = torch.float32) -> Tensor:
+def second_moment_after(rank: int, steps: int, size: Any, dtype: torch.dtype = torch.float32) -> Tensor:
     """v, without the bias of its start, after noise of this size."""
     x, noise = torch.nn.Parameter(torch.zeros(SIZE, dtype=dtype)), gradients(0.0, rank)
     optimizer = Decentralized(torch.optim.AdamW([x], lr=1e-3))
@@ -199,7 +199,7 @@ def second_moment(rank: int, steps: int, size: Any, dtype: torch.dtype = torch.f
 def test_what_one_worker_has_seen_comes_to_all(workers: int, seen: int, steps: int) -> None:
     """Also of the elements whose message was on its way just then."""
     size = lambda rank, step: 1000.0 if (rank, step) == (0, seen) else 1.0  # noqa: E731
-    v = torch.stack(run_ranks(second_moment, workers, "loopback", (steps, size), timeout=60))
+    v = torch.stack(run_ranks(second_moment_after, workers, "loopback", (steps, size), timeout=60))
     noise = gradients(0.0, 0)
     spike = [1000 * noise() for _ in range(seen + 1)][-1]
     expected = spike**2 / workers**2.125 * 0.001 * 0.999 ** (steps - seen) / (1 - 0.999**steps)
@@ -210,7 +210,9 @@ def test_what_one_worker_has_seen_comes_to_all(workers: int, seen: int, steps: i
 @pytest.mark.parametrize("compiled", [True, False])
 def test_it_follows_growing_gradients_without_a_message(compiled: bool) -> None:
     with nullcontext() if compiled else in_torch():
-        found = run_ranks(second_moment, 4, "loopback", (60, lambda _, step: 30.0 if step >= 40 else 1.0), timeout=60)
+        found = run_ranks(
+            second_moment_after, 4, "loopback", (60, lambda _, step: 30.0 if step >= 40 else 1.0), timeout=60
+        )
     assert [float(v.mean()) for v in found] == pytest.approx([(20 * 30**2 + 40) / 60 / 4**1.125] * 4, rel=0.1)
 
 
@@ -220,20 +222,20 @@ def test_it_follows_growing_gradients_without_a_message(compiled: bool) -> None:
 def test_rounding_leaves_no_second_moment_below_0(dtype: torch.dtype, workers: int, b2: float) -> None:
     g = torch.logspace(-25, 1, 20_000).to(dtype)
     v, m = torch.zeros_like(g), torch.zeros_like(g)
-    mean_square.prepare_([v], [m], [g], mean_square.weights(workers, 100, (0.9, b2), 0.4, dtype), None)
+    second_moment.prepare_([v], [m], [g], second_moment.weights(workers, 100, (0.9, b2), 0.4, dtype), None)
     assert float(v.mul_(b2).addcmul_(g, g, value=1 - b2).min()) >= 0
 
 
 @pytest.mark.parametrize("steps", [3, 100])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_a_skipped_step_changes_nothing_and_another_as_much_as_without_a_scaler(steps: int, dtype) -> None:
-    noise, weights = gradients(0.0, 0), mean_square.weights(8, steps, (0.9, 0.999), 0.4, torch.float32)
+    noise, weights = gradients(0.0, 0), second_moment.weights(8, steps, (0.9, 0.999), 0.4, torch.float32)
     v, m, g = torch.stack([noise() ** 2, noise(), noise()]).to(dtype)
     found = v.clone()
-    mean_square.prepare_([found], [m], [g * torch.inf], weights, torch.ones(()))
+    second_moment.prepare_([found], [m], [g * torch.inf], weights, torch.ones(()))
     assert torch.equal(found, v)
-    mean_square.prepare_([found], [m], [g], weights, torch.zeros(()))
-    mean_square.prepare_([v], [m], [g], weights, None)
+    second_moment.prepare_([found], [m], [g], weights, torch.zeros(()))
+    second_moment.prepare_([v], [m], [g], weights, None)
     torch.testing.assert_close(found, v)
 
 
@@ -246,7 +248,7 @@ def test_noise_of_few_directions_counts_as_noise(compiled: bool, directions: int
     v, m, squares = torch.zeros(3, 512)
     with nullcontext() if compiled else in_torch():
         for step, g in enumerate(torch.randn(steps, directions, generator=random) @ basis):
-            mean_square.prepare_([v], [m], [g], mean_square.weights(8, 100 + step, (0.9, 0.999), 0, g.dtype), None)
+            second_moment.prepare_([v], [m], [g], second_moment.weights(8, 100 + step, (0.9, 0.999), 0, g.dtype), None)
             v.mul_(0.999).addcmul_(g, g, value=0.001)
             m.lerp_(g, 0.1)
             squares.lerp_(g**2, 0.001)
