@@ -19,7 +19,7 @@ from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import Tensor, nn
 
-from decent_opt.checkpoint.given import averaged_state
+from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.inside.hugging_face.accelerate_fsdp import prepare_sharded

@@ -33,7 +33,7 @@ from decent_opt.integrations.inside.patience import wait_as_long_as
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim import Decentralized
 from decent_opt.optim.decentralized import is_state_probe
-from decent_opt.optim.together import together
+from decent_opt.optim.multi import together
 from decent_opt.state.optimizer_state import for_base, restore_own_entries
 from decent_opt.worker.local_step import Scaling, called
 from decent_opt.worker.worker import Rounds

@@ -36,7 +36,7 @@ from decent_opt.integrations.inside.fsdp.whole import WholeModel, free_gathered
 from decent_opt.integrations.inside.patience import wait_as_long_as
 from decent_opt.islands import VARIABLE, decentralize_shards
 from decent_opt.optim import Decentralized
-from decent_opt.optim.together import together
+from decent_opt.optim.multi import together
 
 __all__ = ["ShardedModel", "decentralize", "shard_groups"]
 

@@ -23,7 +23,7 @@ from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.algorithms.pd_sgdm.gossip import HostGossip, OverlappedGossip, PeriodicGossip
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import Transport, agreement
-from decent_opt.communication.host_transport import HostTransport
+from decent_opt.communication.hosts import HostTransport
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import (

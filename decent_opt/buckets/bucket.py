@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.errors import ConfigError
-from decent_opt.native import calls as native
+from decent_opt.native import cpu as native
 
 MIXABLE = (torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.complex64, torch.complex128)
 

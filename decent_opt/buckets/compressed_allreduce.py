@@ -27,7 +27,7 @@ from decent_opt.buckets.host_copy import copying
 from decent_opt.buckets.message import check, flag_idle, is_empty, is_idle, say_the_same, seal, stamp
 from decent_opt.communication import Pending, Traffic, Transport
 from decent_opt.compression import Compressor, Key, Sign
-from decent_opt.native import calls as native
+from decent_opt.native import cpu as native
 
 LEADING_GAIN = 0.8
 """At most, of an owner that leads. With the usual gain, weights that are set by hand after each step would explode."""

@@ -32,7 +32,7 @@ from decent_opt.buckets.message import HEADER_BYTES, flag_empty, payload
 from decent_opt.compression import Compressor, Key, Layout, Sign
 from decent_opt.compression.chunks import count, table
 from decent_opt.compression.fused import Fused, Kernels
-from decent_opt.native import calls as native
+from decent_opt.native import cpu as native
 
 FEW = 2.0  # of two workers to eight, whose steps varied by a factor of 4, none was ever off by more than 1.5
 EARLY_ROUNDS = 24

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from decent_opt.communication import Transport, in_world
 from decent_opt.errors import Disagreement, PeerLost
-from decent_opt.native import calls as native
+from decent_opt.native import cpu as native
 from decent_opt.topology import Peers
 
 HEADER_BYTES = 40

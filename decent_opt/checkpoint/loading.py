@@ -12,12 +12,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from decent_opt.checkpoint.given import HasState, base_of, to_all
+from decent_opt.checkpoint.collect import HasState, base_of, to_all
 from decent_opt.checkpoint.layout import Here, bare
-from decent_opt.checkpoint.lending import Found, find, lend
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.checkpoint.resized import resized
 from decent_opt.checkpoint.source import Source, first_there, goes_on, saved_replicas, share_of
+from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized

@@ -24,11 +24,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.checkpoint.api import CheckpointException
 
+from decent_opt.checkpoint.collect import Given, HasState, collect, collect_together
+from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.files import latest, saved_ranks, write
-from decent_opt.checkpoint.given import Given, HasState, collect, collect_together
 from decent_opt.checkpoint.loading import load
 from decent_opt.checkpoint.mixture import own_is_wanted
-from decent_opt.checkpoint.room import is_full, say_not_saved
 
 __all__ = ["async_save", "latest", "load", "save", "save_together", "saved_ranks"]
 

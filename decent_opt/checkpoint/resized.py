@@ -25,8 +25,8 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from decent_opt.checkpoint.anew import OF_ONE_RUN, without
 from decent_opt.checkpoint.files import emptied, filled, names_in
+from decent_opt.checkpoint.rank_local import OF_ONE_RUN, without
 from decent_opt.checkpoint.replica import Replica
 from decent_opt.checkpoint.sharing import batches
 from decent_opt.communication import Transport, agreement

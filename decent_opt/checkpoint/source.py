@@ -13,8 +13,8 @@ from typing import NamedTuple, cast
 
 from decent_opt.checkpoint.files import parts_in
 from decent_opt.checkpoint.layout import Here
-from decent_opt.checkpoint.lending import Found
 from decent_opt.checkpoint.replica import Replica
+from decent_opt.checkpoint.transfer import Found
 from decent_opt.communication import Transport
 
 

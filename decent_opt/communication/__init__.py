@@ -5,8 +5,7 @@ from decent_opt.communication.connect import connect, place, set_thread_transpor
 from decent_opt.communication.distributed import DistributedTransport, time_limit
 from decent_opt.communication.hosts import Hosts, ShardedHosts, host_groups
 from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
-from decent_opt.communication.roll_call import RollCall
-from decent_opt.communication.survivors import SurvivorsTransport
+from decent_opt.communication.peer_loss import RollCall, SurvivorsTransport
 from decent_opt.communication.transport import Pending, Traffic, Transport, in_world, ring_all_reduce_bytes
 
 __all__ = [

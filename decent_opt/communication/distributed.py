@@ -20,11 +20,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.communication.alarm import alarm
 from decent_opt.communication.groups import broken, end_dropped_groups, end_group, new_group, note_drop, set_time_limit
 from decent_opt.communication.message_thread import MessageThread
-from decent_opt.communication.status_board import RankStatus, StatusBoard
 from decent_opt.communication.transport import Traffic, ring_all_reduce_bytes
+from decent_opt.communication.watchdog import RankStatus, StatusBoard, alarm
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 
 logger = logging.getLogger(__name__)

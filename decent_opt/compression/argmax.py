@@ -18,7 +18,7 @@ from decent_opt.compression import wire
 from decent_opt.compression.base import Compressor, Key, Layout, wide
 from decent_opt.compression.registry import register
 from decent_opt.errors import DecentError
-from decent_opt.native import calls as native
+from decent_opt.native import cpu as native
 
 ROWS, COLUMNS = 31, 128  # as in native/kernels.c
 CHUNK = ROWS * COLUMNS

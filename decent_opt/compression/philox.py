@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decent_opt.native import calls as native
+from decent_opt.native import cpu as native
 from decent_opt.native import gpu
 
 WORD = 0xFFFFFFFF

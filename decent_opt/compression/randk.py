@@ -16,7 +16,7 @@ from decent_opt.compression.base import MT19937, Compressor, Key, Layout
 from decent_opt.compression.blocks import kept_of
 from decent_opt.compression.registry import register
 from decent_opt.config.options import choice, share
-from decent_opt.native import calls as native
+from decent_opt.native import cpu as native
 
 # Strata that are looked at in one call: their numbers stay in the cache, where new memory for all would cost more.
 SLAB = 1 << 14

@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from decent_opt.config.fields import DecentConfig
-from decent_opt.config.kinds import replaces_default
+from decent_opt.config.fields import DecentConfig, replaces_default
 
 DEFAULT_EXCHANGE: Mapping[str, Any] = {
     "algorithm": "cpd",

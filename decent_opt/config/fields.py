@@ -5,19 +5,24 @@ Decentralized(optimizer, config="run.yaml", period=4)
 A value is taken from the first of: keyword argument, `config=` (a file, a dict, a `DecentConfig`), the class's own
 default (`LocalAdamW` has some), the default below. Where no `config=` is given, the environment variable
 DECENT_OPT_CONFIG stands in for it. How sources are read: `sources`.
+
+What each option allows, in the words of the sentence that refuses a value.
+
+Which options replace the default exchange, and which adjust it.
+
+Programs that name one of `EXCHANGE_OPTIONS` rely on the fields' own defaults for the others: parameters around a ring
+at every 8th step. That has no `order` and no `dense`, so these two alone can only mean the default exchange.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import Annotated, Any, Literal, TypeAlias
 
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
-from decent_opt.config.allowed import ALLOWED
-from decent_opt.config.kinds import replaces_default
 from decent_opt.config.sources import as_written, read, shown, unknown
 from decent_opt.config.values import (
     COMPRESSOR_SCHEMA,
@@ -30,6 +35,66 @@ from decent_opt.config.values import (
     replace_schema,
 )
 from decent_opt.errors import ConfigError
+
+ADJUSTING = frozenset({"dense", "order"})
+EXCHANGE_OPTIONS = ADJUSTING | {
+    "algorithm",
+    "compressor",
+    "gamma",
+    "global_every",
+    "message_dtype",
+    "momentum_sync",
+    "outer_momentum",
+    "overlap_steps",
+    "parts",
+    "period",
+    "seed",
+    "topology",
+}
+
+
+def replaces_default(given: Set[str], period: object) -> bool:
+    """For a config with these options; `period="auto"` adjusts the default, too."""
+    return any(name != "period" or not isinstance(period, str) for name in given & EXCHANGE_OPTIONS - ADJUSTING)
+
+
+_COUNT = "from {} to 10**15"
+
+ALLOWED = {
+    "period": f"an integer {_COUNT.format(1)}, or a list of pairs of them, (from_step, period), whose from_step "
+    'begins at 0 and rises, or "auto"',
+    "topology": "a name, a matrix (n, n) of weights, a networkx.Graph, a list of these (one a round), or a Topology",
+    "warmup_steps": f"an integer {_COUNT.format(0)}",
+    "global_every": f"None or an integer {_COUNT.format(1)}",
+    "outer_momentum": "a number >= 0 and < 1",
+    "outer_rate": "a number > 0 and <= 4",
+    "owner_momentum": "a number from 0 to 0.8",
+    "momentum_sync": '"local" or "average"',
+    "averaged_moment": "True or False",
+    "momentum_pull": "a number from 0 to 0.6",
+    "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
+    "algorithm": '"pd" or "cpd"',
+    "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor, and algorithm="cpd"',
+    "order": '"paper" or "fresh"',
+    "gamma": 'None, a number > 0 and <= 1, "theory" or "auto"',
+    "dense": "a list of patterns of parameter names",
+    "seed": "an integer from -2**63 to 2**63 - 1",
+    "buffers": '"average", "broadcast" or "local", or one of these for each of some patterns of names',
+    "overlap_steps": "an integer from 0 to the steps between two rounds",
+    "parts": "an integer >= 1 that divides the period",
+    "message_dtype": 'None, "bfloat16" or "float16"',
+    "message_path": '"auto", "host" or "device"',
+    "bucket_mb": "a number > 0 and <= 10**6",
+    "timeout": "a number of seconds > 0 and < 10**9",
+    "on_nonfinite": '"skip" or "raise"',
+    "on_peer_loss": '"raise" or "continue"',
+    "sync_init": "True or False",
+    "exact_checkpoints": "True or False",
+    "host_size": f'None, "auto" or an integer {_COUNT.format(1)}',
+    "shard_state": "True or False",
+    "shard_group_size": f"None or an integer {_COUNT.format(1)}",
+}
+
 
 Period = int | list[tuple[int, int]] | str
 BufferRule = Literal["average", "broadcast", "local"]

@@ -2,14 +2,14 @@
 gradients made of m/n blocks, `AsynchronousISGD`, `IASGD`, `ISAGA` and `proximal` steps after any of them.
 """
 
-from decent_opt.optim.asynchronous import AsynchronousISGD
 from decent_opt.optim.cpdsgdm import CPDSGDM
 from decent_opt.optim.decentralized import Decentralized
-from decent_opt.optim.iasgd import IASGD
-from decent_opt.optim.isaga import ISAGA
 from decent_opt.optim.local_adamw import LocalAdamW
 from decent_opt.optim.pdsgdm import PDSGDM
-from decent_opt.optim.proximal import L1, L2, Box, Regularizer, proximal
+from decent_opt.sparsification.async_isgd import AsynchronousISGD
+from decent_opt.sparsification.iasgd import IASGD
+from decent_opt.sparsification.isaga import ISAGA
+from decent_opt.sparsification.proximal import L1, L2, Box, Regularizer, proximal
 from decent_opt.state.replica import POSITIONS
 
 __all__ = [

@@ -30,7 +30,7 @@ from decent_opt.algorithms.onebit.exchange import CommonGossip
 from decent_opt.algorithms.pd_sgdm.gossip import HostGossip
 from decent_opt.algorithms.setup import SPARSE, is_for_slow_links, leaves_moments_open, rule_of_new_run
 from decent_opt.communication import Transport, in_world
-from decent_opt.communication.host_transport import HostTransport
+from decent_opt.communication.hosts import HostTransport
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import slow_exchange
 from decent_opt.config.values import share_of_pace

@@ -13,7 +13,7 @@ from torch import Tensor
 from decent_opt import Decentralized
 from decent_opt.buckets import fused_ops
 from decent_opt.buckets.fused_ops import FEW, moves_
-from decent_opt.native import calls
+from decent_opt.native import cpu
 from decent_opt.testing import run_ranks
 from tests.native.in_torch import in_torch
 
@@ -107,7 +107,7 @@ def test_what_begins_at_zero_is_trained_as_without(sparse: bool) -> None:
         assert (mean - mean_free).abs().mean() < 0.01
 
 
-@pytest.mark.skipif(not calls.available(), reason="no compiled code on this machine")
+@pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")
 def test_compiled_code_decides_alike() -> None:
     draws = torch.Generator().manual_seed(0)
     x, copy, pull = (torch.randn(5000, generator=draws) for _ in range(3))
@@ -116,7 +116,7 @@ def test_compiled_code_decides_alike() -> None:
     stay = share == 0
     assert 0.1 < stay.float().mean() < 0.6
     expected = torch.where(stay, 0, x + 0.4 * pull)
-    calls.mix_([x], [pull], 0.4, [copy], FEW, 2.0)
+    cpu.mix_([x], [pull], 0.4, [copy], FEW, 2.0)
     assert torch.allclose(x, expected, atol=1e-6) and torch.equal(x == 0, stay)
 
 

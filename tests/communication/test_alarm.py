@@ -4,7 +4,7 @@ import threading
 import time
 from unittest import mock
 
-from decent_opt.communication.alarm import alarm
+from decent_opt.communication.watchdog import alarm
 
 
 def test_a_short_limit_is_kept_beside_a_long_one_and_a_call_that_waits():

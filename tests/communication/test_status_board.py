@@ -6,7 +6,7 @@ import threading
 
 import torch.distributed as dist
 
-from decent_opt.communication.status_board import RankStatus, StatusBoard
+from decent_opt.communication.watchdog import RankStatus, StatusBoard
 
 
 def test_one_that_is_about_to_name_the_lost_one_is_waited_for() -> None:

@@ -12,8 +12,8 @@ import torch
 from decent_opt.algorithms.onebit import first_moment, grad_noise, second_moment, sgd_momentum
 from decent_opt.buckets.bucket import Bucket
 from decent_opt.compression import Sign
-from decent_opt.native import calls, gpu, gpu_moments
-from decent_opt.native.calls import Drift, Moments
+from decent_opt.native import cpu, gpu
+from decent_opt.native.cpu import Drift, Moments
 from decent_opt.testing import run_ranks
 from decent_opt.worker import clip_grad
 from tests.gpu import test_first_moments as on_fake_device
@@ -23,7 +23,7 @@ from tests.gpu.test_fake import path as path
 pytest.importorskip("triton", reason="there is none for this machine")
 pytestmark = pytest.mark.filterwarnings("ignore:(divide by zero|invalid value|overflow) encountered")  # numpy's
 DEVICE = torch.device("cuda", 0) if torch.cuda.is_available() else torch.device("cpu")
-SHAPES = [(3,), (0,), (2 * gpu_moments.STRETCH + 5,), (), (35, 129), (gpu_moments.STRETCH,)]
+SHAPES = [(3,), (0,), (2 * gpu.STRETCH + 5,), (), (35, 129), (gpu.STRETCH,)]
 
 
 def drawn(seed):
@@ -36,7 +36,7 @@ def both_ways(run):
     """What `run` returns with the kernels, and in torch."""
     found = []
     for usable in (True, False):
-        with mock.patch.object(gpu, "usable", return_value=usable), mock.patch.object(calls, "library") as library:
+        with mock.patch.object(gpu, "usable", return_value=usable), mock.patch.object(cpu, "library") as library:
             library.return_value = None  # C would come first
             found.append(run())
     return found
@@ -44,10 +44,10 @@ def both_ways(run):
 
 def test_products() -> None:
     with mock.patch.object(gpu, "BLOCK", 2):  # so that `totals` has more stretches than it takes at a time
-        gpu_moments._stretches.cache_clear()
-        with mock.patch.object(gpu_moments, "STRETCH", 4):
-            short = gpu_moments.products([torch.arange(19.0, device=DEVICE)], [torch.ones(19, device=DEVICE)])
-        gpu_moments._stretches.cache_clear()
+        gpu._stretches.cache_clear()
+        with mock.patch.object(gpu, "STRETCH", 4):
+            short = gpu.products([torch.arange(19.0, device=DEVICE)], [torch.ones(19, device=DEVICE)])
+        gpu._stretches.cache_clear()
     assert short.tolist() == [[171, 2109, 19]]
     ours, theirs = both_ways(lambda: grad_noise.products(drawn(0), drawn(1), DEVICE))
     torch.testing.assert_close(ours, theirs, rtol=1e-5, atol=1e-3)  # sums of 16 thousand, in another order
@@ -106,7 +106,7 @@ def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
         assert module._alike(DEVICE)
     finally:
         torch.set_default_dtype(torch.float32)
-    with mock.patch.object(gpu_moments, kernel, return_value=torch.zeros((), device=DEVICE)):
+    with mock.patch.object(gpu, kernel, return_value=torch.zeros((), device=DEVICE)):
         assert not module._alike(DEVICE)
 
 
@@ -116,7 +116,7 @@ def test_training_uses_them_and_the_host_does_not_wait(path, monkeypatch, caplog
     monkeypatch.setattr(clip_grad, "FIRST_STEPS", on_fake_device.FIRST_STEPS)
     monkeypatch.setattr(Sign, "kernels", lambda *_: None)  # the interpreter would take minutes for them
     expected = run_ranks(on_fake_device.train, 2, "loopback", ("cpu", 0.4))
-    with fake_triton(), mock.patch.object(gpu_moments, "_launch", wraps=gpu_moments._launch) as launch:
+    with fake_triton(), mock.patch.object(gpu, "_launch", wraps=gpu._launch) as launch:
         found = run_ranks(on_fake_device.train, 2, "loopback", ("cuda", 0.4, True), timeout=100)
     launches = Counter(call.args[0] for call in launch.call_args_list)
     assert not caplog.records and min(launches[name] for name in ("products", "add_squares", "pull")) >= 16

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from decent_opt.native import build
-from decent_opt.native.calls import available
+from decent_opt.native.cpu import available
 
 needs_compiler = pytest.mark.skipif(not available(), reason="no compiled code on this machine")
 

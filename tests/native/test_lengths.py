@@ -8,26 +8,26 @@ import torch
 from decent_opt import ConfigError, DecentError
 from decent_opt.buckets.compressed import Mixable, cut
 from decent_opt.compression import make_compressor
-from decent_opt.native import calls
+from decent_opt.native import cpu
 
 x, short = torch.ones(100), torch.ones(60)
 
 
-@pytest.mark.skipif(not calls.available(), reason="no compiled code on this machine")
+@pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")
 def test_a_vector_that_is_too_short_is_refused() -> None:
     with pytest.raises(DecentError, match=r"lengths, \[100\], got \[60\]"):
-        calls.mix_([x], [short], 0.5, [x], 3.0, 2.0)
+        cpu.mix_([x], [short], 0.5, [x], 3.0, 2.0)
     scales, bits, stretches = torch.empty(1), torch.empty(13, dtype=torch.uint8), torch.tensor([[1, 1, 100]])
     with pytest.raises(DecentError, match=r"lengths, \[100\], got \[60\]"):
-        calls.signs_encode(stretches, [x], [short], scales, bits)
+        cpu.signs_encode(stretches, [x], [short], scales, bits)
 
 
-@pytest.mark.skipif(not calls.available(), reason="no compiled code on this machine")
+@pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")
 def test_memory_that_was_freed_is_refused() -> None:
     freed = torch.ones(100)
     freed.untyped_storage().resize_(0)
     with pytest.raises(DecentError, match="freed before the round was over"):
-        calls.mix_([freed], [x], 0.5, [x], 3.0, 2.0)
+        cpu.mix_([freed], [x], 0.5, [x], 3.0, 2.0)
 
 
 @pytest.mark.parametrize("pull", [short, x.double(), x.view(10, 10)])

@@ -14,10 +14,10 @@ from decent_opt.buckets.bucket import Bucket
 from decent_opt.buckets.fused_ops import SignPasses
 from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.compression import Key, Layout, Sign
-from decent_opt.native import build, calls
-from decent_opt.native.calls import Drift, Moments
+from decent_opt.native import build, cpu
+from decent_opt.native.cpu import Drift, Moments
 
-pytestmark = pytest.mark.skipif(not calls.available(), reason="no compiled code on this machine")
+pytestmark = pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")
 
 # Rows that are no multiple of a register, more than a segment, and small tensors that share a chunk.
 RUNS = [(3 * 50_021, 50_021), (70 * 129, 129), (5000, 1), (3, 1), (17, 1)]
@@ -30,7 +30,7 @@ def instructions(request: pytest.FixtureRequest) -> Iterator[None]:
         if request.param == "any processor's":
             patch.setattr(build, "_instructions", lambda: ())
         library = build.load()
-        patch.setattr(calls, "library", lambda: library)
+        patch.setattr(cpu, "library", lambda: library)
         yield
 
 
@@ -68,7 +68,7 @@ def test_a_pull_from_messages_has_the_bits_of_one_in_memory(kind: str, terms: in
     assert passes.mix_late(x, messages, weights, copies, moments)
     for its_x, _ in (stored, in_torch):
         passes.mix(its_x, z, 1.0, copies, self_weight=0.0)
-    calls.pull_moments_(stored[1], z, stored[0])
+    cpu.pull_moments_(stored[1], z, stored[0])
     bucket = Bucket(torch.float32, torch.device("cpu"), in_torch[0], numel=sum(LENGTHS))
     (_pull_in_torch_ if kind == "adam" else _follow_in_torch_)(in_torch[1], z, bucket)
 

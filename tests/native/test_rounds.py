@@ -17,8 +17,8 @@ from decent_opt.buckets.compressed import Mixable
 from decent_opt.buckets.message import payload
 from decent_opt.communication import connect
 from decent_opt.compression import make_compressor
-from decent_opt.native import calls
-from decent_opt.native.calls import available
+from decent_opt.native import cpu
+from decent_opt.native.cpu import available
 from decent_opt.optim import Decentralized
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
@@ -127,7 +127,7 @@ def test_rounds_of_signs_are_the_same_to_rounding(chunk: int, limit: int, sick: 
 def test_the_scale_of_a_long_chunk_is_as_exact_as_that_of_a_short_one() -> None:
     x = torch.rand(3_000_000, generator=torch.Generator().manual_seed(0))
     copy, scale, bits = torch.zeros_like(x), torch.empty(1), torch.empty(375_000, dtype=torch.uint8)
-    calls.signs_encode(torch.tensor([[1, 1, len(x)]]), [x], [copy], scale, bits)
+    cpu.signs_encode(torch.tensor([[1, 1, len(x)]]), [x], [copy], scale, bits)
     assert float(scale) == pytest.approx(float(x.double().mean()), rel=1e-6)
 
 

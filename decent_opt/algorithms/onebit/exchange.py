@@ -34,7 +34,7 @@ from decent_opt.buckets.stats import Mixing
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import Sign
 from decent_opt.monitoring.ranges import phase
-from decent_opt.native.calls import Drift, Moments
+from decent_opt.native.cpu import Drift, Moments
 from decent_opt.topology import Peers
 
 Pulled = TypeVar("Pulled", bound=Moments | Drift | None)

@@ -46,9 +46,9 @@ from decent_opt.buckets.bucket import Bucket, piece_of
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.fused_ops import add_but_to_zeros_
 from decent_opt.compression import Sign
-from decent_opt.native import calls as native
-from decent_opt.native import gpu, gpu_moments
-from decent_opt.native.calls import Moments
+from decent_opt.native import cpu as native
+from decent_opt.native import gpu
+from decent_opt.native.cpu import Moments
 from decent_opt.state.param_groups import period_now
 from decent_opt.state.replica import Replica
 
@@ -105,7 +105,7 @@ def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Buc
     if bucket.is_native:
         native.pull_moments_(moments, late, bucket.pieces)
     elif bucket.is_plain and has_kernels(bucket.device):
-        gpu_moments.pull_(moments, late, bucket.pieces)
+        gpu.pull_(moments, late, bucket.pieces)
     else:
         _pull_in_torch_(moments, late, bucket)
 
@@ -116,11 +116,11 @@ def has_kernels(device: torch.device) -> bool:
 
 
 def _alike(device: torch.device) -> bool:
-    (x, m, v, late), (same_x, same_m, _, _) = (gpu_moments.samples(4, device) for _ in range(2))
+    (x, m, v, late), (same_x, same_m, _, _) = (gpu.samples(4, device) for _ in range(2))
     for factor in (None, x[0].new_full((), 0.5)):
         numbers = 2.0, 1.5, factor, 0.3, 0.8
         ours, theirs = ([Moments(one, other, *numbers) for one, other in zip(ms, v, strict=True)] for ms in (m, same_m))
-        gpu_moments.pull_(ours, late, x)
+        gpu.pull_(ours, late, x)
         _pull_in_torch_(theirs, late, Bucket(torch.float32, device, same_x, numel=sum(map(len, x))))
     return torch.allclose(torch.cat(x + m), torch.cat(same_x + same_m), atol=1e-5)
 

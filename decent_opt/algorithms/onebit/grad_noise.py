@@ -8,13 +8,13 @@ import torch
 from torch import Tensor
 
 from decent_opt.buckets.bucket import flatten
-from decent_opt.native import gpu, gpu_moments
+from decent_opt.native import gpu
 
 
 def products(g: list[Tensor], m: list[Tensor], device: torch.device) -> tuple[Tensor, Tensor, Tensor]:
     """<g, m>, ||g|| and ||m||, each (tensors,), on this device. The host does not wait for an accelerator."""
     if has_kernels(device) and all(are_plain(pair, device) for pair in zip(m, g, strict=True)):
-        dots, of_g, of_m = gpu_moments.products(g, m).unbind(1)
+        dots, of_g, of_m = gpu.products(g, m).unbind(1)
         return dots, of_g.sqrt(), of_m.sqrt()
     return _in_torch(g, m, device)
 
@@ -41,7 +41,7 @@ def _in_torch(g: list[Tensor], m: list[Tensor], device: torch.device) -> tuple[T
 
 
 def _alike(device: torch.device) -> bool:
-    g, m = gpu_moments.samples(2, device)
+    g, m = gpu.samples(2, device)
     dots, of_g, of_m = _in_torch(g, m, device)
     expected = torch.stack([dots, of_g.square(), of_m.square()], dim=1)
-    return torch.allclose(gpu_moments.products(g, m), expected, rtol=1e-4, atol=1e-2)
+    return torch.allclose(gpu.products(g, m), expected, rtol=1e-4, atol=1e-2)

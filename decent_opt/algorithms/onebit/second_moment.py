@@ -48,8 +48,8 @@ from decent_opt.buckets.bucket import flatten, piece_of
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Transport
-from decent_opt.native import calls as native
-from decent_opt.native import gpu, gpu_moments
+from decent_opt.native import cpu as native
+from decent_opt.native import gpu
 from decent_opt.state.param_groups import FIRST_LR, OWN_MOMENT, STEP, period_now
 from decent_opt.state.replica import Replica
 
@@ -315,7 +315,7 @@ def prepare_(v: list[Tensor], m: list[Tensor], g: list[Tensor], weights: Weights
         return
     # Near 0 rounding errors are not relative, so a little less is taken away.
     least = 4 * torch.finfo(v[0].dtype).eps * torch.finfo(v[0].dtype).tiny + _LEAST
-    add_squares_ = gpu_moments.add_squares_ if plain and has_kernels(device) else _add_squares_
+    add_squares_ = gpu.add_squares_ if plain and has_kernels(device) else _add_squares_
     add_squares_(v, m, g, *weights, least, skipped)
 
 
@@ -345,8 +345,8 @@ def _add_squares_(
 
 def _alike(device: torch.device) -> bool:
     found = []
-    for add_squares_ in (gpu_moments.add_squares_, _add_squares_):
-        v, m, g = gpu_moments.samples(3, device)
+    for add_squares_ in (gpu.add_squares_, _add_squares_):
+        v, m, g = gpu.samples(3, device)
         for skipped in (None, v[0].new_zeros(()), v[0].new_ones(())):
             add_squares_(v, m, g, 0.9, 0.3, -0.5, 0.01, skipped)
         found.append(torch.cat(v))

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decent_opt.native import calls as native
+from decent_opt.native import cpu as native
 from decent_opt.native import gpu
 
 EVERY = 64  # turns

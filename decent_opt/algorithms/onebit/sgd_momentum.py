@@ -30,9 +30,9 @@ from decent_opt.algorithms.onebit.second_moment import can_have_common_moments
 from decent_opt.buckets.bucket import Bucket, piece_of
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.fused_ops import add_but_to_zeros_
-from decent_opt.native import calls as native
-from decent_opt.native import gpu, gpu_moments
-from decent_opt.native.calls import Drift
+from decent_opt.native import cpu as native
+from decent_opt.native import gpu
+from decent_opt.native.cpu import Drift
 from decent_opt.state.optimizer_state import COPY, DRIFT, like
 from decent_opt.state.param_groups import ROUND, period_now
 from decent_opt.state.replica import Replica
@@ -47,7 +47,7 @@ def follow_(drifts: Sequence[Drift | None], late: Sequence[Tensor], bucket: Buck
     if bucket.is_native:
         native.pull_moments_(drifts, late, bucket.pieces)
     elif bucket.is_plain and has_kernels(bucket.device):
-        gpu_moments.follow_(drifts, late, bucket.pieces)
+        gpu.follow_(drifts, late, bucket.pieces)
     else:
         _follow_in_torch_(drifts, late, bucket)
 
@@ -58,9 +58,9 @@ def has_kernels(device: torch.device) -> bool:
 
 
 def _alike(device: torch.device) -> bool:
-    (x, u, late), (same_x, same_u, _) = (gpu_moments.samples(3, device) for _ in range(2))
+    (x, u, late), (same_x, same_u, _) = (gpu.samples(3, device) for _ in range(2))
     ours, theirs = ([Drift(piece, 0.9, 0.5, 0.2) for piece in pieces] for pieces in (u, same_u))
-    gpu_moments.follow_(ours, late, x)
+    gpu.follow_(ours, late, x)
     _follow_in_torch_(theirs, late, Bucket(torch.float32, device, same_x, numel=sum(map(len, x))))
     return torch.allclose(torch.cat(x + u), torch.cat(same_x + same_u), atol=1e-5)
 

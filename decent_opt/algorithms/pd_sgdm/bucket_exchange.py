@@ -31,7 +31,7 @@ from decent_opt.buckets.send_recv import Mail
 from decent_opt.buckets.stats import Mixing
 from decent_opt.communication import Transport
 from decent_opt.monitoring.ranges import phase
-from decent_opt.native import calls as native
+from decent_opt.native import cpu as native
 from decent_opt.topology import Peers
 
 Allocate = Callable[[str, int], Tensor]

@@ -15,7 +15,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from decent_opt.checkpoint.given import to_all
+from decent_opt.checkpoint.collect import to_all
 from decent_opt.checkpoint.layout import bare
 from decent_opt.communication import Hosts, Transport, agreement
 from decent_opt.communication.distributed import time_limit

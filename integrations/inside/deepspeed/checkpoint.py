@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from decent_opt.checkpoint.room import say_not_saved
+from decent_opt.checkpoint.disk_full import say_not_saved
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.inside.deepspeed.checks import said_by_all, told_to_all
 from decent_opt.integrations.inside.deepspeed.engine import DecentEngine

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt.checkpoint.room import is_full
+from decent_opt.checkpoint.disk_full import is_full
 from decent_opt.checkpoint.sharing import stop_marking, who_sees
 from decent_opt.communication import connect, time_limit
 from decent_opt.integrations.inside.deepspeed.checks import told_to_all

@@ -14,7 +14,7 @@ from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from decent_opt.checkpoint.lending import copy_files
+from decent_opt.checkpoint.transfer import copy_files
 from decent_opt.communication import agreement, connect
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from decent_opt.buckets.bucket import MIXABLE
 from decent_opt.buckets.collectives import average_
-from decent_opt.checkpoint.given import to_all
+from decent_opt.checkpoint.collect import to_all
 from decent_opt.communication import Transport
 from decent_opt.integrations.inside.hugging_face.shown import fingerprints, values_of
 from decent_opt.worker.worker import Rounds

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
+from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.mixture import own_is_wanted
-from decent_opt.checkpoint.room import is_full, say_not_saved
 from decent_opt.integrations.inside.hugging_face.all_ranks import on_any_rank
 from decent_opt.optim import Decentralized
 from decent_opt.worker.worker import Rounds

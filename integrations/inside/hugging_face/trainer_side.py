@@ -16,7 +16,7 @@ import transformers
 from torch import nn
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from decent_opt.checkpoint.given import averaged_state
+from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.config import Source
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.accelerate import attach_deepspeed, decentralized

@@ -16,7 +16,7 @@ from decent_opt.algorithms.onebit.exchange import CommonGossip
 from decent_opt.buckets.fused_ops import SignPasses
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
-from decent_opt.native.calls import available
+from decent_opt.native.cpu import available
 from decent_opt.testing import RankPool, seeded
 
 N, STEPS = 3, 6

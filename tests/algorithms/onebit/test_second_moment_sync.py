@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from decent_opt.algorithms.onebit import second_moment_sync
-from decent_opt.native import calls
+from decent_opt.native import cpu
 from tests.native.in_torch import in_torch
 
 
@@ -62,7 +62,7 @@ def test_rounding_errors_of_an_element_cancel_over_its_turns() -> None:
     torch.testing.assert_close(total, values.mean(0), rtol=0.01, atol=0)  # on one grid up to 0.09
 
 
-@pytest.mark.skipif(not calls.available(), reason="no compiled code on this machine")
+@pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")
 @pytest.mark.parametrize("largest", [1e-42, 1e-30, 1.0, 3e38])
 def test_compiled_code_sends_and_reads_what_torch_does(largest: float) -> None:
     values = largest * torch.rand(5003, generator=torch.Generator().manual_seed(0)) ** 8

@@ -15,9 +15,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from decent_opt.buckets.bucket import MIXABLE
-from decent_opt.checkpoint.anew import OF_ONE_WORKER, without
 from decent_opt.checkpoint.files import as_bytes, emptied, entries_of, filled, is_complete, part_of
 from decent_opt.checkpoint.layout import About, Here, bare
+from decent_opt.checkpoint.rank_local import OF_ONE_WORKER, without
 from decent_opt.checkpoint.sharing import Held, Kind, averages, deal_out, kinds, stop_marking, who_sees, with_averages
 from decent_opt.communication import Transport, agreement, connect, place, time_limit
 from decent_opt.errors import ConfigError

@@ -1,4 +1,6 @@
-"""The ranks' status in torch's store, by which a rank whose wait has failed finds out why.
+"""Makes a call if a block takes too long. One thread watches all blocks: to start one for each would slow rounds.
+
+The ranks' status in torch's store, by which a rank whose wait has failed finds out why.
 
 The failed wait names one peer only. That peer may be alive and out of step, or may have left because it lost another.
 """
@@ -6,14 +8,68 @@ The failed wait names one peer only. That peer may be alive and out of step, or 
 from __future__ import annotations
 
 import json
+import math
+import os
 import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from typing import TypeVar
 
 import torch.distributed as dist
+
+
+class _Watch:
+    """Its thread sleeps until the first call is due, and ends if it finds no block open then."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self.changed = threading.Condition()
+        self.due: dict[object, tuple[float, Callable[[], object]]] = {}
+        self.wakes_at = math.inf  # while there is no thread
+
+    def add(self, block: object, when: float, call: Callable[[], object]) -> None:
+        with self.changed:
+            self.due[block] = when, call
+            if self.wakes_at == math.inf:
+                threading.Thread(target=self._serve, daemon=True, name="decent_opt alarm").start()
+            if when < self.wakes_at:
+                self.wakes_at = when
+                self.changed.notify()
+
+    def remove(self, block: object) -> None:
+        with self.changed:
+            self.due.pop(block, None)
+
+    def _serve(self) -> None:
+        with self.changed:
+            while True:
+                self.changed.wait(self.wakes_at - time.monotonic())
+                for block in [block for block, (when, _) in self.due.items() if when <= time.monotonic()]:
+                    threading.Thread(target=self.due.pop(block)[1], daemon=True).start()  # it may wait, too
+                self.wakes_at = min((when for when, _ in self.due.values()), default=math.inf)
+                if not self.due:
+                    return
+
+
+_watch = _Watch()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_watch.reset)  # a forked process has no thread, and perhaps a lock that is held
+
+
+@contextmanager
+def alarm(seconds: float, call: Callable[[], object]) -> Iterator[None]:
+    """Make the call, in a thread of its own, if the block has not ended after so many seconds."""
+    block = object()
+    _watch.add(block, time.monotonic() + min(seconds, threading.TIMEOUT_MAX / 2), call)
+    try:
+        yield
+    finally:
+        _watch.remove(block)
+
 
 _Result = TypeVar("_Result")
 _PATIENCE = 1.0  # seconds: the store's host may be the one that is gone
