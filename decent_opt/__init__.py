@@ -5,7 +5,7 @@ from decent_opt._moved import keep_old_names
 from decent_opt._version import __version__
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, Disagreement, NotFinite, PeerLost
-from decent_opt.integrations.inside.deepspeed.unread import refuse_unread_blocks
+from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 from decent_opt.monitoring import JsonLines, Monitor, RoundRecord
 from decent_opt.optim import CPDSGDM, IASGD, ISAGA, PDSGDM, AsynchronousISGD, Decentralized, LocalAdamW
 

@@ -20,8 +20,8 @@ import torch
 from decent_opt.config import DecentConfig
 from decent_opt.config.resolved import tell_if_unheard
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.inside.unchanged.slurm import enter_variables
-from decent_opt.integrations.inside.unchanged.switch import switch_on
+from decent_opt.integrations._internal.autopatch.install import switch_on
+from decent_opt.integrations._internal.autopatch.slurm import enter_variables
 
 
 def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:

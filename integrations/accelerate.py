@@ -22,15 +22,14 @@ from torch import Tensor, nn
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.inside.hugging_face.accelerate_fsdp import prepare_sharded
-from decent_opt.integrations.inside.hugging_face.accelerator_checks import check_accelerator
-from decent_opt.integrations.inside.hugging_face.all_ranks import on_any_rank
-from decent_opt.integrations.inside.hugging_face.clipping import clip_for_mean
-from decent_opt.integrations.inside.hugging_face.found_alike import agree_before_loading
-from decent_opt.integrations.inside.hugging_face.rank_parts import RankParts, meet
-from decent_opt.integrations.inside.hugging_face.round_metrics import RoundMetrics
-from decent_opt.integrations.inside.hugging_face.saving import Saving, give_up_together, shown_as, without_tensors
-from decent_opt.integrations.inside.hugging_face.workers import Workers
+from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import prepare_sharded
+from decent_opt.integrations._internal.hugging_face.checks import check_accelerator
+from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
+from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, meet
+from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
+from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
+from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, shown_as, without_tensors
+from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.islands import refuse_to_meet
 from decent_opt.monitoring import RoundRecord
 from decent_opt.optim import Decentralized

@@ -27,9 +27,9 @@ from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
 from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.inside.ddp.hook_state import all_reduced
-from decent_opt.integrations.inside.ddp.silence import silence
-from decent_opt.integrations.inside.patience import wait_as_long_as
+from decent_opt.integrations._internal.ddp.hook_state import all_reduced
+from decent_opt.integrations._internal.ddp.no_sync import silence
+from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim import Decentralized
 from decent_opt.optim.decentralized import is_state_probe

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.compression.base import wide
 from decent_opt.errors import ConfigError, Disagreement
-from decent_opt.integrations.inside.ddp.block_routes import (
+from decent_opt.integrations._internal.ddp.block_routes import (
     HEADER,
     OUT_OF_STEP,
     Exchange,
@@ -35,8 +35,8 @@ from decent_opt.integrations.inside.ddp.block_routes import (
     ThroughServer,
     use_stream,
 )
-from decent_opt.integrations.inside.ddp.bucket_layout import Bucket, BucketLayout
-from decent_opt.integrations.inside.ddp.hook_state import GradientHookState, all_reduced, check_bucket, flat
+from decent_opt.integrations._internal.ddp.bucket_layout import Bucket, BucketLayout
+from decent_opt.integrations._internal.ddp.hook_state import GradientHookState, all_reduced, check_bucket, flat
 from decent_opt.monitoring import RoundRecord
 from decent_opt.monitoring.ranges import phase
 from decent_opt.sparsification import Aggregation, BlockSampler, EstimatorName, Masks, Piece, make_estimator

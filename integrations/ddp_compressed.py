@@ -29,8 +29,8 @@ from torch import Tensor, nn
 from decent_opt.compression import MT19937, PHILOX, Compressor, CompressorSpec, Key, Layout, make_compressor
 from decent_opt.compression.base import wide
 from decent_opt.errors import Disagreement
-from decent_opt.integrations.inside.ddp.block_routes import use_stream
-from decent_opt.integrations.inside.ddp.hook_state import GradientHookState, all_gather, check_bucket, flat
+from decent_opt.integrations._internal.ddp.block_routes import use_stream
+from decent_opt.integrations._internal.ddp.hook_state import GradientHookState, all_gather, check_bucket, flat
 from decent_opt.monitoring import RoundRecord
 from decent_opt.monitoring.ranges import phase
 

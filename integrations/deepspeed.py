@@ -19,15 +19,15 @@ import torch.distributed as dist
 from decent_opt.communication import connect, host_groups
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.inside.deepspeed import island
-from decent_opt.integrations.inside.deepspeed.blocks import BlockGradients, check_blocks
-from decent_opt.integrations.inside.deepspeed.checkpoint import Checkpoints
-from decent_opt.integrations.inside.deepspeed.checks import check, check_world, stage_of, told_to_all
-from decent_opt.integrations.inside.deepspeed.engine import DecentEngine
-from decent_opt.integrations.inside.deepspeed.private import check_engine, masters_of, settings_of
-from decent_opt.integrations.inside.deepspeed.start import ShardGroups, init_distributed
-from decent_opt.integrations.inside.deepspeed.unread import BLOCK, BLOCKS, has_block
-from decent_opt.integrations.inside.patience import wait_as_long_as
+from decent_opt.integrations._internal.deepspeed import island
+from decent_opt.integrations._internal.deepspeed.blocks import BlockGradients, check_blocks
+from decent_opt.integrations._internal.deepspeed.checkpoint import Checkpoints
+from decent_opt.integrations._internal.deepspeed.checks import check, check_world, stage_of, told_to_all
+from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
+from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
+from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_distributed
+from decent_opt.integrations._internal.deepspeed.private_api import check_engine, masters_of, settings_of
+from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.islands import VARIABLE, refuse_to_meet
 
 __all__ = ["BLOCK", "BLOCKS", "DecentEngine", "attach", "init_distributed", "initialize", "shard_groups"]

@@ -24,8 +24,8 @@ from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import agreement, connect, ring_all_reduce_bytes
 from decent_opt.config import shown
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.ddp.block_routes import use_stream
 from decent_opt.integrations.fsdp import ShardedModel, free_gathered, shard_groups
-from decent_opt.integrations.inside.ddp.block_routes import use_stream
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.sparsification import Aggregation, BlockMean, EstimatorName, Masks
 from decent_opt.state.ddp_ignored import is_left_alone

@@ -21,9 +21,9 @@ from torch import nn
 
 from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.inside.horovod.compression import SharedCompression
-from decent_opt.integrations.inside.horovod.gather import GatheredCompression, gather_compressed
-from decent_opt.integrations.inside.horovod.transport import HorovodTransport, ProcessSet, hvd
+from decent_opt.integrations._internal.horovod.compression import SharedCompression
+from decent_opt.integrations._internal.horovod.gather import GatheredCompression, gather_compressed
+from decent_opt.integrations._internal.horovod.transport import HorovodTransport, ProcessSet, hvd
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 

@@ -19,9 +19,9 @@ from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt.config import DecentConfig, Source
-from decent_opt.integrations.inside.hugging_face.found_alike import agree_on_resume
-from decent_opt.integrations.inside.hugging_face.trainer_checks import check_trainer
-from decent_opt.integrations.inside.hugging_face.trainer_side import TrainerSide
+from decent_opt.integrations._internal.hugging_face.checks import check_trainer
+from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
+from decent_opt.integrations._internal.hugging_face.trainer_state import TrainerSide
 
 __all__ = ["DecentArguments", "DecentTrainer", "DecentTrainerMixin", "DecentTrainingArguments"]
 

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from decent_opt import PeerLost
 from decent_opt.communication import DistributedTransport, groups
-from decent_opt.integrations.inside.ddp.block_routes import ThroughServer
+from decent_opt.integrations._internal.ddp.block_routes import ThroughServer
 from decent_opt.testing import RankPool
 from tests.gpu.fake import Cuda, to_cuda
 from tests.gpu.test_worlds import CUDA, accelerator, start

@@ -12,9 +12,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from decent_opt.integrations._internal.ddp import block_routes, hook_state
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
-from decent_opt.integrations.inside.ddp import block_routes, hook_state
 from decent_opt.testing import RankPool, seeded
 from tests.gpu import fake
 from tests.gpu.fake import Cuda, Log, Mode, fake_cuda, fake_triton, module_to_cuda, to_cuda

@@ -15,8 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 from decent_opt import ConfigError, Decentralized
+from decent_opt.integrations._internal.ddp.no_sync import NoReducer
 from decent_opt.integrations.ddp import GossipState, decentralize, gossip_hook
-from decent_opt.integrations.inside.ddp.silence import NoReducer
 from decent_opt.testing import RankPool, run_ranks, seeded
 
 

@@ -123,7 +123,7 @@ def test_every_row_of_the_table_is_refused_on_all_ranks_with_its_advice(deepspee
 
 
 def test_the_table_has_all_that_is_looked_for() -> None:
-    from decent_opt.integrations.inside.deepspeed import checks as deepspeed_checks
+    from decent_opt.integrations._internal.deepspeed import checks as deepspeed_checks
 
     written = " ".join(first for first, _ in ROWS)
     for path, _, _ in deepspeed_checks._SETTINGS:

@@ -68,7 +68,7 @@ def test_other_versions_are_told_which_were_tested(
 ) -> None:
     import deepspeed
 
-    from decent_opt.integrations.inside.deepspeed import private as deepspeed_private
+    from decent_opt.integrations._internal.deepspeed import private_api as deepspeed_private
 
     monkeypatch.setattr(deepspeed, "__version__", "9.8.7")
     engine = SimpleNamespace(**dict.fromkeys(deepspeed_private._OF_THE_ENGINE))

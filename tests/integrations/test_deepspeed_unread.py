@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from decent_opt import ConfigError
-from decent_opt.integrations.inside.deepspeed.unread import refuse_unread_blocks
+from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 from decent_opt.testing import RankPool
 from tests.integrations import small_deepspeed as small
 

@@ -19,9 +19,9 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import TrainerCallback
 
 from decent_opt import PDSGDM, ConfigError, Disagreement, checkpoint
+from decent_opt.integrations._internal.ddp import hosts
+from decent_opt.integrations._internal.hugging_face.workers import Workers
 from decent_opt.integrations.ddp import decentralize, host_groups
-from decent_opt.integrations.inside.ddp import host_choice
-from decent_opt.integrations.inside.hugging_face.workers import Workers
 from decent_opt.recipes.trainer_report import run_of_trainer
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face import flat, launched, net, on_hosts
@@ -34,8 +34,8 @@ Result = dict[str, Any]
 
 
 def on(rank: int, names: str, train: Callable[..., Result], options: dict[str, Any]) -> Result:
-    host_choice._suggest.cache_clear()
-    with launched(), on_hosts(names), mock.patch.object(host_choice.logger, "warning") as warning:
+    hosts._suggest.cache_clear()
+    with launched(), on_hosts(names), mock.patch.object(hosts.logger, "warning") as warning:
         try:
             result = train(rank, **options)
         except (ConfigError, Disagreement) as error:

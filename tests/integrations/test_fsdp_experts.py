@@ -112,6 +112,6 @@ def test_who_has_copies_is_not_guessed(ranks: RankPool) -> None:
 def test_torch_steps_shards_at_once_where_it_steps_parameters_at_once() -> None:
     from torch.optim.optimizer import _foreach_supported_types
 
-    from decent_opt.integrations.inside.fsdp.shards import Shard
+    from decent_opt.integrations._internal.fsdp.shards import Shard
 
     assert Shard in _foreach_supported_types

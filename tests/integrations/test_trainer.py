@@ -369,7 +369,7 @@ def out_of_room(rank: int, folder: str) -> tuple[int, bool]:
     """From step 6 on the disk is full, on the second worker alone; the run goes on, and the first checkpoint stays."""
     import errno
 
-    from decent_opt.integrations.inside.hugging_face.rank_parts import RankParts
+    from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts
 
     with launched():
         trainer = trainer_of(folder, max_steps=9, save_strategy="steps", save_steps=3, save_total_limit=1)
@@ -641,7 +641,7 @@ def refusals(folder: str) -> dict[str, Callable[[], object]]:
     from accelerate.utils import DistributedType
 
     from decent_opt import PDSGDM
-    from decent_opt.integrations.inside.hugging_face.trainer_checks import check_trainer
+    from decent_opt.integrations._internal.hugging_face.checks import check_trainer
     from decent_opt.integrations.transformers import DecentTrainer, DecentTrainerMixin
 
     def on(change: Callable[[Any], object]) -> None:

@@ -17,9 +17,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from decent_opt.integrations.inside.unchanged.loops import _known
-from decent_opt.integrations.inside.unchanged.slurm import variables_of_torchrun
-from decent_opt.integrations.inside.unchanged.telling import _how, replaced
+from decent_opt.integrations._internal.autopatch.loops import _known
+from decent_opt.integrations._internal.autopatch.messages import _how, replaced
+from decent_opt.integrations._internal.autopatch.slurm import variables_of_torchrun
 from decent_opt.testing import RankPool
 from tests.combinations import quick
 from tests.integrations.hugging_face import launched

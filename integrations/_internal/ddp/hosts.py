@@ -1,0 +1,175 @@
+"""The hosts that `host_size` asks for, where a framework or an unchanged script makes the DDP model.
+
+A DistributedDataParallel that was made for all ranks averages gradients inside a host only.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+from contextlib import closing
+from functools import cache, partial
+from typing import Any, NoReturn, cast
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from decent_opt._compile import untraced
+from decent_opt.checkpoint.collect import to_all
+from decent_opt.checkpoint.layout import bare
+from decent_opt.communication import Hosts, Transport, agreement
+from decent_opt.communication.distributed import time_limit
+from decent_opt.communication.hosts import consecutive_ranks, groups_of, ranks_by_name
+from decent_opt.errors import ConfigError
+from decent_opt.state.checksums import checksums
+from decent_opt.state.ddp_ignored import left_alone
+from decent_opt.state.sharding import needs_closure
+from decent_opt.worker.local_step import is_state_probe
+from decent_opt.worker.worker import Rounds
+
+logger = logging.getLogger(__name__)
+
+JOIN = "join() lets ranks take different numbers of steps"
+
+# By world: folds and trials make many trainers, and each group has threads and open files.
+_groups: WeakKeyDictionary[Any, dict[str, Hosts]] = WeakKeyDictionary()
+
+
+def choose_hosts(model: nn.Module, optimizer: Optimizer, size: int | str | None) -> tuple[Hosts | None, dict[str, Any]]:
+    """The hosts, or None where each rank is a worker, and options for the rounds; collective if hosts are asked for.
+
+    Raises:
+        ConfigError, Disagreement: on every rank: this `host_size` cannot be had, or is not the same on all.
+    """
+    if size in (None, 1) or not dist.is_initialized():
+        return None, {}
+    with closing(to_all(None)) as world:
+        with agreement(world) as claims:  # a rank without the option answers from the agreement of its rounds
+            claims["host_size"] = repr(size)
+        hosts, obstacle = _survey(world, model, optimizer, size)
+    if len(hosts) == dist.get_world_size():
+        return None, {"host_size": 1}
+    if obstacle is not None:
+        refuse(size, obstacle)
+    made = _groups.setdefault(dist.group.WORLD, {})
+    if repr(hosts) not in made:
+        made[repr(hosts)] = groups_of(hosts, time_limit())
+    return made[repr(hosts)], {}
+
+
+def suggest_hosts(model: nn.Module, rounds: Rounds) -> None:
+    """Without `host_size`: rank 0 says what "auto" would save, if it could be had; collective."""
+    config, transport = rounds.config, rounds.transport
+    needs_ranks = config.overlap_steps or config.on_peer_loss == "continue" or config.message_path == "device"
+    if config.host_size is None and not needs_ranks and dist.is_initialized():
+        hosts, obstacle = _survey(transport, model, rounds.optimizer, "auto")
+        if obstacle is None and len(hosts[0]) > 1 and transport.rank == 0:
+            _suggest(len(hosts[0]))
+
+
+def refuse(size: object, obstacle: str) -> NoReturn:
+    """Raise the `ConfigError` that says why hosts cannot be the workers."""
+    raise ConfigError(f"host_size: allowed is None or 1 where {obstacle}, got {size!r}")
+
+
+@cache  # once, however many optimizers a script makes
+def _suggest(ranks: int) -> None:
+    logger.warning('host_size: "auto" sends %d times fewer bytes over each host\'s link; 1 silences this line', ranks)
+
+
+def _survey(world: Transport, model: nn.Module, base: Optimizer, size: object) -> tuple[list[list[int]], str | None]:
+    """The ranks of each host, and what any rank knows against them as workers."""
+    name = f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}"  # containers of two nodes may have one name
+    names, obstacles = zip(*cast("list[Any]", world.gather((name, _obstacle(model, base)))), strict=True)
+    hosts = consecutive_ranks(size) if isinstance(size, int) else list(ranks_by_name(names).values())
+    if len(hosts) == 1:
+        return hosts, "all ranks would be one worker"
+    if len(set(counts := [len(ranks) for ranks in hosts])) > 1:
+        return hosts, f"the hosts have different numbers of ranks, {counts}"
+    return hosts, next(filter(None, obstacles), None)
+
+
+def _obstacle(model: nn.Module, optimizer: Optimizer) -> str | None:
+    if isinstance(ddp := getattr(model, "_orig_mod", model), DistributedDataParallel):
+        if ddp.process_group.size() != dist.get_world_size():
+            return "DDP has a process group of its own"
+        if ddp._join_config.enable:
+            return JOIN
+    if left_alone(bare(model)):
+        return "each rank has a part of the model for itself"
+    if needs_closure(optimizer):
+        return f"{type(optimizer).__name__} steps by each rank's own loss"
+    if any(isinstance(part, (nn.Embedding, nn.EmbeddingBag)) and part.sparse for part in model.modules()):
+        return "the model has sparse gradients"
+    return None
+
+
+FIRST_STEPS, EVERY = 3, 100  # more than one at first: a run often begins with a learning rate of 0
+
+
+def average_inside(ddp: DistributedDataParallel, inside: dist.ProcessGroup) -> None:
+    """Call it between two steps. Buffers are left to the rounds, so one rank may still evaluate alone."""
+    # The reducer's group alone: a DDP whose own is not the world cannot be copied.
+    ddp.reducer._update_process_group(inside)
+    ddp.broadcast_buffers = False
+
+
+def settle_buckets(ddp: Any) -> None:
+    """Have DDP cut its buckets now, by a backward pass of zeros; collective inside the host.
+
+    It would do so after its first step. The first step of a resumed run would then add up three or more gradients in
+    another order than the run that went on.
+    """
+    if ddp.find_unused_parameters or ddp.static_graph:
+        return  # the first keeps its buckets, and the second would take this pass for the graph
+    parameters = [p for p in ddp.parameters() if p.requires_grad]
+    gradients = [p.grad for p in parameters]
+    ddp.reducer.prepare_for_backward([])
+    for parameter in reversed(parameters):
+        parameter.grad = None
+        parameter.backward(torch.zeros_like(parameter))
+    for parameter, gradient in zip(parameters, gradients, strict=True):
+        parameter.grad = gradient
+    ddp.reducer._rebuild_buckets()
+
+
+class DriftGuard:
+    """Raises on every rank if the ranks of any host differ in parameters or gradients, and refuses DDP's `join`.
+
+    They compare checksums before the first steps, again when a parameter is trained for the first time (DDP averages
+    only those that were trained when it was made), and then seldom, since it waits for the accelerator and all hosts.
+    """
+
+    def __init__(self, ddp: DistributedDataParallel, rounds: Rounds) -> None:
+        self._ddp, self._rounds = ddp, rounds
+        self._seen, self._steps = set[int](), 0
+        ddp.join_hook = partial(_refuse_join, rounds.config.host_size)  # type: ignore[method-assign]
+
+    @untraced
+    def before_step(self) -> None:
+        """Collective, but for a step that only makes state."""
+        if is_state_probe(self._rounds.optimizer, None):
+            return
+        trained = {name: p for name, p in self._ddp.module.named_parameters() if p.requires_grad}
+        self._steps = self._steps + 1 if self._seen.issuperset(map(id, trained.values())) else 0
+        self._seen.update(map(id, trained.values()))
+        if self._steps >= FIRST_STEPS and self._steps % EVERY:
+            return
+        self._ddp.reducer._check_reducer_finalized()  # DDP's own error about unused parameters says more than ours
+        trained |= {f"the gradient of {name}": p.grad for name, p in trained.items() if p.grad is not None}
+        own = checksums({name: tensor.detach() for name, tensor in trained.items()})
+        across, inside = self._rounds.transports
+        first, *others = cast("list[dict[str, int]]", inside.gather(own))
+        differ = (name for other in others for name in first | other if first.get(name) != other.get(name))
+        for name in filter(None, across.gather(next(differ, None))):
+            causes = "unfrozen after DDP was made, computed without DDP, or changed or loaded by each rank"
+            refuse(self._rounds.config.host_size, f"the ranks of a host differ in {name} ({causes})")
+
+
+def _refuse_join(size: object, **_: object) -> None:
+    refuse(size, JOIN)

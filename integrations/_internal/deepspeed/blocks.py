@@ -1,0 +1,137 @@
+"""m/n blocks of gradients under DeepSpeed's stage 0: a share tau of each worker's, in place of the all-reduce.
+
+    {"train_micro_batch_size_per_gpu": 8, ..., "decent_opt_blocks": {"tau": 0.25, "estimator": "error_feedback"}}
+
+At an accumulation boundary the vector of all gradients becomes the estimate of its mean that `BlockMean` makes
+(`sparsification/mean.py`). It is the same on all workers, so they stay equal, and DeepSpeed's checkpoints hold them;
+what an estimator remembers differs, and each rank saves its own beside them.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from decent_opt.communication import connect, ring_all_reduce_bytes
+from decent_opt.config.sources import unknown
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.deepspeed.checkpoint import described, tag_of
+from decent_opt.integrations._internal.deepspeed.checks import told_to_all
+from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.sparsification import BlockMean
+
+OPTIONS = ("warmup_steps", *(n for n in inspect.signature(BlockMean).parameters if n not in ("numel", "transport")))
+"""Those of `BlockMean`, and `warmup_steps`: so many first steps all-reduce whole gradients."""
+
+
+class BlockGradients:
+    """Stands in the place of an engine's `allreduce_gradients`; found at `engine.decent`. Construction is collective.
+
+    Attributes:
+        monitor: a record per step, of the kind "gradient".
+        warmup_steps: first steps, in which whole gradients are all-reduced.
+
+    Raises:
+        ConfigError, Disagreement: on every rank.
+    """
+
+    def __init__(self, engine: Any, options: dict[str, Any]) -> None:
+        self.engine, self.config = engine, dict(options)
+        self.monitor = Monitor()
+        self._parameters = [p for p in engine.module.parameters() if p.requires_grad]
+        self.warmup_steps = options.get("warmup_steps", 0)
+        self.transport = connect()
+        self._all_reduce, self._save, self._load = (
+            engine.allreduce_gradients,
+            engine.save_checkpoint,
+            engine.load_checkpoint,
+        )
+        engine.decent = self
+        if self.transport.size == 1:
+            return
+        numel = sum(p.numel() for p in self._parameters)
+        others = {name: value for name, value in options.items() if name != "warmup_steps"}
+        self.mean = BlockMean(numel, transport=self.transport, **others)
+        engine.allreduce_gradients = self.allreduce_gradients
+        engine.save_checkpoint, engine.load_checkpoint = self.save_checkpoint, self.load_checkpoint
+
+    @torch.no_grad()
+    def allreduce_gradients(self, *args: Any, **kwargs: Any) -> None:
+        """g <- the estimate of the mean gradient, at an accumulation boundary; collective."""
+        if not self.engine.is_gradient_accumulation_boundary():
+            return
+        step = self.engine.global_steps + 1
+        whole = self._all_reduce_bytes()
+        if step <= self.warmup_steps:
+            self._all_reduce(*args, **kwargs)
+            self.monitor.emit(RoundRecord("gradient", step, -1, {-1: whole}, {-1: whole}, whole))
+            return
+        gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in self._parameters]
+        flat = torch.cat([g.reshape(-1).to(torch.promote_types(g.dtype, torch.float32)) for g in gradients])
+        parts = self.mean.mean_(flat).split([p.numel() for p in self._parameters])
+        for parameter, gradient, part in zip(self._parameters, gradients, parts, strict=True):
+            parameter.grad = gradient.copy_(part.view_as(gradient))
+        traffic = self.mean.traffic
+        record = RoundRecord("gradient", step, -1, dict(traffic.sent), dict(traffic.received), whole)
+        record.wait_seconds.update(traffic.wait_seconds)
+        self.monitor.emit(record)
+
+    def _all_reduce_bytes(self) -> int:
+        dtype: torch.dtype = self.engine.communication_data_type
+        return ring_all_reduce_bytes(sum(p.numel() for p in self._parameters) * dtype.itemsize, self.transport.size)
+
+    def save_checkpoint(self, save_dir: Any, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """As DeepSpeed's, and what the estimator of each rank remembers."""
+        tag = f"global_step{self.engine.global_steps}" if tag is None else str(tag)
+        part = self._part(save_dir, tag)
+        part.parent.mkdir(parents=True, exist_ok=True)
+        torch.save(self.mean.state_dict(), part.with_suffix(".tmp"))
+        os.replace(part.with_suffix(".tmp"), part)
+        return self._save(save_dir, tag, *args, **kwargs)
+
+    def load_checkpoint(self, load_dir: Any, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """As DeepSpeed's; from a checkpoint without our parts estimators begin anew."""
+        tag = tag_of(load_dir, tag)
+        saved: dict[str, Any] | None = None
+        with told_to_all() as claims:
+            claims["tag of the checkpoint"] = described(tag)
+            claims["folder of the checkpoint"] = "one" if Path(load_dir, tag or "").is_dir() else "none"
+            if tag is not None and (part := self._part(load_dir, tag)).exists():
+                saved = torch.load(part, map_location="cpu", weights_only=True)
+            claims["part of a checkpoint"] = "none" if saved is None else f"one of step {saved['steps']}"
+        answer = self._load(load_dir, tag, *args, **kwargs)
+        if answer[0] is not None and saved is not None:
+            with told_to_all():
+                self.mean.load_state_dict(saved)
+        return answer
+
+    def _part(self, folder: Any, tag: str) -> Path:
+        return Path(folder, tag, f"decent_blocks_rank_{self.engine.global_rank}.pt")
+
+    def close(self) -> None:
+        """Release the process group; collective, optional, after the last step."""
+        self.transport.close()
+
+
+def check_blocks(settings: dict[str, Any], options: Any, stage: int) -> None:
+    """Raise `ConfigError` for what is not allowed in `decent_opt_blocks`, as far as one rank can tell."""
+    if not isinstance(options, dict):
+        raise ConfigError(f"decent_opt_blocks: allowed is a mapping of options, got {options!r}")
+    for name, value in options.items():
+        if name not in OPTIONS:
+            raise ConfigError(unknown(name, value, OPTIONS))
+    if stage:
+        raise ConfigError(
+            f"decent_opt_blocks: allowed is ZeRO stage 0, got stage {stage}, which reduces gradients itself"
+        )
+    if "decent_opt" in settings:
+        raise ConfigError(
+            "decent_opt_blocks: allowed without the block decent_opt, got both; workers mix one of the two"
+        )
+    steps = options.get("warmup_steps", 0)
+    if isinstance(steps, bool) or not isinstance(steps, int) or steps < 0:
+        raise ConfigError(f"warmup_steps: allowed is a whole number from 0, got {steps!r}")

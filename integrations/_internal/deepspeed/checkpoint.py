@@ -1,0 +1,202 @@
+"""DeepSpeed's checkpoints with every replica in them: parameters, moments, public copies, counters.
+
+    folder/tag/...              replica 0, where DeepSpeed and its tools look for it
+    folder/replica-1/tag/...    replica 1, and so on: what DeepSpeed itself would have written for each
+    .../tag/decent_rank_3.pt    of each rank: what is ours
+
+DeepSpeed alone would write rank 0's parameters, and give them to all ranks on loading: they differ between rounds.
+With `exact_checkpoints=False` there is one replica, which is the workers' average.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from decent_opt.checkpoint.disk_full import say_not_saved
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.deepspeed.checks import said_by_all, told_to_all
+from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
+from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, written_by
+from decent_opt.state.param_groups import STEP
+
+
+class Checkpoints:
+    """Stands before the engine's `save_checkpoint`, `load_checkpoint` and `save_16bit_model`; all are collective."""
+
+    def __init__(self, decent: DecentEngine) -> None:
+        self.decent, engine = decent, decent.engine
+        self._run = str(said_by_all(secrets.token_hex(4))[0])  # tells apart runs at the same step
+        self._save, self._load, self._save_model = (
+            engine.save_checkpoint,
+            engine.load_checkpoint,
+            engine.save_16bit_model,
+        )
+        if not decent.masters.shares:
+            engine.save_non_zero_checkpoint = True  # every rank is a replica; else rank 0 alone would write
+        engine.save_checkpoint, engine.load_checkpoint = self.save_checkpoint, self.load_checkpoint
+        engine.save_16bit_model = self.save_16bit_model
+
+    def save_checkpoint(
+        self, save_dir: Any, tag: Any = None, client_state: Any = None, save_latest: bool = True, **kwargs: Any
+    ) -> bool:
+        """As DeepSpeed's; a round in flight is waited for, and its correction is saved. Client state is each rank's.
+
+        Where a disk is full a warning says so, the answer is False, and the checkpoints before this one stay.
+        """
+        engine, rounds = self.decent.engine, self.decent.rounds
+        tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
+        rounds.runner.store_corrections()
+        exact = self.decent.config.exact_checkpoints and not rounds.alone
+        folder = _folder(save_dir, rounds.transport.rank if exact else 0)
+        writes = exact or is_first_here(self.decent, folder)
+        carrier = self.decent.carrier.state_dict()
+        if not exact:
+            carrier["state"] = []
+        part = {**self._whose(), "run": self._run, "exact": exact, "carrier": carrier}
+        part["padding"] = [padding.clone() for padding in self.decent.masters.padding()]
+        with nullcontext() if exact else average_of_all(self.decent), written_by(engine, writes, folder) as full:
+            path = _part(folder, tag, engine.global_rank if exact else self._shard)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            engine.checkpoint_engine.save(part, str(path))
+            self._save(str(folder), tag, client_state or {}, False, **kwargs)
+        if any(said_by_all(bool(full))):
+            shutil.rmtree(folder / tag, ignore_errors=True)
+            if engine.global_rank == 0:
+                say_not_saved(folder / tag)
+            return False
+        if save_latest and self._shard == 0:  # now that all of it is there
+            whole = Path(save_dir, f"latest.{rounds.transport.rank}")
+            whole.write_text(tag, "utf-8")
+            os.replace(whole, Path(save_dir, "latest"))
+        return True
+
+    def load_checkpoint(
+        self,
+        load_dir: Any,
+        tag: Any = None,
+        load_module_strict: bool = True,
+        load_optimizer_states: bool = True,
+        load_lr_scheduler_states: bool = True,
+        load_module_only: bool = False,
+        custom_load_fn: Any = None,
+    ) -> Any:
+        """As DeepSpeed's: each rank gets its own back, and training goes on as if it had not been interrupted.
+
+        With another number of replicas, or from a checkpoint of the average, all start from the average. Without
+        optimizer states, or from a checkpoint of plain DeepSpeed, they start from the model in `load_dir` itself, and
+        rounds begin from 0. Machines that share no folder may have copies at different paths.
+
+        Raises:
+            ConfigError, Disagreement: on every rank, where there is no part for one of them, or where ranks have found
+                different checkpoints.
+        """
+        tag = tag_of(load_dir, tag)
+        load_optimizer_states &= not load_module_only  # else ZeRO 3 silently loads no parameters
+        self.decent.rounds.runner.store_corrections()  # what the neighbours have sent has to be taken, if not used
+        saved: dict[str, Any] | None = None
+        with told_to_all() as claims:
+            claims["tag of the checkpoint"] = described(tag)
+            if tag is not None and load_optimizer_states:
+                saved = self._read(load_dir, tag)
+            claims["part of a checkpoint"] = "one" if saved else "none"
+            if saved is None:
+                claims["folder of the checkpoint"] = "one" if Path(load_dir, tag or "").is_dir() else "none"
+            else:
+                step, run = saved["carrier"]["groups"][0].get(STEP), saved.get("run", "one without a name")
+                claims.update({"step of the checkpoint": str(step), "run of the checkpoint": run})
+
+        def load(replica: int) -> Any:
+            return self._load(
+                os.fspath(load_dir) if saved is None else str(_folder(load_dir, replica)),
+                tag,
+                load_module_strict,
+                load_optimizer_states,
+                load_lr_scheduler_states,
+                load_module_only,
+                custom_load_fn,
+            )
+
+        transport = self.decent.rounds.transport
+        if saved is None or not saved.get("exact", True):
+            answer = load(0)
+        elif saved["replicas"] == transport.size:
+            answer = load(transport.rank)
+            for padding, values in zip(self.decent.masters.padding(), saved.get("padding", ()), strict=False):
+                padding.copy_(values)
+        else:
+            answer = load_mean(self.decent, saved["replicas"], load)
+        if answer[0] is not None:
+            self.decent.enter_loaded(None if saved is None else saved["carrier"])
+        return answer
+
+    def save_16bit_model(self, *args: Any, **kwargs: Any) -> Any:
+        """As DeepSpeed's, of the workers' average."""
+        with self.decent.averaged():
+            return self._save_model(*args, **kwargs)
+
+    def _read(self, folder: Any, tag: str) -> dict[str, Any] | None:
+        """What this rank is to take of ours; None: there is nothing."""
+        transport, whose = self.decent.rounds.transport, self._whose()
+        own = _part(_folder(folder, transport.rank), tag, self.decent.engine.global_rank)
+        first = _part(Path(folder), tag, self._shard)  # of the first replica
+        saved = next((_loaded(part) for part in (own, first) if part.exists()), None)
+        if saved is None:
+            return None
+        if any(saved[name] != whose[name] for name in ("shards", "stage")):
+            raise ConfigError(
+                f"load_checkpoint: {os.fspath(folder)!r} was saved by {saved['replicas']} replicas of "
+                f"{saved['shards']} ranks in ZeRO stage {saved['stage']}, got {whose}; with load_module_only=True all "
+                "start from its first replica"
+            )
+        if not saved.get("exact", True):
+            return saved
+        if saved["replicas"] == transport.size:
+            return saved if own.exists() else None
+        for replica in range(transport.rank, saved["replicas"], transport.size):
+            part = _part(_folder(folder, replica), tag, replica * saved["shards"] + self._shard)
+            if not part.exists():
+                raise ConfigError(f"load_checkpoint: {os.fspath(part)!r} is missing; the mean is of all replicas")
+        return {**saved, "carrier": {**saved["carrier"], "state": []}}
+
+    def _whose(self) -> dict[str, int]:
+        engine, replicas = self.decent.engine, self.decent.rounds.transport.size
+        shards = engine.world_size // replicas
+        return {"replicas": replicas, "shards": shards, "stage": int(engine.zero_optimization_stage())}
+
+    @property
+    def _shard(self) -> int:
+        """Which rank of its replica this one is."""
+        return int(self.decent.engine.global_rank) % self._whose()["shards"]
+
+
+def _folder(folder: Any, replica: int) -> Path:
+    return Path(folder, f"replica-{replica}") if replica else Path(folder)
+
+
+def _part(folder: Path, tag: str, rank: int) -> Path:
+    return folder / tag / f"decent_rank_{rank}.pt"
+
+
+def _loaded(part: Path) -> dict[str, Any]:
+    saved: dict[str, Any] = torch.load(part, map_location="cpu", weights_only=True)
+    return saved
+
+
+def tag_of(folder: Any, tag: Any) -> str | None:
+    """The tag that is loaded: the given one, else what the file `latest` says; None if there is none."""
+    if tag is not None:
+        return str(tag)
+    file = Path(folder, "latest")
+    return file.read_text("utf-8").strip() if file.is_file() else None
+
+
+def described(tag: str | None) -> str:
+    """A tag, to be compared between ranks: their paths may differ, but not what they load."""
+    return "none, without a file 'latest'" if tag is None else repr(tag)

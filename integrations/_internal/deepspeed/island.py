@@ -1,0 +1,63 @@
+"""An engine whose ranks are one island: DeepSpeed averages their gradients as ever, and its optimizer meets the others.
+
+Only in ZeRO stage 0 and float32, where DeepSpeed steps the optimizer that it was given, on the model's own parameters.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from decent_opt import islands
+from decent_opt.communication import LoopbackTransport
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.deepspeed.checks import check_settings, stage_of, told_to_all
+from decent_opt.integrations._internal.deepspeed.init import init_distributed
+from decent_opt.islands.meeting import check as check_island
+from decent_opt.optim import Decentralized
+
+
+def initialize(given: dict[str, Any], settings: dict[str, Any], config: DecentConfig, address: str) -> tuple[Any, ...]:
+    """`deepspeed.initialize` with the arguments given, and a run joined or begun at an address.
+
+    Raises:
+        ConfigError: something does not work in an island, or the run does not take this one in; on every rank.
+    """
+    import deepspeed
+
+    with told_to_all():
+        _check(given, settings)
+        check_settings(settings, given["model"], given["optimizer"], config)
+        check_island(address, config, several=True)
+    init_distributed(distributed_port=given["distributed_port"], dist_init_required=given["dist_init_required"])
+    optimizer = Decentralized(given["optimizer"], model=given["model"], config=config, transport=LoopbackTransport())
+    engine, _, _, scheduler = deepspeed.initialize(**given | {"optimizer": optimizer})
+    engine.decent = islands.decentralize_copies(engine.module, optimizer, address)
+    for name in ("consensus_", "averaged", "consensus_distance"):
+        setattr(engine, name, getattr(optimizer, name))
+    return engine, optimizer, None, scheduler
+
+
+def _check(given: dict[str, Any], settings: dict[str, Any]) -> None:
+    if stage := stage_of(settings):
+        raise ConfigError(
+            f"zero_optimization.stage: allowed with meet is 0, got {stage}; for a model in shards use FSDP2 and "
+            "decent_opt.integrations.fsdp"
+        )
+    for name in ("fp16", "bf16"):
+        if settings.get(name, {}).get("enabled"):
+            raise ConfigError(
+                f"{name}: allowed with meet is false, got true; use torch_autocast for 16-bit computation"
+            )
+    if not isinstance(given["optimizer"], torch.optim.Optimizer):
+        raise ConfigError(
+            "optimizer: allowed with meet is a torch optimizer as the argument, got "
+            f"{type(given['optimizer']).__name__}"
+        )
+    if given["training_data"] is not None:
+        raise ConfigError(
+            "training_data: allowed with meet is None, because each island has samples of its own; make a loader with "
+            "shard(engine.decent) of decent_opt.islands"
+        )

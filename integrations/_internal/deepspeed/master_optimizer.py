@@ -1,0 +1,85 @@
+"""DeepSpeed's masters in the shape of an optimizer, which is what rounds work on.
+
+DeepSpeed's own optimizer will not do: ZeRO 3 leaves its groups empty between steps, and ZeRO cuts and pads whatever it
+finds in the state.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any
+
+from torch import Tensor
+
+from decent_opt.integrations._internal.deepspeed.master_weights import Masters
+from decent_opt.state.param_groups import OURS
+from decent_opt.state.replica import OWN_PREFIX
+
+_FOLLOWED = ("lr", "betas")
+_ADAMS = {"FusedAdam", "DeepSpeedCPUAdam"}
+
+
+class Carrier:
+    """The masters as an optimizer's groups, for `Rounds`; the state is ours alone, and DeepSpeed never sees it.
+
+    Attributes:
+        stands_for: DeepSpeed's optimizer.
+        steps_as_adam: is that one of DeepSpeed's own whose steps are those of torch's Adam?
+        param_groups: the masters, with our hyperparameters and counters.
+        state: our entries, and references to the moments of DeepSpeed's optimizer.
+    """
+
+    def __init__(self, masters: Masters) -> None:
+        self.stands_for: Any = masters.engine.basic_optimizer
+        self.steps_as_adam = type(self.stands_for).__name__ in _ADAMS and all(
+            group.get("bias_correction") for group in self.stands_for.param_groups
+        )
+        self.param_groups: list[dict[str, Any]] = [
+            {"params": list(group.values()), "param_names": list(group)} for group in masters.groups
+        ]
+        self.state: defaultdict[Tensor, dict[str, Any]] = defaultdict(dict)
+        self.follow_schedule()
+        self.follow_moments()
+
+    def follow_schedule(self) -> None:
+        """Call it before a step: the round needs that step's learning rates, and DeepSpeed ends it with the next."""
+        for group, of_base in zip(self.param_groups, self.stands_for.param_groups, strict=True):
+            group.update({name: of_base[name] for name in _FOLLOWED if name in of_base})
+
+    def follow_moments(self) -> None:
+        """Call it after a step, and after loading."""
+        for group in self.param_groups:
+            found = {master: moments for master in group["params"] if (moments := self.stands_for.state.get(master))}
+            for master, moments in found.items():
+                self.state[master].update(moments)
+            if type(self.stands_for).__name__ == "FusedAdam":  # it counts steps for the last parameter of a group only
+                count = max((moments["step"] for moments in found.values()), default=0)
+                for master in found:
+                    self.state[master]["step"] = count
+
+    def state_dict(self) -> dict[str, Any]:
+        """Our entries and counters: numbers, strings, None and tensors."""
+        not_ours = ("params", "param_names", *_FOLLOWED)
+        groups = [{k: v for k, v in g.items() if k not in not_ours} for g in self.param_groups]
+        own = [
+            {k: v for k, v in self.state.get(master, {}).items() if k.startswith(OWN_PREFIX)}
+            for group in self.param_groups
+            for master in group["params"]
+        ]
+        return {"groups": groups, "state": own}
+
+    def load_state_dict(self, state_dict: dict[str, Any] | None) -> None:
+        """Take over what `state_dict` of the same rank said; with None begin from 0."""
+        self.state.clear()
+        for group in self.param_groups:
+            for name in OURS:
+                group.pop(name, None)
+        if state_dict is not None:
+            for group, saved in zip(self.param_groups, state_dict["groups"], strict=True):
+                group.update(saved)
+            masters = [master for group in self.param_groups for master in group["params"]]
+            states = state_dict["state"] or [{} for _ in masters]  # of an average nothing is a worker's own
+            for master, entries in zip(masters, states, strict=True):
+                if entries:
+                    self.state[master] = {k: v.to(master.device, copy=True) for k, v in entries.items()}
+        self.follow_moments()

@@ -1,0 +1,265 @@
+"""Compressed gradients for `hvd.DistributedOptimizer(compression=...)`: all workers send the same elements.
+
+    compression = SharedCompression(model.named_parameters(), "random-blocks:share=0.125,unbiased=yes")
+    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), compression=compression)
+
+Of worker i, for each parameter, with gradient g_i and a choice U of its elements, drawn anew at every step from the
+seed, the parameter and the number of the step:
+
+    q_i = (g_i)_U is all-reduced, a smaller dense tensor        gradient = (d / |U|) mean of the q_i
+
+With error feedback p_i = g_i + e_i stands for g_i, gradient = mean of the q_i, and e_i <- p_i - q_i (Seide et al. 2014,
+Karimireddy et al. 2019). Nobody sends an index, since everybody knows U. But one choice for all costs noise that
+independent choices would average away (arXiv 1901.09437); an all-reduce cannot add up unlike choices, so these, and all
+other compressors, go through `gather`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decent_opt.communication import Transport, agreement
+from decent_opt.compression import Compressor, CompressorSpec, Key, Layout, RandK, RandomBlocks, make_compressor
+from decent_opt.compression.base import wide
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.horovod.transport import REDUCIBLE, HorovodTransport, ProcessSet
+from decent_opt.state.replica import describe
+
+logger = logging.getLogger(__name__)
+_COMMON = -1  # the rank in the key of what all workers draw together
+
+
+class Slot:
+    """What is kept of one parameter.
+
+    Attributes:
+        name, parameter: of the model.
+        index: its place in the model, the same on all workers.
+        layout: of its gradient.
+        scale: the factor on what a message says.
+        residual: e, (numel,), float32 at least; None without error feedback.
+        step: exchanges of its gradient so far. Horovod compresses each gradient once per step, also one that is
+            missing, so this is the same number on all workers, whatever order gradients are ready in.
+    """
+
+    def __init__(self, index: int, name: str, parameter: Tensor, compressor: Compressor, error_feedback: bool) -> None:
+        self.index, self.name, self.parameter, self.step = index, name, parameter, 0
+        self.layout = Layout.of(parameter.shape)
+        self.scale = compressor.damping(self.layout) if error_feedback else 1.0
+        self.residual: Tensor | None = None
+        if error_feedback:
+            self.residual = torch.zeros(parameter.numel(), dtype=wide(parameter.dtype), device=parameter.device)
+
+
+@dataclass
+class Sent:
+    """A gradient on its way: what `decompress` needs.
+
+    Attributes:
+        slot: of its parameter.
+        key: of this worker's message.
+        vector: p, or what is left of it, (numel,); None without error feedback.
+        whole: the gradient was sent as it is.
+    """
+
+    slot: Slot
+    key: Key
+    vector: Tensor | None = None
+    whole: bool = False
+
+
+class GradientCompression:
+    """What both ways have in common: parameters found by their gradients, residuals, saving. Making one is collective.
+
+    Args:
+        named_parameters: as `hvd.DistributedOptimizer` takes them.
+        compressor: a name with options, or a `Compressor`; None: m/n blocks with a share of 1 / n.
+        error_feedback: add what was not sent to the next gradient. Costs one float32 copy of the parameters.
+        seed: of random choices.
+        process_set: the one of the optimizer.
+
+    Attributes:
+        bytes_sent: bytes that were handed to Horovod so far.
+
+    Raises:
+        ConfigError, Disagreement: on every rank.
+    """
+
+    def __init__(
+        self,
+        named_parameters: Iterable[tuple[str, Tensor]],
+        compressor: CompressorSpec | None = None,
+        *,
+        error_feedback: bool = False,
+        seed: int = 0,
+        process_set: ProcessSet | None = None,
+    ) -> None:
+        named = {name: p for name, p in named_parameters if p.requires_grad}
+        transport: Transport = HorovodTransport(process_set)
+        self._transport, self.rank, self.size = transport, transport.rank, transport.size
+        self.error_feedback, self.seed, self.bytes_sent, self._last = error_feedback, seed, 0, -1
+        with agreement(transport) as claims:
+            blocks = RandomBlocks(share=1 / self.size, unbiased="yes")
+            self._given = blocks if compressor is None else make_compressor(compressor)
+            self.compressor = self._given if error_feedback else self._given.unbiased_form()
+            self._check()
+            claims.update({field: repr(value) for field, value in self._identity().items()})
+            claims.update(describe(named))
+        self.slots = [Slot(i, *item, self.compressor, error_feedback) for i, item in enumerate(named.items())]
+        deltas = [self.compressor.delta(slot.layout) for slot in self.slots]
+        if self.rank == 0 and not error_feedback and any(delta is not None and delta < 1 for delta in deltas):
+            logger.warning(
+                "error_feedback: got False with %r, so what it leaves out of a gradient is lost for good; use "
+                "error_feedback=True or an unbiased compressor",
+                self.compressor,
+            )
+
+    def _check(self) -> None:
+        """Raise a ConfigError for a compressor that cannot be used."""
+
+    def _identity(self) -> dict[str, Any]:
+        """What workers and saved states have to have in common."""
+        return {"compressor": repr(self._given), "error_feedback": self.error_feedback, "seed": self.seed}
+
+    def _slot_of(self, gradient: Tensor | None) -> Slot:
+        """The parameter that this is the gradient of. Horovod does not say, but hands over `p.grad` itself."""
+        # Gradients are ready in about the reverse order of the model, so the next one is most often the one before.
+        for i in range(len(self.slots)):
+            slot = self.slots[(self._last - i) % len(self.slots)]
+            if gradient is not None and slot.parameter.grad is gradient:
+                if gradient.is_sparse:
+                    raise ConfigError(
+                        f"groups: {slot.name} has sparse gradients, which Horovod cannot group; leave it out"
+                    )
+                self._last = slot.index - 1
+                return slot
+        if any(slot.parameter is gradient for slot in self.slots):
+            raise ConfigError("op: Adasum combines steps, not gradients; allowed are hvd.Average and hvd.Sum")
+        raise ConfigError(
+            "compression: it is for the gradients of named_parameters only, got another tensor of shape "
+            f"{None if gradient is None else tuple(gradient.shape)}; for sparse gradients allowed is "
+            "sparse_as_dense=False, which leaves them as they are"
+        )
+
+    # -- saving --------------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """This worker's residuals and counters. Residuals differ: save one file per rank."""
+        residuals = {slot.name: slot.residual.clone() for slot in self.slots if slot.residual is not None}
+        steps = {slot.name: slot.step for slot in self.slots}
+        return {**self._identity(), "rank": self.rank, "workers": self.size, "steps": steps, "residuals": residuals}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Take over what `state_dict` of the same rank said; collective, all of the same step.
+
+        Raises:
+            ConfigError, Disagreement: of another configuration, rank, number of workers, model or step; on every rank,
+                and nothing was changed then.
+        """
+        with agreement(self._transport) as claims:
+            for field, value in {**self._identity(), "rank": self.rank, "workers": self.size}.items():
+                if state_dict.get(field) != value:
+                    raise ConfigError(f"{field}: the saved state has {state_dict.get(field)!r}, this one {value!r}")
+            names = [slot.name for slot in self.slots]
+            if list(state_dict["steps"]) != names:
+                raise ConfigError(
+                    f"steps: the saved state has parameters {list(state_dict['steps'])}, this one {names}"
+                )
+            claims.update({f"step of {name}": str(step) for name, step in state_dict["steps"].items()})
+        for slot in self.slots:
+            slot.step = state_dict["steps"][slot.name]
+            if slot.residual is not None:
+                slot.residual.copy_(state_dict["residuals"][slot.name])
+
+
+class SharedCompression(GradientCompression):
+    """The object to pass as `compression`; see the module.
+
+    It works with `op` Average and Sum, with `backward_passes_per_step`, `gradient_predivide_factor`, `groups` and
+    process sets. Sparse gradients go as Horovod sends them, whole. Where a tensor is sent whole, its gradient is bit
+    for bit that of `hvd.Compression.none`. Horovod cannot sum bfloat16; such gradients are sent in float32.
+
+    Args:
+        value_dtype: torch.float16 to send values in 16 bits; None: in the gradient's dtype.
+        others: as for `GradientCompression`. The compressor is "random-blocks" or "randk".
+    """
+
+    def __init__(
+        self,
+        named_parameters: Iterable[tuple[str, Tensor]],
+        compressor: CompressorSpec | None = None,
+        *,
+        error_feedback: bool = False,
+        value_dtype: torch.dtype | None = None,
+        seed: int = 0,
+        process_set: ProcessSet | None = None,
+    ) -> None:
+        self.value_dtype = value_dtype
+        options: dict[str, Any] = {"error_feedback": error_feedback, "seed": seed, "process_set": process_set}
+        super().__init__(named_parameters, compressor, **options)
+
+    def _check(self) -> None:
+        if not isinstance(self.compressor, (RandomBlocks, RandK)):
+            raise ConfigError(
+                "compressor: an all-reduce can add up messages of random-blocks and randk only, got "
+                f"{self.compressor.spec!r}; use gather_compressed() for others"
+            )
+        if self.value_dtype not in (None, torch.float16):
+            raise ConfigError(f"value_dtype: allowed are None and torch.float16, got {self.value_dtype!r}")
+
+    def _identity(self) -> dict[str, Any]:
+        return {**super()._identity(), "value_dtype": None if self.value_dtype is None else str(self.value_dtype)}
+
+    @torch.no_grad()
+    def compress(self, tensor: Tensor) -> tuple[Tensor, Sent]:
+        """What Horovod has to reduce for a gradient, (|U|,), or the gradient itself where U is all of it."""
+        slot = self._slot_of(tensor)
+        slot.step += 1
+        sent = Sent(slot, Key(self.seed, slot.step, _COMMON, slot.index))
+        dtype = self.value_dtype or (tensor.dtype if tensor.dtype in REDUCIBLE else torch.float32)
+        if dtype == tensor.dtype and self._keeps_all(slot):
+            values, sent.whole = tensor.contiguous(), True
+        else:
+            vector = tensor.reshape(-1).to(wide(tensor.dtype), copy=self.error_feedback)
+            message = vector.new_empty(self.compressor.nbytes(slot.layout, vector.dtype), dtype=torch.uint8)
+            if slot.residual is not None:
+                vector.add_(slot.residual)
+            self.compressor.encode(vector, slot.layout, message, sent.key)
+            values = message.view(vector.dtype).to(dtype)
+            if slot.residual is not None:
+                sent.vector = vector
+                if len(vector):
+                    # A residual must not learn what is not finite, on any worker: then all that this one sends says so.
+                    least, most = torch.aminmax(vector)
+                    self._add(vector, slot, values, -slot.scale, sent.key)
+                    values.add_(least * 0 + most * 0)
+        self.bytes_sent += values.nbytes
+        return values, sent
+
+    @torch.no_grad()
+    def decompress(self, tensor: Tensor, sent: Sent | None) -> Tensor:
+        """The gradient, from what Horovod has made of all workers' values; sparse ones are left as they are."""
+        if sent is None or sent.whole:
+            return tensor
+        slot = sent.slot
+        gradient = torch.zeros(slot.layout.numel, dtype=wide(slot.parameter.dtype), device=tensor.device)
+        self._add(gradient, slot, tensor, slot.scale, sent.key)
+        if slot.residual is not None and sent.vector is not None:
+            bad = tensor.isfinite().all().logical_not()
+            torch.where(bad, slot.residual, sent.vector, out=slot.residual)
+            gradient.add_(torch.where(bad, torch.nan, 0.0))  # all of it, so that a scaler skips the step
+        return gradient.view(slot.parameter.shape).to(slot.parameter.dtype)
+
+    def _keeps_all(self, slot: Slot) -> bool:
+        return self.compressor.delta(slot.layout) == 1 or self.compressor.omega(slot.layout) == 0
+
+    def _add(self, vector: Tensor, slot: Slot, values: Tensor, weight: float, key: Key) -> None:
+        """vector <- vector + weight q."""
+        message = values.to(vector.dtype).view(torch.uint8)
+        self.compressor.decode_add_(vector, slot.layout, message, weight, key)

@@ -1,0 +1,137 @@
+"""What an Accelerator may be asked for that cannot work with gossip, each with what to use instead.
+
+What a Trainer may be asked for that cannot work with gossip, each with what to use instead (docs/trainer.md).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+from accelerate import Accelerator, DistributedType
+from accelerate.utils import DDPCommunicationHookType
+from torch.utils.data import IterableDataset
+
+from decent_opt.errors import ConfigError
+
+
+def check_accelerator(accelerator: Accelerator) -> None:
+    """Refuse what cannot work.
+
+    Raises:
+        ConfigError: names what to use instead.
+    """
+    kind = accelerator.distributed_type
+    if dist.is_initialized() and dist.get_world_size() != accelerator.num_processes:
+        raise ConfigError(
+            f"num_processes: allowed is the number of processes that were started, {dist.get_world_size()}, got "
+            f"{accelerator.num_processes}, since Accelerate finds no GPU; set ACCELERATE_USE_CPU=true, or pass "
+            "--use_cpu to a Trainer"
+        )
+    if kind == DistributedType.FSDP:
+        check_sharded(accelerator)
+    if kind in (DistributedType.MEGATRON_LM, DistributedType.XLA):
+        raise ConfigError(
+            f"distributed_type: allowed are DDP, FSDP2 and DeepSpeed, got {kind.value}; use DDP, one process a GPU"
+        )
+    parallel = accelerator.parallelism_config
+    if parallel is not None and (parallel.tp_enabled or parallel.cp_enabled or parallel.sp_enabled):
+        raise ConfigError(
+            "parallelism_config: allowed is data parallelism alone, with replicas as workers, got tensor, context "
+            "or sequence parallelism; leave out tp_size, cp_size and sp_size"
+        )
+    if accelerator.mixed_precision == "fp8":
+        raise ConfigError('mixed_precision: allowed are "no", "bf16" and "fp16", got "fp8"; use "bf16"')
+    hook = getattr(accelerator.ddp_handler, "comm_hook", DDPCommunicationHookType.NO)
+    if hook != DDPCommunicationHookType.NO:
+        raise ConfigError(
+            f"comm_hook: allowed is no hook, since gradients are not sent, got {hook.value!r}; use message_dtype or "
+            'algorithm="cpd" of decent_opt to send less'
+        )
+
+
+def check_sharded(accelerator: Accelerator) -> None:
+    """Refuse what cannot work.
+
+    Raises:
+        ConfigError: names what to use instead.
+    """
+    plugin, parallel = accelerator.state.fsdp_plugin, accelerator.parallelism_config
+    if plugin.fsdp_version != 2:
+        raise ConfigError(f"fsdp_version: allowed is 2, got {plugin.fsdp_version}; use fsdp_version=2")
+    if parallel is None or parallel.dp_replicate_size < 2 or parallel.dp_shard_size < 2:
+        got = None if parallel is None else (parallel.dp_replicate_size, parallel.dp_shard_size)
+        raise ConfigError(
+            "parallelism_config: allowed with FSDP is replicas of shards, "
+            f"ParallelismConfig(dp_replicate_size=hosts, dp_shard_size=GPUs of a host), both from 2 on, got {got}"
+        )
+    if accelerator.mixed_precision == "fp16":
+        raise ConfigError('mixed_precision: allowed with FSDP are "no" and "bf16", got "fp16"; use "bf16"')
+
+
+if TYPE_CHECKING:
+    from transformers import Trainer
+
+_STEPS_IN_BACKWARD = "they step inside backward(), where no round can follow"
+
+
+def check_trainer(trainer: Trainer) -> None:
+    """Look at a trainer that was just made.
+
+    Raises:
+        ConfigError: names the argument, its value and what to use.
+    """
+    if trainer.accelerator.distributed_type == DistributedType.FSDP:
+        raise ConfigError(
+            "fsdp: allowed is none with the Trainer, which gathers and saves one replica's shards; use "
+            "decent_opt.integrations.fsdp, or .accelerate with FSDP2, in a loop of your own"
+        )
+    check_accelerator(trainer.accelerator)
+    args = trainer.args
+    if getattr(trainer, "is_distributed_loading_by_transformers", False):  # from transformers 5.19 on, as the next one
+        raise ConfigError(
+            "distributed_config: allowed is a model that each process holds as a whole, got one that was sharded when "
+            "it was loaded; use from_pretrained() without distributed_config"
+        )
+    if args.n_gpu > 1:
+        raise ConfigError(
+            f"n_gpu: allowed is one GPU a process, which is a worker, got {args.n_gpu}; use torchrun --nproc_per_node "
+            f"{args.n_gpu}"
+        )
+    name = str(getattr(args.optim, "value", args.optim))
+    if "lomo" in name or "layerwise" in name:
+        raise ConfigError(
+            f'optim: allowed is no "{name}", since {_STEPS_IN_BACKWARD}; use "adamw_torch" or "adafactor"'
+        )
+    if "schedule_free" in name:
+        raise ConfigError(
+            f'optim: allowed is no "{name}", which keeps two models, and rounds would mix one of them; use '
+            '"adamw_torch" with lr_scheduler_type="constant"'
+        )
+    if ("galore" in name or "apollo" in name) and args.save_strategy != "no":
+        raise ConfigError(
+            f'optim: allowed with checkpoints is no "{name}", whose state cannot be loaded without running code, also '
+            'by a plain Trainer; use save_strategy="no", or "adafactor"'
+        )
+    if args.auto_find_batch_size:
+        raise ConfigError(
+            "auto_find_batch_size: allowed is False, got True, with which the worker that runs out of memory begins "
+            "anew, alone; use a fixed per_device_train_batch_size"
+        )
+    if getattr(args, "enable_jit_checkpoint", False):
+        raise ConfigError(
+            "enable_jit_checkpoint: allowed is False, got True, with which a worker saves when its own signal comes; "
+            "use save_steps, with which all save together"
+        )
+    if args.include_num_input_tokens_seen != "no":
+        raise ConfigError(
+            f'include_num_input_tokens_seen: allowed is "no", got {args.include_num_input_tokens_seen!r}, with which '
+            "all workers wait for each other at every micro-batch; count the tokens of a worker in a callback"
+        )
+    config: Any = args.accelerator_config  # an AcceleratorConfig by now, whatever was given
+    dispatch = config.dispatch_batches
+    if dispatch or (dispatch is None and isinstance(trainer.train_dataset, IterableDataset)):
+        raise ConfigError(
+            f"dispatch_batches: allowed is False, got {dispatch} (which is True for an IterableDataset), with which "
+            "every step waits for rank 0's batch; use accelerator_config={'dispatch_batches': False}"
+        )

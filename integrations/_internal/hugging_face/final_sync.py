@@ -1,0 +1,68 @@
+"""The end of `train()`: all workers leave it with the same model, whatever was loaded last, and by whom."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import closing, nullcontext
+from typing import cast
+
+import torch
+from torch import Tensor, nn
+
+from decent_opt.buckets.bucket import MIXABLE
+from decent_opt.buckets.collectives import average_
+from decent_opt.checkpoint.collect import to_all
+from decent_opt.communication import Transport
+from decent_opt.integrations._internal.hugging_face.averaged_view import fingerprints, values_of
+from decent_opt.worker.worker import Rounds
+
+logger = logging.getLogger(__name__)
+
+
+@torch.no_grad()
+def take_last_changes(rounds: Rounds, model: nn.Module, agreed: dict[str, int]) -> None:
+    """What has changed since all workers were equal becomes equal again; collective.
+
+    Where all have changed it, each in its own way (averages over time that a callback has kept, for example), they take
+    the mean. Where only some have (a file that one machine has, or a callback of the main process), the others take the
+    first one's.
+
+    Args:
+        agreed: `fingerprints` of the model when the workers were equal.
+    """
+    with nullcontext(rounds.transport) if rounds.copies is None else closing(to_all(None)) as transport:
+        _make_equal(rounds, transport, model, agreed)
+
+
+def _make_equal(rounds: Rounds, transport: Transport, model: nn.Module, agreed: dict[str, int]) -> None:
+    now, tensors = fingerprints(model), values_of(model)
+    changed = {name: value for name, value in now.items() if value != agreed.get(name)}
+    answers = cast("list[tuple[dict[str, int], list[str]]]", transport.gather((changed, list(now))))
+    if any(names != list(now) for _, names in answers):
+        logger.warning("train: the workers end with models of different structure, and each keeps its own")
+        return
+    taken = 0
+    for name, tensor in tensors.items():
+        by_rank = {rank: theirs[name] for rank, (theirs, _) in enumerate(answers) if name in theirs}
+        everywhere = len(by_rank) == len(answers)
+        if not by_rank or (everywhere and len(set(by_rank.values())) == 1):
+            continue
+        taken += 1
+        # Where the rounds were: the model may have been moved away from there.
+        value = tensor.to(rounds.replica.device, copy=True)
+        if everywhere and tensor.dtype in MIXABLE:
+            average_(transport, [value], rounds.bucket_bytes)
+        else:
+            _take(transport, value, min(by_rank))
+        tensor.copy_(value)
+    if taken:
+        logger.warning(
+            "train: %d tensors of the model were changed at the end on some workers; now all are equal", taken
+        )
+
+
+def _take(transport: Transport, value: Tensor, source: int) -> None:
+    """x_k <- x_source."""
+    flat = value.reshape(-1)
+    transport.broadcast_([flat.view(torch.uint8)], source)  # as bytes: the backends do not take every dtype
+    value.copy_(flat.view(value.shape))

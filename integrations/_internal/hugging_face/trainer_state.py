@@ -1,0 +1,283 @@
+"""What a Trainer has of ours, all of it under the one name `trainer.decent`."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+import transformers
+from torch import nn
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+
+from decent_opt.checkpoint.collect import averaged_state
+from decent_opt.config import Source
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.averaged_view import Shown, fingerprints
+from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
+from decent_opt.integrations._internal.hugging_face.final_sync import take_last_changes
+from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, meet
+from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
+from decent_opt.integrations._internal.hugging_face.saving import Saving, shown_as, without_tensors, written_where_asked
+from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
+from decent_opt.integrations.accelerate import attach_deepspeed, decentralized
+from decent_opt.integrations.ddp import decentralize
+from decent_opt.islands import refuse_to_meet
+from decent_opt.optim import Decentralized
+from decent_opt.state.param_groups import STEP
+from decent_opt.worker.worker import Rounds
+
+if TYPE_CHECKING:
+    from transformers import Trainer
+
+logger = logging.getLogger(__name__)
+
+LOOKS = ("evaluate", "predict", "evaluation_loop", "prediction_loop", "save_model", "_save_checkpoint")
+"""Methods that look at the model. Subclasses override some of them, and call others by themselves."""
+
+
+class TrainerSide:
+    """One worker's side of the training, between a Trainer and its optimizer or its DeepSpeed engine.
+
+    Attributes:
+        config: where the options come from.
+        metrics: the numbers of the rounds that are logged.
+    """
+
+    def __init__(self, trainer: Trainer) -> None:
+        self.trainer = trainer
+        self.config: Source = None
+        self.metrics = RoundMetrics()
+        self.resumed_from: str | None = None
+        self._made: Decentralized | None = None
+        self._workers: Workers | None = None
+        self._shown: Shown | None = None  # as long as the workers' parameters may differ
+        self._agreed: dict[str, int] = {}
+        self.saving = Saving(lambda: self.rounds, lambda: trainer.accelerator.wait_for_everyone())
+        self._epochs_are_watched = False
+
+    def watch(self) -> None:
+        """Have whoever looks at the model while it trains see the workers' average; once, when the trainer is made."""
+        trainer: Any = self.trainer
+        handler = trainer.callback_handler
+        # Before all callbacks that may look at the model, after the one that decides what a step ends with.
+        handler.callbacks.insert(1, _BeginAndEnd(self))
+        for name in LOOKS:
+            if hasattr(trainer, name):
+                setattr(trainer, name, self._on_average(getattr(trainer, name)))
+        trainer._save_checkpoint = self._after_meeting(trainer._save_checkpoint)
+        handler.on_save = self._on_average(handler.on_save)
+        handler.on_epoch_end = self._on_average(handler.on_epoch_end, lambda: self._epochs_are_watched)
+
+    def _on_average(self, look: Callable[..., Any], wanted: Callable[[], bool] = lambda: True) -> Callable[..., Any]:
+        @wraps(look)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            with self.average() if wanted() else nullcontext():
+                return look(*args, **kwargs)
+
+        return call
+
+    def _after_meeting(self, save: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(save)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            self.meet()
+            return save(*args, **kwargs)
+
+        return call
+
+    # -- the optimizer -------------------------------------------------------------------------------------------
+
+    def wrap(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+        """The optimizer with rounds; one that has them from here is returned as it is."""
+        if self.trainer.is_deepspeed_enabled or self._made in (optimizer, getattr(optimizer, "optimizer", optimizer)):
+            return optimizer
+        refuse_to_meet("the Trainer")
+        self._workers = Workers(self.model, optimizer, self.config)
+        self._made = self.trainer.optimizer = self._workers.optimizer
+        clip_for_mean(self.trainer.accelerator, self._made)
+        self._count(self._made.monitor)
+        self.metrics.count_host(self._made)
+        return self._made
+
+    def attach(self) -> None:
+        """The engine with rounds, where there is one."""
+        if self.trainer.is_deepspeed_enabled:
+            if self.trainer.accelerator.deepspeed_engine_wrapped is None:
+                raise ConfigError(
+                    "deepspeed: allowed with a Trainer is a transformers that makes the engine before the scheduler, "
+                    f"as 5.23 does, got {transformers.__version__}; upgrade it, or use a loop of your own"
+                )
+            self._count(attach_deepspeed(self.trainer.accelerator, self.config).decent.monitor)
+
+    def _count(self, monitor: Any) -> None:
+        self.metrics = RoundMetrics()
+        monitor.sinks.append(self.metrics)
+
+    @property
+    def model(self) -> nn.Module:
+        """The bare one, which callbacks are given."""
+        assert self.trainer.model is not None
+        return self.trainer.model
+
+    @property
+    def mixing(self) -> Any:
+        """What has `consensus_()` and `averaged()`: the optimizer or the engine."""
+        if self.trainer.is_deepspeed_enabled:
+            return self.trainer.deepspeed
+        assert self.trainer.optimizer is not None
+        return decentralized(self.trainer.optimizer)
+
+    @property
+    def rounds(self) -> Rounds:
+        """What the workers do together."""
+        mixing = self.mixing
+        rounds: Rounds = (mixing.decent if self.trainer.is_deepspeed_enabled else mixing).rounds
+        return rounds
+
+    # -- from the first step to the last -------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """Called when all is made and loaded, before the first step."""
+        trainer = self.trainer
+        if not trainer.is_deepspeed_enabled:
+            if not isinstance(getattr(trainer.optimizer, "optimizer", None), Decentralized):
+                raise ConfigError(
+                    f"create_optimizer: {type(trainer).__name__} has to return what super().create_optimizer() "
+                    "returns, got another; use optimizers= or optimizer_cls_and_kwargs= for an optimizer of your own"
+                )
+            if self._workers is not None and self._workers.hosts and self._workers.optimizer is self.mixing:
+                self._workers.take(trainer.model_wrapped)
+            else:
+                decentralize(trainer.model_wrapped, self.mixing)
+            if self.resumed_from is not None:
+                self._load_part(self.resumed_from)
+        self.resumed_from = None
+        if self._shown is not None:  # a training that broke off
+            self._shown.close()
+            self._shown = None
+        if not self.rounds.alone:
+            watched = any(map(_watches_epochs, trainer.callback_handler.callbacks))
+            self._epochs_are_watched = on_any_rank(self.rounds, watched)  # callbacks may be of one rank only
+            self._shown = Shown(self.model, self.mixing.averaged, lambda: int(self.rounds.group[STEP]))
+
+    @property
+    def apart(self) -> bool:
+        """May the workers' parameters differ?"""
+        return self._shown is not None
+
+    def average(self) -> AbstractContextManager[None]:
+        """While it trains, the model is the workers' average inside the block, and each one's own after it."""
+        return nullcontext() if self._shown is None else self._shown.average()
+
+    def meet(self) -> None:
+        """Before an exact checkpoint all workers take their average and go on from it: it is in the checkpoint once."""
+        if self._shown is not None and self.saves_parts and self.exact:
+            self._shown.meet(lambda: meet(self.mixing))
+
+    def own(self) -> AbstractContextManager[None]:
+        """Inside a block of `average`: each worker's own model again."""
+        return nullcontext() if self._shown is None else self._shown.own()
+
+    def agree(self) -> None:
+        """All workers take their average, once, at the end; collective."""
+        if self._shown is not None:
+            self._shown.close()
+            self._shown = None
+            self.mixing.consensus_()
+            self._agreed = fingerprints(self.model)
+
+    def end(self) -> None:
+        """Called when nobody else has a say: what was loaded or changed since `agree` is taken by all workers."""
+        if not self.rounds.alone:
+            take_last_changes(self.rounds, self.model, self._agreed)
+
+    # -- every worker's part of a checkpoint ---------------------------------------------------------------------
+
+    @property
+    def exact(self) -> bool:
+        """Do checkpoints hold each worker's own state? One alone has it in the Trainer's files."""
+        return self.rounds.config.exact_checkpoints and not self.rounds.alone
+
+    @property
+    def saves_parts(self) -> bool:
+        """Do the workers write parts? DeepSpeed's engine does it by itself."""
+        return not (self.trainer.is_deepspeed_enabled or self.trainer.args.save_only_model)
+
+    def _part(self) -> RankParts:
+        return RankParts(self.model, self.mixing, self.metrics, self.trainer.accelerator.scaler)
+
+    def weights_on_each_node(self) -> AbstractContextManager[None]:
+        """Inside the block the model is written wherever `args.should_save`, as `save_on_each_node` asks for."""
+        trainer = self.trainer
+        if not trainer.args.save_on_each_node or trainer.is_deepspeed_enabled:
+            return nullcontext()
+        return written_where_asked(trainer.accelerator.unwrap_model(self.model, keep_torch_compile=False))
+
+    def state_for_file(self) -> AbstractContextManager[None]:
+        """What the Trainer writes as the optimizer's state: the workers' average of it, or what stands beside parts."""
+        if not self.saves_parts:
+            return nullcontext()
+        optimizer, writes = self.mixing, self.trainer.args.should_save
+        return shown_as(optimizer, without_tensors(optimizer) if self.exact else averaged_state(optimizer, writes))
+
+    def save_part(self, folder: str) -> None:
+        """Write this worker's part."""
+        if not self.saves_parts:
+            return
+        self._part().clear(folder)
+        self.trainer.accelerator.wait_for_everyone()
+        self._part().save(folder, self.exact, in_files=not self.exact)
+
+    def discard(self, folder: Path) -> None:
+        """Remove a checkpoint for which there was no room, on every machine."""
+        shutil.rmtree(folder, ignore_errors=True)
+
+    def follow_rotation(self, earlier: list[Path]) -> None:
+        """Remove those of these checkpoints that the Trainer has removed on the first machine; collective."""
+        if not (self.saves_parts and self.trainer.args.save_total_limit):
+            return
+        gone = [folder.name for folder in earlier if self.trainer.is_world_process_zero() and not folder.exists()]
+        for transport in self.rounds.transports:
+            gone = [name for names in cast("list[list[str]]", transport.gather(gone)) for name in names]
+        for folder in earlier:
+            if folder.name in gone:
+                self.discard(folder)
+
+    def _load_part(self, checkpoint: str) -> None:
+        if on_any_rank(self.rounds, self._part().there(checkpoint)):  # a new machine has none yet
+            self._part().load(checkpoint)
+        elif self.trainer.is_world_process_zero():
+            logger.warning(
+                "resume_from_checkpoint: %s has no parts of the workers (a plain Trainer's, or save_only_model); all "
+                "start from the model in it",
+                os.fspath(checkpoint),
+            )
+
+
+def _watches_epochs(callback: TrainerCallback) -> bool:
+    """Is it a callback of the user's own that may look at the model when an epoch ends?"""
+    kind = type(callback)
+    return kind.on_epoch_end is not TrainerCallback.on_epoch_end and not kind.__module__.startswith("transformers.")
+
+
+class _BeginAndEnd(TrainerCallback):
+    """Tells when training begins, and ends."""
+
+    def __init__(self, side: TrainerSide) -> None:
+        self.side = side
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        self.side.begin()
+
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        self.side.agree()

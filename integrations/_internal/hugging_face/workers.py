@@ -1,0 +1,61 @@
+"""The workers of the Trainer and of Accelerate: the ranks, or with `host_size` the hosts.
+
+What a framework does on every rank has to be agreed between all of them, also where the workers are hosts.
+"""
+
+from __future__ import annotations
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from decent_opt.checkpoint.layout import bare
+from decent_opt.config import Source, resolve
+from decent_opt.integrations._internal.ddp.hosts import (
+    JOIN,
+    DriftGuard,
+    average_inside,
+    choose_hosts,
+    refuse,
+    settle_buckets,
+    suggest_hosts,
+)
+from decent_opt.integrations._internal.timeouts import wait_as_long_as
+from decent_opt.integrations.ddp import decentralize
+from decent_opt.optim import Decentralized
+from decent_opt.worker.worker import Rounds
+
+
+class Workers:
+    """Makes `optimizer`, the one to step; collective. With `hosts`, call `take` when the model is under DDP."""
+
+    def __init__(self, model: nn.Module, base: Optimizer, config: Source) -> None:
+        size = None if isinstance(base, Decentralized) else getattr(resolve(config, {}), "host_size", None)
+        self.hosts, options = choose_hosts(model, base, size)
+        self._guard: DriftGuard | None = None
+        if self.hosts is None:
+            self.optimizer: Decentralized = decentralize(model, base, config=config, **options)
+            if self.optimizer is not base:
+                suggest_hosts(model, self.optimizer.rounds)
+        else:
+            self.optimizer = decentralize(bare(model), base, config=config, process_group=self.hosts)
+            self.optimizer.join = lambda: refuse(size, JOIN)  # type: ignore[method-assign]
+            self.optimizer.register_step_pre_hook(lambda *_: self._guard.before_step() if self._guard else None)
+
+    def take(self, model: nn.Module) -> None:
+        """Have DDP average inside the host; collective."""
+        assert self.hosts is not None
+        ddp, rounds = getattr(model, "_orig_mod", model), self.optimizer.rounds
+        if not isinstance(ddp, DistributedDataParallel) or not ddp.require_backward_grad_sync or ddp._comm_hooks:
+            refuse(rounds.config.host_size, "the model is under no DDP that averages its gradients without a hook")
+        average_inside(ddp, self.hosts.inside)
+        settle_buckets(ddp)
+        wait_as_long_as(None, rounds)
+        self._guard = DriftGuard(ddp, rounds)
+
+
+def on_any_rank(rounds: Rounds, answer: bool) -> bool:
+    """Is it true on any rank? Collective."""
+    for transport in rounds.transports:
+        answer = any(transport.gather(answer))
+    return answer
