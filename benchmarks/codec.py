@@ -61,7 +61,7 @@ def signs(x: list[Tensor], transport: Echo) -> Callable[[int], None]:
     parts = gossip.cut(state)
 
     def run(round: int) -> None:
-        gossip.absorb()
+        gossip.receive()
         if gossip.can_run_in_thread(parts):
             gossip.run_in_thread(parts, round, gamma=0.4)
         else:

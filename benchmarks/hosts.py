@@ -93,10 +93,10 @@ def trained(method: str, model: nn.Module, hosts: Hosts) -> tuple[nn.Module, Any
     if method == "ddp":
         return DistributedDataParallel(model), optimizer, 1
     if method == "parameters":
-        inside = DistributedDataParallel(model, process_group=hosts.inside)
+        inside = DistributedDataParallel(model, process_group=hosts.intra_node)
         return inside, decentralize(inside, optimizer, hosts=hosts, period=PERIOD, topology="ring"), PERIOD
     if method == "common, hosts":
-        inside = DistributedDataParallel(model, process_group=hosts.inside)
+        inside = DistributedDataParallel(model, process_group=hosts.intra_node)
         return inside, decentralize(inside, optimizer, hosts=hosts, **COMMON), 1
     return model, decentralize(model, optimizer, **(COMMON if method == "common" else {})), 1
 
@@ -113,13 +113,13 @@ def measure(cell: Cell, wanted: list[str], seconds: float) -> Iterator[jsonl.Row
     optimizer = sgd(plain.parameters(), lr=1e-4, momentum=0.9)
     steps(1, plain, optimizer, batch)
     alone = largest(statistics.median(steps(1, plain, optimizer, batch) for _ in range(3)))
-    inside = DistributedDataParallel(plain, process_group=hosts.inside)
+    inside = DistributedDataParallel(plain, process_group=hosts.intra_node)
     steps(2, inside, optimizer, batch)  # DDP cuts its buckets anew after the first
     host = largest(statistics.median(steps(1, inside, optimizer, batch) for _ in range(3)))
     numbers = torch.zeros(2**21)  # 8 MB
-    dist.all_reduce(numbers, group=hosts.inside)
+    dist.all_reduce(numbers, group=hosts.intra_node)
     began = time.perf_counter()
-    dist.all_reduce(numbers, group=hosts.inside)
+    dist.all_reduce(numbers, group=hosts.intra_node)
     ring = 2 * (cell.ranks - 1) / cell.ranks * numbers.nbytes
     shared = {"alone": alone, "host": host, "inside": ring / largest(time.perf_counter() - began)}
     del plain, inside, optimizer

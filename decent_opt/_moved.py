@@ -250,23 +250,58 @@ PACKAGES: set[str] = {
 
 # Current module, or one of PACKAGES -> {old name: "name" in the same module, or "other.module:name"}.
 NAMES: dict[str, dict[str, str]] = {
-    "algorithms.cpd_sgdm.algorithm": {"Watched": "_moved:Watched"},
+    "algorithms.base": {"RoundRunner": "Algorithm", "exact_mixing": "exact_average_stats"},
+    "algorithms.cpd_sgdm.algorithm": {"CompressedRunner": "CPDSGDMAlgorithm", "Watched": "_moved:Watched"},
     "algorithms.cpd_sgdm.gossip": {
         "Part": "BucketState",
         "memory_row": "buckets.compressed:memory_row",
         "restart": "buckets.compressed:restart",
     },
-    "algorithms.onebit.algorithm": {"WAITING_ROUNDS": "config.default_exchange:WAITING_ROUNDS"},
-    "algorithms.setup": {"may_be_sparse": "leaves_moments_open"},
-    "buckets.bucket": {"blank_": "_moved:blank_"},
+    "algorithms.onebit.algorithm": {
+        "CommonRunner": "OneBitSync",
+        "MOST_GAIN": "MAX_REDUCER_GAIN",
+        "WAITING_ROUNDS": "config.default_exchange:WAITING_ROUNDS",
+        "make_runner": "make_algorithm",
+    },
+    "algorithms.onebit.exchange": {"CommonGossip": "OneBitExchange"},
+    "algorithms.onebit.first_moment": {
+        "FirstMoments": "FirstMomentCorrection",
+        "ahead": "lookahead_factor",
+        "leads": "uses_lookahead",
+        "most_gain": "max_reducer_gain",
+        "FirstMoment": "FirstMomentCorrection",
+        "pulled_groups": "corrected_groups",
+    },
+    "algorithms.onebit.keep_zeros": {"zeros_kept": "keep_shared_zeros"},
+    "algorithms.onebit.second_moment": {
+        "CommonMoment": "SecondMomentEstimator",
+        "can_have_common_moments": "has_plain_parameters",
+    },
+    "algorithms.onebit.sgd_momentum": {"Drifts": "SGDMomentumCorrection"},
+    "algorithms.pd_sgdm.bucket_exchange": {"Mixing": "buckets.stats:RoundStats"},
+    "algorithms.setup": {
+        "rule_of": "preset_of",
+        "ExchangeSetup": "AlgorithmSetup",
+        "is_for_slow_links": "is_slow_link_preset",
+        "may_be_sparse": "leaves_moments_open",
+        "rule_of_new_run": "default_preset",
+    },
+    "buckets.bucket": {"Turn": "Fragment", "blank_": "_moved:blank_"},
+    "buckets.compressed_allreduce": {"BucketOwners": "CompressedAllReduce", "LEADING_GAIN": "LOOKAHEAD_GAIN"},
+    "buckets.fused_ops": {"GpuPasses": "TritonOps", "SignPasses": "CpuSignOps"},
+    "buckets.send_recv": {"Mail": "SendRecv"},
     "cli.plan": {"answer": "cli.plan_shown:answer"},
-    "config.default_exchange": {"EXCHANGE_OPTIONS": "config.fields:EXCHANGE_OPTIONS"},
+    "communication": {"in_world": "global_rank"},
+    "communication.transport": {"in_world": "global_rank"},
+    "config": {"given": "drop_none", "shown": "short_repr"},
+    "config.default_exchange": {"EXCHANGE_OPTIONS": "config.fields:EXCHANGE_OPTIONS", "with_rule": "with_preset"},
+    "config.sources": {"given": "drop_none", "shown": "short_repr"},
     "gossip": {
         "Bucket": "buckets.bucket:Bucket",
         "CompressedGossip": "algorithms.cpd_sgdm.gossip:CompressedGossip",
         "HostGossip": "algorithms.pd_sgdm.gossip:HostGossip",
         "Mixable": "buckets.compressed:Mixable",
-        "Mixing": "buckets.stats:Mixing",
+        "Mixing": "buckets.stats:RoundStats",
         "OverlappedGossip": "algorithms.pd_sgdm.gossip:OverlappedGossip",
         "PeriodicGossip": "algorithms.pd_sgdm.gossip:PeriodicGossip",
         "apply_corrections": "algorithms.pd_sgdm.gossip:apply_corrections",
@@ -276,10 +311,14 @@ NAMES: dict[str, dict[str, str]] = {
         "not_finite": "buckets.bucket:not_finite",
         "restart": "buckets.compressed:restart",
     },
+    "integrations._internal.autopatch.messages": {"tell": "print_rank0"},
     "integrations._internal.hugging_face.accelerate_fsdp": {
         "check_sharded": "integrations._internal.hugging_face.checks:check_sharded"
     },
+    "integrations._internal.hugging_face.averaged_view": {"Shown": "AveragedView"},
     "integrations.fsdp": {"Shard": "integrations._internal.fsdp.shards:Shard"},
+    "optim": {"POSITIONS": "WEIGHT_LIKE_STATE"},
+    "optim.local_adamw": {"SharedMomentAdamW": "WarmupMomentAdamW"},
     "recipes.labelled": {"load_split": "recipes.tables:load_split", "read_columns": "recipes.tables:read_columns"},
     "recipes.text": {
         "find": "recipes.files:find",
@@ -287,12 +326,37 @@ NAMES: dict[str, dict[str, str]] = {
         "read_text": "recipes.pieces:read_text",
         "text_of": "recipes.files:text_of",
     },
+    "simulation": {
+        "BlockTwin": "BlockSimulator",
+        "CompressedTwin": "CompressedSimulator",
+        "ExplicitCopiesTwin": "ExplicitCopiesSimulator",
+        "PeriodicTwin": "PeriodicSimulator",
+        "SharedMomentAdamW": "WarmupMomentAdamW",
+    },
+    "simulation.blocks": {"BlockTwin": "BlockSimulator"},
+    "simulation.common": {"CommonTwin": "GlobalModelSimulator"},
+    "simulation.compressed": {"CompressedTwin": "CompressedSimulator", "ExplicitCopiesTwin": "ExplicitCopiesSimulator"},
+    "simulation.matrix": {"PeriodicTwin": "PeriodicSimulator"},
+    "simulation.second_moment": {"SharedMomentAdamW": "WarmupMomentAdamW"},
+    "state.buffers": {"UnsteppedTensors": "NonOptimizedTensors"},
+    "state.consistency": {"claims_of": "fingerprint_of"},
+    "state.ddp_ignored": {"is_left_alone": "is_ddp_ignored", "left_alone": "ddp_ignored_tensors"},
+    "state.optimizer_state": {"OWED": "RESIDUALS", "PLACES": "RESIDUAL_BUCKETS", "PULL": "CONSENSUS_TERM"},
+    "state.param_groups": {"RULE": "PRESET"},
+    "state.replica": {"POSITIONS": "WEIGHT_LIKE_STATE", "positions_in_state": "weight_like_state_of"},
+    "state.weight_like": {"Positions": "WeightLikeState", "find_positions": "find_weight_like"},
     "theory.plan": {"MOST_NEIGHBOURS": "theory.methods:MOST_NEIGHBOURS", "neighbours": "theory.methods:neighbours"},
     "worker.local_step": {"needs_closure": "state.sharding:needs_closure"},
+    "worker.peer_loss": {"Survival": "PeerLossRecovery"},
+    "worker.worker": {"Rounds": "Worker"},
 }
 
 # Current module -> class -> {old member: current member}.
-MEMBERS: dict[str, dict[str, dict[str, str]]] = {}
+MEMBERS: dict[str, dict[str, dict[str, str]]] = {
+    "communication.hosts": {"Hosts": {"inside": "intra_node", "across": "inter_node"}},
+    "optim.local_adamw": {"WarmupMomentAdamW": {"claims": "fingerprint"}},
+    "sparsification.sampler": {"BlockSampler": {"room": "max_message_numel"}},
+}
 
 
 def keep_old_names() -> None:

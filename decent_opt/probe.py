@@ -107,7 +107,7 @@ def measure(transport: Transport, device: torch.device, ranks: int = 1) -> Measu
     all_reduce_rate = everyone.ring_share * nbytes / timed(lambda: dist.all_reduce(numbers))
     inside = math.inf
     if ranks > 1:
-        own = host_groups(ranks).inside
+        own = host_groups(ranks).intra_node
         inside = Group(1, ranks).ring_share * nbytes / timed(lambda: dist.all_reduce(numbers, group=own))
 
     codec, copy = map(slowest, _measure_codec(transport, device))
@@ -134,7 +134,7 @@ def _measure_codec(transport: Transport, device: torch.device) -> tuple[float, f
         sent = now()
         _let_arrive(transport, gossip, device)
         arrived = now()
-        gossip.absorb()
+        gossip.receive()
         gossip.mix(parts, 0.1)
         mixed = now()
         rounds.append(sent - began + mixed - arrived)
@@ -148,7 +148,7 @@ def _let_arrive(transport: Transport, gossip: CompressedGossip, device: torch.de
     """A GPU's clock goes on while messages travel, so they do it between two of its times."""
     thread = getattr(transport, "message_thread", None)
     if device.type != "cpu" and thread is not None:
-        gossip.absorb_in_thread()
+        gossip.receive_in_thread()
         thread(int).result()
         _finish(device)
 

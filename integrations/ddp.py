@@ -36,7 +36,7 @@ from decent_opt.optim.decentralized import is_state_probe
 from decent_opt.optim.multi import together
 from decent_opt.state.optimizer_state import for_base, restore_own_entries
 from decent_opt.worker.local_step import Scaling, called
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 __all__ = ["GossipState", "Hosts", "decentralize", "gossip_hook", "host_groups", "silence"]
 
@@ -82,7 +82,7 @@ def decentralize(
         optimizer: any torch optimizer on the model's parameters, or an optimizer of decent_opt, which is returned.
             Or a list of torch optimizers that share the parameters, Muon and AdamW, say: all are returned in their
             order, and the round runs in the last one's step.
-        hosts: gossip across hosts only. The DDP model was built on `hosts.inside`, and goes on to average gradients
+        hosts: gossip across hosts only. The DDP model was built on `hosts.intra_node`, and goes on to average gradients
             there at every step; the topology's workers are the hosts. See `communication.hosts`.
         meet: "host:port" where any machine of a run listens that others join and leave while it goes on; this one
             begins the run if the address is its own and nobody is there. Default: the environment variable
@@ -105,9 +105,10 @@ def decentralize(
             raise ConfigError("meet: allowed is one optimizer, without hosts")
         return islands.decentralize(inner, optimizer, meet, config, options)
     if hosts is not None:
-        if not isinstance(inner, DistributedDataParallel) or inner.process_group is not hosts.inside:
+        if not isinstance(inner, DistributedDataParallel) or inner.process_group is not hosts.intra_node:
             raise ConfigError(
-                "hosts: the model has to be DistributedDataParallel(model, process_group=hosts.inside), which averages "
+                "hosts: the model has to be DistributedDataParallel(model, process_group=hosts.intra_node), "
+                "which averages "
                 f"the gradients inside a host; got {type(inner).__name__}"
             )
         module, options["process_group"] = inner.module, hosts
@@ -182,11 +183,11 @@ class GossipState:
         resolved = resolve(config, options)
         if getattr(resolved, "shard_state", False):  # a script that knows nothing of it would save one rank's part
             resolved = ConfigError("shard_state: allowed is False in a loop without decentralize(), got True")
-        timeout, inside = getattr(resolved, "timeout", None), None
+        timeout, intra_node = getattr(resolved, "timeout", None), None
         if self._hosts is not None:
-            inside, process_group = connect(self._hosts.inside, timeout), self._hosts.across
+            intra_node, process_group = connect(self._hosts.intra_node, timeout), self._hosts.inter_node
         transport = connect(process_group, timeout)
-        self.rounds = Rounds(optimizer, resolved, transport, self.monitor, buffers, module, inside)
+        self.rounds = Worker(optimizer, resolved, transport, self.monitor, buffers, module, intra_node)
         if ddp is not None:
             wait_as_long_as(ddp.process_group, self.rounds)
         self._hidden: AbstractContextManager[None] | None = None
@@ -295,7 +296,7 @@ def gossip_hook(state: GossipState, bucket: dist.GradBucket) -> torch.futures.Fu
     if state.rounds.averages_gradients:
         return state.all_reduce(bucket)
     if (hosts := state._hosts) is not None:
-        return all_reduced(bucket.buffer(), hosts.inside, hosts.inside.size())
+        return all_reduced(bucket.buffer(), hosts.intra_node, hosts.intra_node.size())
     future: torch.futures.Future[Tensor] = torch.futures.Future()
     future.set_result(bucket.buffer())
     return future

@@ -94,12 +94,12 @@ class BlockSparseState(GradientHookState):
         self.layout = BucketLayout()
         self.masks, self.block, self.aggregation = masks, block, aggregation
         self.value_dtype, self.seed, self.warmup_steps = value_dtype, seed, warmup_steps
-        with self._agreed() as claims:
+        with self._agreed() as fingerprint:
             self.tau = 1.0 / self.size if tau is None else tau
             self.estimator = make_estimator(estimator)
             self.estimator_name, self.memories = estimator, self.estimator.memories
             self._check()
-            claims.update({field: repr(value) for field, value in self.identity().items()})
+            fingerprint.update({field: repr(value) for field, value in self.identity().items()})
         self._connect()
 
     def _check(self) -> None:
@@ -222,7 +222,7 @@ class _Exchange(Exchange):
         state, blocks = self.state, self.sampler.blocks
         state.estimator.prepare(self.pieces)
         dtype = state.value_dtype or self.v.dtype
-        room = self.sampler.room(self.step, state.size)  # of the worker that needs most
+        room = self.sampler.max_message_numel(self.step, state.size)  # of the worker that needs most
         message = self.v.new_zeros(HEADER + -(-room * dtype.itemsize // 8) * 8, dtype=torch.uint8)
         message[:HEADER].view(torch.int64).fill_(self.step)
         self.sent = self._values(message, state.rank)

@@ -93,10 +93,10 @@ class CompressedState(GradientHookState):
         super().__init__(model, sinks, process_group)
         self.error_feedback, self.seed, self.draws = error_feedback, seed, PHILOX
         self.memories = ("residuals",) if error_feedback else ()
-        with self._agreed() as claims:
+        with self._agreed() as fingerprint:
             self._given = make_compressor(compressor)
             self.compressor: Compressor = self._given if error_feedback else self._given.unbiased_form()
-            claims.update({field: repr(value) for field, value in self.identity().items()})
+            fingerprint.update({field: repr(value) for field, value in self.identity().items()})
         if error_feedback and model is None and self.size > 1 and self.rank == 0:
             logger.warning(
                 "model: got None, so the residuals have no names, and state_dict() will refuse to save them; use "

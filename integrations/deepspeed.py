@@ -134,7 +134,7 @@ def attach(engine: Any, config: Source = None) -> Any:
             size = engine.mpu.get_data_parallel_world_size()
             raise ConfigError(f"shard_group_size: the engine's groups have {size} ranks, got {ready.shard_group_size}")
         masters = masters_of(engine)
-    transport = connect(engine.mpu.across if shards else None, ready.timeout)
+    transport = connect(engine.mpu.inter_node if shards else None, ready.timeout)
     decent = DecentEngine(engine, masters, ready, transport)
     wait_as_long_as(None, decent.rounds)
     Checkpoints(decent)
@@ -157,7 +157,7 @@ def shard_groups(size: int) -> ShardGroups:
     `initialize` calls it by itself. A model that is built under `deepspeed.zero.Init` needs it before:
 
         groups = shard_groups(8)
-        with deepspeed.zero.Init(data_parallel_group=groups.inside, config_dict_or_path=config):
+        with deepspeed.zero.Init(data_parallel_group=groups.intra_node, config_dict_or_path=config):
             model = ...
         engine, *_ = initialize(model=model, mpu=groups, config=config, ...)
 

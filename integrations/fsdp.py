@@ -108,11 +108,11 @@ def decentralize(
     free_gathered(model)
     transport = connect()
     try:
-        with agreement(transport) as claims:
+        with agreement(transport) as fingerprint:
             mesh = mesh_of(model) if mesh is None else mesh
             groups = shard_groups(model, mesh)
             bases = _checked_bases(optimizer)
-            claims["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
+            fingerprint["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
             shards = ShardedModel(model)
             for base in bases:
                 shards.take_over(base)
@@ -130,7 +130,7 @@ def decentralize(
     for decentral in made:
         decentral.register_step_pre_hook(_refuse_scaling)
         decentral.after_change = partial(free_gathered, model)
-    wait_as_long_as(groups.inside, made[-1].rounds)
+    wait_as_long_as(groups.intra_node, made[-1].rounds)
     watch(model, made[-1])
     return made if isinstance(optimizer, Sequence) else made[0]
 

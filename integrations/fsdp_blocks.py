@@ -22,13 +22,13 @@ from torch.distributed.fsdp import FSDPModule
 
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import agreement, connect, ring_all_reduce_bytes
-from decent_opt.config import shown
+from decent_opt.config import short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.block_routes import use_stream
 from decent_opt.integrations.fsdp import ShardedModel, free_gathered, shard_groups
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.sparsification import Aggregation, BlockMean, EstimatorName, Masks
-from decent_opt.state.ddp_ignored import is_left_alone
+from decent_opt.state.ddp_ignored import is_ddp_ignored
 
 __all__ = ["ShardedBlocks"]
 
@@ -76,20 +76,21 @@ class ShardedBlocks:
         free_gathered(model)
         world = connect()
         try:
-            with agreement(world) as claims:
+            with agreement(world) as fingerprint:
                 groups = shard_groups(model, mesh)
-                if own := [name for name, p in model.named_parameters() if is_left_alone(p)]:
+                if own := [name for name, p in model.named_parameters() if is_ddp_ignored(p)]:
                     raise ConfigError(
-                        f"model: allowed with m/n blocks is one of which every replica has a copy, got {shown(own)}, "
+                        f"model: allowed with m/n blocks is one of which every replica has a copy, "
+                        f"got {short_repr(own)}, "
                         "which has none"
                     )
                 if isinstance(warmup_steps, bool) or not isinstance(warmup_steps, int) or warmup_steps < 0:
                     raise ConfigError(f"warmup_steps: must be a whole number from 0, got {warmup_steps!r}")
-                claims["warmup_steps"], claims["seed"] = repr(warmup_steps), repr(seed)
-                claims["options"] = repr((tau, estimator, masks, block, aggregation))
+                fingerprint["warmup_steps"], fingerprint["seed"] = repr(warmup_steps), repr(seed)
+                fingerprint["options"] = repr((tau, estimator, masks, block, aggregation))
         finally:
             world.close()
-        self.transport = connect(groups.across, timeout)
+        self.transport = connect(groups.inter_node, timeout)
         options: dict[str, Any] = {"estimator": estimator, "masks": masks, "block": block, "aggregation": aggregation}
         self._options = {"tau": tau, "transport": self.transport, **options}
         BlockMean(1, seed=seed, **self._options)  # refuses options here, and not in the backward pass

@@ -16,10 +16,18 @@ from benchmarks.simulator.local import B1, B2, Workers
 from benchmarks.simulator.task import HIDDEN, SIZES
 from decent_opt.algorithms.onebit import sgd_momentum
 from decent_opt.algorithms.onebit.algorithm import MOMENTUM_RAMP
-from decent_opt.algorithms.onebit.first_moment import BOUND, FEW_WORKERS, MOST, ahead, leads, longest, most_gain
+from decent_opt.algorithms.onebit.first_moment import (
+    BOUND,
+    FEW_WORKERS,
+    MOST,
+    longest,
+    lookahead_factor,
+    max_reducer_gain,
+    uses_lookahead,
+)
 from decent_opt.algorithms.onebit.second_moment import Weights, prepare_
 from decent_opt.algorithms.onebit.second_moment_sync import span
-from decent_opt.buckets.compressed_allreduce import LEADING_GAIN
+from decent_opt.buckets.compressed_allreduce import LOOKAHEAD_GAIN
 from decent_opt.compression import ArgMax, Key, Layout, make_compressor
 from decent_opt.config.default_exchange import (
     DEFAULT_EXCHANGE,
@@ -173,7 +181,7 @@ class Common(Clipping):
     def __init__(self, *args: Any, period: int = 1, order: str = "paper", waiting: int | None = None) -> None:
         super().__init__(*args, period=period, outer_rate=1.0)
         self.order, self.waiting = order, waiting_rounds(self.n, pulled=True) if waiting is None else waiting
-        self.gain = min(self.gain, most_gain(self.n))
+        self.gain = min(self.gain, max_reducer_gain(self.n))
         self.heard: list[tuple[Tensor, Tensor]] = []
         self.pulled = [self.optimizer == "adamw" or i not in HIDDEN for i in range(len(SIZES))]
         pulls = DEFAULT_EXCHANGE_WITH_ADAM["momentum_pull"] * torch.tensor(self.pulled)
@@ -188,8 +196,8 @@ class Common(Clipping):
             prepare_(*rows, Weights(of_v / B2, of_m / B2, (of_g - (1 - B2)) / B2), None)
 
     def answer(self, s: Tensor, d: Tensor) -> Tensor:
-        if self.sends_signs and leads(self.n, not self.waits):
-            return LEADING_GAIN * signs(s + d)
+        if self.sends_signs and uses_lookahead(self.n, not self.waits):
+            return LOOKAHEAD_GAIN * signs(s + d)
         return super().answer(s, d)
 
     def send_moments(self, part: slice) -> int:
@@ -209,7 +217,7 @@ class Common(Clipping):
         limit = m.abs().clamp_(min=longest(self.n) * root)
         move = apart.mul_(self.pull[part].clamp(max=MOST * (1 - B1**self.t)))
         m.addcmul_(move, root, value=-1).clamp_(-limit, limit)
-        self.X[:, part].add_(move, alpha=ahead(self.n, not self.waits, self.sends_signs) * B1 * self.lr)
+        self.X[:, part].add_(move, alpha=lookahead_factor(self.n, not self.waits, self.sends_signs) * B1 * self.lr)
 
 
 class Exact(Common):

@@ -16,9 +16,9 @@ from decent_opt.algorithms.adam.local_correction import is_adam, stepping_optimi
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
 from decent_opt.algorithms.cpd_sgdm.setup import check_topology, compressor_and_gamma, digests
 from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages
-from decent_opt.algorithms.onebit.exchange import CommonGossip
-from decent_opt.algorithms.onebit.first_moment import pulled_groups
-from decent_opt.algorithms.onebit.second_moment import can_have_common_moments
+from decent_opt.algorithms.onebit.exchange import OneBitExchange
+from decent_opt.algorithms.onebit.first_moment import corrected_groups
+from decent_opt.algorithms.onebit.second_moment import has_plain_parameters
 from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.algorithms.pd_sgdm.gossip import HostGossip, OverlappedGossip, PeriodicGossip
 from decent_opt.buckets.collectives import broadcast_
@@ -32,14 +32,14 @@ from decent_opt.config.default_exchange import (
     DEFAULT_EXCHANGE_WITH_SGD,
     SPARSE_EXCHANGE,
     has_exchange_options,
-    with_rule,
+    with_preset,
 )
 from decent_opt.config.values import periods_of
 from decent_opt.errors import ConfigError
 from decent_opt.state import param_groups
-from decent_opt.state.consistency import claims_of, digest_of
-from decent_opt.state.ddp_ignored import is_left_alone
-from decent_opt.state.param_groups import RULE, STEP
+from decent_opt.state.consistency import digest_of, fingerprint_of
+from decent_opt.state.ddp_ignored import is_ddp_ignored
+from decent_opt.state.param_groups import PRESET, STEP
 from decent_opt.state.replica import Replica, describe
 from decent_opt.state.sharding import Transports, check_layout
 from decent_opt.theory import late_gamma
@@ -57,12 +57,12 @@ _IF_MISSING = (
 
 
 @dataclass(frozen=True)
-class ExchangeSetup:
+class AlgorithmSetup:
     """How the workers exchange.
 
     Attributes:
         config: the options in force.
-        rule: where they come from if the user has given none about the exchange, see `rule_of`.
+        rule: where they come from if the user has given none about the exchange, see `preset_of`.
         matrix: the digest of the graph.
         compressor: of CPD-SGDM, else None.
         gamma: the share of the way to their mean that workers move in a round; None: all of it.
@@ -78,19 +78,19 @@ class ExchangeSetup:
     shards: Transport | None = None
 
 
-def make_setup(replica: Replica, asked: DecentConfig, transports: Transports) -> ExchangeSetup:
+def make_setup(replica: Replica, asked: DecentConfig, transports: Transports) -> AlgorithmSetup:
     """The exchange that the options, or a loaded state, ask for.
 
     Raises:
         ConfigError: a value is not allowed here.
     """
-    rule = rule_of(asked, replica)
+    rule = preset_of(asked, replica)
     if rule is None and not has_exchange_options(asked):
-        with_rule(asked, {"algorithm": "pd"})  # refuses what would adjust the default, which this run cannot have
-    config = asked if rule is None else with_rule(asked, json.loads(rule))
+        with_preset(asked, {"algorithm": "pd"})  # refuses what would adjust the default, which this run cannot have
+    config = asked if rule is None else with_preset(asked, json.loads(rule))
     compressor, gamma = None, None
-    _check_positions(replica, config)
-    topology = make_topology(config.topology, transports.across.size)
+    _check_weight_like_state(replica, config)
+    topology = make_topology(config.topology, transports.inter_node.size)
     if config.algorithm == "cpd":
         check_topology(topology)
         compressor, gamma = compressor_and_gamma(config, topology, replica.parameters())
@@ -98,10 +98,10 @@ def make_setup(replica: Replica, asked: DecentConfig, transports: Transports) ->
         late = config.overlap_steps / min(periods_of(config.period))
         gamma = config.gamma if isinstance(config.gamma, float) else late_gamma(topology, late)
     gossip = make_gossip(config, transports, topology)
-    return ExchangeSetup(config, rule, digest_of(topology), gossip, compressor, gamma, transports.shards)
+    return AlgorithmSetup(config, rule, digest_of(topology), gossip, compressor, gamma, transports.shards)
 
 
-def rule_of(config: DecentConfig, replica: Replica) -> str | None:
+def preset_of(config: DecentConfig, replica: Replica) -> str | None:
     """How a run without exchange options exchanges, as JSON; None if it has any.
 
     The rule is kept in `param_groups`, because another release may have another default. A new run gets the best one
@@ -109,16 +109,16 @@ def rule_of(config: DecentConfig, replica: Replica) -> str | None:
     at every 8th step.
     """
     group = replica.optimizer.param_groups[0]
-    if has_exchange_options(config) or replica.positions or not config.sync_init:
+    if has_exchange_options(config) or replica.weight_like or not config.sync_init:
         return None  # public copies need equal parameters at the start, and there are none of positions in the state
     if STEP in group:
-        loaded: str | None = group.get(RULE)
-        if not is_for_slow_links(loaded) or leaves_moments_open(config):
+        loaded: str | None = group.get(PRESET)
+        if not is_slow_link_preset(loaded) or leaves_moments_open(config):
             return loaded
-    return rule_of_new_run(config, replica)
+    return default_preset(config, replica)
 
 
-def is_for_slow_links(rule: str | None) -> bool:
+def is_slow_link_preset(rule: str | None) -> bool:
     """Is it one that `period="auto"` has changed to?"""
     return rule is not None and (rule == SPARSE or "owner_momentum" in json.loads(rule))
 
@@ -128,14 +128,14 @@ def leaves_moments_open(config: DecentConfig) -> bool:
     return not config.model_fields_set & {"averaged_moment", "momentum_pull", "owner_momentum"}
 
 
-def rule_of_new_run(config: DecentConfig, replica: Replica) -> str:
+def default_preset(config: DecentConfig, replica: Replica) -> str:
     """The best exchange that these optimizers can have, as JSON."""
     adam, on_device = any(map(is_adam, replica.stepping)), config.message_path == "device"  # owners use host memory
     # After a warm-up Adam's second moment is that of averaged gradients for about 1 / (1 - beta2) steps.
     correct = adam and not config.warmup_steps
-    if (correct or (adam and not on_device)) and can_have_common_moments(replica):
+    if (correct or (adam and not on_device)) and has_plain_parameters(replica):
         rule = dict(DEFAULT_EXCHANGE_WITH_ADAM)
-        if not (pulled_groups(replica) and with_rule(config, rule).averaged_moment):
+        if not (corrected_groups(replica) and with_preset(config, rule).averaged_moment):
             del rule["momentum_pull"]
         return json.dumps(rule)
     if groups_with_momentum(replica) and not on_device:
@@ -150,7 +150,7 @@ def agree(
     rest: Callable[[], dict[str, str]],
     learner: LearnsFromAverages | None,
     fresh: bool,
-) -> ExchangeSetup:
+) -> AlgorithmSetup:
     """Compare options and parameters between the workers; collective.
 
     Args:
@@ -165,8 +165,8 @@ def agree(
     """
     groups, parameters = replica.optimizer.param_groups, replica.parameters
     # Each rank compares with its counterparts on other hosts, and then with the ranks of its host.
-    in_host = nullcontext(dict[str, str]()) if transports.inside is None else agreement(transports.inside)
-    with in_host as alike_in_host, agreement(transports.across, _IF_MISSING) as claims:
+    in_host = nullcontext(dict[str, str]()) if transports.intra_node is None else agreement(transports.intra_node)
+    with in_host as alike_in_host, agreement(transports.inter_node, _IF_MISSING) as fingerprint:
         alike_in_host["config"] = repr(config)
         if isinstance(config, ConfigError):
             raise config
@@ -179,31 +179,31 @@ def agree(
             param_groups.check_alike(replica.optimizer, group)
         setup = make_setup(replica, config, transports)
         in_force = param_groups.enter(replica.optimizer, setup.config, setup.gamma, setup.rule)
-        claims.update(claims_of(setup.config, setup.matrix, setup.compressor, in_force))
-        if setup.compressor is not None and fresh and not config.sync_init and transports.across.size > 1:
-            claims.update(digests(parameters()))
-        claims["base optimizer"] = replica.kind
-        claims["entries of its state that are mixed"] = ", ".join(replica.positions) or "none"
-        claims.update(describe(parameters()))
-        claims.update(replica.place)
+        fingerprint.update(fingerprint_of(setup.config, setup.matrix, setup.compressor, in_force))
+        if setup.compressor is not None and fresh and not config.sync_init and transports.inter_node.size > 1:
+            fingerprint.update(digests(parameters()))
+        fingerprint["base optimizer"] = replica.kind
+        fingerprint["entries of its state that are mixed"] = ", ".join(replica.weight_like) or "none"
+        fingerprint.update(describe(parameters()))
+        fingerprint.update(replica.place)
         of_the_rest = rest()
         if fresh and config.sync_init:
-            claims.update(of_the_rest)
+            fingerprint.update(of_the_rest)
         if learner is not None:
-            claims.update(learner.claims(setup.config))
+            fingerprint.update(learner.fingerprint(setup.config))
     return setup
 
 
-def _check_positions(replica: Replica, config: DecentConfig) -> None:
+def _check_weight_like_state(replica: Replica, config: DecentConfig) -> None:
     """Raise `ConfigError` for rounds that would mix the parameters, but not the positions in the optimizer's state."""
-    if replica.positions and isinstance(config.period, str):
+    if replica.weight_like and isinstance(config.period, str):
         raise ConfigError(f"period: allowed is a number with {replica.kind}, got {config.period!r}")
     plain = {"algorithm": "pd", "overlap_steps": 0, "outer_momentum": 0.0, "parts": 1}
-    for name, allowed in plain.items() if replica.positions else ():
+    for name, allowed in plain.items() if replica.weight_like else ():
         if (value := getattr(config, name)) != allowed:
             raise ConfigError(
                 f"{name}: allowed is {allowed!r} with {replica.kind}, whose state holds places that "
-                f"are mixed with the parameters ({', '.join(replica.positions)}), got {value!r}"
+                f"are mixed with the parameters ({', '.join(replica.weight_like)}), got {value!r}"
             )
 
 
@@ -215,20 +215,20 @@ def make_gossip(config: DecentConfig, transports: Transports, topology: Topology
     """
     bucket_bytes = bytes_of_buckets(config)
     if config.algorithm == "cpd":
-        transport = transports.across
-        if transports.inside is not None and transports.shards is None:
+        transport = transports.inter_node
+        if transports.intra_node is not None and transports.shards is None:
             if config.message_path == "device":
                 raise ConfigError('message_path: allowed is "host" with hosts and algorithm="cpd", got "device"')
-            transport = HostTransport(transports.across, transports.inside)
-        kind_of_cpd = CommonGossip if topology.name == COMMON else CompressedGossip
+            transport = HostTransport(transports.inter_node, transports.intra_node)
+        kind_of_cpd = OneBitExchange if topology.name == COMMON else CompressedGossip
         return kind_of_cpd(transport, topology, bucket_bytes, config.seed)
     dtype = getattr(torch, config.message_dtype) if config.message_dtype else None
-    if transports.inside is None or transports.shards is not None:
+    if transports.intra_node is None or transports.shards is not None:
         kind = OverlappedGossip if config.overlap_steps else PeriodicGossip
-        return kind(transports.across, topology, bucket_bytes, dtype)
+        return kind(transports.inter_node, topology, bucket_bytes, dtype)
     if config.overlap_steps:
         raise ConfigError(f"overlap_steps: allowed is 0 with hosts, got {config.overlap_steps}")
-    return HostGossip(transports.across, transports.inside, topology, bucket_bytes, dtype)
+    return HostGossip(transports.inter_node, transports.intra_node, topology, bucket_bytes, dtype)
 
 
 def take_values_of_rank_0(
@@ -238,7 +238,7 @@ def take_values_of_rank_0(
 
     A buffer that has another shape on some worker, as caches have, stays as it is on all.
     """
-    others: list[Tensor] = [] if model is None else [p for p in model.parameters() if not is_left_alone(p)]
+    others: list[Tensor] = [] if model is None else [p for p in model.parameters() if not is_ddp_ignored(p)]
     others += replica.shared_entries(transport, following=True).values()
     layouts = cast("list[list[object]]", transport.gather([(tuple(b.shape), b.dtype) for b in buffers]))
     alike = [buffer for buffer, *seen in zip(buffers, *layouts, strict=True) if all(one == seen[0] for one in seen)]
@@ -254,7 +254,7 @@ def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | No
             *(config.overlap_steps, gamma),
         )
     common = isinstance(config.topology, str) and config.topology == COMMON
-    has_pull = (config.averaged_moment and pulled_groups(replica)) or groups_with_momentum(replica)
+    has_pull = (config.averaged_moment and corrected_groups(replica)) or groups_with_momentum(replica)
     if config.momentum_pull and not (common and has_pull):
         logger.warning(
             'momentum_pull: %g does nothing here; it is for topology="common", with SGD that has a momentum, or with '

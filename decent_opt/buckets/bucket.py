@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.errors import ConfigError
-from decent_opt.native import cpu as native
+from decent_opt.native import cpu
 
 MIXABLE = (torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.complex64, torch.complex128)
 
@@ -50,7 +50,7 @@ class Bucket:
         return self.numel * self.dtype.itemsize
 
     @property
-    def wide(self) -> torch.dtype:
+    def compute_dtype(self) -> torch.dtype:
         """The dtype to compute in."""
         return torch.promote_types(self.dtype, torch.float32)
 
@@ -67,7 +67,7 @@ class Bucket:
     @property
     def is_native(self) -> bool:
         """Can compiled code (`native.calls`) work on the pieces? Otherwise torch does the same."""
-        return self.is_plain and self.device.type == "cpu" and native.available()
+        return self.is_plain and self.device.type == "cpu" and cpu.available()
 
     def read(self, out: Tensor) -> None:
         """Copy the values, one piece after the other, into `out` of shape (numel,), converting to its dtype."""
@@ -77,7 +77,7 @@ class Bucket:
             return
         parts = self.split(out)
         torch._foreach_copy_(parts, self.pieces)
-        if self.remainders and out.dtype == self.wide:
+        if self.remainders and out.dtype == self.compute_dtype:
             torch._foreach_add_(parts, self.remainders)
 
     def write(self, values: Tensor) -> None:
@@ -253,7 +253,7 @@ def indices(buckets: Sequence[Bucket], flags: Tensor) -> list[int]:
     return sorted({index for index, flag in zip(tensors, flags.tolist(), strict=True) if flag})
 
 
-class Turn(NamedTuple):
+class Fragment(NamedTuple):
     """The part of the model that a round exchanges.
 
     With P parts round r exchanges part r mod P, by the graph of pass r div P: the same bytes in smaller messages, so
@@ -269,7 +269,7 @@ class Turn(NamedTuple):
     parts: int = 1
 
     @classmethod
-    def of(cls, round: int, parts: int) -> Turn:
+    def of(cls, round: int, parts: int) -> Fragment:
         """The turn of a round."""
         return cls(round // parts, round % parts, parts)
 
@@ -294,5 +294,5 @@ class Turn(NamedTuple):
         return make_buckets(tensors, limit_bytes, remainders, rows, slice(self.part, None, self.parts))
 
 
-ALL = Turn(0)
+ALL = Fragment(0)
 """All of the model at once."""

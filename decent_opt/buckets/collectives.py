@@ -49,7 +49,7 @@ def average_(
     left_out = [flags.any() for flags in bad]
     used = torch.stack([flag.to(bad[0].device) for flag in left_out]).logical_not().float()
     sent = transport.average_([used])
-    memory = _scratch(buckets, [bucket.wide for bucket in buckets])
+    memory = _scratch(buckets, [bucket.compute_dtype for bucket in buckets])
     for bucket, flat, flag, share in zip(buckets, memory, left_out, used, strict=True):
         bucket.read(flat)
         flat.masked_fill_(flag, 0)

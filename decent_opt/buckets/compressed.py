@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import ALL, Bucket, Turn, flatten
-from decent_opt.buckets.fused_ops import GpuPasses, SignPasses
+from decent_opt.buckets.bucket import ALL, Bucket, Fragment, flatten
+from decent_opt.buckets.fused_ops import CpuSignOps, TritonOps
 from decent_opt.buckets.message import payload
 from decent_opt.compression import Compressor, Layout, row_of
 from decent_opt.errors import ConfigError
@@ -42,25 +42,25 @@ class BucketState:
     layout: Layout
     compressor: Compressor
     copies: list[Tensor]
-    pulls: list[Tensor]
-    passes: SignPasses | GpuPasses | None  # compiled code, where there is any; else torch does the same
+    corrections: list[Tensor]
+    ops: CpuSignOps | TritonOps | None  # compiled code, where there is any; else torch does the same
 
     @property
-    def place(self) -> int:
+    def bucket_id(self) -> int:
         """A number that identifies the bucket in the round, and is the same on all ranks: where it begins."""
         index, start, _ = self.bucket.spans[0]
         return (index << 40) + start
 
     def encoded(self, message: Tensor) -> Tensor:
         """What the compressor writes into a message; in a round about a common model more may follow."""
-        return payload(message)[: self.compressor.nbytes(self.layout, self.bucket.wide)]
+        return payload(message)[: self.compressor.nbytes(self.layout, self.bucket.compute_dtype)]
 
     def appended(self, message: Tensor) -> Tensor:
         """What follows."""
-        return payload(message)[self.compressor.nbytes(self.layout, self.bucket.wide) :]
+        return payload(message)[self.compressor.nbytes(self.layout, self.bucket.compute_dtype) :]
 
 
-def cut(mixables: Sequence[Mixable], bucket_bytes: int, turn: Turn = ALL) -> list[BucketState]:
+def cut(mixables: Sequence[Mixable], bucket_bytes: int, fragment: Fragment = ALL) -> list[BucketState]:
     """Cut the parameters into buckets: those of one compressor together, small ones last.
 
     Args:
@@ -77,15 +77,15 @@ def cut(mixables: Sequence[Mixable], bucket_bytes: int, turn: Turn = ALL) -> lis
         mine = [(place, m) for place, m in enumerate(mixables) if m.compressor == compressor]
         mine.sort(key=lambda item: memory_row(item[1].x) == 1)
         rows = [memory_row(m.x) for _, m in mine]
-        buckets = turn.buckets([m.x for _, m in mine], bucket_bytes, [m.remainder for _, m in mine], rows)
+        buckets = fragment.buckets([m.x for _, m in mine], bucket_bytes, [m.remainder for _, m in mine], rows)
         for bucket in buckets:
             runs = [(stop - start, _row(start, stop, rows[i])) for i, start, stop in bucket.spans]
             copies = cut_alike(bucket, [m.copy for _, m in mine])
-            pulls = cut_alike(bucket, [m.pull for _, m in mine])
+            corrections = cut_alike(bucket, [m.pull for _, m in mine])
             bucket.spans = [(mine[i][0], start, stop) for i, start, stop in bucket.spans]
             layout = Layout.join(runs)
-            passes = SignPasses.over(bucket, compressor, layout) or GpuPasses.over(bucket, compressor, layout)
-            states.append(BucketState(bucket, layout, compressor, copies, pulls, passes))
+            ops = CpuSignOps.over(bucket, compressor, layout) or TritonOps.over(bucket, compressor, layout)
+            states.append(BucketState(bucket, layout, compressor, copies, corrections, ops))
     return states
 
 
@@ -110,7 +110,7 @@ class Scratch:
         for state in sorted(states, key=lambda state: state.bucket.numel, reverse=True):
             bucket = state.bucket
             if bucket.kind not in self._memory or len(self._memory[bucket.kind]) < bucket.numel:
-                self._memory[bucket.kind] = torch.empty(bucket.numel, dtype=bucket.wide, device=bucket.device)
+                self._memory[bucket.kind] = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
 
     def of(self, state: BucketState) -> Tensor:
         """A flat tensor of the bucket's length, with any content."""

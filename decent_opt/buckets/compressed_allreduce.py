@@ -22,18 +22,18 @@ import torch
 from torch import Tensor
 
 from decent_opt.buckets.compressed import BucketState
-from decent_opt.buckets.fused_ops import SignPasses
+from decent_opt.buckets.fused_ops import CpuSignOps
 from decent_opt.buckets.host_copy import copying
 from decent_opt.buckets.message import check, flag_idle, is_empty, is_idle, say_the_same, seal, stamp
 from decent_opt.communication import Pending, Traffic, Transport
 from decent_opt.compression import Compressor, Key, Sign
-from decent_opt.native import cpu as native
+from decent_opt.native import cpu
 
-LEADING_GAIN = 0.8
+LOOKAHEAD_GAIN = 0.8
 """At most, of an owner that leads. With the usual gain, weights that are set by hand after each step would explode."""
 
 
-class BucketOwners:
+class CompressedAllReduce:
     """Of the buckets of a round, worker i owns those with the numbers i, n + i, 2 n + i ...
 
     Args:
@@ -127,7 +127,7 @@ class BucketOwners:
         for pending in to_all:
             traffic.include(pending.wait())
         means = [self._buffer(message, i, n) for i, message in enumerate(messages)]
-        self.idle = {state.place for state, answer in zip(states, means, strict=True) if is_idle(answer)}
+        self.idle = {state.bucket_id for state, answer in zip(states, means, strict=True) if is_idle(answer)}
         if self.in_pair:
             means[me::n] = [self._buffer(messages[i], i, 1 - me) for i in range(me, len(messages), n)]
         for i, message in enumerate(means):
@@ -159,7 +159,7 @@ class BucketOwners:
 
     def _has_moved(self, state: BucketState, message: Tensor) -> bool:
         with copying(device := state.bucket.device):
-            q = torch.zeros(state.bucket.numel, dtype=state.bucket.wide, device=device)
+            q = torch.zeros(state.bucket.numel, dtype=state.bucket.compute_dtype, device=device)
             self._add(state, state.compressor, q, {self._transport.rank: message.to(device)}, 1.0)
             return bool(q.any())
 
@@ -173,11 +173,11 @@ class BucketOwners:
             s.sub_(u.mul_(self.momentum))  # d is what u grows by in the next line
             self._add(state, compressor, u, messages, self.rate / n)
             s.add_(u, alpha=1 + self.momentum)
-        wanted, gain = (s, self.gain) if before is None else (before.lerp_(s, 2), min(self.gain, LEADING_GAIN))
+        wanted, gain = (s, self.gain) if before is None else (before.lerp_(s, 2), min(self.gain, LOOKAHEAD_GAIN))
         if isinstance(compressor, Sign):
             compressor = replace(compressor, gain=gain)
-        if (passes := _passes(state, compressor)) is not None:
-            passes.send([wanted], [], 0.0, [], out, self._key(n, state), moves=False)
+        if (ops := _passes(state, compressor)) is not None:
+            ops.encode([wanted], [], 0.0, [], out, self._key(n, state), update_copies=False)
         else:
             compressor.encode(wanted, state.layout, state.encoded(out), self._key(n, state))
         self._add(state, compressor, s, {n: out}, -1.0)
@@ -186,8 +186,8 @@ class BucketOwners:
         self, state: BucketState, compressor: Compressor, total: Tensor, messages: dict[int, Tensor], weight: float
     ) -> None:
         """total <- total + weight sum_k q_k"""
-        if (passes := _passes(state, compressor)) is not None:
-            passes.absorb([total], list(messages.values()), [weight] * len(messages))
+        if (ops := _passes(state, compressor)) is not None:
+            ops.accumulate([total], list(messages.values()), [weight] * len(messages))
             return
         weight *= compressor.damping(state.layout)
         for k, message in messages.items():
@@ -211,14 +211,16 @@ class BucketOwners:
 def _of_bucket(kept: dict[int, Tensor], state: BucketState) -> Tensor:
     """What is kept for this bucket, at first 0."""
     bucket = state.bucket
-    if state.place not in kept or len(kept[state.place]) != bucket.numel:
-        kept[state.place] = torch.zeros(bucket.numel, dtype=bucket.wide, device=bucket.device)
-    kept[state.place] = kept[state.place].to(bucket.device, bucket.wide)  # all are saved as one tensor, of one dtype
-    return kept[state.place]
+    if state.bucket_id not in kept or len(kept[state.bucket_id]) != bucket.numel:
+        kept[state.bucket_id] = torch.zeros(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
+    kept[state.bucket_id] = kept[state.bucket_id].to(
+        bucket.device, bucket.compute_dtype
+    )  # all are saved as one tensor, of one dtype
+    return kept[state.bucket_id]
 
 
-def _passes(state: BucketState, compressor: Compressor) -> SignPasses | None:
+def _passes(state: BucketState, compressor: Compressor) -> CpuSignOps | None:
     """Compiled code, if it can do the arithmetic for this bucket."""
-    if type(compressor) is Sign and state.bucket.device.type == "cpu" and state.bucket.wide == torch.float32:
-        return SignPasses(compressor, state.layout) if native.available() else None
+    if type(compressor) is Sign and state.bucket.device.type == "cpu" and state.bucket.compute_dtype == torch.float32:
+        return CpuSignOps(compressor, state.layout) if cpu.available() else None
     return None

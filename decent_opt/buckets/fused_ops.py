@@ -32,7 +32,7 @@ from decent_opt.buckets.message import HEADER_BYTES, flag_empty, payload
 from decent_opt.compression import Compressor, Key, Layout, Sign
 from decent_opt.compression.chunks import count, table
 from decent_opt.compression.fused import Fused, Kernels
-from decent_opt.native import cpu as native
+from decent_opt.native import cpu
 
 FEW = 2.0  # of two workers to eight, whose steps varied by a factor of 4, none was ever off by more than 1.5
 EARLY_ROUNDS = 24
@@ -40,7 +40,7 @@ AROUND = 2048  # elements
 _LARGEST = torch.finfo(torch.float32).max
 
 
-class SignPasses:
+class CpuSignOps:
     """The steps for signs on the CPU, in C. All lists of tensors are cut as the bucket is.
 
     Args:
@@ -53,57 +53,68 @@ class SignPasses:
         self._bits = HEADER_BYTES + torch.float32.itemsize * count(layout, sign.chunk)  # where they begin in a message
 
     @classmethod
-    def over(cls, bucket: Bucket, compressor: Compressor, layout: Layout) -> SignPasses | None:
+    def over(cls, bucket: Bucket, compressor: Compressor, layout: Layout) -> CpuSignOps | None:
         """None if torch has to do it: another compressor, dtype or device, or no compiled code."""
         return cls(compressor, layout) if type(compressor) is Sign and bucket.is_native else None
 
     def mix(
-        self, x: Sequence[Tensor], pulls: Sequence[Tensor], gamma: float, copies: Sequence[Tensor], self_weight: float,
+        self,
+        x: Sequence[Tensor],
+        corrections: Sequence[Tensor],
+        gamma: float,
+        copies: Sequence[Tensor],
+        self_weight: float,
         slack: float = 1.0,
-    ) -> bool:  # fmt: skip
+    ) -> bool:
         """x <- x + gamma z; return whether x is finite."""
         reach = 1 / (1 - self_weight) if self_weight < 1 else 0.0
-        return native.mix_(x, pulls, gamma, copies, FEW * slack, reach)
+        return cpu.mix_(x, corrections, gamma, copies, FEW * slack, reach)
 
-    def mix_late(
+    def mix_messages(
         self,
         x: Sequence[Tensor],
         messages: Sequence[Tensor],
         weights: Sequence[float],
         copies: Sequence[Tensor],
-        moments: Sequence[native.Moments | native.Drift | None] = (),
+        moments: Sequence[cpu.Moments | cpu.Drift | None] = (),
         slack: float = 1.0,
     ) -> bool:
         """`mix` with z = sum_j w_j q_j, which is not stored; and what z does to `moments` (`momentum_pull.py`)."""
         cuts = [self._cut(message) for message in messages]
-        return native.signs_mix_(self._stretches, x, cuts, weights, copies, FEW * slack, moments)
+        return cpu.signs_mix_(self._stretches, x, cuts, weights, copies, FEW * slack, moments)
 
-    def send(
-        self, x: Sequence[Tensor], pulls: Sequence[Tensor], gamma: float, copies: Sequence[Tensor], message: Tensor,
-        key: Key, moves: bool = True,
-    ) -> tuple[float, float] | None:  # fmt: skip
+    def encode(
+        self,
+        x: Sequence[Tensor],
+        corrections: Sequence[Tensor],
+        gamma: float,
+        copies: Sequence[Tensor],
+        message: Tensor,
+        key: Key,
+        update_copies: bool = True,
+    ) -> tuple[float, float] | None:
         """Fill the message and, if it `moves` them, the copies; return ||x - xhat||^2 and ||x||^2.
 
         If x is not finite, return None: the copies are as before, up to rounding, and the message cannot be used.
         """
         assert not gamma, "call `mix` before"
-        norms = native.signs_encode(self._stretches, x, copies, *self._cut(message), self._sign.gain, moves)
+        norms = cpu.signs_encode(self._stretches, x, copies, *self._cut(message), self._sign.gain, update_copies)
         if norms[0] <= _LARGEST:
             return norms
-        if moves:
-            self.absorb(copies, [message], [-1.0])  # undo what was added before the first such value was found
+        if update_copies:
+            self.accumulate(copies, [message], [-1.0])  # undo what was added before the first such value was found
         return None
 
-    def absorb(self, pulls: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> float:
+    def accumulate(self, corrections: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> float:
         """z <- z + sum_j w_j q_j; return ||z||."""
-        return native.signs_add_(self._stretches, pulls, [self._cut(message) for message in messages], weights)
+        return cpu.signs_add_(self._stretches, corrections, [self._cut(message) for message in messages], weights)
 
     def _cut(self, message: Tensor) -> tuple[int, int]:
         """As `Sign.cut`, as addresses."""
         return (start := message.data_ptr()) + HEADER_BYTES, start + self._bits
 
 
-class GpuPasses:
+class TritonOps:
     """The steps for signs and whole numbers on a GPU, in Triton. The host does not wait for them.
 
     A step takes one or two launches for a bucket, however many tensors it has.
@@ -119,58 +130,69 @@ class GpuPasses:
         self._damping = compressor.damping(layout)
 
     @classmethod
-    def over(cls, bucket: Bucket, compressor: Compressor, layout: Layout) -> GpuPasses | None:
+    def over(cls, bucket: Bucket, compressor: Compressor, layout: Layout) -> TritonOps | None:
         """None if torch has to do it: another compressor, dtype or device, or no Triton."""
         if not (bucket.is_plain and isinstance(compressor, Fused) and type(compressor).encode is Fused.encode):
             return None
         kernels = compressor.kernels(layout, bucket.dtype, bucket.device)
         return None if kernels is None else cls(compressor, layout, kernels)
 
-    def mix_late(
+    def mix_messages(
         self, x: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float], copies: Sequence[Tensor]
     ) -> bool:
         """x <- x + sum_j w_j q_j"""
         if messages:
-            self.absorb(x, messages, weights)
+            self.accumulate(x, messages, weights)
             torch.autograd.graph.increment_version(x)
         return True
 
-    def send(
-        self, x: Sequence[Tensor], pulls: Sequence[Tensor], gamma: float, copies: Sequence[Tensor], message: Tensor,
-        key: Key, moves: bool = True,
-    ) -> Tensor:  # fmt: skip
+    def encode(
+        self,
+        x: Sequence[Tensor],
+        corrections: Sequence[Tensor],
+        gamma: float,
+        copies: Sequence[Tensor],
+        message: Tensor,
+        key: Key,
+        update_copies: bool = True,
+    ) -> Tensor:
         """Fill the message and, if it `moves` them, the copies; return ||x - xhat||^2 and ||x||^2, (2,).
 
         If x is not finite, the copies stay, and the message is marked as an empty update, of zeros.
         """
         scales, codes = self._compressor.cut(payload(message), self._layout, torch.float32)
-        norms = self._kernels.measure(x, scales, copies, pulls, gamma)
+        norms = self._kernels.measure(x, scales, copies, corrections, gamma)
         empty = norms[0].isfinite().logical_not()
         flag_empty(message, empty)
         scales.masked_fill_(empty, 0)
-        self._kernels.encode(x, scales, codes, key, copies, self._damping if moves else 0.0)
+        self._kernels.encode(x, scales, codes, key, copies, self._damping if update_copies else 0.0)
         if gamma:
             torch.autograd.graph.increment_version(x)
         return norms
 
-    def absorb(self, pulls: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+    def accumulate(self, corrections: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
         """z <- z + sum_j w_j q_j; return ||z||."""
-        return self._kernels.add(pulls, [payload(m) for m in messages], [self._damping * w for w in weights])
+        return self._kernels.add(corrections, [payload(m) for m in messages], [self._damping * w for w in weights])
 
 
 def mix_but_zeros_(
-    bucket: Bucket, scratch: Tensor, copies: list[Tensor], pulls: list[Tensor], gamma: float, self_weight: float,
+    bucket: Bucket,
+    scratch: Tensor,
+    copies: list[Tensor],
+    corrections: list[Tensor],
+    gamma: float,
+    self_weight: float,
     slack: float = 1.0,
-) -> None:  # fmt: skip
+) -> None:
     """x <- x + gamma z, but for the elements that stay 0; in torch. `scratch`: (numel,), in the dtype to compute in."""
     bucket.read(scratch)
-    copy, pull = torch.cat([*copies, *pulls]).view(2, -1)
+    copy, pull = torch.cat([*copies, *corrections]).view(2, -1)
     # Piece by piece, as in compiled code; on an accelerator all at once, in few kernels.
     vectors = map(bucket.split, (scratch, copy, pull)) if scratch.device.type == "cpu" else ([scratch], [copy], [pull])
     for x, xhat, z in zip(*vectors, strict=True):
         moves_(x, xhat, z, self_weight, slack)
-    if bucket.dtype == bucket.wide and not bucket.scattered:
-        torch._foreach_addcmul_(bucket.pieces, pulls, bucket.split(scratch), value=gamma)
+    if bucket.dtype == bucket.compute_dtype and not bucket.scattered:
+        torch._foreach_addcmul_(bucket.pieces, corrections, bucket.split(scratch), value=gamma)
     else:
         bucket.add(scratch.mul_(pull).mul_(gamma))
 

@@ -20,9 +20,9 @@ import ctypes
 import torch
 from torch import Tensor
 
-from decent_opt.communication import Transport, in_world
+from decent_opt.communication import Transport, global_rank
 from decent_opt.errors import Disagreement, PeerLost
-from decent_opt.native import cpu as native
+from decent_opt.native import cpu
 from decent_opt.topology import Peers
 
 HEADER_BYTES = 40
@@ -70,8 +70,8 @@ def seal(message: Tensor, checksum: int | None = None) -> None:
 
 
 def _checksum(message: Tensor) -> int:
-    if native.available():
-        return native.checksum(message, HEADER_BYTES)
+    if cpu.available():
+        return cpu.checksum(message, HEADER_BYTES)
     body = payload(message)
     words = body.numel() // 8 * 8
     # Sums of int64 wrap around. The last bytes may be less than a word.
@@ -120,7 +120,7 @@ def check(message: Tensor, round: int, sender: int, transport: Transport) -> Non
         return
     magic, got_round, got_bytes, got_sender, checksum = _header(message)[:]
     expected = message.numel() - HEADER_BYTES
-    me, peer = in_world(transport, transport.rank), in_world(transport, sender)
+    me, peer = global_rank(transport, transport.rank), global_rank(transport, sender)
     if magic == _COMPARES:
         raise Disagreement(
             f"parameters: rank {peer} trains others than before round {got_round}, or some of another shape, "
@@ -133,7 +133,7 @@ def check(message: Tensor, round: int, sender: int, transport: Transport) -> Non
     elif got_bytes != expected:
         problem = f"carries {got_bytes} bytes, expected {expected}: the ranks mix different parameters"
     elif got_sender != sender:
-        problem = f"was sent by rank {in_world(transport, got_sender)}"
+        problem = f"was sent by rank {global_rank(transport, got_sender)}"
     elif checksum != _checksum(message):
         problem = "was damaged on its way: its checksum does not fit"
     else:
@@ -160,7 +160,7 @@ def all_compare(transport: Transport, peers: Peers, round: int, longest: int) ->
     transport.post(dict.fromkeys(peers.send, header), received, round).wait()
     for peer, message in received.items():
         if int(message[:8].view(torch.int64)) != _COMPARES:
-            me, other = in_world(transport, transport.rank), in_world(transport, peer)
+            me, other = global_rank(transport, transport.rank), global_rank(transport, peer)
             raise Disagreement(
                 f"parameters: rank {me} trains others than before round {round}, or some of another shape, "
                 f"and rank {other} does not; change them before the same step on all ranks"

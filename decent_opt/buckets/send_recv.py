@@ -21,7 +21,7 @@ from decent_opt.buckets.message import address, check
 from decent_opt.communication import Pending, Traffic, Transport
 
 
-class Mail:
+class SendRecv:
     """Posts the message at construction; `wait` fills the incoming buffers.
 
     Args:

@@ -17,7 +17,7 @@ _Number = TypeVar("_Number", int, float)
 
 
 @dataclass
-class Mixing:
+class RoundStats:
     """What a round did: bytes and seconds per peer, and how far it moved this worker's tensors.
 
     Attributes:
@@ -66,13 +66,13 @@ class Mixing:
         _add_into(self.received, traffic.received)
         _add_into(self.wait_seconds, traffic.wait_seconds)
 
-    def waited_only(self, seconds: float) -> None:
+    def limit_wait(self, seconds: float) -> None:
         """The message thread has waited and decoded; the main thread has lost so many seconds to both."""
         waited = sum(self.wait_seconds.values())
         share = min(1.0, max(0.0, seconds - self.decode_seconds) / waited) if waited else 0.0
         self.wait_seconds = {peer: spent * share for peer, spent in self.wait_seconds.items()}
 
-    def include(self, other: Mixing) -> None:
+    def include(self, other: RoundStats) -> None:
         """Add what another exchange of the same round has moved."""
         for total, part in ((self.sent, other.sent), (self.received, other.received)):
             _add_into(total, part)

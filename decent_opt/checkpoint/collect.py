@@ -22,7 +22,7 @@ from decent_opt.checkpoint.sharing import Held, Kind, averages, deal_out, kinds,
 from decent_opt.communication import Transport, agreement, connect, place, time_limit
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
-from decent_opt.state.ddp_ignored import is_left_alone
+from decent_opt.state.ddp_ignored import is_ddp_ignored
 
 
 class HasState(Protocol):
@@ -185,7 +185,7 @@ def _average(
 def _may_be_averaged(optimizer: torch.optim.Optimizer | None) -> Callable[[str, Kind], bool]:
     """Which tensors of a state are the worker's own by chance, and not on purpose."""
     parameters = [p for group in (optimizer.param_groups if optimizer else ()) for p in group["params"]]
-    apart = {f"/optimizer/state/{index}" for index, p in enumerate(parameters) if is_left_alone(p)}
+    apart = {f"/optimizer/state/{index}" for index, p in enumerate(parameters) if is_ddp_ignored(p)}
     # While an average is saved, the model of an optimizer of ours shows it already.
     beside = ("/extra", "/model") if isinstance(optimizer, Decentralized) else ("/extra",)
 

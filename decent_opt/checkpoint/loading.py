@@ -21,7 +21,7 @@ from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
-from decent_opt.state.ddp_ignored import left_alone
+from decent_opt.state.ddp_ignored import ddp_ignored_tensors
 from decent_opt.state.param_groups import SHARD, STEP
 
 logger = logging.getLogger(__name__)
@@ -57,13 +57,13 @@ def load(
         found = find(path, transport)
         with own_is_wanted():
             state = _read(path, keys, found, bare_model, optimizer, transport)
-        with agreement(transport) as claims:
+        with agreement(transport) as fingerprint:
             for name in keys:
                 if state[name] is None:
                     raise ConfigError(f"{name}: there is none in the checkpoint {os.fspath(folder)!r}")
             if optimizer is not None:
                 _check_kind(optimizer, state)
-            claims["step of the optimizer"] = str(_step_of(state))
+            fingerprint["step of the optimizer"] = str(_step_of(state))
         with agreement(transport), own_is_wanted():
             if bare_model is not None:
                 _load_model(bare_model, state["model"])
@@ -87,7 +87,7 @@ def _read(
     """What this rank goes on from, with the tensors under some keys; collective."""
     here = Here.of(model, optimizer, transport.rank, transport.size)
     own = goes_on(found, here) and all(transport.gather(_has_its_host(found, here, optimizer)))
-    if not own and model is not None and left_alone(model):
+    if not own and model is not None and ddp_ignored_tensors(model):
         raise ConfigError(
             "model: one of which each worker has a part for itself, as DDP is told to ignore it, resumes on as many "
             f"ranks as were saved, {found.ranks}, got {here.ranks}"

@@ -5,9 +5,18 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from decent_opt.state.optimizer_state import COPY, CORRECTION, DRIFT, NORM, OF_BUCKETS, PULL, REMAINDER, RETIRED
+from decent_opt.state.optimizer_state import (
+    CONSENSUS_TERM,
+    COPY,
+    CORRECTION,
+    DRIFT,
+    NORM,
+    OF_BUCKETS,
+    REMAINDER,
+    RETIRED,
+)
 
-OF_ONE_RUN = RETIRED | OF_BUCKETS | {COPY, PULL, DRIFT, CORRECTION, NORM}
+OF_ONE_RUN = RETIRED | OF_BUCKETS | {COPY, CONSENSUS_TERM, DRIFT, CORRECTION, NORM}
 """Entries that only fit the others' of the same run."""
 
 OF_ONE_WORKER = OF_ONE_RUN | {REMAINDER}

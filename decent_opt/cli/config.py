@@ -44,7 +44,7 @@ def check(
         DEFAULT_EXCHANGE_WITH_ADAM,
         DEFAULT_EXCHANGE_WITH_SGD,
         has_exchange_options,
-        with_rule,
+        with_preset,
     )
     from decent_opt.errors import ConfigError
 
@@ -53,7 +53,7 @@ def check(
             _import(module)
         config = DecentConfig.load(file)
         if unasked := not has_exchange_options(config) and config.sync_init:
-            config = with_rule(config, DEFAULT_EXCHANGE)
+            config = with_preset(config, DEFAULT_EXCHANGE)
         workers = _rows(config.topology) if size is None else size
         _check_exchange(config, workers)
     except ConfigError as error:

@@ -15,7 +15,7 @@ import typer
 from decent_opt.cli import quantities as ask
 from decent_opt.cli.plan_shown import as_data, show
 from decent_opt.cli.quantities import Quantity
-from decent_opt.config.sources import VARIABLE, shown
+from decent_opt.config.sources import VARIABLE, short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.theory.plan import Row
 from decent_opt.theory.plan import plan as ranked
@@ -141,7 +141,9 @@ def _ranks(workers: str | None, hosts: str | None, gpus: int) -> int:
         return int(ask.HOSTS.read(hosts)) * gpus
     ranks = int(ask.WORKERS.read(workers or ""))
     if ranks % gpus or ranks == gpus:
-        raise ConfigError(f"gpus-per-host: allowed is a divisor of the {ranks} workers below them, got {shown(gpus)}")
+        raise ConfigError(
+            f"gpus-per-host: allowed is a divisor of the {ranks} workers below them, got {short_repr(gpus)}"
+        )
     return ranks
 
 
@@ -164,7 +166,7 @@ def write_row(row: Row, path: Path, trainer: bool = False) -> str:
     """
     options = row.method.options
     if path.suffix.lower() not in (".json", ".yaml", ".yml"):
-        raise ConfigError(f"write: allowed are files that end in .json, .yaml or .yml, got {shown(str(path))}")
+        raise ConfigError(f"write: allowed are files that end in .json, .yaml or .yml, got {short_repr(str(path))}")
     if not options:
         return f"\n{row.method.name}: there is nothing to configure in decent-opt, so {path} was not written."
     lines = [f"{name}: {json.dumps(value)}\n" for name, value in options.items()]
@@ -175,7 +177,7 @@ def write_row(row: Row, path: Path, trainer: bool = False) -> str:
     except (OSError, ValueError) as error:  # ValueError: a null in the path
         reason = getattr(error, "strerror", None) or error
         raise ConfigError(
-            f"write: allowed is a new file in a folder that exists, got {shown(str(path))}: {reason}"
+            f"write: allowed is a new file in a folder that exists, got {short_repr(str(path))}: {reason}"
         ) from None
     if trainer and row.method.name.startswith("LocalAdamW"):
         optimizer = "LocalAdamW(model.parameters(), lr=...)"

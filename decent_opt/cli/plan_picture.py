@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from decent_opt.cli.tables import rounded
-from decent_opt.config.sources import shown
+from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.theory.plan import Row, plan
 from decent_opt.theory.time import Job, Link, Processor
@@ -42,7 +42,7 @@ def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path:
     except ImportError:
         raise ConfigError("picture: allowed where matplotlib is installed, `pip install matplotlib`") from None
     if path.suffix.lower() not in (".svg", ".png", ".pdf"):
-        raise ConfigError(f"picture: allowed are files that end in .svg, .png or .pdf, got {shown(str(path))}")
+        raise ConfigError(f"picture: allowed are files that end in .svg, .png or .pdf, got {short_repr(str(path))}")
 
     plans = [plan(job, link_of(rate), processor) for rate in RATES]
     figure = Figure(figsize=(10, 4.4), layout="constrained")
@@ -70,7 +70,7 @@ def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path:
         figure.savefig(path, dpi=160)
     except OSError as error:
         raise ConfigError(
-            f"picture: allowed is a file in a folder that exists, got {shown(str(path))}: {error.strerror}"
+            f"picture: allowed is a file in a folder that exists, got {short_repr(str(path))}: {error.strerror}"
         ) from None
     return f"\ndrawn: {path}; {says}"
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from decent_opt.config.sources import shown
+from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
 
 
@@ -40,7 +40,7 @@ class Quantity:
             value = float(found[1]) * self.units[found[2]]
             if self.least <= value <= self.most and (value.is_integer() or not self.whole):
                 return value
-        raise ConfigError(f"{self.field}: allowed is {self.allowed}, got {shown(text)}")
+        raise ConfigError(f"{self.field}: allowed is {self.allowed}, got {short_repr(text)}")
 
 
 _BITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}

@@ -6,7 +6,7 @@ from decent_opt.communication.distributed import DistributedTransport, time_limi
 from decent_opt.communication.hosts import Hosts, ShardedHosts, host_groups
 from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
 from decent_opt.communication.peer_loss import RollCall, SurvivorsTransport
-from decent_opt.communication.transport import Pending, Traffic, Transport, in_world, ring_all_reduce_bytes
+from decent_opt.communication.transport import Pending, Traffic, Transport, global_rank, ring_all_reduce_bytes
 
 __all__ = [
     "DistributedTransport",
@@ -21,8 +21,8 @@ __all__ = [
     "Transport",
     "agreement",
     "connect",
+    "global_rank",
     "host_groups",
-    "in_world",
     "place",
     "ring_all_reduce_bytes",
     "set_thread_transport",

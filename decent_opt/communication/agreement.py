@@ -25,20 +25,20 @@ def agreement(transport: Transport, if_missing: str = "") -> Iterator[dict[str, 
     Args:
         if_missing: advice where a rank has no claim of a name at all.
     """
-    claims: dict[str, str] = {}
+    fingerprint: dict[str, str] = {}
     failure: Exception | None = None
     try:
-        yield claims
+        yield fingerprint
     except Exception as error:
         failure = error
     report = f"{type(failure).__name__}: {failure}" if failure else None
-    answers = cast(list[tuple[str | None, dict[str, str]]], transport.gather((report, claims)))
+    answers = cast(list[tuple[str | None, dict[str, str]]], transport.gather((report, fingerprint)))
     if failure is not None:
         raise failure
     for rank, (other_report, other_claims) in enumerate(answers):
         if other_report is not None:
             raise Disagreement(f"rank {rank} refused its configuration: {other_report}")
-        _compare(claims, other_claims, transport.rank, rank, if_missing)
+        _compare(fingerprint, other_claims, transport.rank, rank, if_missing)
 
 
 def _compare(

@@ -1,7 +1,7 @@
 """Ranks by host: gradients are averaged inside a host at every step, parameters are mixed across hosts.
 
 hosts = host_groups()                                         # by host name; host_groups(8): 8 consecutive ranks
-model = DistributedDataParallel(model, process_group=hosts.inside)
+model = DistributedDataParallel(model, process_group=hosts.intra_node)
 optimizer = decentralize(model, optimizer, hosts=hosts, topology="ring")
 
 Messages between hosts whose ranks hold copies of one replica: each crosses the slow link once.
@@ -27,7 +27,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt.communication.message_thread import MessageThread
-from decent_opt.communication.transport import Pending, Traffic, Transport, in_world
+from decent_opt.communication.transport import Pending, Traffic, Transport, global_rank
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -42,8 +42,8 @@ class Hosts:
         across: the ranks that have the same place on every host, one per host.
     """
 
-    inside: dist.ProcessGroup
-    across: dist.ProcessGroup
+    intra_node: dist.ProcessGroup
+    inter_node: dist.ProcessGroup
 
 
 class ShardedHosts(Hosts):
@@ -97,11 +97,11 @@ def groups_of(hosts: list[list[int]], limit: float | None = None) -> Hosts:
             raise ConfigError(f"hosts: allowed with this torch are ranks dealt out in blocks or in turn, got {hosts}")
         options["sort_ranks"] = False
     # Every rank makes every group, in the same order, as torch demands; it keeps the two that it is in.
-    inside = [dist.new_group(ranks, **options) for ranks in hosts]
-    across = [dist.new_group(ranks, **options) for ranks in counterparts]
+    intra_node = [dist.new_group(ranks, **options) for ranks in hosts]
+    inter_node = [dist.new_group(ranks, **options) for ranks in counterparts]
     rank = dist.get_rank()
     host, place = next((host, ranks.index(rank)) for host, ranks in enumerate(hosts) if rank in ranks)
-    return Hosts(inside[host], across[place])
+    return Hosts(intra_node[host], inter_node[place])
 
 
 def _named_hosts(world: int) -> list[list[int]]:
@@ -138,33 +138,33 @@ class HostTransport:
         in_world, message_thread: as in `DistributedTransport`.
     """
 
-    def __init__(self, across: Transport, inside: Transport) -> None:
-        self.across, self.inside = across, inside
-        self.rank, self.size = across.rank, across.size
-        self.in_world = [in_world(across, rank) for rank in range(across.size)]
-        self.message_thread: MessageThread = getattr(across, "message_thread", None) or MessageThread()
+    def __init__(self, inter_node: Transport, intra_node: Transport) -> None:
+        self.inter_node, self.intra_node = inter_node, intra_node
+        self.rank, self.size = inter_node.rank, inter_node.size
+        self.in_world = [global_rank(inter_node, rank) for rank in range(inter_node.size)]
+        self.message_thread: MessageThread = getattr(inter_node, "message_thread", None) or MessageThread()
         self._posted = 0
 
     @property
     def through_host(self) -> bool:
         """Do messages from an accelerator go through host memory?"""
-        return getattr(self.across, "through_host", False)
+        return getattr(self.inter_node, "through_host", False)
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> Pending:
         """Have one rank of the host exchange these messages; all of them have to post the same, in the same order."""
-        sender = self._posted % self.inside.size
+        sender = self._posted % self.intra_node.size
         self._posted += 1
-        own = self.across.post(sends, receives, round) if sender == self.inside.rank else None
-        return _OnHost(self.inside, sender, own, receives, round)
+        own = self.inter_node.post(sends, receives, round) if sender == self.intra_node.rank else None
+        return _OnHost(self.intra_node, sender, own, receives, round)
 
     def average_(self, tensors: Sequence[Tensor]) -> int:
-        return self.across.average_(tensors)
+        return self.inter_node.average_(tensors)
 
     def broadcast_(self, tensors: Sequence[Tensor], source: int = 0) -> None:
-        self.across.broadcast_(tensors, source)
+        self.inter_node.broadcast_(tensors, source)
 
     def gather(self, item: object) -> list[object]:
-        return self.across.gather(item)
+        return self.inter_node.gather(item)
 
     def close(self) -> None:
         """Does nothing: both transports belong to whoever made them."""
@@ -174,18 +174,24 @@ class _OnHost:
     """`own`: the exchange, on the rank that has posted it."""
 
     def __init__(
-        self, inside: Transport, sender: int, own: Pending | None, receives: Mapping[int, Tensor], round: int
+        self, intra_node: Transport, sender: int, own: Pending | None, receives: Mapping[int, Tensor], round: int
     ) -> None:
-        self._inside, self._sender, self._own, self._receives, self._round = inside, sender, own, receives, round
+        self._intra_node, self._sender, self._own, self._receives, self._round = (
+            intra_node,
+            sender,
+            own,
+            receives,
+            round,
+        )
 
     def wait(self) -> Traffic:
         """The traffic between hosts; no bytes on the ranks that get the messages from their own host."""
         traffic = Traffic() if self._own is None else self._own.wait()
-        others = [rank for rank in range(self._inside.size) if rank != self._inside.rank]
+        others = [rank for rank in range(self._intra_node.size) if rank != self._intra_node.rank]
         for peer, message in sorted(self._receives.items()):
             if self._own is None:
-                passed = self._inside.post({}, {self._sender: message}, self._round).wait()
+                passed = self._intra_node.post({}, {self._sender: message}, self._round).wait()
                 traffic.wait_seconds[peer] = sum(passed.wait_seconds.values())
             else:
-                self._inside.post(dict.fromkeys(others, message), {}, self._round).wait()
+                self._intra_node.post(dict.fromkeys(others, message), {}, self._round).wait()
         return traffic

@@ -72,7 +72,7 @@ class Transport(Protocol):
         ...
 
 
-def in_world(transport: Transport, rank: int) -> int:
+def global_rank(transport: Transport, rank: int) -> int:
     """What the launcher calls a rank of a transport: the number by which a user finds its log."""
     names: Sequence[int] = getattr(transport, "in_world", ())
     return names[rank] if 0 <= rank < len(names) else rank

@@ -18,7 +18,7 @@ from decent_opt.compression import wire
 from decent_opt.compression.base import Compressor, Key, Layout, wide
 from decent_opt.compression.registry import register
 from decent_opt.errors import DecentError
-from decent_opt.native import cpu as native
+from decent_opt.native import cpu
 
 ROWS, COLUMNS = 31, 128  # as in native/kernels.c
 CHUNK = ROWS * COLUMNS
@@ -44,7 +44,7 @@ class ArgMax(Compressor):
 
     def encode(self, x: Tensor, layout: Layout, out: Tensor, key: Key) -> None:
         if _is_native(x):
-            native.argmax_encode(x, *_cut(out, x))
+            cpu.argmax_encode(x, *_cut(out, x))
             return
         for piece, scales, packed, columns in _pieces(x, out):
             if missing := len(scales) * ROWS * columns - len(piece):
@@ -60,7 +60,7 @@ class ArgMax(Compressor):
 
     def decode_add_(self, acc: Tensor, layout: Layout, message: Tensor, weight: float, key: Key) -> None:
         if _is_native(acc):
-            native.argmax_add_(acc, *_cut(message, acc), weight)
+            cpu.argmax_add_(acc, *_cut(message, acc), weight)
             return
         for piece, scales, packed, columns in _pieces(acc, message):
             codes, size = _regroup(packed, 8, 6).view(-1, columns), (scales * weight)[:, None]
@@ -112,4 +112,4 @@ def _regroup(numbers: Tensor, bits: int, into: int) -> Tensor:
 
 
 def _is_native(x: Tensor) -> bool:
-    return x.device.type == "cpu" and x.dtype == torch.float32 and x.is_contiguous() and native.available()
+    return x.device.type == "cpu" and x.dtype == torch.float32 and x.is_contiguous() and cpu.available()

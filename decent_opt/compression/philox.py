@@ -11,8 +11,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decent_opt.native import cpu as native
-from decent_opt.native import gpu
+from decent_opt.native import cpu, gpu
 
 WORD = 0xFFFFFFFF
 # Counters that are worked on at a time on a CPU: they stay in the cache.
@@ -22,8 +21,8 @@ SLAB = 1 << 16
 def uniform(seed: int, count: int, dtype: torch.dtype = torch.float32, device: torch.device | str = "cpu") -> Tensor:
     """Numbers in [0, 1), (count,): number i is word i % 4 of counter i // 4. Multiples of 2^-24; 2^-32 in float64."""
     out = torch.empty(-(-count // 4), 4, dtype=dtype, device=device)
-    if dtype == torch.float32 and out.device.type == "cpu" and native.available():
-        native.uniform_(seed, out)
+    if dtype == torch.float32 and out.device.type == "cpu" and cpu.available():
+        cpu.uniform_(seed, out)
     elif dtype == torch.float32 and count and gpu.usable(out.device, _alike):
         gpu.uniform_(seed, out)
     else:

@@ -16,7 +16,7 @@ from decent_opt.compression.base import MT19937, Compressor, Key, Layout
 from decent_opt.compression.blocks import kept_of
 from decent_opt.compression.registry import register
 from decent_opt.config.options import choice, share
-from decent_opt.native import cpu as native
+from decent_opt.native import cpu
 
 # Strata that are looked at in one call: their numbers stay in the cache, where new memory for all would cost more.
 SLAB = 1 << 14
@@ -87,8 +87,8 @@ class RandK(Compressor):
             uniform = torch.rand(k, generator=generator).to(device, non_blocking=True)
         else:
             uniform = key.uniform(k, device=device)
-        if device.type == "cpu" and native.available():
-            return native.choose(numel, turn, uniform)
+        if device.type == "cpu" and cpu.available():
+            return cpu.choose(numel, turn, uniform)
         length, rest = divmod(numel, k)
         places, step = torch.empty(k, dtype=torch.int64, device=device), SLAB if device.type == "cpu" else k
         for first in range(0, k, step):

@@ -2,7 +2,7 @@
 
 from decent_opt.config.fields import ALLOWED, BufferRule, DecentConfig, Period, Source
 from decent_opt.config.resolved import resolve
-from decent_opt.config.sources import VARIABLE, given, read, shown, unknown
+from decent_opt.config.sources import VARIABLE, drop_none, read, short_repr, unknown
 from decent_opt.errors import ConfigError
 
 __all__ = [
@@ -13,9 +13,9 @@ __all__ = [
     "DecentConfig",
     "Period",
     "Source",
-    "given",
+    "drop_none",
     "read",
     "resolve",
-    "shown",
+    "short_repr",
     "unknown",
 ]

@@ -99,7 +99,7 @@ def has_exchange_options(config: DecentConfig) -> bool:
     return replaces_default(config.model_fields_set, config.period)
 
 
-def with_rule(config: DecentConfig, rule: Mapping[str, Any]) -> DecentConfig:
+def with_preset(config: DecentConfig, rule: Mapping[str, Any]) -> DecentConfig:
     """The config with these options besides its own, which win."""
     own = {name: getattr(config, name) for name in config.model_fields_set}
     return DecentConfig(**{**rule, **own})

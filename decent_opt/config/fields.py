@@ -23,7 +23,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
-from decent_opt.config.sources import as_written, read, shown, unknown
+from decent_opt.config.sources import as_written, read, short_repr, unknown
 from decent_opt.config.values import (
     COMPRESSOR_SCHEMA,
     MOST,
@@ -230,10 +230,10 @@ class DecentConfig(BaseModel):
             super().__init__(**options)
         except ValidationError as error:
             name = str(error.errors(include_url=False)[0]["loc"][0])
-            raise ConfigError(f"{name}: allowed is {ALLOWED[name]}, got {shown(options[name])}") from None
+            raise ConfigError(f"{name}: allowed is {ALLOWED[name]}, got {short_repr(options[name])}") from None
         periods = periods_of(self.period)
         if any(p % self.parts for p in periods):
-            raise ConfigError(f"parts: allowed is {ALLOWED['parts']}, {shown(self.period)}, got {self.parts}")
+            raise ConfigError(f"parts: allowed is {ALLOWED['parts']}, {short_repr(self.period)}, got {self.parts}")
         if self.overlap_steps > (between := min(periods) // self.parts):
             allowed = f"{ALLOWED['overlap_steps']}, which is {between}"
             raise ConfigError(f"overlap_steps: allowed is {allowed}, got {self.overlap_steps}")
@@ -268,7 +268,7 @@ class DecentConfig(BaseModel):
         }
         for name, (value, allowed) in elsewhere[self.algorithm].items():
             if name in self.model_fields_set and getattr(self, name) != value:
-                got = shown(getattr(self, name))
+                got = short_repr(getattr(self, name))
                 if self.algorithm == "pd":
                     got += '; it needs algorithm="cpd"' + (" or overlap_steps" if name == "gamma" else "")
                 raise ConfigError(f'{name}: allowed is {allowed} with algorithm="{self.algorithm}", got {got}')

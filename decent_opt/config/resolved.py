@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 
 from decent_opt.config.fields import DecentConfig, Source
-from decent_opt.config.sources import VARIABLE, shown
+from decent_opt.config.sources import VARIABLE, short_repr
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ def tell_if_unheard(config: Source) -> None:
     except ConfigError:  # nobody has had to read the variable yet
         differ = True
     if differ:
-        _tell(shown(os.fspath(config) if isinstance(config, os.PathLike) else config), shown(variable))
+        _tell(short_repr(os.fspath(config) if isinstance(config, os.PathLike) else config), short_repr(variable))
 
 
 @cache  # once, however many optimizers a script makes

@@ -40,7 +40,7 @@ def read(source: object, fields: Iterable[str]) -> tuple[dict[str, Any], str]:
     else:
         raise ConfigError(
             f"{field}: allowed is the path of a JSON or YAML file, JSON text that begins with {{, a dict or a "
-            f"DecentConfig, got {shown(source)}"
+            f"DecentConfig, got {short_repr(source)}"
         )
     for key in values:
         if not isinstance(key, str):
@@ -52,18 +52,18 @@ def read(source: object, fields: Iterable[str]) -> tuple[dict[str, Any], str]:
 def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
     kind = path.suffix.lower()
     if kind not in (".json", ".yaml", ".yml"):
-        raise ConfigError(f"{field}: allowed are files that end in .json, .yaml or .yml, got {shown(str(path))}")
+        raise ConfigError(f"{field}: allowed are files that end in .json, .yaml or .yml, got {short_repr(str(path))}")
     try:
         too_large = path.stat().st_size > LARGEST
         text = "" if too_large else decode(path.read_bytes())
     except OSError as error:
         raise ConfigError(
-            f"{field}: allowed is a file that can be read, got {shown(str(path))}, {error.strerror}"
+            f"{field}: allowed is a file that can be read, got {short_repr(str(path))}, {error.strerror}"
         ) from None
     except ValueError as error:  # bytes that are no text; a path with a null in it
-        raise ConfigError(f"{field}: allowed is a file of Unicode text, got {shown(str(path))}: {error}") from None
+        raise ConfigError(f"{field}: allowed is a file of Unicode text, got {short_repr(str(path))}: {error}") from None
     if too_large:
-        raise ConfigError(f"{field}: allowed are files of up to {LARGEST >> 20} MB, got {shown(str(path))}")
+        raise ConfigError(f"{field}: allowed are files of up to {LARGEST >> 20} MB, got {short_repr(str(path))}")
     return _parse_json(field, str(path), text) if kind == ".json" else _parse_yaml(field, str(path), text)
 
 
@@ -127,11 +127,11 @@ def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
 def _as_mapping(field: str, name: str, value: object, keys: Iterable[str]) -> Mapping[Any, Any]:
     """The value, if it is a mapping in which every key stands once: Python's readers take the last of several."""
     if not isinstance(value, Mapping):
-        got = as_written(shown(value))
+        got = as_written(short_repr(value))
         raise ConfigError(f"{field}: allowed is a mapping of options at the top level, got {got} in {name}")
     for key, count in Counter(keys).items():
         if count > 1:
-            raise ConfigError(f"{field}: allowed is every option once, got {shown(key)} {count} times in {name}")
+            raise ConfigError(f"{field}: allowed is every option once, got {short_repr(key)} {count} times in {name}")
     return value
 
 
@@ -149,8 +149,8 @@ def unknown(name: object, value: object, fields: Iterable[str]) -> str:
     fields = list(fields)
     close = difflib.get_close_matches(name, fields, 1) if isinstance(name, str) else []
     hint = f" (perhaps {close[0]} is meant)" if close else ""
-    label = name if isinstance(name, str) and name.isidentifier() and len(name) <= 60 else shown(name)
-    return f"{label}: no such option{hint}; allowed are {', '.join(fields)}, got {label} = {shown(value)}"
+    label = name if isinstance(name, str) and name.isidentifier() and len(name) <= 60 else short_repr(name)
+    return f"{label}: no such option{hint}; allowed are {', '.join(fields)}, got {label} = {short_repr(value)}"
 
 
 _repr = reprlib.Repr()
@@ -158,7 +158,7 @@ _repr.maxstring = _repr.maxother = _repr.maxlong = 60
 _repr.maxlevel = _repr.maxlist = _repr.maxtuple = _repr.maxdict = 4
 
 
-def shown(value: object) -> str:
+def short_repr(value: object) -> str:
     """`repr` on one line, shortened where it is long."""
     try:
         text = " ".join(_repr.repr(value).split())
@@ -169,6 +169,6 @@ def shown(value: object) -> str:
     return text if len(text) <= 200 else f"{text[:197]}..."
 
 
-def given(**options: Any) -> dict[str, Any]:
+def drop_none(**options: Any) -> dict[str, Any]:
     """The options that are not None: those that a caller gave."""
     return {name: value for name, value in options.items() if value is not None}

@@ -55,8 +55,10 @@ class Island:
         OSError: the address cannot be listened at.
     """
 
-    def __init__(self, host: str, port: int, claims: Mapping[str, str], timeout: float, most: int, first: bool) -> None:
-        self.timeout, self._claims = timeout, dict(claims)
+    def __init__(
+        self, host: str, port: int, fingerprint: Mapping[str, str], timeout: float, most: int, first: bool
+    ) -> None:
+        self.timeout, self._claims = timeout, dict(fingerprint)
         self._changed, self._closed = threading.Condition(), False
         self._state_requests, self._said = list[StateRequest](), dict[str, Message]()
         self._steps, self._done = dict[str, int](), set[str]()  # steps and ends of the others

@@ -26,7 +26,7 @@ from decent_opt.islands.state import CHUNK, HasState
 from decent_opt.islands.training import IslandTraining
 from decent_opt.optim import Decentralized
 from decent_opt.state.replica import describe
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
 VARIABLE = "DECENT_OPT_MEET"
@@ -76,12 +76,12 @@ def _meet(model: nn.Module, optimizer: Decentralized, address: str, group: dist.
     """For an island whose ranks are those of a group, and hold equal parameters."""
     rounds, several = optimizer.rounds, _are_several()
     check(address, rounds.config, several)
-    inside: Transport = LoopbackTransport()
+    intra_node: Transport = LoopbackTransport()
     shared: CopiedModel | None = None
     if several:
-        inside = ranks = _to_ranks(group, rounds)
+        intra_node = ranks = _to_ranks(group, rounds)
         shared = CopiedModel(model, optimizer, ranks)
-    rounds.elastic = IslandRanks(optimizer, inside, shared, lambda: _begin_or_join(model, optimizer, address))
+    rounds.elastic = IslandRanks(optimizer, intra_node, shared, lambda: _begin_or_join(model, optimizer, address))
     return optimizer
 
 
@@ -112,7 +112,7 @@ def decentralize_shards(
     return sharded
 
 
-def _to_ranks(group: dist.ProcessGroup | None, rounds: Rounds) -> DistributedTransport:
+def _to_ranks(group: dist.ProcessGroup | None, rounds: Worker) -> DistributedTransport:
     """A transport to the ranks of this island, with a long timeout: they wait while rank 0 waits for other islands."""
     return DistributedTransport(group, 600 + 10 * rounds.config.timeout)
 
@@ -135,7 +135,7 @@ def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: s
         host, port = read_address(address)
         make = partial(
             Island,
-            claims=_claims(rounds),
+            fingerprint=_claims(rounds),
             timeout=rounds.config.timeout,
             most=max(2 * CHUNK, 4 * rounds.bucket_bytes) + 4096,
             first=first,
@@ -191,11 +191,11 @@ def shard(optimizer: Decentralized) -> tuple[int, int]:
     return ranks.shard() if isinstance(ranks, IslandRanks) else (transport.rank, transport.size)
 
 
-def _claims(rounds: Rounds) -> dict[str, str]:
+def _claims(rounds: Worker) -> dict[str, str]:
     """What must be equal on all islands. The first difference is reported, so causes come before their effects."""
-    claims = {"decent-opt": __version__, "base optimizer": rounds.replica.kind}
-    claims |= {n: repr(getattr(rounds.config, n)) for n in DecentConfig.model_fields if n not in _MAY_DIFFER}
-    return claims | describe(rounds.replica.parameters())
+    fingerprint = {"decent-opt": __version__, "base optimizer": rounds.replica.kind}
+    fingerprint |= {n: repr(getattr(rounds.config, n)) for n in DecentConfig.model_fields if n not in _MAY_DIFFER}
+    return fingerprint | describe(rounds.replica.parameters())
 
 
 def check(address: str, config: DecentConfig, several: bool) -> None:

@@ -46,8 +46,8 @@ class CopiedModel:
         inside: to the ranks.
     """
 
-    def __init__(self, model: nn.Module, optimizer: Decentralized, inside: DistributedTransport) -> None:
-        self._model, self._optimizer, self._inside = model, optimizer, inside
+    def __init__(self, model: nn.Module, optimizer: Decentralized, intra_node: DistributedTransport) -> None:
+        self._model, self._optimizer, self._inside = model, optimizer, intra_node
 
     def scatter(self, moments: bool) -> None:
         """See `SharedModel`."""
@@ -95,26 +95,26 @@ class IslandRanks:
     def __init__(
         self,
         optimizer: Decentralized,
-        inside: Transport,
+        intra_node: Transport,
         shared: SharedModel | None,
         begin_or_join: Callable[[], IslandTraining],
     ) -> None:
-        self._optimizer, self._inside, self._shared = optimizer, inside, shared
+        self._optimizer, self._inside, self._shared = optimizer, intra_node, shared
         self._training: IslandTraining | None = None
-        with agreement(inside):
-            if inside.rank == 0:
+        with agreement(intra_node):
+            if intra_node.rank == 0:
                 self._training = begin_or_join()
         self.runner = optimizer.rounds.runner
-        # Rounds also change such entries of the optimizer's state, see `replica.POSITIONS`.
-        self._has_positions = bool(optimizer.rounds.replica.positions)
+        # Rounds also change such entries of the optimizer's state, see `replica.WEIGHT_LIKE_STATE`.
+        self._has_weight_like_state = bool(optimizer.rounds.replica.weight_like)
         self._small_state = SmallState(optimizer) if self._training is None else self._training.small_state
         self.place, self._seen, self._life = (0, 1), self._now(), self._name()
         if shared is not None:
             self._take_state_of_rank_0(shared)
             optimizer.rounds.data.may_be_uneven = False
             optimizer.rounds.local_step.workers = lambda: self.place[1]
-            optimizer.after_change = lambda: shared.scatter(self._has_positions)
-        self._termination = TerminationSignal(self._leave, at_once=inside.size == 1)
+            optimizer.after_change = lambda: shared.scatter(self._has_weight_like_state)
+        self._termination = TerminationSignal(self._leave, at_once=intra_node.size == 1)
         self._agree()
         optimizer.register_step_post_hook(lambda *_: self._end_step())
 
@@ -135,8 +135,8 @@ class IslandRanks:
 
     def shard(self) -> tuple[int, int]:
         """(number of this rank, ranks) in all islands, as if each had as many ranks as this one."""
-        (number, islands), inside = self.place, self._inside
-        return number * inside.size + inside.rank, islands * inside.size
+        (number, islands), intra_node = self.place, self._inside
+        return number * intra_node.size + intra_node.rank, islands * intra_node.size
 
     def close(self) -> None:
         """Leave the run."""
@@ -176,7 +176,7 @@ class IslandRanks:
         if changed == EVERYTHING:
             self._take_state_of_rank_0(self._shared)
         elif changed == VALUES:
-            self._shared.scatter(self._has_positions)
+            self._shared.scatter(self._has_weight_like_state)
         return bool(told_to_leave)
 
     def _tell(self, what: int) -> list[int]:

@@ -58,13 +58,13 @@ class ShardedIslandRanks(IslandRanks):
     def __init__(
         self,
         optimizer: Decentralized,
-        inside: Transport,
+        intra_node: Transport,
         whole: GatheredModel,
         begin_or_join: Callable[[], IslandTraining],
     ) -> None:
         self._whole = whole
         whole.gather(moments=True)
-        super().__init__(optimizer, inside, whole, begin_or_join)
+        super().__init__(optimizer, intra_node, whole, begin_or_join)
         if self._training is not None:
             self._training.gather = self._gather
             _copy_groups(self._training.optimizer, optimizer)
@@ -84,7 +84,7 @@ class ShardedIslandRanks(IslandRanks):
         # torch.distributed.checkpoint may take a step that counts for nothing, see `is_state_probe`.
         if leader is not None and self._optimizer.decent_step > leader.decent_step:
             if _touches_parameters(leader):
-                self._gather(self._has_positions)
+                self._gather(self._has_weight_like_state)
             leader.rounds.after_step()
             _copy_groups(leader, self._optimizer)
         super()._end_step()
@@ -103,7 +103,7 @@ class ShardedIslandRanks(IslandRanks):
 
     def consensus_(self) -> None:
         """See `Decentralized.consensus_`."""
-        self._whole.gather(self._has_positions)
+        self._whole.gather(self._has_weight_like_state)
         if self._training is not None:
             self._training.optimizer.consensus_()
         self._share_when_ready()
@@ -111,7 +111,7 @@ class ShardedIslandRanks(IslandRanks):
     @contextmanager
     def averaged(self) -> Iterator[None]:
         """See `Decentralized.averaged`."""
-        self._whole.gather(self._has_positions)
+        self._whole.gather(self._has_weight_like_state)
         try:
             with nullcontext() if self._training is None else self._training.optimizer.averaged():
                 self._share_when_ready()

@@ -151,7 +151,7 @@ class IslandTraining:
             self._model.load_state_dict(state["model"])
             self.optimizer.load_state_dict({**self.optimizer.base.state_dict(), "state": state["optimizer"]})
             rounds = self.optimizer.rounds
-            rounds.runner.unstepped.begin(rounds.transport)  # it is what the others have
+            rounds.runner.non_optimized.begin(rounds.transport)  # it is what the others have
             logger.warning(
                 "island %s has the state of the run, %.3g MB from %d islands in %.1f s",
                 *(self.island.me.address, came / 1e6, len(view.members), time.perf_counter() - began),
@@ -194,7 +194,7 @@ class IslandTraining:
         """Average with the members of a view, and get the small state if this island is new; collective."""
         knowing = [rank for rank, has_state in enumerate(transport.gather(self._has_state)) if has_state]
         transport.counting = knowing or transport.counting
-        self.optimizer.rounds.go_on_with(transport)
+        self.optimizer.rounds.continue_with(transport)
         transport.counting = list(range(transport.size))
         if 0 < len(knowing) < transport.size:
             answers = transport.gather(self.small_state.pack() if transport.rank == knowing[0] else None)

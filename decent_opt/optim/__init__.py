@@ -10,7 +10,7 @@ from decent_opt.sparsification.async_isgd import AsynchronousISGD
 from decent_opt.sparsification.iasgd import IASGD
 from decent_opt.sparsification.isaga import ISAGA
 from decent_opt.sparsification.proximal import L1, L2, Box, Regularizer, proximal
-from decent_opt.state.replica import POSITIONS
+from decent_opt.state.replica import WEIGHT_LIKE_STATE
 
 __all__ = [
     "CPDSGDM",
@@ -19,7 +19,7 @@ __all__ = [
     "L1",
     "L2",
     "PDSGDM",
-    "POSITIONS",
+    "WEIGHT_LIKE_STATE",
     "AsynchronousISGD",
     "Box",
     "Decentralized",

@@ -25,7 +25,7 @@ from decent_opt.state.param_groups import ROUND, STEP
 from decent_opt.state.sharding import needs_closure
 from decent_opt.worker.clip_grad import clip_grad_norm_
 from decent_opt.worker.local_step import Scaling, called, is_state_probe
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 
 class AroundBase(torch.optim.Optimizer):
@@ -141,7 +141,7 @@ class Decentralized(AroundBase):
     _buffers: list[torch.Tensor]  # in pickles that were made before the model was kept
     _at_start: dict[str, int] | None
     _subset: bool
-    _rounds: Rounds | None
+    _rounds: Worker | None
 
     def __init__(
         self,
@@ -176,7 +176,7 @@ class Decentralized(AroundBase):
         process_group: dist.ProcessGroup | Hosts | None = None,
         model: torch.nn.Module | None = None,
         transport: Transport | None = None,
-    ) -> Rounds:
+    ) -> Worker:
         """Join the other workers; collective. The constructor does it, and the first use after unpickling.
 
         Raises:
@@ -190,24 +190,24 @@ class Decentralized(AroundBase):
                 "process_group: made for one, or for a transport, so after copying or unpickling call "
                 "connect(process_group) or connect(transport=...)"
             )
-        timeout, inside = getattr(self._config, "timeout", None), None
+        timeout, intra_node = getattr(self._config, "timeout", None), None
         sharded = isinstance(process_group, ShardedHosts)
         if isinstance(process_group, Hosts):
-            inside, process_group = connect(process_group.inside, timeout), process_group.across
+            intra_node, process_group = connect(process_group.intra_node, timeout), process_group.inter_node
         transport = connect(process_group, timeout) if transport is None else transport
         self._model = self._model if model is None else model
-        self._rounds = Rounds(
+        self._rounds = Worker(
             self.mixed,
             self._config,
             transport,
             self.monitor,
             buffers=self._buffers,
             model=self._model,
-            inside=inside,
+            intra_node=intra_node,
             at_start=self._at_start,
             sharded=sharded,
         )
-        self._at_start = self._rounds.runner.unstepped.at_start
+        self._at_start = self._rounds.runner.non_optimized.at_start
         return self._rounds
 
     @property
@@ -216,7 +216,7 @@ class Decentralized(AroundBase):
         return self.base
 
     @property
-    def rounds(self) -> Rounds:
+    def rounds(self) -> Worker:
         """What this worker does besides the base optimizer's step."""
         if (rounds := self._rounds) is None:
             rounds = self.connect()

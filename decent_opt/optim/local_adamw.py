@@ -35,7 +35,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from decent_opt.config import DecentConfig, Source, given, resolve
+from decent_opt.config import DecentConfig, Source, drop_none, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.optim.decentralized import Decentralized
 from decent_opt.state.replica import OWN_PREFIX
@@ -52,7 +52,7 @@ _LEVEL_MEMORY = 0.9  # b
 _FLOOR = 0.2  # f
 
 
-class SharedMomentAdamW(torch.optim.AdamW):
+class WarmupMomentAdamW(torch.optim.AdamW):
     """AdamW whose second moment can be fixed after a warm-up; the base that `LocalAdamW` wraps.
 
     Every group carries "second_moment" (the rule) and "second_moment_fixed" (0 until the warm-up ends, then 1); the
@@ -91,7 +91,7 @@ class SharedMomentAdamW(torch.optim.AdamW):
     def _fixed(self) -> bool:
         return bool(self.param_groups[0]["second_moment_fixed"])
 
-    def claims(self, config: DecentConfig) -> dict[str, str]:
+    def fingerprint(self, config: DecentConfig) -> dict[str, str]:
         """Check what `LocalAdamW` was given, and name what all ranks must have alike."""
         group = self.param_groups[0]
         every, memory = group["refresh_every"], group["refresh_memory"]
@@ -279,7 +279,7 @@ class LocalAdamW(Decentralized):
         outer_momentum: float | None = None,
         **options: Any,
     ) -> None:
-        base = SharedMomentAdamW(
+        base = WarmupMomentAdamW(
             params,
             lr=lr,
             betas=betas,
@@ -289,7 +289,7 @@ class LocalAdamW(Decentralized):
             refresh_every=refresh_every,
             refresh_memory=refresh_memory,
         )
-        own = given(warmup_steps=warmup_steps, period=period, topology=topology, outer_momentum=outer_momentum)
+        own = drop_none(warmup_steps=warmup_steps, period=period, topology=topology, outer_momentum=outer_momentum)
         super().__init__(base, **own, **options)
 
     def _resolve(self, config: Source, options: dict[str, Any]) -> DecentConfig | ConfigError:
@@ -304,7 +304,7 @@ class LocalAdamW(Decentralized):
         fixed = self.param_groups[0]["second_moment_fixed"]
         plain = super().plain_state_dict()
         for group in plain["param_groups"]:
-            for name in SharedMomentAdamW.HYPERPARAMETERS:
+            for name in WarmupMomentAdamW.HYPERPARAMETERS:
                 del group[name]
             for index in group["params"]:
                 if fixed and index in plain["state"]:

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 import torch
 from torch.optim.optimizer import ParamsT
 
-from decent_opt.config import given
+from decent_opt.config import drop_none
 from decent_opt.optim.decentralized import Decentralized
 
 
@@ -50,4 +50,4 @@ class PDSGDM(Decentralized):
             nesterov=nesterov,
             dampening=dampening,
         )
-        super().__init__(base, **given(period=period, topology=topology), **options)
+        super().__init__(base, **drop_none(period=period, topology=topology), **options)

@@ -1,7 +1,7 @@
 """All workers in one array: the algorithms written from their formulas, and problems with known answers.
 
-`PeriodicTwin` is the second opinion on what the distributed code computes; the two share no line but W. `BlockTwin` and
-its kinds are that for the m/n block methods, on the finite sums of `finite_sums`.
+`PeriodicSimulator` is an independent reference for the distributed code; the two share only W. `BlockSimulator` and
+its subclasses are the references for the m/n block methods, on the finite sums of `finite_sums`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from decent_opt.simulation.blocks import (
     IASGD,
     IBCD,
     ISGD,
-    BlockTwin,
+    BlockSimulator,
     ErrorFeedback,
     coordinate_mask,
     everything,
@@ -19,7 +19,7 @@ from decent_opt.simulation.blocks import (
     one_sample,
     steps_until,
 )
-from decent_opt.simulation.compressed import CompressedTwin, ExplicitCopiesTwin
+from decent_opt.simulation.compressed import CompressedSimulator, ExplicitCopiesSimulator
 from decent_opt.simulation.control_variates import DIANA, ISAGA, ISEGA, SharedISAGA, l1_prox
 from decent_opt.simulation.finite_sums import (
     FiniteSum,
@@ -30,10 +30,10 @@ from decent_opt.simulation.finite_sums import (
     logistic,
     split,
 )
-from decent_opt.simulation.matrix import PeriodicTwin
+from decent_opt.simulation.matrix import PeriodicSimulator
 from decent_opt.simulation.quadratic import NoisyQuadratics, noisy_quadratics
 from decent_opt.simulation.rules import SGDM, AdamW
-from decent_opt.simulation.second_moment import SharedMomentAdamW
+from decent_opt.simulation.second_moment import WarmupMomentAdamW
 
 __all__ = [
     "DIANA",
@@ -45,17 +45,17 @@ __all__ = [
     "SGDM",
     "AdamW",
     "AsynchronousISGD",
-    "BlockTwin",
-    "CompressedTwin",
+    "BlockSimulator",
+    "CompressedSimulator",
     "ErrorFeedback",
-    "ExplicitCopiesTwin",
+    "ExplicitCopiesSimulator",
     "FiniteSum",
     "LeastSquares",
     "Logistic",
     "NoisyQuadratics",
-    "PeriodicTwin",
+    "PeriodicSimulator",
     "SharedISAGA",
-    "SharedMomentAdamW",
+    "WarmupMomentAdamW",
     "arrivals",
     "breast_cancer",
     "coordinate_mask",

@@ -86,7 +86,7 @@ def one_sample(problem: FiniteSum, *, shared: bool = False, seed: int = 0) -> Gr
     return lambda x, step: problem.sample_gradients(x, first + draw_samples(n, count, seed, step))
 
 
-class BlockTwin(ABC):
+class BlockSimulator(ABC):
     """n workers and a master, one `step()` at a time.
 
     Args:
@@ -119,7 +119,7 @@ class BlockTwin(ABC):
         """What a step does to x, given the masks (n, d); `self.steps` is still the number before it."""
 
 
-class IBCD(BlockTwin):
+class IBCD(BlockSimulator):
     """x <- x - lr/n sum_i (grad f_i(x))_{U_i}.   By n, not by how many sent a block.
 
     Args:
@@ -162,7 +162,7 @@ class ErrorFeedback(IBCD):
         self.x = self.x - lr * Q.mean(dim=0)
 
 
-class IASGD(BlockTwin):
+class IASGD(BlockSimulator):
     """Nesterov's accelerated SGD with g = 1/(tau n) sum_i (v_i(z))_{U_i}, under strong growth.
 
         z = alpha v + (1 - alpha) x;   x <- z - eta g;   v <- beta v + (1 - beta) z - gamma eta g

@@ -9,9 +9,9 @@ Row k of X is the model of worker k, and C is the global model, which all n work
     C <- C + b;    late_k = b - Q_k             late_k is the pending correction of worker k
     X <- X + late                               at once in a blocking round, in the next round if overlapped
 
-`CommonTwin.mix` is one round, and `common_moment.py` has Adam's second moment. Neither file imports arithmetic or
-constants from the distributed code. They do not model parameters that are exactly 0 or have no gradient, gradient
-clipping, or non-finite values.
+`GlobalModelSimulator.mix` is one round, and `common_moment.py` has Adam's second moment. Neither file imports
+arithmetic or constants from the distributed code. They do not model parameters that are exactly 0 or have no gradient,
+gradient clipping, or non-finite values.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ import torch
 from torch import Tensor
 
 from decent_opt.simulation.common_moment import MeanSquareAdamW, apply_mean_second_moment, exchange_second_moments
-from decent_opt.simulation.compressed import CompressedTwin
+from decent_opt.simulation.compressed import CompressedSimulator
 from decent_opt.simulation.matrix import Gradient
 from decent_opt.simulation.rules import SGDM, AdamW
 from decent_opt.topology import make_topology
 
 
-class CommonTwin(CompressedTwin):
+class GlobalModelSimulator(CompressedSimulator):
     """Simulate workers that synchronize through a global model.
 
-    The arguments are those of `CompressedTwin`, with gamma 1. For the reducer's message, the operator is called with
-    worker n. `one_bit_sync` builds the package's default for AdamW.
+    The arguments are those of `CompressedSimulator`, with gamma 1. For the reducer's message, the operator is called
+    with worker n. `one_bit_sync` builds the package's default for AdamW.
 
     Attributes:
         waiting: the number of initial rounds that block.
@@ -58,7 +58,7 @@ class CommonTwin(CompressedTwin):
     @classmethod
     def one_bit_sync(
         cls, x0: Tensor, gradient: Gradient, adamw: AdamW, *, workers: int, bucket_sizes: Sequence[int]
-    ) -> CommonTwin:
+    ) -> GlobalModelSimulator:
         """Return the simulation of `Decentralized(torch.optim.AdamW(...))` with default options.
 
         Args:

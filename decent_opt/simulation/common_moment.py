@@ -77,7 +77,7 @@ def gradients_are_noise(M: Tensor) -> bool:
 class MeanSquareAdamW(AdamW):
     """AdamW whose second moment estimates the square of the workers' mean gradient.
 
-    `CommonTwin` also averages the second moments of this rule. The learning rate must be a single number.
+    `GlobalModelSimulator` also averages the second moments of this rule. The learning rate must be a single number.
 
     Attributes:
         pull: the option `momentum_pull`.

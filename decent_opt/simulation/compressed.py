@@ -6,8 +6,8 @@
 Q acts on each row. The copies start at x_0, and again at X where all rows are equal: at the end of the warm-up and
 after an exact average (whose outer step comes after the restart, for only the average is known to all).
 
-`CompressedTwin` has one matrix Xhat that everybody agrees on. In `ExplicitCopiesTwin` each worker keeps copies of its
-own, one of each neighbour, and knows nothing else.
+`CompressedSimulator` has one matrix Xhat that everybody agrees on. In `ExplicitCopiesSimulator` each worker keeps
+its own copy of each neighbor, and knows nothing else.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from decent_opt.simulation.matrix import Gradient, PeriodicTwin
+from decent_opt.simulation.matrix import Gradient, PeriodicSimulator
 from decent_opt.simulation.rules import Rule
 from decent_opt.topology import Topology
 
@@ -26,14 +26,14 @@ Operator = Callable[[int, Tensor, int], Tensor]
 """operator(worker, x, round) -> Q(x), both (d,); rounds are counted from 0."""
 
 
-class CompressedTwin(PeriodicTwin):
-    """`PeriodicTwin` with public copies.
+class CompressedSimulator(PeriodicSimulator):
+    """`PeriodicSimulator` with public copies.
 
     Args:
         operator: Q, damping included.
         gamma: the consensus step size; may be set anew between steps.
         order: "paper" or "fresh".
-        others: as in `PeriodicTwin`.
+        others: as in `PeriodicSimulator`.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class CompressedTwin(PeriodicTwin):
         self.copies = self.copies + Q
 
 
-class ExplicitCopiesTwin(CompressedTwin):
+class ExplicitCopiesSimulator(CompressedSimulator):
     """The same with `held[k, j]`: the copy that worker k keeps of worker j, for each j that it hears from."""
 
     def restart(self, X: Tensor) -> None:

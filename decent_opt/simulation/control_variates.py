@@ -11,7 +11,7 @@ from typing import Literal
 
 from torch import Tensor
 
-from decent_opt.simulation.blocks import BlockTwin, Gradients, Mask, draw_samples
+from decent_opt.simulation.blocks import BlockSimulator, Gradients, Mask, draw_samples
 from decent_opt.simulation.finite_sums import FiniteSum
 
 Prox = Callable[[Tensor, float], Tensor]
@@ -28,7 +28,7 @@ def l1_prox(weight: float) -> Prox:
     return lambda y, lr: y.sign() * (y.abs() - lr * weight).clamp(min=0)
 
 
-class ISEGA(BlockTwin):
+class ISEGA(BlockSimulator):
     """Send D_i = (grad f_i(x) - h_i)_{U_i};  g = hbar + 1/(tau n) sum_i D_i;  x <- prox(x - lr g);  h_i <- h_i + D_i.
 
     g uses hbar = (1/n) sum_i h_i from before the step, and 1/tau multiplies D_i only in g. The h_i start at 0.
@@ -66,7 +66,7 @@ class ISEGA(BlockTwin):
         self.H = self.H + D
 
 
-class DIANA(BlockTwin):
+class DIANA(BlockSimulator):
     """Send q_i = Q(grad f_i(x) - h_i);  g = hbar + (1/n) sum_i q_i;  x <- x - lr g;  h_i <- h_i + alpha q_i.
 
     Q is Rand-k, Q(v) = (v)_U / tau: unbiased, with E||Q(v) - v||^2 = omega ||v||^2, omega = 1/tau - 1. With
@@ -96,7 +96,7 @@ class DIANA(BlockTwin):
         self.H = self.H + self.alpha * Q
 
 
-class ISAGA(BlockTwin):
+class ISAGA(BlockSimulator):
     """v_i = grad f_ij(x) - a_ij + abar_i;  x <- x - lr/n sum_i (v_i)_{U_i};  a_ij <- grad f_ij(x).
 
     Each worker has data of its own, draws j among its l samples, and keeps their last gradients a_ij, with mean abar_i.
@@ -137,7 +137,7 @@ class ISAGA(BlockTwin):
         rows[drawn] = G if self.refresh == "full" else G.where(U > 0, rows[drawn])
 
 
-class SharedISAGA(BlockTwin):
+class SharedISAGA(BlockSimulator):
     """v_i = grad f_j(x) - a_j + abar;  x <- x - lr/n sum_i (v_i)_{U_i};  (a_j)_{U_i} <- (grad f_j(x))_{U_i}.
 
     All workers see all N samples, worker i draws its j among them, and one table serves all: it learns of a_j only what

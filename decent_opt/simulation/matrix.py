@@ -25,7 +25,7 @@ Gradient = Callable[[int, Tensor, int], Tensor]
 """gradient(worker, x, step) -> g, with x and g of shape (d,) and steps counted from 1."""
 
 
-class PeriodicTwin:
+class PeriodicSimulator:
     """n workers on a topology, one `step()` at a time.
 
     Args:

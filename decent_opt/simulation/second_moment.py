@@ -22,7 +22,7 @@ from decent_opt.simulation.rules import AdamW
 
 
 @dataclass
-class SharedMomentAdamW(AdamW):
+class WarmupMomentAdamW(AdamW):
     """AdamW with a second moment of the averaged gradient.
 
     Attributes:

@@ -94,7 +94,7 @@ class AsynchronousISGD(torch.optim.Optimizer):
     ) -> None:
         self._transport = connect(process_group, timeout)
         self._agreed = False
-        with agreement(self._transport) as claims:
+        with agreement(self._transport) as fingerprint:
             super().__init__(params, {"lr": lr, "messages": 0})
             if estimator not in ("unbiased", "error_feedback"):
                 raise ConfigError(f"estimator: allowed are unbiased, error_feedback, got {estimator!r}")
@@ -105,8 +105,8 @@ class AsynchronousISGD(torch.optim.Optimizer):
             share = 1 / self._transport.size if tau is None else tau
             self._numel = sum(parameter.numel() for parameter in self._params)
             self._sampler = BlockSampler.over(self._numel, share, block=block, seed=seed)
-            claims.update(describe({str(place): p for place, p in enumerate(self._params)}))
-            claims.update(tau=repr(share), estimator=repr(estimator), block=repr(block), seed=repr(seed))
+            fingerprint.update(describe({str(place): p for place, p in enumerate(self._params)}))
+            fingerprint.update(tau=repr(share), estimator=repr(estimator), block=repr(block), seed=repr(seed))
         self._agreed, self.estimator = True, estimator
         self._dtype = reduce(torch.promote_types, (p.dtype for p in self._params), torch.float32)
         self._master: Master | None = None
@@ -173,7 +173,7 @@ class AsynchronousISGD(torch.optim.Optimizer):
         """
         self._check_untouched()
         if self._transport.rank > 0:
-            silence = torch.zeros(self._sampler.room(0, 1), dtype=self._dtype)
+            silence = torch.zeros(self._sampler.max_message_numel(0, 1), dtype=self._dtype)
             self._transport.post({0: message_of(PAUSE, silence)}, {}, self.messages).wait()
         master = self._serving() if self._transport.rank == 0 else None
         self._transport.gather("all pause")  # rank 0's threads serve those who do not yet
@@ -317,7 +317,7 @@ class Master:
         return self._lost
 
     def _serve(self, worker: int) -> None:
-        message = torch.empty(HEADER + self.sampler.room(0, 1) * self.x.itemsize, dtype=torch.uint8)
+        message = torch.empty(HEADER + self.sampler.max_message_numel(0, 1) * self.x.itemsize, dtype=torch.uint8)
         try:
             while True:
                 self.transport.post({}, {worker: message}, self.messages).wait()

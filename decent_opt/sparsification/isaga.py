@@ -99,7 +99,7 @@ class ISAGA:
     ) -> None:
         self._transport = connect() if transport is None else transport
         self.loss, self.l2, self.data, self.seed = loss, l2, data, seed
-        with agreement(self._transport) as claims:
+        with agreement(self._transport) as fingerprint:
             self._exchange = BlockExchange(self._transport, aggregation)
             _check(features, labels, loss, l2, lr, data, x0)
             share = 1 / self._transport.size if tau is None else tau
@@ -110,7 +110,7 @@ class ISAGA:
             own.update(aggregation=aggregation, seed=seed, columns=dimension, dtype=features.dtype)
             if data == "shared":
                 own["rows"] = f"{len(labels)} of digest {_digest(features, labels)}"
-            claims.update({name: repr(value) for name, value in own.items()})
+            fingerprint.update({name: repr(value) for name, value in own.items()})
         self.features, self.labels = features.detach(), labels.detach().to(features)
         self.lr = self._default_lr() if lr is None else float(lr)
         self.x = self.features.new_zeros(dimension) if x0 is None else x0.detach().to(self.features, copy=True)
@@ -173,8 +173,8 @@ class ISAGA:
     def _compare_steps(self) -> None:
         """All workers at one step: messages do not say, and a wrong sum would go unnoticed."""
         if not self._compared:
-            with agreement(self._transport) as claims:
-                claims["step"] = str(self.steps)
+            with agreement(self._transport) as fingerprint:
+                fingerprint["step"] = str(self.steps)
             self._compared = True
 
     # -- saving ------------------------------------------------------------------------------------------------------

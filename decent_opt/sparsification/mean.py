@@ -61,7 +61,7 @@ class BlockMean:
     ) -> None:
         self._transport = connect() if transport is None else transport
         size = self._transport.size
-        with agreement(self._transport) as claims:
+        with agreement(self._transport) as fingerprint:
             self._exchange = BlockExchange(self._transport, aggregation)
             self._estimator = make_estimator(estimator)
             if isinstance(numel, bool) or not isinstance(numel, int) or numel < 1:
@@ -70,7 +70,7 @@ class BlockMean:
             self.sampler = BlockSampler.over(numel, share, block=block, masks=masks, seed=seed)
             own: dict[str, object] = {"numel": numel, "tau": share, "estimator": estimator, "masks": masks}
             own["block"] = block if isinstance(block, int) else tuple(block)
-            claims.update({name: repr(v) for name, v in {**own, "seed": seed, "aggregation": aggregation}.items()})
+            fingerprint.update({name: repr(v) for name, v in {**own, "seed": seed, "aggregation": aggregation}.items()})
         self.numel, self.steps = numel, 0
         self._memory: dict[str, Tensor] = {}
         self._compared = False
@@ -115,9 +115,9 @@ class BlockMean:
         if self._compared:
             self._check(gradient)
             return
-        with agreement(self._transport) as claims:
+        with agreement(self._transport) as fingerprint:
             self._check(gradient)
-            claims.update(step=str(self.steps), dtype=str(gradient.dtype))
+            fingerprint.update(step=str(self.steps), dtype=str(gradient.dtype))
         self._compared = True
 
     def _check(self, gradient: Tensor) -> None:

@@ -98,7 +98,7 @@ class BlockSampler:
         order = torch.randperm(m, generator=key.generator())
         return order[(rank * k + torch.arange(k)) % max(1, m)].sort().values
 
-    def room(self, step: int, workers: int) -> int:
+    def max_message_numel(self, step: int, workers: int) -> int:
         """Elements of the largest message that any of the workers sends in this step."""
         if isinstance(self.blocks, EvenBlocks):
             return self.kept * self.blocks.length

@@ -19,12 +19,12 @@ from torch.utils.weak import WeakIdKeyDictionary
 from decent_opt.buckets.bucket import MIXABLE
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
-from decent_opt.config import BufferRule, shown
+from decent_opt.config import BufferRule, short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.state.buffer_rules import asked_rule, check_patterns, persistent_buffers, rule_by_values
 from decent_opt.state.checksums import Checksums, MemoryRanges, checksums
 from decent_opt.state.consistency import ask_everyone
-from decent_opt.state.ddp_ignored import left_alone
+from decent_opt.state.ddp_ignored import ddp_ignored_tensors
 from decent_opt.state.replica import Replica, mixer_of
 
 logger = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class TensorReport(NamedTuple):
     averageable: bool
 
 
-class UnsteppedTensors:
+class NonOptimizedTensors:
     """The tensors of one worker's model that its optimizer does not step.
 
     Args:
@@ -72,11 +72,11 @@ class UnsteppedTensors:
         model: torch.nn.Module | None,
         buffers: Sequence[Tensor] | Mapping[str, Tensor],
         option: BufferRule | Mapping[str, BufferRule],
-        inside: Transport | None = None,
+        intra_node: Transport | None = None,
     ) -> None:
         self._replica, self._model = replica, model
         self._given = buffers if isinstance(buffers, Mapping) else {str(i): b for i, b in enumerate(buffers)}
-        self._option, self._inside = option, inside
+        self._option, self._intra_node = option, intra_node
         self._rules: dict[str, BufferRule] = {}  # of the buffers that training has changed
         self.at_start: dict[str, int] = {}
         self._had_gradient: WeakIdKeyDictionary = WeakIdKeyDictionary()
@@ -94,9 +94,9 @@ class UnsteppedTensors:
         return [buffer for buffer in self._model.buffers() if id(buffer) not in alone]
 
     def _left_alone(self) -> set[int]:
-        return {id(tensor) for tensor in left_alone(self._model)}
+        return {id(tensor) for tensor in ddp_ignored_tensors(self._model)}
 
-    def claims(self) -> dict[str, str]:
+    def fingerprint(self) -> dict[str, str]:
         """What has to be equal before rank 0's values can be taken; buffers may differ in shape, as caches do.
 
         Raises:
@@ -117,7 +117,7 @@ class UnsteppedTensors:
         now = self._tensors()
         self.at_start = checksums(now) if at_start is None else at_start
         # The same answer on all workers, since they have to compare together.
-        self.is_empty = not any(ask_everyone(bool(now), transport, self._inside))
+        self.is_empty = not any(ask_everyone(bool(now), transport, self._intra_node))
         for tensor in now.values():
             if tensor.requires_grad and tensor.is_leaf:
                 _note_first_gradient(tensor, self._had_gradient)
@@ -154,7 +154,7 @@ class UnsteppedTensors:
         if hides and (others := [name for name, stepped in self.trained.items() if stepped]):
             raise ConfigError(
                 f"optimizer: allowed with these rounds is one that holds all that is trained, got none for "
-                f"{shown(others)}; pass both: decentralize(model, [first, second])"
+                f"{short_repr(others)}; pass both: decentralize(model, [first, second])"
             )
 
     def agree(self, transport: Transport, looked: Checksums | None = None) -> None:
@@ -173,7 +173,7 @@ class UnsteppedTensors:
             )
             for (name, checksum), t in zip(sums.items(), looked.tensors.values(), strict=True)
         }
-        gathered = cast("list[dict[str, TensorReport]]", ask_everyone(mine, transport, self._inside))
+        gathered = cast("list[dict[str, TensorReport]]", ask_everyone(mine, transport, self._intra_node))
         # From other islands they come as plain tuples.
         answers = [{name: TensorReport(*seen) for name, seen in one.items()} for one in gathered]
         self._moving, self.trained, left = {}, {}, list[str]()
@@ -217,7 +217,7 @@ class UnsteppedTensors:
         now = self._tensors()
         taken = [now[name] for name in self._moving if self._broadcasts(name)]
         averaged = [name for name in self._moving if not self._broadcasts(name)]
-        for link in (transport, self._inside):
+        for link in (transport, self._intra_node):
             if link is not None:
                 broadcast_(link, taken, bucket_bytes)
                 self._mix_(averaged, partial(average_, link, bucket_bytes=bucket_bytes))

@@ -38,7 +38,7 @@ COMPRESSED = ("order", "dense", "seed", "gamma")
 _OPTIONS = {entry: option for option, entry in HYPERPARAMETERS.items()}
 
 
-def claims_of(
+def fingerprint_of(
     config: DecentConfig, matrix: str, compressor: Compressor | None, in_force: dict[str, Any]
 ) -> dict[str, str]:
     """Option -> value. The first difference is reported, so causes come before their effects.
@@ -47,13 +47,13 @@ def claims_of(
         matrix: the digest of the graph.
         in_force: hyperparameters and counters in the parameter groups, which may be loaded ones.
     """
-    claims: dict[str, str] = {"algorithm": config.algorithm}
+    fingerprint: dict[str, str] = {"algorithm": config.algorithm}
     if compressor is not None:
-        claims["compressor"] = _described(compressor)
-        claims |= {name: repr(getattr(config, name)) for name in COMPRESSED}
-    claims["topology"] = matrix
-    claims |= {_OPTIONS.get(name, name): repr(value) for name, value in in_force.items()}
-    return claims | {name: repr(getattr(config, name)) for name in COMMON}
+        fingerprint["compressor"] = _described(compressor)
+        fingerprint |= {name: repr(getattr(config, name)) for name in COMPRESSED}
+    fingerprint["topology"] = matrix
+    fingerprint |= {_OPTIONS.get(name, name): repr(value) for name, value in in_force.items()}
+    return fingerprint | {name: repr(getattr(config, name)) for name in COMMON}
 
 
 def _described(compressor: Compressor) -> str:
@@ -70,7 +70,7 @@ def digest_of(topology: Topology) -> str:
     return f"{topology.name} (matrices {hashlib.sha256(matrices).hexdigest()[:6]})"
 
 
-def ask_everyone(item: object, across: Transport, inside: Transport | None) -> list[object]:
+def ask_everyone(item: object, inter_node: Transport, intra_node: Transport | None) -> list[object]:
     """Every rank's small picklable item, in the same order on all; collective across hosts, and inside each.
 
     The ranks of a host run rounds together, so they must decide by the same answers, and not by those of their
@@ -80,10 +80,10 @@ def ask_everyone(item: object, across: Transport, inside: Transport | None) -> l
         across: to the counterparts.
         inside: to the ranks of the own host; None: each host has one.
     """
-    answers = across.gather(item)
-    if inside is None:
+    answers = inter_node.gather(item)
+    if intra_node is None:
         return answers
-    return [answer for place in cast("list[list[object]]", inside.gather(answers)) for answer in place]
+    return [answer for place in cast("list[list[object]]", intra_node.gather(answers)) for answer in place]
 
 
 class LastMixed:
@@ -123,9 +123,9 @@ class LastMixed:
         """
         if peers is not None:
             all_compare(transport, peers, round, self._longest)
-        with agreement(transport) as claims:
+        with agreement(transport) as fingerprint:
             self._lines = describe(tensors)
-            claims.update(self._lines | {f"public copy of {name}": "begins anew" for name in anew})
+            fingerprint.update(self._lines | {f"public copy of {name}": "begins anew" for name in anew})
         self._longest = self._most_bytes(tensors)
 
     def _most_bytes(self, tensors: dict[str, Tensor]) -> int:

@@ -13,7 +13,7 @@ _NAMES = "_ddp_params_and_buffers_to_ignore"
 _MARK = "_ddp_ignored"
 
 
-def is_left_alone(tensor: Tensor) -> bool:
+def is_ddp_ignored(tensor: Tensor) -> bool:
     """Does each worker have its own?"""
     return bool(getattr(tensor, _MARK, False))
 
@@ -23,7 +23,7 @@ def leave_alone(tensor: Tensor) -> None:
     setattr(tensor, _MARK, True)
 
 
-def left_alone(model: nn.Module | None) -> list[Tensor]:
+def ddp_ignored_tensors(model: nn.Module | None) -> list[Tensor]:
     """The parameters and buffers of a model that each worker has for itself; those that it names are marked."""
     if model is None:
         return []
@@ -31,6 +31,6 @@ def left_alone(model: nn.Module | None) -> list[Tensor]:
     for name, tensor in chain(model.named_parameters(), model.named_buffers()):
         if name in names:
             leave_alone(tensor)
-        if is_left_alone(tensor):
+        if is_ddp_ignored(tensor):
             found.append(tensor)
     return found

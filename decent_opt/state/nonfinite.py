@@ -10,11 +10,11 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt.buckets.bucket import not_finite
-from decent_opt.buckets.stats import Mixing
-from decent_opt.communication import Transport, in_world
+from decent_opt.buckets.stats import RoundStats
+from decent_opt.communication import Transport, global_rank
 from decent_opt.errors import NotFinite
 from decent_opt.state import outer_momentum
-from decent_opt.state.optimizer_state import COPY, PULL, REMAINDER
+from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
 from decent_opt.state.replica import Replica
 
 logger = logging.getLogger(__name__)
@@ -42,16 +42,18 @@ class NonFiniteRecovery:
             self._was_not_finite = any(not_finite(list(self._replica.trainable().values())).tolist())
         return self._was_not_finite
 
-    def after_mixing(self, bad: list[str], mixing: Mixing, transport: Transport, round: int) -> None:
+    def after_mixing(self, bad: list[str], stats: RoundStats, transport: Transport, round: int) -> None:
         """Raise if no neighbour has finite values either, for as many rounds as there are workers; else `handle`."""
-        self.handle(bad, mixing, transport, round, all_used=not mixing.empty_from)
-        lost = bool(mixing.reported) and any(bool(flag) for flag in mixing.lost)
+        self.handle(bad, stats, transport, round, all_used=not stats.empty_from)
+        lost = bool(stats.reported) and any(bool(flag) for flag in stats.lost)
         self.lost_for = self.lost_for + 1 if lost else 0
         if self.lost_for >= transport.size:
             whose = f"neither here nor on the neighbours, for {self.lost_for} rounds"
-            raise nothing_left(whose, mixing, transport, round)
+            raise nothing_left(whose, stats, transport, round)
 
-    def handle(self, bad: list[str], mixing: Mixing, transport: Transport, round: int, all_used: bool = True) -> None:
+    def handle(
+        self, bad: list[str], stats: RoundStats, transport: Transport, round: int, all_used: bool = True
+    ) -> None:
         """Begin the moments of these tensors again, and warn.
 
         Args:
@@ -61,13 +63,13 @@ class NonFiniteRecovery:
         Raises:
             NotFinite: with `raises`.
         """
-        mixing.reported = mixing.reported or bad
+        stats.reported = stats.reported or bad
         if not bad and all_used:
             return
-        me, parameters = in_world(transport, transport.rank), self._replica.parameters()
+        me, parameters = global_rank(transport, transport.rank), self._replica.parameters()
         found = f"{len(bad)} tensors that are not finite, the first is {bad[0]}" if bad else ""
         if self._raises:
-            others = [in_world(transport, rank) for rank in mixing.empty_from]
+            others = [global_rank(transport, rank) for rank in stats.empty_from]
             whose = f"rank {me} has {found}" if bad else f"ranks {others or 'other than this one'} have some"
             raise NotFinite(f"rank {me}, round {round}: parameters are not finite: {whose}", bad, round)
         for name in bad:
@@ -82,12 +84,12 @@ class NonFiniteRecovery:
             )
 
 
-def nothing_left(whose: str, mixing: Mixing, transport: Transport, round: int) -> NotFinite:
+def nothing_left(whose: str, stats: RoundStats, transport: Transport, round: int) -> NotFinite:
     """The error if no worker has finite values."""
-    me = in_world(transport, transport.rank)
+    me = global_rank(transport, transport.rank)
     return NotFinite(
         f"rank {me}, round {round}: parameters are finite {whose}; nothing is left to go on from but a checkpoint",
-        mixing.reported,
+        stats.reported,
         round,
     )
 
@@ -115,8 +117,8 @@ def _parts(value: object) -> Iterator[Tensor]:
 def restore_from_copies_(optimizer: torch.optim.Optimizer, parameter: Tensor, self_weight: float) -> None:
     """x <- xhat + z / (1 - w_kk), the weighted mean of the neighbours' public copies."""
     entries = optimizer.state[parameter]
-    pulled = PULL in entries and self_weight < 1
-    value = entries[COPY].add(entries[PULL], alpha=1 / (1 - self_weight)) if pulled else entries[COPY]
+    pulled = CONSENSUS_TERM in entries and self_weight < 1
+    value = entries[COPY].add(entries[CONSENSUS_TERM], alpha=1 / (1 - self_weight)) if pulled else entries[COPY]
     parameter.detach().copy_(value)
     if REMAINDER in entries:
         entries[REMAINDER].copy_(value - parameter.detach())

@@ -40,16 +40,18 @@ from decent_opt.state.replica import OWN_PREFIX
 REMAINDER = OWN_PREFIX + "remainder"
 CORRECTION = OWN_PREFIX + "correction"
 COPY = OWN_PREFIX + "public_copy"
-PULL = OWN_PREFIX + "pull"
+CONSENSUS_TERM = OWN_PREFIX + "pull"
 DRIFT = OWN_PREFIX + "drift"
-OWED = OWN_PREFIX + "owed"
+RESIDUALS = OWN_PREFIX + "owed"
 VELOCITIES = OWN_PREFIX + "owner_momentum"
-PLACES = OWN_PREFIX + "owed_places"
+RESIDUAL_BUCKETS = OWN_PREFIX + "owed_places"
 MOMENTS = OWN_PREFIX + "second_moments"
 IDLE = OWN_PREFIX + "idle"
 NORM = OWN_PREFIX + "gradient_norm"
-OF_ROUNDS = frozenset([REMAINDER, CORRECTION, COPY, PULL, DRIFT, outer_momentum.X_PREV, outer_momentum.VELOCITY])
-OF_BUCKETS = frozenset([OWED, VELOCITIES, PLACES, MOMENTS, IDLE])
+OF_ROUNDS = frozenset(
+    [REMAINDER, CORRECTION, COPY, CONSENSUS_TERM, DRIFT, outer_momentum.X_PREV, outer_momentum.VELOCITY]
+)
+OF_BUCKETS = frozenset([RESIDUALS, VELOCITIES, RESIDUAL_BUCKETS, MOMENTS, IDLE])
 # From these earlier releases computed Adam's second moment, which is saved beside them and is all that a run needs.
 RETIRED = frozenset(OWN_PREFIX + name for name in ("squares", "own_squares", "heard"))
 _NOTHING = nullcontext()
@@ -85,8 +87,8 @@ class OwnState:
                 continue
             if COPY in ours and parameter.dtype.itemsize == 2 and REMAINDER not in ours:
                 entries[REMAINDER] = like(parameter, torch.float32)  # the parameter had more bits until now
-            if COPY in ours and self.keeps_pulls and PULL not in ours:
-                entries[PULL] = like(parameter, entries[COPY].dtype)  # there was a common model until now
+            if COPY in ours and self.keeps_pulls and CONSENSUS_TERM not in ours:
+                entries[CONSENSUS_TERM] = like(parameter, entries[COPY].dtype)  # there was a common model until now
         self.know(trainable.values())
 
     def create(self, parameters: Iterable[Tensor], with_outer_momentum: bool) -> None:
@@ -101,7 +103,7 @@ class OwnState:
                 wide = torch.promote_types(parameter.dtype, torch.float32)
                 state[parameter][COPY] = like(parameter, wide).copy_(parameter.detach())
                 if self.keeps_pulls:
-                    state[parameter][PULL] = like(parameter, wide)
+                    state[parameter][CONSENSUS_TERM] = like(parameter, wide)
                 if (remainder := state[parameter].get(REMAINDER)) is not None:
                     state[parameter][COPY].add_(remainder)
 

@@ -33,7 +33,7 @@ ROUND = "decent_round"  # rounds begun
 DUE = "decent_due"  # the step after which the round in flight is applied; None if there is none
 GAMMA = "decent_gamma"  # the consensus step size of CPD-SGDM and of overlapped rounds; else None
 AUTO = "decent_auto"  # what gamma="auto" has seen so far, as text; None without it
-RULE = "decent_rule"  # how to exchange if no option says it (`start.rule_of`); else None
+PRESET = "decent_rule"  # how to exchange if no option says it (`start.preset_of`); else None
 MATRIX = "decent_matrix"  # digest of the W that the public copies in the state were made for; None with PD-SGDM
 DRAWS = "decent_draws"  # how random compressors of CPD-SGDM draw, see `compression.Key`
 FIRST_LR = "decent_first_lr"  # only in the first steps with a common model, while `mean_square.LONG_RAMP` holds
@@ -51,7 +51,7 @@ HYPERPARAMETERS = {
 }
 """Option -> the entry that holds what is in force."""
 
-OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, RULE, DRAWS, SHOWN)
+OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, PRESET, DRAWS, SHOWN)
 OURS += (FIRST_LR,)  # not OWN_MOMENT, SHARD and KEEPERS, which have to go wherever the moments go
 
 
@@ -116,9 +116,9 @@ def enter(
     """Write into every group what is in force: the first group's values, or else the config's; return them."""
     _find_free_names(optimizer)
     groups, first = optimizer.param_groups, in_force(optimizer)
-    if gamma is not None and config.algorithm == "pd" and STEP in first and RULE not in first:
+    if gamma is not None and config.algorithm == "pd" and STEP in first and PRESET not in first:
         gamma = 1.0  # overlapped rounds were not damped when this state was saved
-    if STEP in first and first.get(RULE) != rule:
+    if STEP in first and first.get(PRESET) != rule:
         del first[PERIOD]  # it belongs to the rule that the run was saved with
     period = _entry_of(config, "period")
     defaults: dict[str, Any] = {PERIOD: period, STEP: 0, ROUND: 0, DUE: None, MATRIX: None, AUTO: None}
@@ -127,7 +127,7 @@ def enter(
     entries = {name: first.setdefault(name, value) for name, value in defaults.items()}
     # A state of the other algorithm may have been loaded.
     entries[GAMMA] = None if gamma is None else first.get(GAMMA) or gamma
-    entries[RULE] = rule
+    entries[PRESET] = rule
     for group in groups:
         group.update(entries)
     write(groups, {option: entries[entry] for option, entry in HYPERPARAMETERS.items()})

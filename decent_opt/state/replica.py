@@ -22,9 +22,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 from decent_opt.buckets.bucket import check_mixable
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
-from decent_opt.state.ddp_ignored import is_left_alone, left_alone
+from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
 from decent_opt.state.param_groups import KEEPERS
-from decent_opt.state.weight_like import Positions, find_positions, fits, near
+from decent_opt.state.weight_like import WeightLikeState, find_weight_like, fits, near
 
 _mixers: WeakIdKeyDictionary = WeakIdKeyDictionary()
 _turns = count()
@@ -88,9 +88,9 @@ OWN_PREFIX = "decent_"  # our entries in optimizer.state[param] and in param_gro
 
 logger = logging.getLogger(__name__)
 
-POSITIONS: dict[str, tuple[str, ...]] = {}
+WEIGHT_LIKE_STATE: dict[str, tuple[str, ...]] = {}
 """Optimizer class -> entries of its state that are mixed like the parameters. `positions.py` finds them. If it is wrong
-or cannot tell, set them before the optimizer is wrapped: `POSITIONS["MyOptimizer"] = ("z",)`."""
+or cannot tell, set them before the optimizer is wrapped: `WEIGHT_LIKE_STATE["MyOptimizer"] = ("z",)`."""
 
 
 class Replica(Mixer):
@@ -115,7 +115,7 @@ class Replica(Mixer):
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module | None = None) -> None:
         super().__init__(optimizer)
-        left_alone(model)  # marks tensors that the model only names
+        ddp_ignored_tensors(model)  # marks tensors that the model only names
         self.place = place_in_model(model)
         self._names = {id(p): name for name, p in model.named_parameters()} if model is not None else {}
         self._given: WeakIdKeyDictionary = WeakIdKeyDictionary()  # were given a gradient by hand, on this worker
@@ -128,10 +128,10 @@ class Replica(Mixer):
         self.keeps: Callable[[Tensor], bool] = lambda parameter: True
         self.stepping = getattr(optimizer, "optimizers", [optimizer])  # several of one model are joined
         self.kind = " and ".join(type(one).__name__ for one in self.stepping)
-        found = [positions_in_state(one) for one in self.stepping]
-        self.positions = [entry for positions in found if positions is not None for entry in positions.steering]
-        self._following = [entry for positions in found if positions is not None for entry in positions.following]
-        self.recomputed = any(positions is not None and positions.recomputed for positions in found)
+        found = [weight_like_state_of(one) for one in self.stepping]
+        self.weight_like = [entry for weight_like in found if weight_like is not None for entry in weight_like.steering]
+        self._following = [entry for weight_like in found if weight_like is not None for entry in weight_like.following]
+        self.recomputed = any(weight_like is not None and weight_like.recomputed for weight_like in found)
         self._unsure = None in found
         self.claim()
 
@@ -167,14 +167,14 @@ class Replica(Mixer):
         """
         self._calls = 0 if now else self._calls + 1
         if now or self._calls.bit_count() == 1:
-            named = {name: p for name, p in self.every_parameter().items() if not is_left_alone(p)}
+            named = {name: p for name, p in self.every_parameter().items() if not is_ddp_ignored(p)}
             known = [name for name, p in named.items() if p in self._given or p in self._by_hand]
             for name in chain(*cast("list[list[str]]", transport.gather(known))):
                 self._by_hand[named[name]] = True
 
     def is_stepped(self, parameter: Tensor) -> bool:
         """Does the optimizer step it, on any worker, and are all to have the same?"""
-        return (parameter.requires_grad or parameter in self._by_hand) and not is_left_alone(parameter)
+        return (parameter.requires_grad or parameter in self._by_hand) and not is_ddp_ignored(parameter)
 
     def parameters(self) -> dict[str, Tensor]:
         """Name -> parameter, also frozen ones, but not those that each worker has for itself.
@@ -183,7 +183,7 @@ class Replica(Mixer):
         """
         found: dict[object, tuple[str, Tensor]] = {}
         for name, parameter in self.every_parameter().items():
-            if is_left_alone(parameter):
+            if is_ddp_ignored(parameter):
                 continue
             # Views of the same memory, also transposed or flat, have the same start, count and extent.
             extent = sum((size - 1) * stride for size, stride in zip(parameter.shape, parameter.stride(), strict=True))
@@ -246,7 +246,7 @@ class Replica(Mixer):
         """
         if self._unsure:
             self._look_at_state()
-        names = [*self.positions, *(self._following if following else [])]
+        names = [*self.weight_like, *(self._following if following else [])]
         if not momenta and not names:
             return {}
         found = {n: t for n, t in self.momenta().items() if momenta or n.rpartition(":")[2] in names}
@@ -263,15 +263,15 @@ class Replica(Mixer):
         if names := tuple(key for key, found in entries.items() if near(found)):
             logger.warning(
                 "%s keeps %s in its state, close to the parameters' values. If steps go on from there, workers part "
-                "unless it is mixed: before the optimizer is wrapped say decent_opt.optim.POSITIONS[%r] = %r",
+                "unless it is mixed: before the optimizer is wrapped say decent_opt.optim.WEIGHT_LIKE_STATE[%r] = %r",
                 *(self.kind, " and ".join(names), type(self.stepping[0]).__name__, names),
             )
 
 
-def positions_in_state(optimizer: torch.optim.Optimizer) -> Positions | None:
-    """What `POSITIONS` says of its class, else what a trial shows; None if it cannot be tried."""
-    told = [POSITIONS[kind.__name__] for kind in type(optimizer).__mro__ if kind.__name__ in POSITIONS]
-    return Positions(tuple(chain(*told))) if told else find_positions(optimizer)
+def weight_like_state_of(optimizer: torch.optim.Optimizer) -> WeightLikeState | None:
+    """What `WEIGHT_LIKE_STATE` says of its class, else what a trial shows; None if it cannot be tried."""
+    told = [WEIGHT_LIKE_STATE[kind.__name__] for kind in type(optimizer).__mro__ if kind.__name__ in WEIGHT_LIKE_STATE]
+    return WeightLikeState(tuple(chain(*told))) if told else find_weight_like(optimizer)
 
 
 def place_in_model(model: torch.nn.Module | None) -> dict[str, str]:
@@ -282,7 +282,7 @@ def place_in_model(model: torch.nn.Module | None) -> dict[str, str]:
     found: dict[str, str] = {}
     for name, module in [] if model is None else model.named_modules():
         places = {key: value for key, value in vars(module).items() if "layer" in key or "stage" in key}
-        if places and not all(map(is_left_alone, module.parameters())):
+        if places and not all(map(is_ddp_ignored, module.parameters())):
             found |= {f"{name}.{key} = {value}": "it" for key, value in places.items() if type(value) is int}
     return found
 

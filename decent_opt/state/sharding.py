@@ -40,28 +40,28 @@ class Transports(NamedTuple):
         shard_state: do they hold copies, of which each steps and mixes a part?
     """
 
-    across: Transport
-    inside: Transport | None = None
+    inter_node: Transport
+    intra_node: Transport | None = None
     sharded: bool = False
     shard_state: bool = False
 
     @property
     def have_copies(self) -> bool:
         """Do the ranks of a host hold the same values?"""
-        return self.inside is not None and not self.sharded
+        return self.intra_node is not None and not self.sharded
 
     @property
     def shards(self) -> Transport | None:
         """To the ranks that step and mix the other parts of this replica; None if there are none."""
-        return self.inside if self.sharded or self.shard_state else None
+        return self.intra_node if self.sharded or self.shard_state else None
 
 
 def check_layout(config: DecentConfig, replica: Replica, transports: Transports) -> None:
     """Raise `ConfigError` for an option about the ranks of a host that cannot be had here."""
     if config.shard_group_size is not None:
         raise ConfigError(f"shard_group_size: allowed is None without ZeRO, got {config.shard_group_size}")
-    copies = transports.inside.size if transports.inside and transports.have_copies else 1
-    found = config.host_size == "auto" and (copies > 1 or transports.across.size == 1)
+    copies = transports.intra_node.size if transports.intra_node and transports.have_copies else 1
+    found = config.host_size == "auto" and (copies > 1 or transports.inter_node.size == 1)
     if config.host_size not in (None, copies) and not found:
         raise ConfigError(
             f"host_size: allowed is None or {copies} here, got {config.host_size!r}; it is for a torch optimizer "
@@ -74,18 +74,18 @@ def check_layout(config: DecentConfig, replica: Replica, transports: Transports)
         raise ConfigError("shard_state: allowed is False without hosts= or host_size, under DDP, got True")
     if any(map(needs_closure, replica.stepping)):
         raise ConfigError(f"shard_state: allowed is False with {replica.kind}, which steps all together, got True")
-    if replica.positions:
+    if replica.weight_like:
         raise ConfigError(f"shard_state: allowed is False with {replica.kind}, whose state is mixed, too, got True")
 
 
-def name_of_part(inside: Transport) -> str:
+def name_of_part(intra_node: Transport) -> str:
     """Of the state that this rank has with `shard_state`."""
-    return f"{inside.rank + 1} of {inside.size}"
+    return f"{intra_node.rank + 1} of {intra_node.size}"
 
 
 def check_part(state: Sized, groups: Sequence[dict[str, Any]], transports: Transports) -> None:
     """Raise `ConfigError` for an optimizer's state that is another rank's part: moments would begin anew."""
-    own = name_of_part(transports.inside) if transports.inside and transports.shard_state else None
+    own = name_of_part(transports.intra_node) if transports.intra_node and transports.shard_state else None
     if len(state) and (saved := groups[0].get(SHARD)) not in (None, own):
         raise ConfigError(
             f"state_dict: allowed is a whole one{f' or part {own}' if own else ''}, got part {saved} of a run with "
@@ -108,8 +108,8 @@ class ShardedState:
         bucket_bytes: upper limit of what is broadcast at once.
     """
 
-    def __init__(self, replica: Replica, inside: Transport, bucket_bytes: int) -> None:
-        self._replica, self._inside = replica, inside
+    def __init__(self, replica: Replica, intra_node: Transport, bucket_bytes: int) -> None:
+        self._replica, self._intra_node = replica, intra_node
         self._by_parameter: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._trained: WeakIdKeyDictionary = WeakIdKeyDictionary()  # a round may move one that was frozen since
         self._bucket_bytes = bucket_bytes
@@ -118,7 +118,7 @@ class ShardedState:
 
     def keeps(self, parameter: Tensor) -> bool:
         """Is this rank its keeper?"""
-        return self.keeper(parameter) == self._inside.rank
+        return self.keeper(parameter) == self._intra_node.rank
 
     def keeper(self, parameter: Tensor) -> int:
         """A rank of the host; 0 for a parameter that is not the optimizer's."""
@@ -137,12 +137,12 @@ class ShardedState:
         keepers = {id(g): list(map(int, g.get(KEEPERS, "").split()))[: len(g["params"])] for g in groups}
         known = {id(p): rank for g in groups for p, rank in zip(g["params"], keepers[id(g)], strict=False)}
         for parameter in sorted((p for p in self._all() if id(p) not in known), key=lambda p: -p.numel()):
-            known[id(parameter)] = len(known) % self._inside.size
+            known[id(parameter)] = len(known) % self._intra_node.size
         by_memory = dict[int, int]()  # parameters that share theirs have one keeper
         for group in groups:
             ranks = [by_memory.setdefault(p.data_ptr() or id(p), known[id(p)]) for p in group["params"]]
             self._by_parameter.update(zip(group["params"], ranks, strict=True))
-            group[KEEPERS], group[SHARD] = " ".join(map(str, ranks)), name_of_part(self._inside)
+            group[KEEPERS], group[SHARD] = " ".join(map(str, ranks)), name_of_part(self._intra_node)
 
     def others(self) -> list[Tensor]:
         """The trained parameters that other ranks keep."""
@@ -169,17 +169,19 @@ class ShardedState:
     def broadcast_(self) -> None:
         """All ranks of the host take each parameter from its keeper; collective among them."""
         trained = [(self.keeper(p), p) for p in self._replica.parameters().values() if self._is_trained(p)]
-        for rank in range(self._inside.size):
-            broadcast_(self._inside, [p for keeper, p in trained if keeper == rank], self._bucket_bytes, source=rank)
+        for rank in range(self._intra_node.size):
+            broadcast_(
+                self._intra_node, [p for keeper, p in trained if keeper == rank], self._bucket_bytes, source=rank
+            )
 
     def take_from_keeper_(self, value: Tensor, parameter: Tensor) -> None:
         """All ranks of the host take the value that the keeper of this parameter has; collective among them."""
-        self._inside.broadcast_([value], self.keeper(parameter))
+        self._intra_node.broadcast_([value], self.keeper(parameter))
 
     def take_own(self) -> None:
         """Call it when the state is another one: follow its keepers, and of a whole one keep this rank's part."""
         for group in self._replica.optimizer.param_groups:
-            if not group.get(SHARD, "").endswith(f" of {self._inside.size}"):
+            if not group.get(SHARD, "").endswith(f" of {self._intra_node.size}"):
                 group.pop(KEEPERS, None)
         self._deal_out()
         state = self._replica.optimizer.state

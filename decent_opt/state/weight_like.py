@@ -28,7 +28,7 @@ _NEAR = 0.2  # of the parameter's norm
 _PLAIN = (int, float, complex, str, bytes, type(None), type, torch.dtype, torch.device, torch.Size, BuiltinFunctionType)
 
 
-class Positions(NamedTuple):
+class WeightLikeState(NamedTuple):
     """Names of entries in the state.
 
     Attributes:
@@ -43,10 +43,10 @@ class Positions(NamedTuple):
     recomputed: bool = False
 
 
-def find_positions(optimizer: torch.optim.Optimizer) -> Positions | None:
+def find_weight_like(optimizer: torch.optim.Optimizer) -> WeightLikeState | None:
     """Try the optimizer out; None if that cannot be done, for example because it holds more than its parameters."""
     if type(optimizer) in _KNOWN:
-        return Positions()
+        return WeightLikeState()
     devices = {p.device for group in optimizer.param_groups for p in group["params"] if p.device.type == "cuda"}
     for begun in (False, True):  # a step may need the state that the constructor has made, as Lookahead's does
         try:
@@ -57,7 +57,7 @@ def find_positions(optimizer: torch.optim.Optimizer) -> Positions | None:
     return None
 
 
-def _find(optimizer: torch.optim.Optimizer, begun: bool) -> Positions:
+def _find(optimizer: torch.optim.Optimizer, begun: bool) -> WeightLikeState:
     plain, steering, following = _Trial(optimizer, begun), list[str](), list[str]()
     positions = list(filter(plain.moves, plain.positions))
     if positions:
@@ -70,7 +70,7 @@ def _find(optimizer: torch.optim.Optimizer, begun: bool) -> Positions:
             steering.append(key)
         elif other.differs(plain, key):
             following.append(key)
-    return Positions(tuple(steering), tuple(following), recomputed=not steering and not plain.keeps_changes())
+    return WeightLikeState(tuple(steering), tuple(following), recomputed=not steering and not plain.keeps_changes())
 
 
 class _Trial:

@@ -24,18 +24,18 @@ from typing import cast
 import torch
 
 from decent_opt.algorithms.adam.local_correction import is_adam
-from decent_opt.algorithms.base import RoundRunner
-from decent_opt.algorithms.onebit.algorithm import CommonRunner
-from decent_opt.algorithms.onebit.exchange import CommonGossip
+from decent_opt.algorithms.base import Algorithm
+from decent_opt.algorithms.onebit.algorithm import OneBitSync
+from decent_opt.algorithms.onebit.exchange import OneBitExchange
 from decent_opt.algorithms.pd_sgdm.gossip import HostGossip
-from decent_opt.algorithms.setup import SPARSE, is_for_slow_links, leaves_moments_open, rule_of_new_run
-from decent_opt.communication import Transport, in_world
+from decent_opt.algorithms.setup import SPARSE, default_preset, is_slow_link_preset, leaves_moments_open
+from decent_opt.communication import Transport, global_rank
 from decent_opt.communication.hosts import HostTransport
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import slow_exchange
 from decent_opt.config.values import share_of_pace
 from decent_opt.state.consistency import ask_everyone
-from decent_opt.state.param_groups import ROUND, RULE, STEP, write
+from decent_opt.state.param_groups import PRESET, ROUND, STEP, write
 from decent_opt.theory.memory import SPARSE_BITS, sign_bits
 from decent_opt.theory.plan import sooner
 from decent_opt.theory.time import CPU_COPIES, FLOAT32, GPU_COPIES, Job, Link, Processor, with_rounds
@@ -89,7 +89,7 @@ class AutoPeriod:
         self._steps = [] if self._measured else [*self._steps[-SELDOM:], step_ended - self._since]
         self._since, self._measured = time.perf_counter(), False
 
-    def after_round(self, runner: RoundRunner, step_ended: float, inside: Transport | None = None) -> None:
+    def after_round(self, runner: Algorithm, step_ended: float, intra_node: Transport | None = None) -> None:
         """Measure, if it is time to, and set the period, perhaps the rule; collective.
 
         Args:
@@ -102,26 +102,26 @@ class AutoPeriod:
         runner.settle()
         # The first round allocates and compiles.
         asked = self._rounds > 1 and not self._measured
-        part = inside.rank if inside is not None and runner.config.shard_state else 0
-        answers = ask_everyone(self._seconds(runner, step_ended, part), runner.transport, inside) if asked else []
+        part = intra_node.rank if intra_node is not None and runner.config.shard_state else 0
+        answers = ask_everyone(self._seconds(runner, step_ended, part), runner.transport, intra_node) if asked else []
         if everyone := cast("list[tuple[float, ...]]", list(filter(None, answers))):
             steps, codecs, ways, latencies, lengths, parts = zip(*everyone, strict=True)
             self._latency = latency = min(self._latency, *latencies)
             # With owners all wait for the slowest link, but the last one to come waits for nothing else.
             shortest = (min(way for way, its in zip(ways, parts, strict=True) if its == one) for one in set(parts))
-            way = max(0.0, max(shortest if isinstance(runner, CommonRunner) else ways) - latency) / max(lengths)
+            way = max(0.0, max(shortest if isinstance(runner, OneBitSync) else ways) - latency) / max(lengths)
             step, codec = max(*steps, 1e-9), max(codecs) / max(lengths)
             # A part has a fixed cost, too, by which c would seem to grow with each longer period.
             codec = min(codec, self._codec / runner.parts)
             if max(lengths) < 1.1:
                 self._codec = runner.parts * codec
-            self._advise(runner, step, runner.parts * codec, runner.parts * way, inside, max(lengths))
+            self._advise(runner, step, runner.parts * codec, runner.parts * way, intra_node, max(lengths))
             waiting = with_rounds(step, latency + runner.parts * way, runner.parts * codec, 1, hides=False)
             # Bytes have what latency leaves of a step. If that is little, smaller parts would save little time.
             self._choose(runner, step, codec, way * step / max(step - latency, latency), 1 - step / waiting)
         self._measured = True
 
-    def _seconds(self, runner: RoundRunner, step_ended: float, part: int) -> tuple[float, ...] | None:
+    def _seconds(self, runner: Algorithm, step_ended: float, part: int) -> tuple[float, ...] | None:
         """Of a step, the codec, the messages and an empty round; the last round's length over the usual one; `part`.
 
         None after an exact average, and on a rank whose part of the model is frozen.
@@ -133,34 +133,34 @@ class AutoPeriod:
         if runner.replica.device.type != "cpu":  # in the other steps the host may have run ahead
             step = max(step, step_ended - self._since)
         codec, way = record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
-        length = runner.over_usual() if isinstance(runner, CommonRunner) else 1.0
+        length = runner.over_usual() if isinstance(runner, OneBitSync) else 1.0
         return step, codec, way, empty_round(runner) if self._hides else 0.0, length, part
 
-    def _choose(self, runner: RoundRunner, step: float, codec: float, way: float, waiting: float) -> None:
+    def _choose(self, runner: Algorithm, step: float, codec: float, way: float, waiting: float) -> None:
         """Write period and rule into `param_groups`; the seconds are those of one round.
 
         Args:
             waiting: the share of the time that it would take to wait for all of the model at every step.
         """
-        now, rule = runner.parts, runner.group[RULE]
+        now, rule = runner.parts, runner.group[PRESET]
         better, length = self._rule_for(runner, step, now * codec, now * way)
         period = self.period(step, now * codec, now * way * length)
-        if isinstance(runner, CommonRunner) and runner.drifts is None and better is not None and self._chooses_order:
+        if isinstance(runner, OneBitSync) and runner.drifts is None and better is not None and self._chooses_order:
             most = self._share * (1 if runner.config.order == "fresh" else WORTH)
             better = with_order(better, waits=period == 1 and waiting <= most)
         # Where parts of the present size fit, smaller ones would have the same fixed cost.
         if better == rule and (period == now or (self.period(step, codec, way) == 1 and period > WORTH * now)):
             return
-        if isinstance(runner, CommonRunner):
+        if isinstance(runner, OneBitSync):
             runner.leave_buckets()
-        was_slow, slow = is_for_slow_links(rule), is_for_slow_links(better)
+        was_slow, slow = is_slow_link_preset(rule), is_slow_link_preset(better)
         if slow and runner.second_moments is not None:
-            runner.second_moments.hand_back()
+            runner.second_moments.restore_local_scale()
         write(runner.optimizer.param_groups, {"period": period})
         if self._asked is not None and slow and better != SPARSE:
             better = json.dumps(slow_exchange(runner.transport.size, period))
-        runner.group[RULE] = better
-        if in_world(runner.transport, runner.transport.rank) == 0:
+        runner.group[PRESET] = better
+        if global_rank(runner.transport, runner.transport.rank) == 0:
             how = ", with a momentum of the common model" if slow and not was_slow else ""
             how += ", and wait for it" if "order" in json.loads(better or "{}") else ""
             logger.log(
@@ -173,14 +173,14 @@ class AutoPeriod:
     def _chooses_order(self) -> bool:
         return self._asked is not None and "order" not in self._asked.model_fields_set
 
-    def _rule_for(self, runner: RoundRunner, step: float, codec: float, way: float) -> tuple[str | None, float]:
+    def _rule_for(self, runner: Algorithm, step: float, codec: float, way: float) -> tuple[str | None, float]:
         """The rule for this link, and its bytes over those of the present one; arguments as `period`."""
-        rule = runner.group[RULE]
+        rule = runner.group[PRESET]
         if self._asked is None or rule is None or not leaves_moments_open(self._asked):
             return rule, 1.0
         longer = sign_bits(adam=True) / (SPARSE_BITS if rule == SPARSE else sign_bits(adam=False))
-        if is_for_slow_links(rule) and self.period(step, codec, way * longer) <= BACK_TO_SIGNS:
-            return rule_of_new_run(self._asked, runner.replica), longer
+        if is_slow_link_preset(rule) and self.period(step, codec, way * longer) <= BACK_TO_SIGNS:
+            return default_preset(self._asked, runner.replica), longer
         if runner.second_moments is not None and way > TO_SLOW * step:
             return json.dumps(slow_exchange(runner.transport.size, math.ceil(way / step))), 1 / longer
         return rule, 1.0
@@ -195,18 +195,18 @@ class AutoPeriod:
 
     def _advise(
         self,
-        runner: RoundRunner,
+        runner: Algorithm,
         step: float,
         codec: float,
         way: float,
-        inside: Transport | None = None,
+        intra_node: Transport | None = None,
         length: float = 1,
     ) -> None:
         """Log, once, if another method would reach DDP's loss sooner; arguments as `period` and `after_round`."""
         numel = sum(p.numel() for p in runner.replica.trainable().values())
-        if runner.transport.rank or (inside is not None and inside.rank) or not numel:
+        if runner.transport.rank or (intra_node is not None and intra_node.rank) or not numel:
             return
-        ranks = 1 if inside is None else inside.size
+        ranks = 1 if intra_node is None else intra_node.size
         have_copies = isinstance(runner.gossip, HostGossip) or isinstance(runner.gossip.transport, HostTransport)
         parameters = numel if have_copies else numel * ranks  # else the ranks of a host have shards
         adam = any(map(is_adam, runner.replica.stepping))
@@ -216,9 +216,9 @@ class AutoPeriod:
             return  # the ranks of a host take turns in sending, and it was not this one's
         processor = Processor(CPU_COPIES if runner.replica.device.type == "cpu" else GPU_COPIES)
         signs = codec * processor.copies / (FLOAT32 * numel)
-        key = "common" if isinstance(runner.gossip, CommonGossip) else "signs" if self._hides else "parameters"
-        if key == "common" and is_for_slow_links(runner.group[RULE]):
-            key = "sparse" if runner.group[RULE] == SPARSE else "momentum"
+        key = "common" if isinstance(runner.gossip, OneBitExchange) else "signs" if self._hides else "parameters"
+        if key == "common" and is_slow_link_preset(runner.group[PRESET]):
+            key = "sparse" if runner.group[PRESET] == SPARSE else "momentum"
         better = sooner(job, Link(sent / max(way, 1e-9), latency=0.0), processor, signs, key)
         if better is not None and better[0] != self._advised:
             self._advised = better[0]
@@ -231,7 +231,7 @@ class AutoPeriod:
 def with_order(rule: str, waits: bool) -> str:
     """The same rule, as JSON, with rounds that wait for their messages, or hide them."""
     options = {name: value for name, value in json.loads(rule).items() if name != "order"}
-    return json.dumps({**options, "order": "fresh"} if waits and not is_for_slow_links(rule) else options)
+    return json.dumps({**options, "order": "fresh"} if waits and not is_slow_link_preset(rule) else options)
 
 
 def usual(steps: list[float]) -> float:
@@ -240,13 +240,13 @@ def usual(steps: list[float]) -> float:
     return statistics.fmean(seconds for seconds in steps if seconds <= limit)
 
 
-def empty_round(runner: RoundRunner) -> float:
+def empty_round(runner: Algorithm) -> float:
     """Seconds that a round of CPD-SGDM would take without a payload, on the last worker to come; collective."""
     if runner.config.message_path == "device":
         return 0.0
-    transport, common = runner.gossip.transport, isinstance(runner, CommonRunner)
+    transport, common = runner.gossip.transport, isinstance(runner, OneBitSync)
     others = [rank for rank in range(transport.size) if rank != transport.rank]
-    peers = others if common else runner.gossip.peers_in(runner.turn_of(0)).send
+    peers = others if common else runner.gossip.peers_in(runner.fragment_of(0)).send
     began = time.perf_counter()
     for _ in range(2):  # there and back: what the others have sent before is there at once
         out, back = ({peer: torch.zeros(8, dtype=torch.uint8) for peer in peers} for _ in range(2))

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.base import RoundRunner
+from decent_opt.algorithms.base import Algorithm
 from decent_opt.buckets.bucket import make_buckets
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
@@ -30,10 +30,10 @@ class Consensus:
     """
 
     def __init__(
-        self, runner: RoundRunner, transports: Transports, surviving: Surviving, sharded: ShardedState | None = None
+        self, runner: Algorithm, transports: Transports, surviving: Surviving, sharded: ShardedState | None = None
     ) -> None:
         self.runner, self._surviving, self._sharded = runner, surviving, sharded
-        self._inside = transports.shards
+        self._intra_node = transports.shards
 
     @torch.no_grad()
     def reach_(self) -> None:
@@ -45,7 +45,7 @@ class Consensus:
         with self._surviving():
             runner.settle()
             runner.replica.agree(runner.transport, now=True)
-            runner.unstepped.agree(runner.transport)
+            runner.non_optimized.agree(runner.transport)
             tensors, remainders = self._shared()
             state = runner.optimizer.state
             outers = [
@@ -60,7 +60,7 @@ class Consensus:
             runner.are_equal()
             if self._sharded is not None:
                 self._sharded.broadcast_()
-            runner.unstepped.make_equal_(runner.transport, runner.bucket_bytes)
+            runner.non_optimized.make_equal_(runner.transport, runner.bucket_bytes)
 
     @contextmanager
     def held(self) -> Iterator[None]:
@@ -74,9 +74,9 @@ class Consensus:
             while not entered:
                 with self._surviving(), ExitStack() as attempt:  # if a peer is lost, another attempt follows
                     runner = self.runner
-                    unstepped, transport, limit = runner.unstepped, runner.transport, runner.bucket_bytes
+                    non_optimized, transport, limit = runner.non_optimized, runner.transport, runner.bucket_bytes
                     runner.replica.agree(transport, now=True)
-                    unstepped.agree(transport)
+                    non_optimized.agree(transport)
                     tensors, remainders = self._shared()
                     attempt.enter_context(restored([*tensors, *(r for r in remainders if r is not None)]))
                     with torch.no_grad():
@@ -85,8 +85,8 @@ class Consensus:
                     if self._sharded is not None:
                         attempt.enter_context(restored(self._sharded.others()))
                         self._sharded.broadcast_()
-                    attempt.enter_context(restored(unstepped.tensors()))
-                    unstepped.make_equal_(transport, limit)
+                    attempt.enter_context(restored(non_optimized.tensors()))
+                    non_optimized.make_equal_(transport, limit)
                     block.push(attempt.pop_all())
                     entered = True
             yield
@@ -99,19 +99,19 @@ class Consensus:
 
     def _shared(self) -> tuple[list[Tensor], list[Tensor | None]]:
         replica = self.runner.replica
-        stepped, positions = replica.stepped(), replica.shared_entries(self.runner.transport, following=True)
-        tensors = [*stepped.values(), *positions.values(), *self.runner.no_longer_mixed(stepped)]
+        stepped, weight_like = replica.stepped(), replica.shared_entries(self.runner.transport, following=True)
+        tensors = [*stepped.values(), *weight_like.values(), *self.runner.no_longer_mixed(stepped)]
         return tensors, self.runner.own.remainders(tensors)
 
     def _distance(self) -> float:
         runner = self.runner
         tensors = list(runner.replica.stepped().values())
         found = distance(runner.transport, tensors, runner.own.remainders(tensors), runner.bucket_bytes)
-        if self._inside is None:
+        if self._intra_node is None:
             return found
         square = torch.tensor([found**2], device=runner.replica.device)
-        self._inside.average_([square])
-        return float(square * self._inside.size) ** 0.5
+        self._intra_node.average_([square])
+        return float(square * self._intra_node.size) ** 0.5
 
 
 @contextmanager
@@ -151,7 +151,7 @@ def distance(transport: Transport, tensors: Sequence[Tensor], remainders: Remain
     """Return sqrt((1/n) sum_k ||x_k - xbar||^2), exactly. Collective; costs one all-reduce of the model."""
     square = torch.zeros(1, dtype=torch.float64)
     for bucket in make_buckets(tensors, bucket_bytes, remainders):
-        values = torch.empty(bucket.numel, dtype=bucket.wide, device=bucket.device)
+        values = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
         bucket.read(values)
         mean = values.clone()
         transport.average_([mean])

@@ -30,13 +30,13 @@ from torch import Tensor
 from torch.nn import utils
 
 from decent_opt._compile import untraced
-from decent_opt.algorithms.onebit.first_moment import FEW_WORKERS, is_like, pulled_groups
+from decent_opt.algorithms.onebit.first_moment import FEW_WORKERS, corrected_groups, is_like
 from decent_opt.algorithms.onebit.grad_noise import products
 from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.buckets.bucket import flatten
 from decent_opt.state.optimizer_state import NORM
 from decent_opt.state.param_groups import STEP
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 FIRST_STEPS = 32
 DOUBT = 0.95
@@ -45,7 +45,7 @@ SPIKE = 3.0
 _clip_own = utils.clip_grad_norm_  # `decent_opt.run` puts another function in its place
 
 
-def estimates_mean(rounds: Rounds, parameters: Iterable[Tensor]) -> bool:
+def estimates_mean(rounds: Worker, parameters: Iterable[Tensor]) -> bool:
     """Are any of these parameters clipped by the norm of the mean? The same on all ranks of a replica."""
     if _key_of_m(rounds) is None or rounds.local_step.workers() == 1 or rounds.averages_gradients:
         return False
@@ -55,7 +55,7 @@ def estimates_mean(rounds: Rounds, parameters: Iterable[Tensor]) -> bool:
 @untraced
 @torch.no_grad()
 def clip_grad_norm_(
-    rounds: Rounds,
+    rounds: Worker,
     parameters: Tensor | Iterable[Tensor],
     max_norm: float,
     norm_type: float = 2.0,
@@ -95,20 +95,20 @@ def listed(parameters: Tensor | Iterable[Tensor]) -> list[Tensor]:
     return [parameters] if isinstance(parameters, Tensor) else list(parameters)
 
 
-def _key_of_m(rounds: Rounds) -> str | None:
+def _key_of_m(rounds: Worker) -> str | None:
     """In the optimizer's state; None where the own norm counts."""
     if rounds.runner.drifts is not None:
         return "momentum_buffer" if rounds.local_step.workers() > FEW_WORKERS else None
     return None if rounds.runner.first_moments is None else "exp_avg"
 
 
-def _pulled(rounds: Rounds, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
+def _pulled(rounds: Worker, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
     """Id -> what the optimizer steps for it, of those whose first moments are pulled; under FSDP2 that is a shard."""
     replica, wanted = rounds.replica, set(map(id, parameters))
     mixed = set(map(id, replica.mixed.values()))
     if rounds.sharded_state is not None:  # all ranks of the host have to find the same
         mixed = {id(p) for p in replica.parameters().values() if replica.is_stepped(p)}
-    groups = pulled_groups(replica) or [group for group, _ in groups_with_momentum(replica)]
+    groups = corrected_groups(replica) or [group for group, _ in groups_with_momentum(replica)]
     stepped = (p for group in groups for p in group["params"] if id(p) in mixed)
     return {key: p for p in stepped if (key := id(getattr(p, "whole", p))) in wanted}
 
@@ -121,7 +121,7 @@ def _smoothed(estimate: Tensor, entries: dict[str, Any]) -> Tensor:
     return norm
 
 
-def _share_of_noise(rounds: Rounds, parameters: list[Tensor], pulled: dict[int, Tensor]) -> Tensor:
+def _share_of_noise(rounds: Worker, parameters: list[Tensor], pulled: dict[int, Tensor]) -> Tensor:
     """noise / ||g||^2, (), from 0 to 1. The host does not wait for an accelerator."""
     device = rounds.replica.device
     gradients, moments, others = [], [], []

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt.algorithms.adam.local_correction import correct_second_moment_, is_adam, note_before_step
-from decent_opt.algorithms.base import RoundRunner, exact_mixing
+from decent_opt.algorithms.base import Algorithm, exact_average_stats
 from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages, average_gradients_
 from decent_opt.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.worker.peer_loss import Surviving, UnevenData
@@ -118,7 +118,7 @@ class LocalStep:
     """
 
     def __init__(
-        self, runner: RoundRunner, learner: LearnsFromAverages | None, data: UnevenData, surviving: Surviving
+        self, runner: Algorithm, learner: LearnsFromAverages | None, data: UnevenData, surviving: Surviving
     ) -> None:
         self.runner, self._learner, self._data, self._surviving = runner, learner, data, surviving
         self.workers: Callable[[], int] = lambda: self.runner.transport.size
@@ -262,7 +262,7 @@ class LocalStep:
         parameters = {n: p for n, p in self._parameters(base).items() if replica.is_stepped(p) and replica.keeps(p)}
         overflow, sent = average_gradients_(runner.transport, parameters, runner.bucket_bytes, found_inf, self._learner)
         gradients = [p.grad for p in parameters.values() if p.grad is not None]
-        runner.record("gradient", -1, exact_mixing(sent, began), gradients)
+        runner.record("gradient", -1, exact_average_stats(sent, began), gradients)
         return overflow
 
     def _parameters(self, base: torch.optim.Optimizer) -> dict[str, Tensor]:

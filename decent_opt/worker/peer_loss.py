@@ -14,9 +14,9 @@ from typing import Protocol, TypeAlias
 
 import torch
 
-from decent_opt.algorithms.base import RoundRunner
+from decent_opt.algorithms.base import Algorithm
 from decent_opt.algorithms.setup import make_gossip
-from decent_opt.communication import DistributedTransport, RollCall, SurvivorsTransport, agreement, in_world
+from decent_opt.communication import DistributedTransport, RollCall, SurvivorsTransport, agreement, global_rank
 from decent_opt.errors import ConfigError, PeerLost
 from decent_opt.state.consistency import digest_of
 from decent_opt.state.sharding import Transports
@@ -32,7 +32,7 @@ exactly, and the block ends without an error."""
 class ElasticGroup(Protocol):
     """The workers of a run, of whom some may be lost and others may come."""
 
-    runner: RoundRunner
+    runner: Algorithm
 
     def surviving(self) -> AbstractContextManager[None]:
         """See `Surviving`."""
@@ -45,7 +45,7 @@ class ElasticGroup(Protocol):
         """Leave the group."""
 
 
-class Survival:
+class PeerLossRecovery:
     """One rank of a group that goes on when others are lost; construction is collective.
 
     Args:
@@ -56,11 +56,11 @@ class Survival:
         ConfigError: the survivors could not go on in this setting; every rank raises.
     """
 
-    def __init__(self, runner: RoundRunner, transports: Transports) -> None:
-        self.runner, self._config, transport = runner, runner.config, transports.across
+    def __init__(self, runner: Algorithm, transports: Transports) -> None:
+        self.runner, self._config, transport = runner, runner.config, transports.inter_node
         with agreement(transport):
             problem = None
-            if not isinstance(transport, DistributedTransport) or transports.inside is not None:
+            if not isinstance(transport, DistributedTransport) or transports.intra_node is not None:
                 problem = "on processes without hosts"
             elif self._config.message_path == "device" or not transport.is_on_gloo:
                 problem = "with messages over gloo"
@@ -68,7 +68,7 @@ class Survival:
                 problem = "with a topology by name, which can be made for any number of workers"
             if problem is not None:
                 raise ConfigError(f'on_peer_loss: "continue" works {problem}; use "raise"')
-        self._in_world = [in_world(transport, rank) for rank in range(transport.size)]
+        self._in_world = [global_rank(transport, rank) for rank in range(transport.size)]
         self._roll = RollCall(transport, self._config.timeout)
 
     @contextmanager
@@ -96,10 +96,10 @@ class Survival:
             try:
                 place = listed.index(self._roll.rank)
                 names = [self._in_world[rank] for rank in listed]
-                across = SurvivorsTransport(store, place, len(listed), self._config.timeout, in_world=names)
-                transports = Transports(across)
+                inter_node = SurvivorsTransport(store, place, len(listed), self._config.timeout, in_world=names)
+                transports = Transports(inter_node)
                 gossip = make_gossip(self._config, transports, topology)
-                self.runner.regroup(transports.across, gossip, digest_of(topology))
+                self.runner.regroup(transports.inter_node, gossip, digest_of(topology))
                 break
             except PeerLost as another:
                 missed = another
@@ -126,7 +126,7 @@ class UnevenData:
         may_be_uneven: False for the ranks of one island, which have to take all steps together.
     """
 
-    def __init__(self, runner: RoundRunner) -> None:
+    def __init__(self, runner: Algorithm) -> None:
         self.runner = runner
         self.has_batches: bool | None = None
         self.over, self.may_be_uneven = False, True

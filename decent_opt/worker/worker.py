@@ -19,13 +19,13 @@ from torch import Tensor
 from decent_opt._compile import untraced
 from decent_opt.algorithms.cpd_sgdm.setup import digests
 from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages
-from decent_opt.algorithms.onebit.algorithm import make_runner
+from decent_opt.algorithms.onebit.algorithm import make_algorithm
 from decent_opt.algorithms.setup import (
-    ExchangeSetup,
+    AlgorithmSetup,
     agree,
     bytes_of_buckets,
     make_setup,
-    rule_of,
+    preset_of,
     take_values_of_rank_0,
     warn_about_options,
 )
@@ -35,19 +35,19 @@ from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.monitoring import Monitor
 from decent_opt.state import outer_momentum, param_groups
-from decent_opt.state.buffers import UnsteppedTensors
-from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, ROUND, RULE, STEP, WARMUP, round_is_due
+from decent_opt.state.buffers import NonOptimizedTensors
+from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, PRESET, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.state.replica import Replica, describe
 from decent_opt.state.sharding import ShardedState, Transports, check_part
 from decent_opt.worker.auto_period import AutoPeriod
 from decent_opt.worker.averaging import Consensus
 from decent_opt.worker.local_step import LocalStep
-from decent_opt.worker.peer_loss import ElasticGroup, Survival, UnevenData
+from decent_opt.worker.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
 
 logger = logging.getLogger(__name__)
 
 
-class Rounds:
+class Worker:
     """One worker's side of PD-SGDM around a base optimizer.
 
     Args:
@@ -60,7 +60,7 @@ class Rounds:
         buffers: stand in for the model's where there is no model.
         inside: with hosts, access to the workers of the own host; `transport` then goes across hosts.
         sharded: the ranks of a host hold shards of one replica, not copies of it.
-        at_start: `UnsteppedTensors.at_start` of an optimizer that was copied or unpickled, whose workers may differ.
+        at_start: `NonOptimizedTensors.at_start` of an optimizer that was copied or unpickled, whose workers may differ.
             None: the run begins here, from rank 0's values if the config says so.
 
     Attributes:
@@ -85,17 +85,21 @@ class Rounds:
         monitor: Monitor,
         buffers: Sequence[Tensor] | Mapping[str, Tensor] = (),
         model: torch.nn.Module | None = None,
-        inside: Transport | None = None,
+        intra_node: Transport | None = None,
         at_start: dict[str, int] | None = None,
         sharded: bool = False,
     ) -> None:
         self.optimizer, self.replica = optimizer, Replica(optimizer, model)
-        shard_state = getattr(config, "shard_state", False) and inside is not None and inside.size > 1 and not sharded
-        self._transports = transports = Transports(transport, inside, sharded, shard_state)
+        shard_state = (
+            getattr(config, "shard_state", False) and intra_node is not None and intra_node.size > 1 and not sharded
+        )
+        self._transports = transports = Transports(transport, intra_node, sharded, shard_state)
         self._learner = optimizer if isinstance(optimizer, LearnsFromAverages) else None
-        unstepped = UnsteppedTensors(self.replica, model, buffers, getattr(config, "buffers", "local"), self.copies)
+        non_optimized = NonOptimizedTensors(
+            self.replica, model, buffers, getattr(config, "buffers", "local"), self.copies
+        )
         fresh = at_start is None
-        setup = agree(self.replica, config, transports, unstepped.claims, self._learner, fresh)
+        setup = agree(self.replica, config, transports, non_optimized.fingerprint, self._learner, fresh)
         assert isinstance(config, DecentConfig)
         self._asked, self._rule, self._gamma = config, setup.rule, setup.gamma
         if isinstance(transport, DistributedTransport):
@@ -104,19 +108,19 @@ class Rounds:
                 # NCCL connects a group at its first call, which all ranks have to make. In a round not all may send.
                 transport.average_([torch.zeros(1, device=self.replica.device)])
         self.sharded_state = None
-        if inside is not None and shard_state:
-            self.sharded_state = ShardedState(self.replica, inside, bytes_of_buckets(config))
-        self.runner = make_runner(setup, self.replica, transport, monitor, unstepped)
+        if intra_node is not None and shard_state:
+            self.sharded_state = ShardedState(self.replica, intra_node, bytes_of_buckets(config))
+        self.runner = make_algorithm(setup, self.replica, transport, monitor, non_optimized)
         self.replica.wait_with(self._wait_until_read)
         if self.config.sync_init and fresh and not self.alone:
-            take_values_of_rank_0(self.replica, model, unstepped.buffers(), transport, self.bucket_bytes)
-        unstepped.begin(transport, at_start)
+            take_values_of_rank_0(self.replica, model, non_optimized.buffers(), transport, self.bucket_bytes)
+        non_optimized.begin(transport, at_start)
         self.enter_hyperparameters()
         if transport.rank == 0 and not self.alone:
             warn_about_options(self.replica, self.config, self.group[GAMMA])
         self.runner.check_loaded(fresh)
         survives = self.config.on_peer_loss == "continue" and not self.alone
-        self.elastic: ElasticGroup | None = Survival(self.runner, transports) if survives else None
+        self.elastic: ElasticGroup | None = PeerLossRecovery(self.runner, transports) if survives else None
         self.data, self._auto_period = UnevenData(self.runner), AutoPeriod.of(self.config, config)
         self.local_step = LocalStep(self.runner, self._learner, self.data, self._surviving)
         self._consensus = Consensus(self.runner, transports, self._surviving, self.sharded_state)
@@ -151,7 +155,7 @@ class Rounds:
     @property
     def transports(self) -> list[Transport]:
         """To the workers that mix, and with hosts to those of the own host."""
-        return [self.transport, *([] if self._transports.inside is None else [self._transports.inside])]
+        return [self.transport, *([] if self._transports.intra_node is None else [self._transports.intra_node])]
 
     @property
     def shards(self) -> Transport | None:
@@ -161,7 +165,7 @@ class Rounds:
     @property
     def copies(self) -> Transport | None:
         """To the ranks of the own host, if they hold copies of this replica."""
-        return self._transports.inside if self._transports.have_copies else None
+        return self._transports.intra_node if self._transports.have_copies else None
 
     @property
     def bucket_bytes(self) -> int:
@@ -206,24 +210,24 @@ class Rounds:
         """Call it after `load_state_dict`: what was loaded is in force from here on, also how to exchange."""
         if self.sharded_state is not None:
             self.sharded_state.take_own()
-        transports = self._transports._replace(across=self.transport)
-        if rule_of(self._asked, self.replica) != self._rule:
+        transports = self._transports._replace(inter_node=self.transport)
+        if preset_of(self._asked, self.replica) != self._rule:
             self._replace_runner(make_setup(self.replica, self._asked, transports), self.transport)
         self.enter_hyperparameters()
         self.runner.check_loaded()
 
-    def _replace_runner(self, setup: ExchangeSetup, transport: Transport) -> None:
+    def _replace_runner(self, setup: AlgorithmSetup, transport: Transport) -> None:
         self._rule, self._gamma = setup.rule, setup.gamma
-        self.runner = make_runner(setup, self.replica, transport, self.runner.monitor, self.runner.unstepped)
+        self.runner = make_algorithm(setup, self.replica, transport, self.runner.monitor, self.runner.non_optimized)
         for part in (self.data, self.local_step, self._consensus, self.elastic):
             if part is not None:
                 part.runner = self.runner
 
-    def go_on_with(self, transport: Transport) -> None:
+    def continue_with(self, transport: Transport) -> None:
         """Go on with other workers: a graph for their number, an exact average, new public copies. Collective."""
         if self.alone and self._warming:
             self.local_step.end_learning()
-        self._transports = transports = self._transports._replace(across=transport)
+        self._transports = transports = self._transports._replace(inter_node=transport)
         try:
             setup = make_setup(self.replica, self._asked, transports)
         except ConfigError:  # a hypercube of seven
@@ -249,12 +253,12 @@ class Rounds:
             return
         added = {id(p) for p in group["params"]}
         new = {name: p for name, p in self.replica.parameters().items() if id(p) in added}
-        with agreement(self.transport) as claims:
+        with agreement(self.transport) as fingerprint:
             param_groups.check_alike(self.optimizer, group)
             self.enter_hyperparameters()
-            claims.update(describe(new))
+            fingerprint.update(describe(new))
             if self.config.algorithm == "cpd" and not self.config.sync_init:
-                claims.update(digests(new))
+                fingerprint.update(digests(new))
         if self.config.sync_init:
             broadcast_(self.transport, list(new.values()), self.bucket_bytes)
 
@@ -307,8 +311,8 @@ class Rounds:
             if due and step > self.runner.no_exchange_before and self.data.anyone_goes_on():
                 self.runner.run()
                 if self._auto_period is not None:
-                    self._auto_period.after_round(self.runner, step_ended, self._transports.inside)
-                    if group[RULE] != self._rule:
+                    self._auto_period.after_round(self.runner, step_ended, self._transports.intra_node)
+                    if group[PRESET] != self._rule:
                         self.enter_loaded()
         if self._auto_period is not None:
             self._auto_period.count_step(step_ended)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import torch.distributed as dist
 
 from decent_opt.communication import DistributedTransport, time_limit
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 
-def wait_as_long_as(process_group: dist.ProcessGroup | None, rounds: Rounds) -> None:
+def wait_as_long_as(process_group: dist.ProcessGroup | None, rounds: Worker) -> None:
     """Take over the time limit of a framework's process group (None: the world's), unless the user gave a `timeout`.
 
     Trainer, Accelerate and DeepSpeed give that group what they were told: `ddp_timeout`, `InitProcessGroupKwargs`,

@@ -19,7 +19,7 @@ from decent_opt.simulation import (
     ISEGA,
     ISGD,
     AsynchronousISGD,
-    BlockTwin,
+    BlockSimulator,
     ErrorFeedback,
     FiniteSum,
     Logistic,
@@ -89,7 +89,7 @@ def steps_to_optimum(
 
 def make_twin(
     method: str, problem: FiniteSum, tau: float, mask: Mask, independent: bool = True
-) -> BlockTwin | AsynchronousISGD:
+) -> BlockSimulator | AsynchronousISGD:
     """The twin with the step size of `theory`, from x = 0."""
     n, L, gradients = problem.workers, problem.L, problem.gradients
     x0 = torch.zeros(problem.features.shape[2], dtype=torch.float64)

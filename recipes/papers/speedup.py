@@ -5,7 +5,7 @@ The matrix twin of PD-SGDM, on noisy quadratics: there the exact gradient is kno
 
 from __future__ import annotations
 
-from decent_opt.simulation import SGDM, PeriodicTwin, noisy_quadratics
+from decent_opt.simulation import SGDM, PeriodicSimulator, noisy_quadratics
 from decent_opt.topology import make_topology
 
 
@@ -21,7 +21,7 @@ def noise_left(workers: int, period: int, differ: float, seed: int, steps: int =
     """
     problem = noisy_quadratics(workers, 50, heterogeneity=differ, sigma=1.0, seed=seed)
     ring = make_topology("ring", workers)
-    twin = PeriodicTwin(problem.optimum, problem.gradient, SGDM(0.004, momentum=0.9), ring, period=period)
+    twin = PeriodicSimulator(problem.optimum, problem.gradient, SGDM(0.004, momentum=0.9), ring, period=period)
     total = 0.0
     for step in range(-500, steps):  # the first ones settle
         twin.step()

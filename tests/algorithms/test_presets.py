@@ -11,8 +11,8 @@ from torch import Tensor, nn
 
 from decent_opt import PDSGDM, Decentralized, LocalAdamW
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM, DEFAULT_EXCHANGE_WITH_SGD
-from decent_opt.optim import POSITIONS
-from decent_opt.state.param_groups import RULE
+from decent_opt.optim import WEIGHT_LIKE_STATE
+from decent_opt.state.param_groups import PRESET
 from decent_opt.testing import run_ranks, seeded
 
 OLD = {"period": 8, "topology": "ring"}
@@ -86,7 +86,7 @@ def algorithms(rank: int) -> list[str]:
     class Schedule(torch.optim.SGD):
         """Its state holds a place."""
 
-    POSITIONS["Schedule"] = ("z",)
+    WEIGHT_LIKE_STATE["Schedule"] = ("z",)
     made = [PDSGDM(model_of().parameters()), LocalAdamW(model_of().parameters(), warmup_steps=2)]
     made.append(Decentralized(Schedule(model_of().parameters(), lr=0.1)))
     return [optimizer.rounds.config.algorithm for optimizer in made]
@@ -103,7 +103,7 @@ def goes_on(rank: int, saved_with: dict[str, Any], age: str, then: dict[str, Any
     state, values = copy.deepcopy(optimizer.state_dict()), copy.deepcopy(model.state_dict())
     if age == "old":
         for group in state["param_groups"]:
-            del group[RULE]
+            del group[PRESET]
     first = train(model, optimizer, rank, range(10, 20))
     again, resumed = wrapped(then)
     train(again, resumed, rank, range(3))  # messages are on their way when the state is loaded

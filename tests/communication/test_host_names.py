@@ -18,7 +18,7 @@ from decent_opt.testing import RankPool
 def groups(rank: int, names: str) -> tuple[list[int], list[int]]:
     with mock.patch.object(socket, "gethostname", return_value=names[rank]):
         hosts = host_groups()
-    return dist.get_process_group_ranks(hosts.inside), dist.get_process_group_ranks(hosts.across)
+    return dist.get_process_group_ranks(hosts.intra_node), dist.get_process_group_ranks(hosts.inter_node)
 
 
 def test_hosts_are_found_by_name(ranks: RankPool) -> None:

@@ -12,13 +12,13 @@ from decent_opt.testing import RankPool
 def one_after_the_other(rank: int, times: int) -> list[float]:
     hosts, means = host_groups(2), []
     for _ in range(times):
-        transport = DistributedTransport(hosts.across, timeout=20)
+        transport = DistributedTransport(hosts.inter_node, timeout=20)
         mean = torch.tensor([float(rank)])
         transport.average_([mean])
         peer, received = 1 - transport.rank, torch.zeros(8, dtype=torch.uint8)
         sent = torch.full_like(received, rank)
         transport.post({peer: sent}, {peer: received}, 0).wait()
-        assert int(received[0]) == dist.get_process_group_ranks(hosts.across)[peer]
+        assert int(received[0]) == dist.get_process_group_ranks(hosts.inter_node)[peer]
         transport.close()
         means.append(mean.item())
     return means

@@ -32,7 +32,7 @@ from torch.utils._pytree import tree_flatten, tree_map
 
 from decent_opt import native
 from decent_opt.algorithms.onebit import first_moment
-from decent_opt.buckets.compressed_allreduce import BucketOwners
+from decent_opt.buckets.compressed_allreduce import CompressedAllReduce
 from decent_opt.buckets.host_copy import copies
 from decent_opt.native import gpu
 
@@ -269,7 +269,7 @@ def catch_up() -> None:
     stream.run(stream.given)  # type: ignore[attr-defined]
 
 
-def _exchange(*args: Any, plain: Any = BucketOwners.exchange) -> Any:
+def _exchange(*args: Any, plain: Any = CompressedAllReduce.exchange) -> Any:
     """Owners make tensors on the device in the message thread."""
     with Mode():
         return plain(*args)
@@ -294,7 +294,7 @@ def fake_cuda() -> Iterator[None]:
         mock.patch.object(torch.cuda, "is_current_stream_capturing", return_value=False),
         mock.patch.object(torch.cuda, "synchronize"),
         mock.patch.object(Tensor, "to", _to),
-        mock.patch.object(BucketOwners, "exchange", _exchange),
+        mock.patch.object(CompressedAllReduce, "exchange", _exchange),
         mock.patch.object(clip_grad, "_group_tensors_by_device_and_dtype", _grouped),
         mock.patch.object(first_moment, "_PLAIN", (Tensor, Cuda)),
         # Its numbers are those of the CPU, which a GPU's are not.

@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.fused_ops import GpuPasses
+from decent_opt.buckets.fused_ops import TritonOps
 from decent_opt.buckets.message import HEADER_BYTES, is_empty, payload, stamp
 from decent_opt.compression import PHILOX, Int2, Int4, Int8, Key, Layout, Sign, chunks, fused, philox, row_of
 from decent_opt.compression.fused import Kernels
@@ -63,15 +63,15 @@ class Part:
         self.message = torch.full((nbytes,), 0xA5, dtype=torch.uint8, device=DEVICE)
         stamp(self.message, 0, 0)
 
-    def passes(self) -> GpuPasses:
-        return GpuPasses(self.compressor, self.layout, Kernels(self.compressor, self.layout, DEVICE))
+    def passes(self) -> TritonOps:
+        return TritonOps(self.compressor, self.layout, Kernels(self.compressor, self.layout, DEVICE))
 
     def send(self, gamma: float) -> Tensor:
         x, copies, pulls = self.pieces
-        return self.passes().send(x, pulls, gamma, copies, self.message, KEY)
+        return self.ops().send(x, pulls, gamma, copies, self.message, KEY)
 
-    def absorb(self, weights: list[float]) -> Tensor:
-        return self.passes().absorb(self.pieces[2], [self.message] * len(weights), weights)
+    def receive(self, weights: list[float]) -> Tensor:
+        return self.ops().absorb(self.pieces[2], [self.message] * len(weights), weights)
 
     def decoded(self, message: Tensor, weight: float) -> Tensor:
         total = torch.zeros_like(self.x)

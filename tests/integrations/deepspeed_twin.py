@@ -15,7 +15,7 @@ from torch.func import functional_call
 
 from decent_opt.buckets.fused_ops import FEW
 from decent_opt.compression import Key, Layout, make_compressor, row_of
-from decent_opt.simulation import SGDM, CompressedTwin, PeriodicTwin
+from decent_opt.simulation import SGDM, CompressedSimulator, PeriodicSimulator
 from decent_opt.topology import make_topology
 from tests.integrations.small_deepspeed import MOMENTUM, PERIOD, Cell, loss, net, sgd
 
@@ -23,7 +23,7 @@ Start = list[tuple[int, Tensor]]
 """Of one rank: (group, master) of each tensor that its optimizer steps."""
 
 
-class PaddedTwin(CompressedTwin):
+class PaddedTwin(CompressedSimulator):
     """Padding of shards is 0, and what is 0 stays so in rounds of signs while it hears little: the rule of passes.py.
 
     Args:
@@ -50,13 +50,13 @@ def twin_rows(cell: Cell, starts: list[Start], topology: str, replicas: int, ste
     rates = torch.cat([torch.full((t.numel(),), rate_of(cell, group)) for group, t in tensors]).double()
     arguments: tuple[Any, ...] = (x0, gradient(cell, x0, len(starts)), SGDM(rates, MOMENTUM))
     options = {"period": PERIOD, **options}
-    twin: PeriodicTwin
+    twin: PeriodicSimulator
     if cell.algorithm == "cpd":
         q, gamma = operator(starts), make_compressor("sign").gamma
         w = make_topology(topology, replicas)
         twin = PaddedTwin([t.numel() for _, t in tensors], *arguments, w, q, gamma=gamma, order="fresh", **options)
     else:
-        twin = PeriodicTwin(*arguments, make_topology(topology, replicas), **options)
+        twin = PeriodicSimulator(*arguments, make_topology(topology, replicas), **options)
     rows = []
     for _ in range(steps):
         twin.step()

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.integrations.ddp import decentralize
-from decent_opt.state.param_groups import RULE
+from decent_opt.state.param_groups import PRESET
 from decent_opt.testing import RankPool
 from tests.combinations import quick
 from tests.integrations import small_deepspeed as small
@@ -79,7 +79,7 @@ def beside_flat_ddp(rank: int, cell: Cell, offload: bool) -> None:
     groups = [list(group.values()) for group in engine.decent.masters.groups]
     twins = {master: nn.Parameter(master.detach().clone()) for group in groups for master in group}
     base = torch.optim.AdamW([{"params": [twins[master] for master in group]} for group in groups])
-    optimizer = decentralize(nn.ParameterList(twins.values()), base, process_group=engine.mpu.across)
+    optimizer = decentralize(nn.ParameterList(twins.values()), base, process_group=engine.mpu.inter_node)
 
     def copy_step(stepping: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         rates = {master: group["lr"] for group in stepping.param_groups for master in group["params"]}
@@ -114,7 +114,7 @@ def resumed(rank: int, cell: Cell, offload: bool, folder: str) -> None:
     train(engine, range(SAVED))
     engine.save_checkpoint(folder)
     expected = train(engine, range(SAVED, STEPS))
-    assert json.loads(engine.decent.rounds.group[RULE]) == DEFAULT_EXCHANGE_WITH_ADAM
+    assert json.loads(engine.decent.rounds.group[PRESET]) == DEFAULT_EXCHANGE_WITH_ADAM
     assert engine.skipped_steps == (3 if cell.dtype == "fp16" and rank < 2 else 0)
     assert len(engine.decent.rounds.runner.second_moments.by_name()) == len(engine.decent.carrier.state)
     engine.decent.close()
@@ -141,9 +141,9 @@ def test_a_run_goes_on_to_the_bit(deepspeed_ranks: RankPool, tmp_path: Path, cel
 
 def saved_with_neighbours(rank: int, folder: str) -> None:
     cell, rule = Cell(), json.dumps({**DEFAULT_EXCHANGE, "averaged_moment": True})
-    with mock.patch("decent_opt.algorithms.setup.rule_of_new_run", return_value=rule) as rule_of_new_run:
+    with mock.patch("decent_opt.algorithms.setup.default_preset", return_value=rule) as default_preset:
         engine = engine_of(cell, {})
-    rule_of_new_run.assert_called()
+    default_preset.assert_called()
     list(small.train(engine, cell, rank, range(3)))
     engine.save_checkpoint(folder)
     expected = trained(engine, cell, rank, range(3, 6))

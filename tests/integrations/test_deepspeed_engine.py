@@ -426,7 +426,7 @@ def built_in_shards(rank: int) -> tuple[Tensor, Tensor]:
         small.ready()
         groups = shard_groups(2) if sharded else None
         if groups is not None:
-            with deepspeed.zero.Init(data_parallel_group=groups.inside, config_dict_or_path=config):
+            with deepspeed.zero.Init(data_parallel_group=groups.intra_node, config_dict_or_path=config):
                 model = nn.Sequential(nn.Linear(6, 13), nn.Tanh(), nn.Linear(13, 2))
             for parameter, value in zip(model.parameters(), small.net().parameters(), strict=True):
                 with deepspeed.zero.GatheredParameters([parameter], modifier_rank=0):

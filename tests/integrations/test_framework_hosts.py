@@ -59,7 +59,7 @@ def loss_of(model: nn.Module, rank: int, step: int, micro: int) -> Tensor:
 
 def by_hand(rank: int, steps: int, config: Any = None) -> Result:
     hosts, scaler = host_groups(), torch.amp.GradScaler("cpu", init_scale=256.0)
-    model = DistributedDataParallel(net(), process_group=hosts.inside)
+    model = DistributedDataParallel(net(), process_group=hosts.intra_node)
     optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=0.01), hosts=hosts, config=config)
     for step in range(steps):
         for micro in range(2):
@@ -218,7 +218,7 @@ def test_uneven_hosts_are_refused(ranks: RankPool) -> None:
 
 
 def with_other_ddp(rank: int, has: str) -> Result:
-    model = DistributedDataParallel(net(), process_group=host_groups().across if has == "a process group" else None)
+    model = DistributedDataParallel(net(), process_group=host_groups().inter_node if has == "a process group" else None)
     if has == "a hook":
         model.register_comm_hook(None, allreduce_hook)
     Workers(model, torch.optim.AdamW(model.parameters()), AUTO).take(model)
@@ -284,7 +284,7 @@ def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
     assert log["eval_loss"] == pytest.approx(trainer.evaluate()["eval_loss"])
 
     hosts = host_groups()
-    model = DistributedDataParallel(gpt2(), process_group=hosts.inside)
+    model = DistributedDataParallel(gpt2(), process_group=hosts.intra_node)
     twin = dict(zip(trainer.model.parameters(), model.parameters(), strict=True))
     groups = [{"params": [twin[p] for p in group["params"]]} for group in trainer.optimizer.param_groups]
     optimizer = decentralize(model, torch.optim.AdamW(groups, lr=0.01, weight_decay=0), hosts=hosts)

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt import ConfigError
 from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.integrations.ddp import decentralize, host_groups
-from decent_opt.simulation import SGDM, PeriodicTwin
+from decent_opt.simulation import SGDM, PeriodicSimulator
 from decent_opt.testing import RankPool, run_ranks, seeded
 from decent_opt.topology import make_topology
 
@@ -36,7 +36,7 @@ def flat(model: nn.Module) -> Tensor:
 def train(rank: int, options: dict[str, Any]) -> tuple[Tensor, int, bool]:
     hosts = host_groups(2)
     network = net()
-    model = DistributedDataParallel(network, process_group=hosts.inside)
+    model = DistributedDataParallel(network, process_group=hosts.intra_node)
     optimizer = decentralize(
         model,
         torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9),
@@ -81,7 +81,7 @@ def test_two_by_two_equals_the_twin_of_two_hosts(ranks: RankPool, options: dict[
             (loss_of(network, rank, step) / 2).backward()
         return torch.cat([p.grad.reshape(-1) for p in network.parameters() if p.grad is not None])
 
-    twin = PeriodicTwin(flat(net()), gradient, SGDM(LR, momentum=0.9), make_topology("complete", 2), **options)
+    twin = PeriodicSimulator(flat(net()), gradient, SGDM(LR, momentum=0.9), make_topology("complete", 2), **options)
     for step in range(STEPS):
         twin.step()
         for host in (0, 1):
@@ -105,7 +105,7 @@ def signs(rank: int, kind: type[torch.optim.Optimizer], options: dict[str, Any],
     model, where = network, {}
     if on_hosts:
         where = {"hosts": host_groups(2)}
-        model = DistributedDataParallel(network, process_group=where["hosts"].inside)
+        model = DistributedDataParallel(network, process_group=where["hosts"].intra_node)
     optimizer = decentralize(model, kind(model.parameters(), lr=0.01, **own), timeout=60, **where, **options)
     path = []
     for step in range(STEPS):
@@ -145,7 +145,7 @@ def bad_uses(rank: int) -> list[str]:
         lambda: host_groups(3),
         lambda: decentralize(net(), torch.optim.SGD(net().parameters(), lr=0.1), hosts=hosts),
         lambda: decentralize(
-            DistributedDataParallel(net(), process_group=hosts.inside),
+            DistributedDataParallel(net(), process_group=hosts.intra_node),
             torch.optim.SGD(net().parameters(), lr=0.1),
             hosts=hosts,
             overlap_steps=2,

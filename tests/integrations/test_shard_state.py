@@ -37,7 +37,7 @@ def make(size: int = 2, kind: Any = ADAMW, network: Any = None, **options: Any) 
     if size == 1:
         return network, decentralize(network, kind(network.parameters()), timeout=60, **options)
     hosts = host_groups(size)
-    model = DistributedDataParallel(network, process_group=hosts.inside, find_unused_parameters=True)
+    model = DistributedDataParallel(network, process_group=hosts.intra_node, find_unused_parameters=True)
     return model, decentralize(model, kind(model.parameters()), hosts=hosts, timeout=60, **options)
 
 
@@ -156,7 +156,7 @@ def changed(rank: int, does: str, on: bool, folder: Path) -> tuple[Tensor, list[
     if does == "shares memory":
         network[2].bias.data = network[0].bias.data
     *first, last = network.parameters()
-    model = DistributedDataParallel(network, process_group=hosts.inside)
+    model = DistributedDataParallel(network, process_group=hosts.intra_node)
     base = ADAMW(first if does == "resumes appended" else [*first, last])
     options: dict[str, Any] = {"hosts": hosts, "shard_state": on, "timeout": 30, "averaged_moment": True, **EXACT}
     optimizer = decentralize(model, base, **options)
@@ -171,7 +171,7 @@ def changed(rank: int, does: str, on: bool, folder: Path) -> tuple[Tensor, list[
         optimizer.close()
     network[0].weight.requires_grad_(does != "freezes")
     del model
-    model = DistributedDataParallel(network, process_group=hosts.inside)
+    model = DistributedDataParallel(network, process_group=hosts.intra_node)
     if does.startswith("resumes"):
         optimizer = decentralize(model, ADAMW(network.parameters()), **options)
         checkpoint.load(folder, model=model, optimizer=optimizer)
@@ -223,7 +223,7 @@ def otherwise(rank: int, does: str) -> Tensor:
     network = net().to(torch.bfloat16 if does == "bfloat16" else torch.float32)
     network.register_forward_pre_hook(lambda _, batch: batch[0].to(network[0].weight.dtype))
     hosts, scaler = host_groups(2), torch.amp.GradScaler("cpu", enabled=does == "overflow")
-    model = DistributedDataParallel(network, process_group=hosts.inside, gradient_as_bucket_view=True)
+    model = DistributedDataParallel(network, process_group=hosts.intra_node, gradient_as_bucket_view=True)
     matrices, biases = ([p for p in network.parameters() if p.dim() == dims] for dims in (2, 1))
     options: dict[str, Any] = {"period": 2, "overlap_steps": 2} if does == "overlap" else {}
     bases = [torch.optim.Muon(matrices), ADAMW(biases)] if does == "Muon" else [ADAMW(matrices)]

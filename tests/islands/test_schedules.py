@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 
-from decent_opt.algorithms.base import RoundRunner
+from decent_opt.algorithms.base import Algorithm
 from decent_opt.islands import partitions
 from decent_opt.islands.island import Island
 from decent_opt.islands.training import IslandTraining
@@ -37,7 +37,7 @@ class Run:
         self.rounds: dict[tuple[View, int], set[int]] = defaultdict(set)  # -> the steps after which it was
 
     def listen(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        meet, run = IslandTraining._meet, RoundRunner.run
+        meet, run = IslandTraining._meet, Algorithm.run
 
         def meet_and_note(training: IslandTraining, transport: IslandTransport) -> None:
             meet(training, transport)
@@ -45,13 +45,13 @@ class Run:
             if transport.size > 1:  # one that is alone comes to the same view again when it joins another side
                 self.averages[transport.view].append(torch.cat(parameters))
 
-        def note_and_run(runner: RoundRunner) -> None:
+        def note_and_run(runner: Algorithm) -> None:
             if isinstance(runner.transport, IslandTransport):
                 self.rounds[runner.transport.view, runner.group[ROUND]].add(runner.group[STEP])
             run(runner)
 
         monkeypatch.setattr(IslandTraining, "_meet", meet_and_note)
-        monkeypatch.setattr(RoundRunner, "run", note_and_run)
+        monkeypatch.setattr(Algorithm, "run", note_and_run)
 
     def add(self) -> None:
         leads = self.random.choice(self.there()) if self.workers else None

@@ -25,7 +25,7 @@ from torch.nn import Parameter
 
 from decent_opt import PDSGDM
 from decent_opt.buckets.message import HEADER_BYTES
-from decent_opt.simulation import SGDM, PeriodicTwin
+from decent_opt.simulation import SGDM, PeriodicSimulator
 from decent_opt.testing import run_ranks
 from decent_opt.topology import NAMES, make_topology
 from tests.combinations import quick
@@ -305,7 +305,7 @@ def starts(case: Case) -> Tensor:
 def twin(case: Case) -> tuple[Tensor, Tensor]:
     """All workers as one array, (steps, n, d), and the largest momentum of each coordinate."""
     topology = make_topology(case.topology, case.n)
-    matrix_form = PeriodicTwin(
+    matrix_form = PeriodicSimulator(
         starts(case), case.gradient, SGDM(lr=case.lrs, momentum=MOMENTUM), topology, **case.options
     )
     path, momentum = [], torch.zeros(len(case.dtypes), dtype=torch.float64)
@@ -341,7 +341,7 @@ def growth(case: Case) -> tuple[Tensor, Tensor]:
             return case.curvature * x + in_g[step - 1][worker]
 
         rule = KickedSGDM(lr=max(LRS), momentum=MOMENTUM, kicks=list(in_x))
-        matrix_form = PeriodicTwin(none[0], error, rule, make_topology(case.topology, n), **case.options)
+        matrix_form = PeriodicSimulator(none[0], error, rule, make_topology(case.topology, n), **case.options)
         path = []
         for _ in range(case.steps):
             matrix_form.step()

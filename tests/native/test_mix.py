@@ -11,7 +11,7 @@ from torch import Tensor
 from decent_opt.algorithms.onebit.first_moment import _pull_in_torch_
 from decent_opt.algorithms.onebit.sgd_momentum import _follow_in_torch_
 from decent_opt.buckets.bucket import Bucket
-from decent_opt.buckets.fused_ops import SignPasses
+from decent_opt.buckets.fused_ops import CpuSignOps
 from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.compression import Key, Layout, Sign
 from decent_opt.native import build, cpu
@@ -57,15 +57,15 @@ def flat(x: list[Tensor], moments: list[Moments | Drift | None]) -> Tensor:
 @pytest.mark.parametrize("terms", [0, 2, 3, 5])  # a table holds the sums of 2 or 3
 def test_a_pull_from_messages_has_the_bits_of_one_in_memory(kind: str, terms: int) -> None:
     sign, layout, copies = Sign(chunk=256), Layout.join(RUNS), pieces(3)
-    passes, weights = SignPasses(sign, layout), [0.7, -1.0, 0.31, 0.2, -0.1][:terms]
+    passes, weights = CpuSignOps(sign, layout), [0.7, -1.0, 0.31, 0.2, -0.1][:terms]
     messages = [torch.zeros(HEADER_BYTES + sign.nbytes(layout, torch.float32), dtype=torch.uint8) for _ in weights]
     for seed, message in enumerate(messages, 4):
-        passes.send(pieces(seed), [], 0.0, [], message, Key(), moves=False)
+        passes.encode(pieces(seed), [], 0.0, [], message, Key(), update_copies=False)
     z = [torch.zeros(length) for length in LENGTHS]
-    passes.absorb(z, messages, weights)
+    passes.accumulate(z, messages, weights)
 
     (x, moments), stored, in_torch = (start(kind) for _ in range(3))
-    assert passes.mix_late(x, messages, weights, copies, moments)
+    assert passes.mix_messages(x, messages, weights, copies, moments)
     for its_x, _ in (stored, in_torch):
         passes.mix(its_x, z, 1.0, copies, self_weight=0.0)
     cpu.pull_moments_(stored[1], z, stored[0])

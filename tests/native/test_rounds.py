@@ -89,7 +89,7 @@ def signs(rank: int, chunk: int, limit: int, sick: float, rounds: int = 3) -> di
             scales, bits = posted.state.compressor.cut(payload(posted.message), posted.state.layout, torch.float32)  # type: ignore[attr-defined]
             found["scales"].append(scales.clone())
             found["bits"].append(bits.clone())
-        gossip.absorb()
+        gossip.receive()
         if rank == 1 and round == 1:
             x[5][7] = 0.5
         found["copies"] += [m.copy.clone() for m in state]

@@ -7,7 +7,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import SGDM, CompressedTwin, ExplicitCopiesTwin, PeriodicTwin, noisy_quadratics
+from decent_opt.simulation import (
+    SGDM,
+    CompressedSimulator,
+    ExplicitCopiesSimulator,
+    PeriodicSimulator,
+    noisy_quadratics,
+)
 from decent_opt.topology import make_topology
 from tests.combinations import each_once
 
@@ -38,7 +44,9 @@ def zero_gradient(worker: int, x: Tensor, step: int) -> Tensor:
     return torch.zeros_like(x)
 
 
-def twin_of(kind=CompressedTwin, operator=sign, *, topology="ring", size=6, lr=0.02, **options) -> CompressedTwin:
+def twin_of(
+    kind=CompressedSimulator, operator=sign, *, topology="ring", size=6, lr=0.02, **options
+) -> CompressedSimulator:
     return kind(
         START,
         PROBLEM.gradient,
@@ -60,7 +68,7 @@ OPTIONS = [
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 def test_identity_with_gamma_one_in_fresh_order_is_pd_sgdm(options):
     options = {"period": 2} | options
-    dense = PeriodicTwin(START, PROBLEM.gradient, SGDM(0.02, momentum=0.9), make_topology("ring", 6), **options)
+    dense = PeriodicSimulator(START, PROBLEM.gradient, SGDM(0.02, momentum=0.9), make_topology("ring", 6), **options)
     twin = twin_of(operator=identity, gamma=1.0, order="fresh", **options)
     for _ in range(40):
         dense.step()
@@ -75,7 +83,10 @@ def test_identity_with_gamma_one_in_fresh_order_is_pd_sgdm(options):
 )
 def test_copies_of_ones_own_are_the_copies_that_all_agree_on(order, topology, operator, options):
     options = options | {"order": order, "topology": topology}
-    agreed, own = twin_of(CompressedTwin, operator, **options), twin_of(ExplicitCopiesTwin, operator, **options)
+    agreed, own = (
+        twin_of(CompressedSimulator, operator, **options),
+        twin_of(ExplicitCopiesSimulator, operator, **options),
+    )
     for _ in range(40):
         agreed.step()
         own.step()
@@ -102,7 +113,7 @@ def test_by_hand():
     half = {0: 1.0, 1: 0.5}
     rows = {"paper": [], "fresh": []}
     for order, seen in rows.items():
-        twin = CompressedTwin(
+        twin = CompressedSimulator(
             torch.zeros(1, dtype=torch.float64),
             lambda k, x, t: torch.full_like(x, -4.0 * k * (t == 1)),
             SGDM(1.0),
@@ -159,7 +170,7 @@ def test_the_operator_sees_worker_and_round(order):
 
 def test_a_single_worker_has_no_rounds():
     twin = twin_of(size=1, operator=lambda k, x, r: pytest.fail("a message to nobody"), outer_momentum=0.5)
-    alone = PeriodicTwin(START, PROBLEM.gradient, SGDM(0.02, momentum=0.9), make_topology("ring", 1))
+    alone = PeriodicSimulator(START, PROBLEM.gradient, SGDM(0.02, momentum=0.9), make_topology("ring", 1))
     for _ in range(20):
         twin.step()
         alone.step()

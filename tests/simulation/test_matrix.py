@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import SGDM, AdamW, PeriodicTwin, noisy_quadratics
+from decent_opt.simulation import SGDM, AdamW, PeriodicSimulator, noisy_quadratics
 from decent_opt.topology import CyclicTopology, make_topology, spectral_gap
 
 # Identities hold up to the rounding of float64: 1e-12 after a hundred steps on numbers of size 1.
@@ -33,7 +33,7 @@ class TestIdentities:
     def test_complete_graph_every_step_is_sgd_on_the_mean_gradient(self):
         problem = noisy_quadratics(5, 6, sigma=1.0, seed=1)
         x = torch.ones(6, dtype=torch.float64)
-        twin = PeriodicTwin(x, problem.gradient, SGDM(0.1), make_topology("complete", 5), period=1)
+        twin = PeriodicSimulator(x, problem.gradient, SGDM(0.1), make_topology("complete", 5), period=1)
         for t in range(1, 101):
             x = x - 0.1 * torch.stack([problem.gradient(k, x, t) for k in range(5)]).mean(dim=0)
             twin.step()
@@ -56,7 +56,7 @@ class TestIdentities:
         options = {"momentum": 0.9, "weight_decay": 0.01, "nesterov": nesterov}
         average = torch.ones(6, dtype=torch.float64)
         sgd = torch.optim.SGD([average], lr=0.02, **options)
-        twin = PeriodicTwin(
+        twin = PeriodicSimulator(
             average,
             recorded,
             SGDM(0.02, **options),
@@ -76,7 +76,7 @@ class TestIdentities:
         problem = noisy_quadratics(4, 6, sigma=1.0, seed=2)
         topology = make_topology("complete", 4)
         rule = SGDM(0.02, momentum=0.9)
-        twin = PeriodicTwin(
+        twin = PeriodicSimulator(
             torch.ones(6, dtype=torch.float64),
             problem.gradient,
             rule,
@@ -93,8 +93,8 @@ class TestIdentities:
         problem, topology = noisy_quadratics(3, 6, sigma=1.0), random_topology(3, 1, seed=0)
         local, mixed = AdamW(0.1), AdamW(0.1)
         x0 = torch.ones(6, dtype=torch.float64)
-        PeriodicTwin(x0, problem.gradient, local, topology, period=1).step()
-        PeriodicTwin(x0, problem.gradient, mixed, topology, period=1, momentum_sync="average").step()
+        PeriodicSimulator(x0, problem.gradient, local, topology, period=1).step()
+        PeriodicSimulator(x0, problem.gradient, mixed, topology, period=1, momentum_sync="average").step()
         W = torch.from_numpy(topology.matrix(0).copy())
         for moment in ("m", "v"):
             torch.testing.assert_close(mixed.state[moment], W @ local.state[moment], **CLOSE)
@@ -115,7 +115,7 @@ class TestSchedule:
         ],
     )
     def test_rounds_fall_on_these_steps(self, period, warmup_steps, due):
-        twin = PeriodicTwin(
+        twin = PeriodicSimulator(
             torch.zeros(2),
             zero_gradient,
             SGDM(0.1),
@@ -134,7 +134,7 @@ class TestSchedule:
     def test_round_r_uses_the_rth_matrix_and_the_period_of_the_topology(self):
         topology = make_topology("one-peer-exponential", 8)
         x0 = torch.eye(8, dtype=torch.float64)  # row k shows whom worker k has heard of
-        twin = PeriodicTwin(x0, zero_gradient, SGDM(0.1), topology, period=2)
+        twin = PeriodicSimulator(x0, zero_gradient, SGDM(0.1), topology, period=2)
         heard_of = []
         for _ in range(6):
             twin.step()
@@ -145,7 +145,7 @@ class TestSchedule:
     def test_every_hth_round_is_an_exact_average_and_counts_as_a_round(self):
         hops = make_topology("one-peer-exponential", 4)
         x0 = torch.eye(4, dtype=torch.float64)
-        twin = PeriodicTwin(x0, zero_gradient, SGDM(0.1), hops, period=1, global_every=3)
+        twin = PeriodicSimulator(x0, zero_gradient, SGDM(0.1), hops, period=1, global_every=3)
         J = np.full((4, 4), 1 / 4)
         for W in (hops.matrix(0), hops.matrix(1), J, hops.matrix(3), hops.matrix(4), J):
             twin.X = x0  # so that W x0 = W
@@ -155,7 +155,7 @@ class TestSchedule:
     def test_in_the_warmup_all_workers_are_one_worker_with_the_mean_gradient(self):
         problem = noisy_quadratics(4, 6, sigma=1.0, seed=5)
         x = torch.ones(6, dtype=torch.float64)
-        twin = PeriodicTwin(x, problem.gradient, AdamW(0.05), make_topology("ring", 4), period=2, warmup_steps=20)
+        twin = PeriodicSimulator(x, problem.gradient, AdamW(0.05), make_topology("ring", 4), period=2, warmup_steps=20)
         adamw = torch.optim.AdamW([x], lr=0.05)
         for t in range(1, 21):
             x.grad = torch.stack([problem.gradient(k, x, t) for k in range(4)]).mean(dim=0)
@@ -170,7 +170,7 @@ class TestSchedule:
 class TestOuterMomentum:
     def test_by_hand(self):
         # Gradient 1, lr 1, beta 0.5, p = 1. Mixed -1: d = 1, v = 1, x = -1.5. Mixed -2.5: d = 1, v = 1.5, ...
-        twin = PeriodicTwin(
+        twin = PeriodicSimulator(
             torch.zeros(1),
             lambda k, x, t: torch.ones_like(x),
             SGDM(1.0),
@@ -185,7 +185,7 @@ class TestOuterMomentum:
         assert seen == pytest.approx([-1.5, -3.25, -5.125])
 
     def test_it_starts_where_the_warmup_ends(self):
-        twin = PeriodicTwin(
+        twin = PeriodicSimulator(
             torch.zeros(1),
             lambda k, x, t: torch.ones_like(x),
             SGDM(1.0),
@@ -202,7 +202,7 @@ class TestOuterMomentum:
     def test_it_works_on_each_workers_own_parameters(self):
         topology = make_topology("ring", 4)
         x0 = torch.tensor([[0.0], [1.0], [5.0], [2.0]], dtype=torch.float64)
-        twin = PeriodicTwin(x0, zero_gradient, SGDM(1.0), topology, period=1, outer_momentum=0.5)
+        twin = PeriodicSimulator(x0, zero_gradient, SGDM(1.0), topology, period=1, outer_momentum=0.5)
         twin.step()
         mixed = torch.from_numpy(topology.matrix(0).copy()) @ x0
         torch.testing.assert_close(twin.X, mixed - 0.5 * (x0 - mixed), **CLOSE)
@@ -225,7 +225,7 @@ class TestRates:
         for size in (1, 2, 4, 8, 16):
             problem = noisy_quadratics(size, d, mu=0.3, common_curvature=True, sigma=sigma, seed=11)
             topology = make_topology("ring", size)
-            twin = PeriodicTwin(problem.optimum, problem.gradient, SGDM(lr, momentum), topology, period=4)
+            twin = PeriodicSimulator(problem.optimum, problem.gradient, SGDM(lr, momentum), topology, period=4)
             total, burn_in, steps = 0.0, 100, 500
             for t in range(burn_in + steps):
                 twin.step()
@@ -249,7 +249,7 @@ class TestRates:
                 return g
 
             rule = SGDM(ratio * (1 - momentum), momentum)
-            twin = PeriodicTwin(torch.zeros(20, dtype=torch.float64), watched, rule, topology, period=p)
+            twin = PeriodicSimulator(torch.zeros(20, dtype=torch.float64), watched, rule, topology, period=p)
             errors = []
             for _ in range(600):
                 twin.step()

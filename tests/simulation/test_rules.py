@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import SGDM, AdamW, PeriodicTwin, SharedMomentAdamW, noisy_quadratics
+from decent_opt.simulation import SGDM, AdamW, PeriodicSimulator, WarmupMomentAdamW, noisy_quadratics
 from decent_opt.topology import make_topology
 
 PROBLEM = noisy_quadratics(1, 7, sigma=0.5, seed=3)
@@ -34,7 +34,7 @@ def torch_after(steps: int, make) -> Tensor:
 
 def twin_after(steps: int, rule) -> Tensor:
     # One worker has no rounds: whatever concerns them must change nothing.
-    twin = PeriodicTwin(START, PROBLEM.gradient, rule, ALONE, period=1, global_every=2, outer_momentum=0.5)
+    twin = PeriodicSimulator(START, PROBLEM.gradient, rule, ALONE, period=1, global_every=2, outer_momentum=0.5)
     for _ in range(steps):
         twin.step()
     assert twin.rounds == 0
@@ -66,7 +66,7 @@ def test_adamw_is_torchs(options):
 
 def test_a_learning_rate_may_change_between_steps():
     rule = SGDM(0.1)
-    twin = PeriodicTwin(START, lambda k, x, t: torch.ones_like(x), rule, ALONE)
+    twin = PeriodicSimulator(START, lambda k, x, t: torch.ones_like(x), rule, ALONE)
     twin.step()
     rule.lr = 0.01
     twin.step()
@@ -75,10 +75,10 @@ def test_a_learning_rate_may_change_between_steps():
 
 def test_frozen_adamw_keeps_the_corrected_second_moment_of_the_warmup():
     lr, b1, b2, eps = 0.1, 0.9, 0.99, 1e-8
-    rule = SharedMomentAdamW(lr, (b1, b2), eps, weight_decay=0.0, sizes=[1], second_moment="frozen", floor=0.0)
+    rule = WarmupMomentAdamW(lr, (b1, b2), eps, weight_decay=0.0, sizes=[1], second_moment="frozen", floor=0.0)
     gradients = [3.0, -1.0, 2.0, 50.0, 0.5]  # three of the warm-up, two afterwards
     x0 = torch.zeros(1, dtype=torch.float64)
-    twin = PeriodicTwin(x0, lambda k, x, t: torch.full_like(x, gradients[t - 1]), rule, ALONE, warmup_steps=3)
+    twin = PeriodicSimulator(x0, lambda k, x, t: torch.full_like(x, gradients[t - 1]), rule, ALONE, warmup_steps=3)
 
     x, m, v = 0.0, 0.0, 0.0
     for t, g in enumerate(gradients, start=1):
@@ -92,7 +92,7 @@ def test_frozen_adamw_keeps_the_corrected_second_moment_of_the_warmup():
 
 @pytest.mark.parametrize("rule", [SGDM(0.1, momentum=0.9), AdamW(0.1)], ids=lambda rule: type(rule).__name__)
 def test_the_twin_computes_in_the_type_of_its_start(rule):
-    twin = PeriodicTwin(START.float(), PROBLEM.gradient, rule, ALONE)
+    twin = PeriodicSimulator(START.float(), PROBLEM.gradient, rule, ALONE)
     twin.step()
     assert twin.X.dtype == torch.float32
     assert {moment.dtype for moment in rule.state.values()} == {torch.float32}

@@ -19,7 +19,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
 from decent_opt.testing import run_ranks, seeded
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 
 class Keys(nn.Module):
@@ -122,13 +122,13 @@ def two_hosts(rank: int, inside: list[LoopbackWorld], across: list[LoopbackWorld
         model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
     model.register_buffer("late", torch.zeros(3))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    rounds = Rounds(
+    rounds = Worker(
         optimizer,
         DecentConfig(period=1),
         LoopbackTransport(across[place], host),
         Monitor(),
         model=model,
-        inside=LoopbackTransport(inside[host], place),
+        intra_node=LoopbackTransport(inside[host], place),
     )
     for step in range(3):
         rounds.before_step()
@@ -168,7 +168,7 @@ def without_a_model(rank: int) -> tuple[Tensor, Tensor]:
     buffers = {"norm.running_mean": torch.zeros(2), "codes": torch.zeros(2)}
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(2))], lr=0.1)
     config = DecentConfig(buffers={"codes": "broadcast"})
-    rounds = Rounds(optimizer, config, connect(), Monitor(), buffers)
+    rounds = Worker(optimizer, config, connect(), Monitor(), buffers)
     buffers["norm.running_mean"] += rank
     buffers["codes"] += 0.5 + rank
     rounds.consensus_()

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, LocalAdamW
-from decent_opt.state.weight_like import Positions, find_positions
+from decent_opt.state.weight_like import WeightLikeState, find_weight_like
 from decent_opt.testing import run_ranks
 
 
@@ -21,10 +21,10 @@ def parameters() -> list[nn.Parameter]:
 
 @pytest.fixture
 def try_every_optimizer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make `find_positions` run its trial on SGD, Adam and AdamW too, which it normally skips."""
+    """Make `find_weight_like` run its trial on SGD, Adam and AdamW too, which it normally skips."""
     monkeypatch.setattr("decent_opt.state.weight_like._KNOWN", ())
     with mock.patch("decent_opt.state.weight_like._find") as trial:
-        find_positions(torch.optim.AdamW(parameters()))
+        find_weight_like(torch.optim.AdamW(parameters()))
     trial.assert_called()
 
 
@@ -128,22 +128,22 @@ class SlowWeights(torch.optim.Optimizer):
             p.copy_(self.state[p]["slow"].lerp_(p, 0.5))
 
 
-NOTHING = Positions()
+NOTHING = WeightLikeState()
 
 
 @pytest.mark.parametrize(
     ("make", "places"),
     [
-        (ScheduleFree, Positions(steering=("fast",))),
-        (lambda p: Masters([q.data.bfloat16().requires_grad_() for q in p]), Positions(steering=("master",))),
-        (lambda p: SlowWeights(torch.optim.AdamW(p)), Positions(steering=("slow",))),
-        (MeanOfWeights, Positions(following=("mean",))),
-        (MeanFromZero, Positions(following=("mean",))),
-        (lambda p: torch.optim.ASGD(p, t0=2), Positions(following=("ax",))),
+        (ScheduleFree, WeightLikeState(steering=("fast",))),
+        (lambda p: Masters([q.data.bfloat16().requires_grad_() for q in p]), WeightLikeState(steering=("master",))),
+        (lambda p: SlowWeights(torch.optim.AdamW(p)), WeightLikeState(steering=("slow",))),
+        (MeanOfWeights, WeightLikeState(following=("mean",))),
+        (MeanFromZero, WeightLikeState(following=("mean",))),
+        (lambda p: torch.optim.ASGD(p, t0=2), WeightLikeState(following=("ax",))),
         (WayBack, NOTHING),
         (DistanceFromStart, NOTHING),
-        (SumOfGradients, Positions(recomputed=True)),
-        (MastersElsewhere, Positions(recomputed=True)),
+        (SumOfGradients, WeightLikeState(recomputed=True)),
+        (MastersElsewhere, WeightLikeState(recomputed=True)),
         (lambda p: torch.optim.SGD(p, lr=0.0, momentum=0.9, weight_decay=0.1), NOTHING),
         (lambda p: torch.optim.AdamW(p, lr=torch.tensor(0.0)), NOTHING),
         (lambda p: torch.optim.Adam(p, weight_decay=0.1, amsgrad=True), NOTHING),
@@ -156,10 +156,10 @@ NOTHING = Positions()
     ],
 )
 @pytest.mark.usefixtures("try_every_optimizer")
-def test_what_the_state_holds(make: Callable[[Any], torch.optim.Optimizer], places: Positions) -> None:
+def test_what_the_state_holds(make: Callable[[Any], torch.optim.Optimizer], places: WeightLikeState) -> None:
     before, optimizer = torch.get_rng_state(), make(parameters())
     values = [p.detach().clone() for group in optimizer.param_groups for p in group["params"]]
-    assert find_positions(optimizer) == places
+    assert find_weight_like(optimizer) == places
     after = [p for group in optimizer.param_groups for p in group["params"]]
     assert all(torch.equal(p, value) and p.grad is None for p, value in zip(after, values, strict=True))
     assert torch.equal(torch.get_rng_state(), before)
@@ -174,16 +174,16 @@ def test_moments_of_a_few_numbers_are_no_places(shape: tuple[int, ...]) -> None:
     """Of torch's optimizers, and of the base of `LocalAdamW`, which may then have outer momentum."""
     for kind in KINDS:
         if kind is not torch.optim.SparseAdam and (kind is not torch.optim.Muon or len(shape) == 2):
-            assert find_positions(kind([nn.Parameter(torch.zeros(shape))])) == NOTHING, kind
+            assert find_weight_like(kind([nn.Parameter(torch.zeros(shape))])) == NOTHING, kind
     found = LocalAdamW([nn.Parameter(torch.zeros(shape))], warmup_steps=2)
-    assert find_positions(found.base) == NOTHING
-    assert find_positions(ScheduleFree([nn.Parameter(torch.zeros(shape))])) == Positions(steering=("fast",))
+    assert find_weight_like(found.base) == NOTHING
+    assert find_weight_like(ScheduleFree([nn.Parameter(torch.zeros(shape))])) == WeightLikeState(steering=("fast",))
 
 
 def test_a_step_that_a_scheduler_has_wrapped_is_not_called() -> None:
     optimizer = ScheduleFree(parameters())
     torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.0)
-    assert find_positions(optimizer) == Positions(steering=("fast",))
+    assert find_weight_like(optimizer) == WeightLikeState(steering=("fast",))
     assert not optimizer.state
 
 
@@ -228,7 +228,7 @@ def test_one_that_cannot_be_tried_is_looked_at_in_its_first_round(
     kind: Callable[[Any], torch.optim.Optimizer], caplog: pytest.LogCaptureFixture
 ) -> None:
     run_ranks(trained, 2, "loopback", (kind, {}))
-    told = [line for line in caplog.messages if "POSITIONS['With" in line and "('fast',)" in line]
+    told = [line for line in caplog.messages if "WEIGHT_LIKE_STATE['With" in line and "('fast',)" in line]
     assert len(told) == 2  # once on each worker
 
 

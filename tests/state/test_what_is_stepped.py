@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import ConfigError, Decentralized
-from decent_opt.optim import POSITIONS
+from decent_opt.optim import WEIGHT_LIKE_STATE
 from decent_opt.testing import run_ranks, seeded
 
 
@@ -151,7 +151,7 @@ def test_places_in_the_state_are_mixed_unless_the_table_says_that_there_are_none
     together = run_ranks(looking_ahead, 2, "loopback", ({},))
     assert together[0] == together[1]
     assert together[0][0] == pytest.approx(2.0, abs=0.3)
-    monkeypatch.setitem(POSITIONS, "SlowWeights", ())
+    monkeypatch.setitem(WEIGHT_LIKE_STATE, "SlowWeights", ())
     apart = run_ranks(looking_ahead, 2, "loopback", ({},))
     assert abs(apart[0][1] - apart[1][1]) > 0.1
 
@@ -202,7 +202,7 @@ def with_a_part_that_is_used_late(rank: int, when: int, options: dict[str, Any])
 @pytest.mark.parametrize("when", [0, 8, 99])
 @pytest.mark.parametrize("places", [(), ("slow",)])
 def test_state_that_only_some_workers_have(monkeypatch: pytest.MonkeyPatch, places: tuple[str, ...], when: int) -> None:
-    monkeypatch.setitem(POSITIONS, "SlowWeights", places)
+    monkeypatch.setitem(WEIGHT_LIKE_STATE, "SlowWeights", places)
     options = {} if places else {"momentum_sync": "average"}
     first, second = run_ranks(with_a_part_that_is_used_late, 2, "loopback", (when, options), timeout=30)
     assert torch.equal(first, second)

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import SGDM, CompressedTwin, PeriodicTwin, noisy_quadratics
+from decent_opt.simulation import SGDM, CompressedSimulator, PeriodicSimulator, noisy_quadratics
 from decent_opt.theory import (
     Constants,
     choco_gamma,
@@ -64,9 +64,9 @@ def test_what_is_measured_is_below(period, momentum, compressed) -> None:
     alpha = choco_rate(RING, 2 / math.pi)
     if compressed:
         gamma = choco_gamma(RING, 2 / math.pi)
-        twin = CompressedTwin(start, watched, rule, RING, sign, gamma=gamma, period=period)
+        twin = CompressedSimulator(start, watched, rule, RING, sign, gamma=gamma, period=period)
     else:
-        twin = PeriodicTwin(start, watched, rule, RING, period=period)
+        twin = PeriodicSimulator(start, watched, rule, RING, period=period)
     gap = 0.5 * float((start - problem.optimum) @ problem.curvature.mean(dim=0) @ (start - problem.optimum))
     squares, errors = [], []
     for _ in range(steps):

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from decent_opt import ConfigError
-from decent_opt.simulation import SGDM, CompressedTwin
+from decent_opt.simulation import SGDM, CompressedSimulator
 from decent_opt.theory import choco_gamma, choco_rate, late_gamma, stale_gamma
 from decent_opt.topology import make_topology, spectral_gap
 from tests.theory.test_step_size import OPERATORS
@@ -69,7 +69,7 @@ def distance(gamma: float, order: Literal["paper", "fresh"], momentum: float = 0
     """Between 4 workers on quadratics from flat to steep, 8 local steps a round, after 500 rounds; nothing is lost."""
     torch.manual_seed(0)
     steepness, centres = torch.logspace(-2, 1, 20, dtype=torch.float64), torch.randn(4, 20, dtype=torch.float64)
-    twin = CompressedTwin(
+    twin = CompressedSimulator(
         torch.zeros(4, 20, dtype=torch.float64), lambda k, x, _: steepness * (x - centres[k]), SGDM(0.05, momentum),
         make_topology("ring", 4), lambda _k, x, _r: x, gamma=gamma, order=order, period=8,
     )  # fmt: skip
@@ -100,10 +100,12 @@ def top_tenth(worker: int, x: Tensor, round: int) -> Tensor:
     return torch.zeros_like(x).index_copy_(0, chosen, x[chosen])
 
 
-def gossip(operator, gamma: float, order: str, dimension: int = 100, seed: int = 0, outer: float = 0) -> CompressedTwin:
+def gossip(
+    operator, gamma: float, order: str, dimension: int = 100, seed: int = 0, outer: float = 0
+) -> CompressedSimulator:
     """8 workers with random values and copies that know nothing yet: rounds, and no local steps."""
     start = torch.from_numpy(np.random.default_rng(seed).standard_normal((8, dimension)))
-    twin = CompressedTwin(
+    twin = CompressedSimulator(
         start, lambda k, x, t: torch.zeros_like(x), SGDM(0.0), RING, operator, gamma=gamma, order=order, period=1,
         outer_momentum=outer,
     )  # fmt: skip

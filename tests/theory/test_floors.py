@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import SGDM, CompressedTwin, PeriodicTwin, noisy_quadratics
+from decent_opt.simulation import SGDM, CompressedSimulator, PeriodicSimulator, noisy_quadratics
 from decent_opt.topology import make_topology
 
 pytestmark = pytest.mark.long
@@ -65,9 +65,11 @@ def floor(operator, gamma: float, order: str | None, seed: int) -> float:
     """The tail average of ||grad f(xbar)||^2; `order` None is PD-SGDM."""
     rule, start = SGDM(0.002, momentum=0.9), problem().optimum
     if order is None:
-        twin = PeriodicTwin(start, gradient_oracle(seed), rule, RING, period=4)
+        twin = PeriodicSimulator(start, gradient_oracle(seed), rule, RING, period=4)
     else:
-        twin = CompressedTwin(start, gradient_oracle(seed), rule, RING, operator, gamma=gamma, order=order, period=4)
+        twin = CompressedSimulator(
+            start, gradient_oracle(seed), rule, RING, operator, gamma=gamma, order=order, period=4
+        )
     means = []
     for t in range(STEPS):
         twin.step()

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.errors import ConfigError
-from decent_opt.simulation import SGDM, CompressedTwin, PeriodicTwin
+from decent_opt.simulation import SGDM, CompressedSimulator, PeriodicSimulator
 from decent_opt.theory import Constants, ProvedSpeedUp, SpeedUp, consensus_bound, gradient_bound
 from decent_opt.topology import make_topology, spectral_gap
 
@@ -40,11 +40,11 @@ def twin_of(
     gamma: float | None = None,
     order: Literal["paper", "fresh"] = "paper",
     operator: Any = lambda worker, x, round: x,
-) -> PeriodicTwin:
+) -> PeriodicSimulator:
     x0, rule, topology = torch.zeros(columns, dtype=torch.float64), SGDM(lr, momentum), make_topology(graph, n)
     if gamma is None or n == 1:
-        return PeriodicTwin(x0, gradient, rule, topology, period=period)
-    return CompressedTwin(x0, gradient, rule, topology, operator, gamma=gamma, order=order, period=period)
+        return PeriodicSimulator(x0, gradient, rule, topology, period=period)
+    return CompressedSimulator(x0, gradient, rule, topology, operator, gamma=gamma, order=order, period=period)
 
 
 def quadratics(n: int, bending: int | None = None) -> tuple[Tensor, Tensor]:

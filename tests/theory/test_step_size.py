@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.simulation import SGDM, CompressedTwin
+from decent_opt.simulation import SGDM, CompressedSimulator
 from decent_opt.theory import AutoGamma, GrowthGuard, choco_gamma
 from decent_opt.theory.step_size import BLOCK
 from decent_opt.topology import make_topology
@@ -128,20 +128,22 @@ def twin_of(operator, gamma: float, order: str = "paper", *, training: bool = Tr
 
     optimum = (curvature * values).sum(dim=0) / curvature.sum(dim=0)
     x0 = (optimum if start is None else torch.full_like(optimum, start)) if training else values
-    twin = CompressedTwin(x0, gradient, rule, RING, operator, gamma=gamma, order=order, period=2 if training else 1)
+    twin = CompressedSimulator(
+        x0, gradient, rule, RING, operator, gamma=gamma, order=order, period=2 if training else 1
+    )
     if not training:
         twin.restart(torch.zeros_like(values))
     return twin
 
 
-def one_round(twin: CompressedTwin) -> tuple[float, float]:
+def one_round(twin: CompressedSimulator) -> tuple[float, float]:
     """Its error, and the scale of the parameters."""
     for _ in range(twin.segments[0][1]):
         twin.step()
     return twin.error, float(twin.X.square().sum(dim=1).mean())
 
 
-def watch(twin: CompressedTwin, rounds: int, lr=None) -> tuple[int | None, float]:
+def watch(twin: CompressedSimulator, rounds: int, lr=None) -> tuple[int | None, float]:
     """The round in which the guard speaks, if it does, and e / ||x||^2 then or at the end."""
     guard = GrowthGuard()
     for r in range(rounds):
@@ -195,7 +197,7 @@ def test_a_regression_whose_best_weights_are_zero_is_healthy(gamma: float, found
         inputs = torch.from_numpy(draws[worker].standard_normal((32, 30)))
         return inputs.T @ (inputs @ x - torch.from_numpy(draws[worker].standard_normal(32))) / 16
 
-    twin = CompressedTwin(
+    twin = CompressedSimulator(
         torch.zeros(30, dtype=torch.float64), gradient, SGDM(0.1), RING, sign, gamma=gamma, order="paper", period=8
     )
     guard, said = GrowthGuard(), []

@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 
 from decent_opt import CPDSGDM, Decentralized
-from decent_opt.algorithms.onebit.second_moment import CommonMoment
+from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator
 from decent_opt.compression import PHILOX, Key, Layout, make_compressor
 from decent_opt.config.default_exchange import WAITING_ROUNDS
 from decent_opt.simulation import SGDM, AdamW
-from decent_opt.simulation.common import CommonTwin
+from decent_opt.simulation.common import GlobalModelSimulator
 from decent_opt.simulation.common_moment import LONG_RAMP, SHORT_RAMP
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
@@ -85,14 +85,14 @@ def operator(spec: str, n: int) -> Callable[[int, Tensor, int], Tensor]:
     ids=str,
 )
 def test_threads_equal_the_twin(n: int, spec: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(CommonTwin, "waiting", 5)
+    monkeypatch.setattr(GlobalModelSimulator, "waiting", 5)
     steps, asked = 24, {"compressor": spec, "waiting_rounds": 5, **options}
     found = run_ranks(train, n, "loopback", (n, steps, torch.float64, asked), timeout=60)
     rule, graph = SGDM(0.05, 0.9), make_topology("complete", n)
     start = torch.ones(n * SIZE, dtype=torch.float64)
     attributes = {name: options[name] for name in ("outer_rate", "owner_momentum", "momentum_pull") if name in options}
     others = {name: value for name, value in options.items() if name not in attributes}
-    twin = CommonTwin(start, problem(n).gradient, rule, graph, operator(spec, n), gamma=1.0, **others)
+    twin = GlobalModelSimulator(start, problem(n).gradient, rule, graph, operator(spec, n), gamma=1.0, **others)
     vars(twin).update(attributes)
     rows = []
     for _ in range(steps):
@@ -108,12 +108,12 @@ def test_threads_equal_the_twin(n: int, spec: str, options: dict[str, Any], monk
 )
 def test_first_moments_equal_the_twin(n: int, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("before_step", "receive"):  # the twin's second moments are Adam's own
-        monkeypatch.setattr(CommonMoment, name, lambda *_: None)
+        monkeypatch.setattr(SecondMomentEstimator, name, lambda *_: None)
     steps, spec = (WAITING_ROUNDS + 10) * options["period"], "sign:chunk=64"
     asked = {"compressor": spec, "averaged_moment": True, "momentum_pull": 0.4, **options}
     found = run_ranks(train, n, "loopback", (n, steps, torch.float64, asked), timeout=60)
     start, graph = torch.ones(n * SIZE, dtype=torch.float64), make_topology("complete", n)
-    twin = CommonTwin(start, problem(n).gradient, AdamW(0.01), graph, operator(spec, n), gamma=1.0, **options)
+    twin = GlobalModelSimulator(start, problem(n).gradient, AdamW(0.01), graph, operator(spec, n), gamma=1.0, **options)
     twin.momentum_pull, rows = 0.4, []
     for _ in range(steps):
         twin.step()
@@ -124,11 +124,11 @@ def test_first_moments_equal_the_twin(n: int, options: dict[str, Any], monkeypat
 @pytest.mark.parametrize(("n", "spec"), [(4, "sign:chunk=64"), (5, "sign:chunk=64"), (5, "int8")])
 def test_many_workers_that_wait_for_signs_move_ahead(n: int, spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("before_step", "receive"):
-        monkeypatch.setattr(CommonMoment, name, lambda *_: None)
+        monkeypatch.setattr(SecondMomentEstimator, name, lambda *_: None)
     asked = {"compressor": spec, "averaged_moment": True, "momentum_pull": 0.4, "period": 1, "waiting_rounds": 5}
     found = run_ranks(train, n, "loopback", (n, 8, torch.float64, asked), timeout=60)
     start, graph = torch.ones(n * SIZE, dtype=torch.float64), make_topology("complete", n)
-    twin = CommonTwin(start, problem(n).gradient, AdamW(0.01), graph, operator(spec, n), gamma=1.0, period=1)
+    twin = GlobalModelSimulator(start, problem(n).gradient, AdamW(0.01), graph, operator(spec, n), gamma=1.0, period=1)
     twin.momentum_pull, twin.waiting, twin.signs, rows = 0.4, 5, spec != "int8", []
     for _ in range(8):
         twin.step()
@@ -237,7 +237,9 @@ def test_default_with_adamw_equals_the_reference(scenario: Scenario) -> None:
     found = {name: torch.stack([worker[name] for worker in workers], dim=1) for name in workers[0]}
 
     adamw = AdamW(lr=0.0, betas=scenario.betas)
-    twin = CommonTwin.one_bit_sync(scenario.start(), scenario.gradient, adamw, workers=n, bucket_sizes=[BUCKET] * n)
+    twin = GlobalModelSimulator.one_bit_sync(
+        scenario.start(), scenario.gradient, adamw, workers=n, bucket_sizes=[BUCKET] * n
+    )
     for step in range(1, scenario.steps + 1):
         twin.rule.lr = SCHEDULES[scenario.schedule](step)
         twin.step()

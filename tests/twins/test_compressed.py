@@ -11,7 +11,7 @@ from torch import Tensor
 
 from decent_opt import CPDSGDM, PDSGDM
 from decent_opt.compression import PHILOX, Key, Layout, make_compressor, names, row_of
-from decent_opt.simulation import SGDM, CompressedTwin, NoisyQuadratics, noisy_quadratics
+from decent_opt.simulation import SGDM, CompressedSimulator, NoisyQuadratics, noisy_quadratics
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
 from tests.combinations import each_once, quick
@@ -103,7 +103,7 @@ OPTIONS: list[dict[str, Any]] = [
 
 
 def twin_rows(n: int, steps: int, spec: str, dtype: torch.dtype, options: dict[str, Any]) -> Tensor:
-    twin = CompressedTwin(
+    twin = CompressedSimulator(
         start().to(dtype).double(),
         problem(n).gradient,
         SGDM(0.05, 0.9, weight_decay=1e-3),

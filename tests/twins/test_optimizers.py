@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from decent_opt import PDSGDM, Decentralized, LocalAdamW
-from decent_opt.simulation import SGDM, AdamW, PeriodicTwin, SharedMomentAdamW
+from decent_opt.simulation import SGDM, AdamW, PeriodicSimulator, WarmupMomentAdamW
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
 from tests.combinations import quick
@@ -80,10 +80,10 @@ def twin(rule: str, n: int, topology: Any, options: dict[str, Any], steps: int =
         local = AdamW(lr=rates, weight_decay=decays)
     else:
         sizes = [p.numel() for p in model.parameters()]
-        local = SharedMomentAdamW(lr=rates, weight_decay=decays, sizes=sizes, second_moment=rule)
+        local = WarmupMomentAdamW(lr=rates, weight_decay=decays, sizes=sizes, second_moment=rule)
     options = {"period": 3, **options}
     oracle = gpt2.gradient_oracle(DTYPE[rule])
-    matrix_form = PeriodicTwin(gpt2.flatten(model), oracle, local, make_topology(topology, n), **options)
+    matrix_form = PeriodicSimulator(gpt2.flatten(model), oracle, local, make_topology(topology, n), **options)
     path = []
     for _ in range(steps):
         matrix_form.step()

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from decent_opt import CPDSGDM, PDSGDM
-from decent_opt.simulation import SGDM, CompressedTwin, PeriodicTwin
+from decent_opt.simulation import SGDM, CompressedSimulator, PeriodicSimulator
 from decent_opt.simulation.quadratic import noisy_quadratics
 from decent_opt.testing import run_ranks
 from decent_opt.topology import make_topology
@@ -43,7 +43,7 @@ def train(rank: int, kind: type[PDSGDM], options: dict[str, Any], stop_after: in
     return torch.stack(rows)
 
 
-def follow(twin: PeriodicTwin) -> Tensor:
+def follow(twin: PeriodicSimulator) -> Tensor:
     rows = []
     for _ in range(STEPS):
         twin.step()
@@ -67,7 +67,7 @@ PLAIN: list[dict[str, Any]] = [
 @pytest.mark.parametrize("options", PLAIN, ids=str)
 @pytest.mark.parametrize("topology", ["ring", "one-peer-exponential"])
 def test_parameters(topology: str, options: dict[str, Any]) -> None:
-    twin = PeriodicTwin(START, TASK.gradient, SGDM(0.05, 0.9), make_topology(topology, WORKERS), **options)
+    twin = PeriodicSimulator(START, TASK.gradient, SGDM(0.05, 0.9), make_topology(topology, WORKERS), **options)
     if options.get("overlap_steps"):
         options = {**options, "gamma": 1.0}
     found = run_ranks(train, WORKERS, "loopback", (PDSGDM, {"topology": topology, **options}), timeout=60)
@@ -87,7 +87,7 @@ def scaled_sign(worker: int, x: Tensor, round: int) -> Tensor:
 def test_signs(order: Any, more: dict[str, Any]) -> None:
     options = {"parts": 3, "period": 3, "order": order, "gamma": 0.3, **more}
     ring = make_topology("ring", WORKERS)
-    twin = CompressedTwin(START, TASK.gradient, SGDM(0.05, 0.9), ring, scaled_sign, **options)
+    twin = CompressedSimulator(START, TASK.gradient, SGDM(0.05, 0.9), ring, scaled_sign, **options)
     found = run_ranks(train, WORKERS, "loopback", (CPDSGDM, {"topology": "ring", **options}), timeout=60)
     assert worst(found, follow(twin)) < 1e-10
 

@@ -16,7 +16,7 @@ from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
 from decent_opt.monitoring import Monitor
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.worker.auto_period import LONGEST, AutoPeriod
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 
 @pytest.mark.parametrize(
@@ -125,12 +125,12 @@ def on_two_hosts(rank: int, inside: list[LoopbackWorld], across: list[LoopbackWo
     """Each rank measures other times, and the period follows from their last digits."""
     host, place = divmod(rank, 2)
     x = nn.Parameter(torch.zeros(1000))
-    rounds = Rounds(
+    rounds = Worker(
         torch.optim.SGD([x], lr=0.1),
         DecentConfig(period="auto"),
         LoopbackTransport(across[place], host),
         Monitor(),
-        inside=LoopbackTransport(inside[host], place),
+        intra_node=LoopbackTransport(inside[host], place),
     )
     periods = []
     for _ in range(5):

@@ -26,7 +26,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.state.ddp_ignored import is_left_alone
+from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.replica import OWN_PREFIX
 
 _AT_ONCE = 2**26  # elements that are corrected together, which takes copies of them
@@ -147,7 +147,7 @@ class GroupMoments:
         numel = 0
         for p in group["params"]:
             # A parameter that each worker has for itself needs no correction: its gradient is never averaged.
-            moments = [] if p.grad is None or not p.numel() or is_left_alone(p) else self._moments(state, p)
+            moments = [] if p.grad is None or not p.numel() or is_ddp_ignored(p) else self._moments(state, p)
             if not moments:
                 continue
             count = state[p].get("step", group.get("step"))

@@ -13,17 +13,17 @@ from collections import deque
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.base import RoundRunner
+from decent_opt.algorithms.base import Algorithm
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
 from decent_opt.algorithms.cpd_sgdm.setup import ModelBuckets, first_gamma, try_out
-from decent_opt.algorithms.setup import ExchangeSetup
+from decent_opt.algorithms.setup import AlgorithmSetup
 from decent_opt.buckets.bucket import flatten, not_finite
 from decent_opt.buckets.compressed import BucketState, restart
 from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.buckets.stats import Mixing
-from decent_opt.communication import Transport, in_world
+from decent_opt.buckets.stats import RoundStats
+from decent_opt.communication import Transport, global_rank
 from decent_opt.monitoring import Monitor
-from decent_opt.state.buffers import UnsteppedTensors
+from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
 from decent_opt.state.consistency import ask_everyone
 from decent_opt.state.nonfinite import restore_from_copies_
@@ -38,8 +38,8 @@ logger = logging.getLogger(__name__)
 QUIET = 200  # rounds between two warnings of the guard
 
 
-class CompressedRunner(RoundRunner):
-    """`RoundRunner` for `algorithm="cpd"`.
+class CPDSGDMAlgorithm(Algorithm):
+    """`Algorithm` for `algorithm="cpd"`.
 
     Buffers have no public copies, and are not mixed in rounds; `consensus_` averages them. If the state was made for
     another W or by PD-SGDM, so that copies and pulls do not fit, the next round is an exact average.
@@ -50,12 +50,12 @@ class CompressedRunner(RoundRunner):
     def __init__(
         self,
         replica: Replica,
-        setup: ExchangeSetup,
+        setup: AlgorithmSetup,
         transport: Transport,
         monitor: Monitor,
-        unstepped: UnsteppedTensors,
+        non_optimized: NonOptimizedTensors,
     ) -> None:
-        super().__init__(replica, setup, transport, monitor, unstepped)
+        super().__init__(replica, setup, transport, monitor, non_optimized)
         assert setup.compressor is not None
         self.compressor = setup.compressor
         self._keepers = setup.shards if self.config.shard_state else None  # who take exact averages together
@@ -84,15 +84,15 @@ class CompressedRunner(RoundRunner):
         self._adopt_gamma()
         round = self.gossip.in_flight
         if round is not None:
-            mixing = self.gossip.absorb()
-            mixing.spread = mixing.spread * self.parts**0.5
+            stats = self.gossip.receive()
+            stats.spread = stats.spread * self.parts**0.5
             if round != self._noted:  # the message thread has sent it
-                self._note_norms(mixing, round)
-            self._restore(mixing, round)
-            self._warn_if_identical(mixing)
-            if self.turn_of(round).ends_pass:
+                self._note_norms(stats, round)
+            self._restore(stats, round)
+            self._warn_if_identical(stats)
+            if self.fragment_of(round).ends_pass:
                 self._watch(round)
-            self.record("gossip", round, mixing, self.last_mixed.tensors.values())
+            self.record("gossip", round, stats, self.last_mixed.tensors.values())
 
     def wait_until_read(self) -> None:
         self.gossip.wait_until_read()
@@ -156,17 +156,17 @@ class CompressedRunner(RoundRunner):
         return torch.stack([total.to(self.replica.device) for total in sums]).sum()
 
     def _gossip(self, tensors: dict[str, Tensor], round: int, looked: Checksums | None) -> None:
-        self.unstepped.compare(self.transport, looked, self._hides)
+        self.non_optimized.compare(self.transport, looked, self._hides)
         mixed = list(tensors.values())
         self._agree_on_draws()
         self._admit_unfrozen(tensors, round)
-        turn, waits = self.turn_of(round), self._waits(round)
-        buckets = arrived = self._buckets.of(turn)
+        fragment, waits = self.fragment_of(round), self._waits(round)
+        buckets = arrived = self._buckets.of(fragment)
         if waits:
             self._send(buckets, round)
             self.settle()
-        elif turn.parts > 1:  # mix the part whose messages have just come, and send the next one
-            arrived = self._buckets.of(self.turn_of(round - 1))
+        elif fragment.parts > 1:  # mix the part whose messages have just come, and send the next one
+            arrived = self._buckets.of(self.fragment_of(round - 1))
         gamma = self.group[GAMMA]
         if not waits and buckets is arrived and not self.group[OUTER]:
             if self.config.gamma == "auto" or not self.gossip.can_run_in_thread(buckets):
@@ -175,12 +175,12 @@ class CompressedRunner(RoundRunner):
                 self._send(buckets, round)
         else:
             self.gossip.mix(arrived, gamma)
-            if turn.ends_pass:
+            if fragment.ends_pass:
                 self._outer_step(mixed)
             if not waits:
                 self._send(buckets, round)
         if not waits:
-            self.gossip.absorb_in_thread()
+            self.gossip.receive_in_thread()
         if self.config.gamma == "auto" and len(self._block) == BLOCK:
             self._tune_gamma()
 
@@ -205,29 +205,32 @@ class CompressedRunner(RoundRunner):
         """
         new = {name: mixed[name] for name in self._begins_anew(mixed)}
         if new:
-            mixing = self.average_(new, round)
+            stats = self.average_(new, round)
             self.own.create(new.values(), bool(self.group[OUTER]))
-            self.record("average", round, mixing, new.values())
+            self.record("average", round, stats, new.values())
 
     def _send(self, buckets: list[BucketState], round: int, gamma: float = 0.0) -> None:
-        mixing = self.gossip.send(buckets, round, gamma)
-        self._note_norms(mixing, round)
+        stats = self.gossip.send(buckets, round, gamma)
+        self._note_norms(stats, round)
         if self.replica.device.type == "cpu":
-            self._restore(mixing, round)
+            self._restore(stats, round)
 
-    def _note_norms(self, mixing: Mixing, round: int) -> None:
+    def _note_norms(self, stats: RoundStats, round: int) -> None:
         self._noted = round
-        if mixing.error is not None and mixing.scale is not None:
-            turn, norms = self.turn_of(round), torch.stack([mixing.error, mixing.scale]).nan_to_num(nan=0.0, posinf=0.0)
-            self._norms = norms if turn.part == 0 or self._norms is None else self._norms + norms
-            if turn.ends_pass:
+        if stats.error is not None and stats.scale is not None:
+            fragment, norms = (
+                self.fragment_of(round),
+                torch.stack([stats.error, stats.scale]).nan_to_num(nan=0.0, posinf=0.0),
+            )
+            self._norms = norms if fragment.part == 0 or self._norms is None else self._norms + norms
+            if fragment.ends_pass:
                 self._watched = HostCopy(self._norms), HostCopy(self._rate())
                 self._block.append(self._norms)
 
-    def _restore(self, mixing: Mixing, round: int) -> None:
+    def _restore(self, stats: RoundStats, round: int) -> None:
         """Restore own parameters that are not finite from the public copies. On an accelerator a round later."""
         bad: list[str] = []
-        if mixing.norms is not None and not mixing.reported and not math.isfinite(mixing.norms.read().tolist()[0]):
+        if stats.norms is not None and not stats.reported and not math.isfinite(stats.norms.read().tolist()[0]):
             trainable = self.replica.trainable()
             flags = not_finite(list(trainable.values())).tolist()
             begun = [COPY in self.optimizer.state.get(p, {}) for p in trainable.values()]
@@ -235,7 +238,7 @@ class CompressedRunner(RoundRunner):
             self.gossip.complete_pulls()
             for name in bad:
                 restore_from_copies_(self.optimizer, trainable[name], self.gossip.peers.self_weight)
-        self.recovery.handle(bad, mixing, self.transport, round, not mixing.empty_from)
+        self.recovery.handle(bad, stats, self.transport, round, not stats.empty_from)
 
     def _tune_gamma(self) -> None:
         """Once in a block of rounds, choose gamma by the workers' mean norms; collective.
@@ -285,5 +288,5 @@ class CompressedRunner(RoundRunner):
             logger.warning(
                 "rank %d, round %d: the public copies do not follow, and training may explode: %s; make %s smaller "
                 "(it is %g, try %g), or compress less than %s",
-                *(in_world(self.transport, self.transport.rank), round, reason, name, value, smaller, self.codec),
+                *(global_rank(self.transport, self.transport.rank), round, reason, name, value, smaller, self.codec),
             )

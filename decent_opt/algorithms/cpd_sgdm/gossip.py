@@ -24,13 +24,13 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import ALL, Turn
+from decent_opt.buckets.bucket import ALL, Fragment
 from decent_opt.buckets.compressed import BucketState, Mixable, Scratch, cut
-from decent_opt.buckets.fused_ops import SignPasses, mix_but_zeros_
+from decent_opt.buckets.fused_ops import CpuSignOps, mix_but_zeros_
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.buckets.message import HEADER_BYTES, flag_empty, is_empty, say_the_same, seal, stamp
-from decent_opt.buckets.send_recv import Mail
-from decent_opt.buckets.stats import Mixing
+from decent_opt.buckets.send_recv import SendRecv
+from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
 from decent_opt.compression import PHILOX, Key, Sign
 from decent_opt.monitoring.ranges import phase
@@ -46,7 +46,7 @@ class _Posted:
     state: BucketState
     message: Tensor
     incoming: dict[int, Tensor]
-    mail: Mail
+    transfer: SendRecv
     own_weight: float  # of this worker's q_k, which is still to be added to z; 0 if it has been
 
 
@@ -74,7 +74,7 @@ class CompressedGossip:
         self._read = threading.Event()  # has the message thread read x? Until the first round there is nothing to read
         self._read.set()
         self._round = -1
-        self._mixing = Mixing()
+        self._stats = RoundStats()
         self._scratch = Scratch()
         # Buffers of messages are kept for the next round: their memory, freed in pieces, would not always be reused.
         self._messages: dict[int, list[Tensor]] = {}
@@ -84,13 +84,13 @@ class CompressedGossip:
         """The number of the round whose messages have been posted and not absorbed; None if there is none."""
         return None if self._absorbing is None and not self._posted else self._round
 
-    def peers_in(self, turn: Turn) -> Peers:
+    def peers_in(self, fragment: Fragment) -> Peers:
         """The neighbours, which are the same in all rounds."""
         return self.peers
 
-    def cut(self, mixables: Sequence[Mixable], turn: Turn = ALL) -> list[BucketState]:
+    def cut(self, mixables: Sequence[Mixable], fragment: Fragment = ALL) -> list[BucketState]:
         """Cut the parameters, or the part of them that is wanted, into buckets."""
-        return cut(mixables, self.bucket_bytes, turn)
+        return cut(mixables, self.bucket_bytes, fragment)
 
     def mix(self, states: Sequence[BucketState], gamma: float) -> bool:
         """x <- x + gamma z. With signs, elements that are to stay 0 do so (`passes.py`).
@@ -103,52 +103,54 @@ class CompressedGossip:
 
     def _mix(self, state: BucketState, gamma: float) -> bool:
         bucket, self_weight = state.bucket, self.peers.self_weight
-        if isinstance(state.passes, SignPasses):
-            return state.passes.mix(bucket.pieces, state.pulls, gamma, state.copies, self_weight, self.slack)
+        if isinstance(state.ops, CpuSignOps):
+            return state.ops.mix(bucket.pieces, state.corrections, gamma, state.copies, self_weight, self.slack)
         if isinstance(state.compressor, Sign):
-            mix_but_zeros_(bucket, self._scratch.of(state), state.copies, state.pulls, gamma, self_weight, self.slack)
-        elif bucket.dtype == bucket.wide and not bucket.scattered:
-            torch._foreach_add_(bucket.pieces, state.pulls, alpha=gamma)
+            mix_but_zeros_(
+                bucket, self._scratch.of(state), state.copies, state.corrections, gamma, self_weight, self.slack
+            )
+        elif bucket.dtype == bucket.compute_dtype and not bucket.scattered:
+            torch._foreach_add_(bucket.pieces, state.corrections, alpha=gamma)
         else:
             correction = self._scratch.of(state)
-            torch.cat(state.pulls, out=correction)
+            torch.cat(state.corrections, out=correction)
             bucket.add(correction.mul_(gamma))
         return True
 
-    def send(self, states: Sequence[BucketState], round: int, gamma: float = 0.0) -> Mixing:
+    def send(self, states: Sequence[BucketState], round: int, gamma: float = 0.0) -> RoundStats:
         """q = Q(x - xhat); xhat <- xhat + q; post q to the neighbours. `absorb` completes what is returned.
 
         Args:
             gamma: if not 0, `mix` with it first, which together saves a pass over memory.
         """
-        self._round, self._mixing = round, Mixing()
+        self._round, self._stats = round, RoundStats()
         norms = []
         self._scratch.reserve(states)
-        self._messages = {state.place: self._buffers(state) for state in states}
+        self._messages = {state.bucket_id: self._buffers(state) for state in states}
         for state in states:
             began = time.perf_counter()
             with phase("encode"):
-                message, *others = self._messages[state.place]
+                message, *others = self._messages[state.bucket_id]
                 stamp(message, round, self.transport.rank)
                 norms.append(self._encode(state, message, gamma))
-            self._mixing.encode_seconds += time.perf_counter() - began
+            self._stats.encode_seconds += time.perf_counter() - began
             self._post(state, message, others)
         if norms:
             total = _total(norms)
-            self._mixing.norms, (self._mixing.error, self._mixing.scale) = HostCopy(total), total
-        return self._mixing
+            self._stats.norms, (self._stats.error, self._stats.scale) = HostCopy(total), total
+        return self._stats
 
     def _post(self, state: BucketState, message: Tensor, others: Sequence[Tensor]) -> None:
         """Send a message that is complete; `others`: buffers for those of the neighbours."""
         incoming = dict(zip(self.peers.receive, others, strict=True))
-        mail = Mail(self.transport, message, self.peers.send, incoming, self._round)
-        own_weight = 0.0 if state.passes is None else self.peers.self_weight - 1.0
-        self._posted.append(_Posted(state, message, incoming, mail, own_weight))
+        transfer = SendRecv(self.transport, message, self.peers.send, incoming, self._round)
+        own_weight = 0.0 if state.ops is None else self.peers.self_weight - 1.0
+        self._posted.append(_Posted(state, message, incoming, transfer, own_weight))
 
     def can_run_in_thread(self, states: Sequence[BucketState]) -> bool:
         """May `run_in_thread` be called? Only with signs on the CPU."""
         thread = getattr(self.transport, "message_thread", None)
-        able = bool(states) and all(isinstance(state.passes, SignPasses) for state in states)
+        able = bool(states) and all(isinstance(state.ops, CpuSignOps) for state in states)
         return able and thread is not None
 
     def run_in_thread(self, states: Sequence[BucketState], round: int, gamma: float) -> bool:
@@ -178,22 +180,22 @@ class CompressedGossip:
     def complete_pulls(self) -> None:
         """z <- z - (1 - w_kk) q_k, where `absorb` would do it. Call it before z is read between `send` and `absorb`."""
         for posted in self._posted:
-            if posted.state.passes is not None:
-                posted.state.passes.absorb(posted.state.pulls, [posted.message], [posted.own_weight])
+            if posted.state.ops is not None:
+                posted.state.ops.accumulate(posted.state.corrections, [posted.message], [posted.own_weight])
                 posted.own_weight = 0.0
 
-    def absorb_in_thread(self) -> None:
+    def receive_in_thread(self) -> None:
         """Have the message thread wait for the messages and, with signs on the CPU, add them to z."""
         thread = getattr(self.transport, "message_thread", None)
         if thread is None or self._absorbing is not None:
             return
-        if self._posted and all(isinstance(posted.state.passes, SignPasses) for posted in self._posted):
+        if self._posted and all(isinstance(posted.state.ops, CpuSignOps) for posted in self._posted):
             self._absorbing = thread(self._take_in)
             return
         for posted in self._posted:
-            posted.mail.fetch()
+            posted.transfer.fetch()
 
-    def absorb(self) -> Mixing:
+    def receive(self) -> RoundStats:
         """Wait for the neighbours' messages, and z <- z + sum_j w_kj q_j; return what the round did."""
         if self._absorbing is None:
             self._take_in()
@@ -202,45 +204,45 @@ class CompressedGossip:
             began = time.perf_counter()
             with phase("wait"):
                 absorbing.result()
-            self._mixing.waited_only(time.perf_counter() - began)
+            self._stats.limit_wait(time.perf_counter() - began)
         self._posted = []
-        return self._mixing
+        return self._stats
 
     def _take_in(self) -> None:
-        pulls = []
+        corrections = []
         for posted in self._posted:
             with phase("wait"):
-                self._mixing.count(posted.mail.wait())
+                self._stats.count(posted.transfer.wait())
             began = time.perf_counter()
             with phase("decode"):
-                pulls.append(self._decode(posted))
-            self._mixing.decode_seconds += time.perf_counter() - began
-        self._mixing.estimate_spread(pulls, self.peers)
-        if self._round == 0 and self._mixing.error is not None:
+                corrections.append(self._decode(posted))
+            self._stats.decode_seconds += time.perf_counter() - began
+        self._stats.estimate_spread(corrections, self.peers)
+        if self._round == 0 and self._stats.error is not None:
             # If no parameter has changed yet, as with a learning rate of 0, equal messages mean nothing.
-            answers = [self._mixing.error > 0, *map(_all_the_same, self._posted)]
-            self._mixing.identical = torch.stack([answer.to(answers[0].device) for answer in answers]).all()
+            answers = [self._stats.error > 0, *map(_all_the_same, self._posted)]
+            self._stats.identical = torch.stack([answer.to(answers[0].device) for answer in answers]).all()
 
     def _buffers(self, state: BucketState) -> list[Tensor]:
         """Buffers for the message about a bucket, and for those of all neighbours."""
         nbytes, device = HEADER_BYTES + self._length(state), state.bucket.device
-        buffers = self._messages.get(state.place)
+        buffers = self._messages.get(state.bucket_id)
         if buffers and (buffers[0].numel(), buffers[0].device) == (nbytes, device):
             return buffers
         return [torch.empty(nbytes, dtype=torch.uint8, device=device) for _ in range(1 + len(self.peers.receive))]
 
     def _length(self, state: BucketState) -> int:
-        return state.compressor.nbytes(state.layout, state.bucket.wide)
+        return state.compressor.nbytes(state.layout, state.bucket.compute_dtype)
 
     def _encode(self, state: BucketState, message: Tensor, gamma: float) -> Norms:
         """Mix, fill the message and move the public copy."""
         key = self._key(self.transport.rank, state)
-        if state.passes is not None:
-            if gamma and isinstance(state.passes, SignPasses):
+        if state.ops is not None:
+            if gamma and isinstance(state.ops, CpuSignOps):
                 self.mix([state], gamma)
                 gamma = 0.0
             x, moves = state.bucket.pieces, self.moves_copies
-            norms = state.passes.send(x, state.pulls, gamma, state.copies, message, key, moves)
+            norms = state.ops.encode(x, state.corrections, gamma, state.copies, message, key, moves)
             if norms is not None:
                 seal(message)
                 return norms
@@ -263,28 +265,30 @@ class CompressedGossip:
             own, damping = difference.zero_(), state.compressor.damping(state.layout)
             state.compressor.decode_add_(own, state.layout, state.encoded(message), damping, key)
             torch._foreach_add_(state.copies, pieces)
-            if state.passes is None:
-                torch._foreach_add_(state.pulls, pieces, alpha=self.peers.self_weight - 1.0)
+            if state.ops is None:
+                torch._foreach_add_(state.corrections, pieces, alpha=self.peers.self_weight - 1.0)
         return torch.stack([square, scale])
 
     def _decode(self, posted: _Posted) -> Tensor:
         """z <- z + sum_j w_kj q_j, and - (1 - w_kk) q_k if `_encode` has left that out; return ||z||."""
         state, incoming = posted.state, dict(sorted(posted.incoming.items()))
         empty = [peer for peer, message in incoming.items() if is_empty(message)]
-        self._mixing.empty_from += empty
+        self._stats.empty_from += empty
         weights = {peer: self.peers.receive[peer] for peer in incoming if peer not in empty}
-        if state.passes is not None:
+        if state.ops is not None:
             messages = [posted.message, *(incoming[peer] for peer in weights)]
-            return torch.as_tensor(state.passes.absorb(state.pulls, messages, [posted.own_weight, *weights.values()]))
+            return torch.as_tensor(
+                state.ops.accumulate(state.corrections, messages, [posted.own_weight, *weights.values()])
+            )
         pulled, damping = self._scratch.of(state).zero_(), state.compressor.damping(state.layout)
         for peer, weight in weights.items():
             message = state.encoded(incoming[peer])
             state.compressor.decode_add_(pulled, state.layout, message, weight * damping, self._key(peer, state))
-        torch._foreach_add_(state.pulls, state.bucket.split(pulled))
-        return _norm(state.pulls)
+        torch._foreach_add_(state.corrections, state.bucket.split(pulled))
+        return _norm(state.corrections)
 
     def _key(self, sender: int, state: BucketState) -> Key:
-        return Key(self.seed, self._round, sender, state.place, self.draws)
+        return Key(self.seed, self._round, sender, state.bucket_id, self.draws)
 
 
 def _all_the_same(posted: _Posted) -> Tensor:

@@ -9,13 +9,13 @@ from fnmatch import fnmatchcase
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import Turn
+from decent_opt.buckets.bucket import Fragment
 from decent_opt.buckets.compressed import BucketState, Mixable, cut
 from decent_opt.compression import Compressor, Identity, Layout, make_compressor
 from decent_opt.compression.base import PHILOX, Key
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.state.optimizer_state import COPY, PULL, REMAINDER
+from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
 from decent_opt.state.replica import Replica
 from decent_opt.theory import choco_gamma, stale_gamma
 from decent_opt.topology import Topology
@@ -106,27 +106,27 @@ class ModelBuckets:
         self, replica: Replica, compressor: Compressor, dense: Collection[str], bucket_bytes: int, owners: int = 0
     ) -> None:
         self._replica, self._compressor, self._dense, self._limit = replica, compressor, dense, bucket_bytes
-        self._owners, self._kept = owners, (COPY, REMAINDER) if owners else (COPY, PULL, REMAINDER)
+        self._owners, self._kept = owners, (COPY, REMAINDER) if owners else (COPY, CONSENSUS_TERM, REMAINDER)
         self._trainable: dict[str, Tensor] = {}
         self._entries: list[Tensor | None] = []
-        self._states: dict[Turn, list[BucketState]] = {}
+        self._states: dict[Fragment, list[BucketState]] = {}
 
-    def of(self, turn: Turn) -> list[BucketState]:
+    def of(self, fragment: Fragment) -> list[BucketState]:
         """The buckets that a round exchanges."""
         trainable, state = self._replica.trainable(), self._replica.optimizer.state
         own = [state[p] for p in trainable.values()]
         entries = [entry.get(key) for entry in own for key in self._kept]
         same = trainable is self._trainable and all(a is b for a, b in zip(entries, self._entries, strict=True))
-        turn = turn._replace(graph=0)
-        if not same or turn.parts != next(iter(self._states), turn).parts:
+        fragment = fragment._replace(graph=0)
+        if not same or fragment.parts != next(iter(self._states), fragment).parts:
             self._trainable, self._entries, self._states = trainable, entries, {}
-        if turn not in self._states:
+        if fragment not in self._states:
             mixables, limit = self.mixables(), self._limit
             if self._owners and (total := sum(m.x.nbytes for m in mixables)):
-                shares = turn.parts * self._owners
+                shares = fragment.parts * self._owners
                 limit = -(-total // (shares * -(-total // (shares * limit))))
-            self._states[turn] = cut(mixables, limit, turn)
-        return self._states[turn]
+            self._states[fragment] = cut(mixables, limit, fragment)
+        return self._states[fragment]
 
     def mixables(self, names: Collection[str] | None = None) -> list[Mixable]:
         """The parameters of these names with their state; None: all."""
@@ -135,7 +135,7 @@ class ModelBuckets:
             Mixable(
                 p,
                 state[p][COPY],
-                None if self._owners else state[p][PULL],
+                None if self._owners else state[p][CONSENSUS_TERM],
                 self._compressor_of(name),
                 state[p].get(REMAINDER),
             )

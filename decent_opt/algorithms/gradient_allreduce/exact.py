@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.buckets.collectives import average_
-from decent_opt.communication import Transport, in_world
+from decent_opt.communication import Transport, global_rank
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 
@@ -18,9 +18,9 @@ logger = logging.getLogger(__name__)
 
 @runtime_checkable
 class LearnsFromAverages(Protocol):
-    """A base optimizer that learns something from averaged gradients and uses it later, as `SharedMomentAdamW`."""
+    """A base optimizer that learns something from averaged gradients and uses it later, as `WarmupMomentAdamW`."""
 
-    def claims(self, config: DecentConfig) -> dict[str, str]:
+    def fingerprint(self, config: DecentConfig) -> dict[str, str]:
         """What must be equal on all ranks (name -> value as text); raises `ConfigError` if something is not allowed."""
         ...
 
@@ -80,7 +80,7 @@ def average_gradients_(
         if bad and found_inf is None:
             logger.warning(
                 "rank %d: gradients of %d parameters are not finite, the first is %s; they are left out of the mean",
-                *(in_world(transport, transport.rank), len(bad), list(parameters)[bad[0]]),
+                *(global_rank(transport, transport.rank), len(bad), list(parameters)[bad[0]]),
             )
 
     # On an accelerator the host would have to wait for the answer, in every step.

@@ -22,15 +22,15 @@ from torch import Tensor
 
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip, Norms
 from decent_opt.algorithms.onebit import second_moment_sync
-from decent_opt.algorithms.onebit.first_moment import FirstMoments, pull_
+from decent_opt.algorithms.onebit.first_moment import FirstMomentCorrection, pull_
 from decent_opt.algorithms.onebit.sgd_momentum import follow_
 from decent_opt.buckets.bucket import Bucket
 from decent_opt.buckets.compressed import BucketState
-from decent_opt.buckets.compressed_allreduce import BucketOwners
-from decent_opt.buckets.fused_ops import SignPasses
+from decent_opt.buckets.compressed_allreduce import CompressedAllReduce
+from decent_opt.buckets.fused_ops import CpuSignOps
 from decent_opt.buckets.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
 from decent_opt.buckets.message import address, flag_idle
-from decent_opt.buckets.stats import Mixing
+from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import Sign
 from decent_opt.monitoring.ranges import phase
@@ -44,11 +44,11 @@ Pull = Callable[[Sequence[Pulled], Sequence[Tensor], Bucket], None]
 class SecondMoments(Protocol):
     """Adam's second moments on this worker; `common_moment.py` says what is sent about them."""
 
-    def encode(self, state: BucketState, turn: int, out: Tensor) -> None:
+    def encode(self, state: BucketState, fragment: int, out: Tensor) -> None:
         """Fill `out` with this worker's message about a bucket."""
         ...
 
-    def receive(self, state: BucketState, turn: int, sent: Tensor, mean: Tensor, since: int) -> None:
+    def receive(self, state: BucketState, fragment: int, sent: Tensor, mean: Tensor, since: int) -> None:
         """Put the workers' mean in the place of what this one has sent `since` steps ago."""
         ...
 
@@ -61,7 +61,7 @@ class Term(NamedTuple):
     weight: float
 
 
-class CommonGossip(CompressedGossip):
+class OneBitExchange(CompressedGossip):
     """Arguments are those of `CompressedGossip`; of the topology only the size counts.
 
     Attributes:
@@ -74,7 +74,7 @@ class CommonGossip(CompressedGossip):
         received_moments: of the last round: (bucket, what this worker has sent, the answer), for `average_moments`.
     """
 
-    first_moments: FirstMoments | None = None
+    first_moments: FirstMomentCorrection | None = None
     drifts: Callable[[BucketState], list[Drift | None]] | None = None
     second_moments: SecondMoments | None = None
     parts = 1
@@ -83,7 +83,7 @@ class CommonGossip(CompressedGossip):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self.peers = Peers(0.0, {}, ())  # there are no neighbours
-        self.owners = BucketOwners(self.transport, self._key, second_moment_sync.encode_mean)
+        self.owners = CompressedAllReduce(self.transport, self._key, second_moment_sync.encode_mean)
         self._thread = getattr(self.transport, "message_thread", None) or MessageThread()
         self._sent = list[tuple[BucketState, Tensor, HostCopy]]()  # (bucket, q_k, its copy for the host)
         self._means = list[Tensor]()
@@ -113,7 +113,7 @@ class CommonGossip(CompressedGossip):
         self._ask_optimizer(states, round)  # not in the thread, while which the next step may begin
         return super().run_in_thread(states, round, gamma)
 
-    def send(self, states: Sequence[BucketState], round: int, gamma: float = 0.0) -> Mixing:
+    def send(self, states: Sequence[BucketState], round: int, gamma: float = 0.0) -> RoundStats:
         if self._asked != round:
             self._ask_optimizer(states, round)
         if gamma:
@@ -125,7 +125,7 @@ class CommonGossip(CompressedGossip):
         """Note where this worker was idle."""
         self._asked = round
         if self.first_moments is not None:
-            self._idle = {state.place for state in states if self.first_moments.is_idle(state)}
+            self._idle = {state.bucket_id for state in states if self.first_moments.is_idle(state)}
 
     def mix_parameters(self, states: Sequence[BucketState]) -> None:
         """x_k <- x_k + late_k alone, for an exact average that may be undone."""
@@ -136,50 +136,50 @@ class CommonGossip(CompressedGossip):
     def _mix(self, state: BucketState, gamma: float) -> bool:
         if self.drifts is not None:
             return self._mix_late(state, gamma, self.drifts(state), follow_)
-        if self.first_moments is None or state.place in self.owners.idle:
+        if self.first_moments is None or state.bucket_id in self.owners.idle:
             return self._mix_late(state, gamma, [], pull_)
-        return self._mix_late(state, gamma, self.first_moments.of(state), pull_)
+        return self._mix_late(state, gamma, self.first_moments.for_bucket(state), pull_)
 
     def _mix_late(self, state: BucketState, gamma: float, moments: list[Pulled], pull: Pull[Pulled]) -> bool:
         """x_k <- x_k + late_k, and pull these first moments or drifts by it."""
-        if state.passes is not None and not state.pulls:
+        if state.ops is not None and not state.corrections:
             terms = self.late.get(_identity(state), [])
             messages, weights = [term.message for term in terms], [term.weight for term in terms]
-            if isinstance(state.passes, SignPasses):
-                return state.passes.mix_late(state.bucket.pieces, messages, weights, state.copies, moments, self.slack)
+            if isinstance(state.ops, CpuSignOps):
+                return state.ops.mix_messages(state.bucket.pieces, messages, weights, state.copies, moments, self.slack)
             if not any(moments):
-                return state.passes.mix_late(state.bucket.pieces, messages, weights, state.copies)
+                return state.ops.mix_messages(state.bucket.pieces, messages, weights, state.copies)
             late = state.bucket.split(self._scratch.of(state).zero_())
             self.add_late(state, late)
             torch._foreach_add_(state.bucket.pieces, late)
             pull(moments, late, state.bucket)
             return True
-        if not (state.pulls or any(moments) or isinstance(state.compressor, Sign)):
+        if not (state.corrections or any(moments) or isinstance(state.compressor, Sign)):
             if terms := self.late.get(_identity(state), []):
                 state.bucket.add(self._decoded(state, terms))
             return True
-        if not state.pulls:
-            state.pulls = [torch.zeros_like(copy) for copy in state.copies]
-            self.add_late(state, state.pulls)
+        if not state.corrections:
+            state.corrections = [torch.zeros_like(copy) for copy in state.copies]
+            self.add_late(state, state.corrections)
         finite = super()._mix(state, gamma)
         if any(moments):
-            pull(moments, state.pulls, state.bucket)
-        state.pulls = []
+            pull(moments, state.corrections, state.bucket)
+        state.corrections = []
         return finite
 
-    def add_late(self, state: BucketState, pulls: list[Tensor]) -> None:
+    def add_late(self, state: BucketState, corrections: list[Tensor]) -> None:
         """z <- z + late_k of the last round, if it was about this bucket."""
         if terms := self.late.get(_identity(state)):
-            self._add(state, pulls, terms)
+            self._add(state, corrections, terms)
 
-    def absorb_in_thread(self) -> None:
+    def receive_in_thread(self) -> None:
         """Have the message thread exchange the messages and, on the CPU, do the arithmetic of `absorb`, too."""
         if self._sent and self._absorbing is None:
             self._absorbing = self._thread(self._take_in)
 
-    def absorb(self) -> Mixing:
+    def receive(self) -> RoundStats:
         """Wait for b of each bucket;  C <- C + b. Return what the round did."""
-        mixing = super().absorb()
+        stats = super().receive()
         for (state, message, _), mean in zip(self._sent, self._means, strict=True):
             if (device := state.bucket.device).type != "cpu":
                 wait_for_copies(device)
@@ -187,15 +187,15 @@ class CommonGossip(CompressedGossip):
             if self._moment_bytes(state):
                 self.received_moments.append((state, state.appended(message), state.appended(mean)))
         self._sent = []
-        return mixing
+        return stats
 
-    def average_moments(self, turn: int, since: int) -> None:
+    def average_moments(self, fragment: int, since: int) -> None:
         """Hand `received_moments` to the optimizer, before the next round writes over them."""
         received, self.received_moments = self.received_moments, []
         for state, *messages in received if self.second_moments is not None else ():
             sent, answer = map(second_moment_sync.decode, messages)
             mean = answer.lerp_(sent, 0.5) if self.owners.in_pair else answer
-            self.second_moments.receive(state, turn, sent, mean, since)  # type: ignore[union-attr]
+            self.second_moments.receive(state, fragment, sent, mean, since)  # type: ignore[union-attr]
 
     def _moment_bytes(self, state: BucketState) -> int:
         """Bytes about second moments at the end of a message about a bucket."""
@@ -235,29 +235,29 @@ class CommonGossip(CompressedGossip):
             messages.append(copied.read())
             if state.bucket.device.type != "cpu":
                 address(messages[-1], self._round, self.transport.rank)
-            if state.place in self._idle:
+            if state.bucket_id in self._idle:
                 flag_idle(messages[-1])
         with phase("wait"):
             means, traffic = self.owners.exchange(states, messages, self._round)
-        self._mixing.count(traffic)
-        self._mixing.empty_from += self.owners.empty_from
+        self._stats.count(traffic)
+        self._stats.empty_from += self.owners.empty_from
         began = time.perf_counter()
         self._means = [self._where_parameters_are(state, mean) for state, mean in zip(states, means, strict=True)]
         for (state, message, _), mean in zip(self._sent, self._means, strict=True):
             if state.bucket.device.type == "cpu":
                 with phase("decode"):
                     self._absorb(state, message, mean)
-        self._mixing.decode_seconds += time.perf_counter() - began
-        if self._mixing.error is not None:
-            self._mixing.spread = self._mixing.error.sqrt().float()
+        self._stats.decode_seconds += time.perf_counter() - began
+        if self._stats.error is not None:
+            self._stats.spread = self._stats.error.sqrt().float()
             if self._round == 0:
-                self._mixing.identical = (self._mixing.error > 0) & self.owners.identical
+                self._stats.identical = (self._stats.error > 0) & self.owners.identical
 
     def _where_parameters_are(self, state: BucketState, mean: Tensor) -> Tensor:
         """A message from host memory, on the device of the bucket."""
         if state.bucket.device.type == "cpu":
             return mean
-        _, there = self._messages[state.place]
+        _, there = self._messages[state.bucket_id]
         to_device(host_buffer(there).copy_(mean), there)
         return there
 
@@ -272,8 +272,8 @@ class CommonGossip(CompressedGossip):
 
     def _add(self, state: BucketState, total: list[Tensor], terms: Sequence[Term]) -> None:
         """total <- total + sum_j w_j q_j"""
-        if state.passes is not None:
-            state.passes.absorb(total, [term.message for term in terms], [term.weight for term in terms])
+        if state.ops is not None:
+            state.ops.accumulate(total, [term.message for term in terms], [term.weight for term in terms])
         else:
             torch._foreach_add_(total, state.bucket.split(self._decoded(state, terms)))
 
@@ -288,4 +288,4 @@ class CommonGossip(CompressedGossip):
 
 def _identity(state: BucketState) -> object:
     """The same as long as a bucket has the same elements; parameters may get other memory, their copies do not."""
-    return state.place, state.copies[0].data_ptr(), state.layout
+    return state.bucket_id, state.copies[0].data_ptr(), state.layout

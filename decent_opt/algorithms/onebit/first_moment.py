@@ -30,15 +30,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from decent_opt.algorithms.onebit.second_moment import (
     adam_steps,
-    can_have_common_moments,
     groups_of_adam,
+    has_plain_parameters,
     on_accelerator,
     steps_as_adam,
 )
@@ -46,8 +46,7 @@ from decent_opt.buckets.bucket import Bucket, piece_of
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.fused_ops import add_but_to_zeros_
 from decent_opt.compression import Sign
-from decent_opt.native import cpu as native
-from decent_opt.native import gpu
+from decent_opt.native import cpu, gpu
 from decent_opt.native.cpu import Moments
 from decent_opt.state.param_groups import period_now
 from decent_opt.state.replica import Replica
@@ -64,23 +63,23 @@ FEW_WORKERS = 4
 """With more, own steps are so long that signs need other settings. These were chosen on a small GPT with 8 and 16."""
 
 
-def most_gain(workers: int) -> float:
+def max_reducer_gain(workers: int) -> float:
     """Of owners. With 4 workers the default's 1.35 ended lower than 1.25, with 16 higher."""
     return math.inf if workers <= FEW_WORKERS else 1.25
 
 
-def leads(workers: int, hidden: bool) -> bool:
+def uses_lookahead(workers: int, hidden: bool) -> bool:
     """Do workers (`ahead`) and owners (`owners.py`) make up for what signs fall behind? Hidden ones gained nothing."""
     return not hidden and workers > FEW_WORKERS
 
 
-def ahead(workers: int, hidden: bool, signs: bool) -> float:
+def lookahead_factor(workers: int, hidden: bool, signs: bool) -> float:
     """AHEAD, or what takes its place in a round that waits.
 
     There is no step to make good then. But a worker's next step goes on in the direction of its last one, and signs
     fall behind a move that keeps its direction. With exact messages it would cost loss.
     """
-    return AHEAD if hidden else 0.7 if signs and leads(workers, hidden) else 0.0
+    return AHEAD if hidden else 0.7 if signs and uses_lookahead(workers, hidden) else 0.0
 
 
 def longest(workers: int) -> float:
@@ -88,22 +87,10 @@ def longest(workers: int) -> float:
     return max(2.0, math.sqrt(workers))
 
 
-class FirstMoments(Protocol):
-    """Adam's first moments on this worker."""
-
-    def of(self, state: BucketState) -> list[Moments | None]:
-        """For each piece of a bucket; None where there is nothing to pull."""
-        ...
-
-    def is_idle(self, state: BucketState) -> bool:
-        """Has the last step left out a parameter of this bucket?"""
-        ...
-
-
 def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Bucket) -> None:
     """Pull m and move x ahead, piece by piece; one at least has moments."""
     if bucket.is_native:
-        native.pull_moments_(moments, late, bucket.pieces)
+        cpu.pull_moments_(moments, late, bucket.pieces)
     elif bucket.is_plain and has_kernels(bucket.device):
         gpu.pull_(moments, late, bucket.pieces)
     else:
@@ -167,7 +154,7 @@ Numbers = tuple[float, float, Tensor | None, float, float]  # of `Moments`, afte
 _PLAIN = (Tensor,)
 
 
-class FirstMoment:
+class FirstMomentCorrection:
     """`gossip.momentum_pull.FirstMoments` of a replica.
 
     Args:
@@ -187,20 +174,20 @@ class FirstMoment:
         """Note what has no gradient. Of several optimizers the first may have cleared its own when the round comes."""
         self._left_out |= {id(p): p.grad is None for group in optimizer.param_groups for p in group["params"]}
 
-    def look(self, hidden: bool = False) -> None:
+    def begin_round(self, hidden: bool = False) -> None:
         """Call it at the start of a round: parameters, and after loading their groups, may be others.
 
         Args:
             hidden: did the worker step while the messages that it mixes now were sent?
         """
         self._hidden = hidden
-        group_of = {id(p): group for group in pulled_groups(self._replica) for p in group["params"]}
+        group_of = {id(p): group for group in corrected_groups(self._replica) for p in group["params"]}
         self._mixed = [(p, group_of.get(id(p))) for p in self._replica.mixed.values()]
         self._rates, self._numbers = {}, {}
 
-    def of(self, state: BucketState) -> list[Moments | None]:
+    def for_bucket(self, state: BucketState) -> list[Moments | None]:
         """For each piece of a bucket; None where there is nothing to pull."""
-        lead = ahead(self._workers, self._hidden, isinstance(state.compressor, Sign))
+        lead = lookahead_factor(self._workers, self._hidden, isinstance(state.compressor, Sign))
         return [self._moments(*span, lead) for span in state.bucket.spans]
 
     def is_idle(self, state: BucketState) -> bool:
@@ -243,10 +230,10 @@ class FirstMoment:
         return self._rates[key]
 
 
-def pulled_groups(replica: Replica) -> list[dict[str, Any]]:
+def corrected_groups(replica: Replica) -> list[dict[str, Any]]:
     """The parameter groups whose first moments can be pulled."""
     adams = filter(steps_as_adam, replica.stepping)
-    return [group for one in adams for group, _ in groups_of_adam(one)] if can_have_common_moments(replica) else []
+    return [group for one in adams for group, _ in groups_of_adam(one)] if has_plain_parameters(replica) else []
 
 
 def is_like(moment: Any, parameter: Tensor) -> bool:

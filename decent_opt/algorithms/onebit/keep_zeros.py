@@ -24,7 +24,9 @@ Span = tuple[int, int, int]
 
 
 @contextmanager
-def zeros_kept(transport: Transport, tensors: Sequence[Tensor], remainders: Sequence[Tensor | None]) -> Iterator[None]:
+def keep_shared_zeros(
+    transport: Transport, tensors: Sequence[Tensor], remainders: Sequence[Tensor | None]
+) -> Iterator[None]:
     """Set the elements to 0 again after the block that all workers have at 0 before it. Collective."""
     buckets = make_buckets(tensors, PIECE, remainders)
     masks = {span: mask for bucket in buckets for span, mask in _packed_zeros(bucket)}
@@ -33,7 +35,7 @@ def zeros_kept(transport: Transport, tensors: Sequence[Tensor], remainders: Sequ
     yield
     alike = {span for span, checksum in own.items() if all(found.get(span) == checksum for found in everyone)}
     for bucket in (bucket for bucket in buckets if alike.intersection(bucket.spans)):
-        values = torch.empty(bucket.numel, dtype=bucket.wide, device=bucket.device)
+        values = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
         bucket.read(values)
         for span, piece in zip(bucket.spans, bucket.split(values), strict=True):
             if span in alike:

@@ -48,8 +48,7 @@ from decent_opt.buckets.bucket import flatten, piece_of
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Transport
-from decent_opt.native import cpu as native
-from decent_opt.native import gpu
+from decent_opt.native import cpu, gpu
 from decent_opt.state.param_groups import FIRST_LR, OWN_MOMENT, STEP, period_now
 from decent_opt.state.replica import Replica
 
@@ -69,7 +68,7 @@ class ParameterSlice(NamedTuple):
     beta2: float
 
 
-class CommonMoment:
+class SecondMomentEstimator:
     """Keeps v of one worker; `gossip.common.SecondMoments`.
 
     Args:
@@ -86,7 +85,7 @@ class CommonMoment:
         self._watches: dict[GroupMoments, GradientWatch] = {}  # during a step
         self._written: dict[GroupMoments, HostCopy] = {}  # what they have found
 
-    def check_loaded(self) -> None:
+    def on_load(self) -> None:
         """Call it when the state may be another one. The host waits for one count that is on an accelerator."""
         optimizer, self._trainable, self._beta2 = self._replica.optimizer, {}, {}
         counts = (entries.get("step") for entries in optimizer.state.values())
@@ -154,7 +153,7 @@ class CommonMoment:
             if moments.checks:
                 moments.after_step(optimizer.state, group, found_inf)
 
-    def store_verdicts(self) -> None:
+    def save_checks(self) -> None:
         """Call it before a state is saved: after loading, v is changed before any step could be checked."""
         for optimizer in self._replica.stepping:
             for group, moments in groups_of_adam(optimizer):
@@ -174,7 +173,7 @@ class CommonMoment:
             moments.refuted, moments.left = True, group[OWN_MOMENT]
 
     @torch.no_grad()
-    def hand_back(self) -> None:
+    def restore_local_scale(self) -> None:
         """v <- v / w: Adam goes on with about the second moment that it would have alone."""
         for p in self._parameters():
             if (v := self._v_of(p)) is not None:
@@ -246,7 +245,7 @@ def steps_as_adam(optimizer: torch.optim.Optimizer) -> bool:
     return isinstance(stepping_optimizer(optimizer), torch.optim.Adam) or getattr(optimizer, "steps_as_adam", False)
 
 
-def can_have_common_moments(replica: Replica) -> bool:
+def has_plain_parameters(replica: Replica) -> bool:
     """Are the parameters plain tensors, and no DTensors?"""
     parameters = [p for one in replica.stepping for group in one.param_groups for p in group["params"]]
     return not any(hasattr(p, "to_local") for p in parameters)
@@ -310,8 +309,8 @@ def prepare_(v: list[Tensor], m: list[Tensor], g: list[Tensor], weights: Weights
     device = v[0].device
     plain = all(are_plain(tensors, device) for tensors in zip(v, m, g, strict=True))
     skipped = None if found_inf is None else (found_inf.to(device, non_blocking=True).reshape(()) != 0).float()
-    if plain and device.type == "cpu" and skipped is None and native.available():
-        native.add_squares_(v, m, g, weights)
+    if plain and device.type == "cpu" and skipped is None and cpu.available():
+        cpu.add_squares_(v, m, g, weights)
         return
     # Near 0 rounding errors are not relative, so a little less is taken away.
     least = 4 * torch.finfo(v[0].dtype).eps * torch.finfo(v[0].dtype).tiny + _LEAST

@@ -18,8 +18,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decent_opt.native import cpu as native
-from decent_opt.native import gpu
+from decent_opt.native import cpu, gpu
 
 EVERY = 64  # turns
 WHOLE = (4, 8, 16, 32)  # counted from 1
@@ -49,7 +48,7 @@ def encode(values: Tensor, out: Tensor, grid: float = 0) -> None:
         return
     shift = 2 ** ((grid * _GOLDEN % 1 - 0.5) / STEPS)
     if _is_native(out) and _is_native(values) and values.dtype == torch.float32:
-        native.logs_encode(values, shift, out)
+        cpu.logs_encode(values, shift, out)
         return
     values = values.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
     most = values.max() * shift
@@ -64,7 +63,7 @@ def decode(message: Tensor) -> Tensor:
         return torch.zeros(0, dtype=torch.float32, device=message.device)
     shares = gpu.table(_SHARES, torch.float32, message.device)
     if _is_native(message):
-        native.logs_decode(message, shares, values := shares.new_empty(message.numel() - _HEAD))
+        cpu.logs_decode(message, shares, values := shares.new_empty(message.numel() - _HEAD))
         return values
     most, codes = message[:_HEAD].clone().view(torch.float32)[0], message[_HEAD:]
     return (shares * most).index_select(0, codes.int())  # int64 would take twice the room
@@ -84,11 +83,11 @@ def average_(v: Tensor, sent: Tensor, mean: Tensor, weight: float) -> None:
     Where v is far above the mean, what rounding has added to `sent` may be more than the mean. So v keeps half of that.
     """
     if _is_native(v) and v.dtype == torch.float32:
-        native.average_squares_(v, sent, mean, weight)
+        cpu.average_squares_(v, sent, mean, weight)
         return
     least = torch.minimum(v, mean * (weight / 2))
     v.add_(mean.addcmul(sent, mean.sign(), value=-1), alpha=weight).clamp_(min=least.to(v.dtype))
 
 
 def _is_native(tensor: Tensor) -> bool:
-    return tensor.is_cpu and tensor.is_contiguous() and native.available()
+    return tensor.is_cpu and tensor.is_contiguous() and cpu.available()

@@ -26,12 +26,11 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.adam.local_correction import stepping_optimizer
-from decent_opt.algorithms.onebit.second_moment import can_have_common_moments
+from decent_opt.algorithms.onebit.second_moment import has_plain_parameters
 from decent_opt.buckets.bucket import Bucket, piece_of
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.fused_ops import add_but_to_zeros_
-from decent_opt.native import cpu as native
-from decent_opt.native import gpu
+from decent_opt.native import cpu, gpu
 from decent_opt.native.cpu import Drift
 from decent_opt.state.optimizer_state import COPY, DRIFT, like
 from decent_opt.state.param_groups import ROUND, period_now
@@ -45,7 +44,7 @@ AHEAD = 0.4
 def follow_(drifts: Sequence[Drift | None], late: Sequence[Tensor], bucket: Bucket) -> None:
     """Move x and u, piece by piece; one at least has a drift."""
     if bucket.is_native:
-        native.pull_moments_(drifts, late, bucket.pieces)
+        cpu.pull_moments_(drifts, late, bucket.pieces)
     elif bucket.is_plain and has_kernels(bucket.device):
         gpu.follow_(drifts, late, bucket.pieces)
     else:
@@ -78,7 +77,7 @@ def _follow_in_torch_(drifts: Sequence[Drift | None], late: Sequence[Tensor], bu
 logger = logging.getLogger(__name__)
 
 
-class Drifts:
+class SGDMomentumCorrection:
     """Of a replica.
 
     Args:
@@ -89,7 +88,7 @@ class Drifts:
         self._replica, self._pull = replica, pull
         self._mixed: list[tuple[Tensor, float] | None] = []  # u and beta^p
 
-    def look(self) -> None:
+    def begin_round(self) -> None:
         """Call it before a round mixes: parameters may be others, and a schedule may have changed the momentum."""
         optimizer = self._replica.optimizer
         period = period_now(optimizer.param_groups[0])
@@ -114,7 +113,7 @@ class Drifts:
                 DRIFT,
             )
 
-    def of(self, state: BucketState) -> list[Drift | None]:
+    def for_bucket(self, state: BucketState) -> list[Drift | None]:
         """For each piece of a bucket; None where there is no momentum."""
         return [self._drift(*span) for span in state.bucket.spans]
 
@@ -128,7 +127,7 @@ class Drifts:
 def groups_with_momentum(replica: Replica) -> list[tuple[dict[str, Any], float]]:
     """The parameter groups that have a beta between 0 and 1, each with it; none unless all optimizers are SGD."""
     stepping = list(map(stepping_optimizer, replica.stepping))
-    if not (all(isinstance(one, torch.optim.SGD) for one in stepping) and can_have_common_moments(replica)):
+    if not (all(isinstance(one, torch.optim.SGD) for one in stepping) and has_plain_parameters(replica)):
         return []
     groups = (group for one in replica.stepping for group in one.param_groups)
     betas = (float(group.get("momentum", 0)) for one in stepping for group in one.param_groups)

@@ -27,11 +27,11 @@ from decent_opt.buckets.message import (
     seal,
     stamp,
 )
-from decent_opt.buckets.send_recv import Mail
-from decent_opt.buckets.stats import Mixing
+from decent_opt.buckets.send_recv import SendRecv
+from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
 from decent_opt.monitoring.ranges import phase
-from decent_opt.native import cpu as native
+from decent_opt.native import cpu
 from decent_opt.topology import Peers
 
 Allocate = Callable[[str, int], Tensor]
@@ -49,18 +49,18 @@ class BucketExchange:
         bucket: Bucket,
         dtype: torch.dtype,
         allocate: Allocate,
-        mixing: Mixing,
+        stats: RoundStats,
     ) -> None:
         self.transport, self.peers, self.round = transport, peers, round
-        self.bucket, self.dtype, self.mixing = bucket, dtype, mixing
+        self.bucket, self.dtype, self.stats = bucket, dtype, stats
         self._absent: dict[int, Tensor] = {}  # on an accelerator: was a neighbour's update empty?
         began = time.perf_counter()
         with phase("encode"):
             self._encode(allocate)
-        mixing.encode_seconds += time.perf_counter() - began
-        if round == 0 and peers.receive and mixing.identical is None:
-            mixing.identical = torch.ones((), dtype=torch.bool, device=self._message.device)
-        self._mail = Mail(transport, self._message, peers.send, self._incoming, round)
+        stats.encode_seconds += time.perf_counter() - began
+        if round == 0 and peers.receive and stats.identical is None:
+            stats.identical = torch.ones((), dtype=torch.bool, device=self._message.device)
+        self._transfer = SendRecv(transport, self._message, peers.send, self._incoming, round)
 
     def _encode(self, allocate: Allocate) -> None:
         nbytes = HEADER_BYTES + self.bucket.numel * self.dtype.itemsize
@@ -70,9 +70,9 @@ class BucketExchange:
         stamp(self._message, self.round, self.transport.rank)
         pieces = self.bucket.pieces
         self._native = self.dtype == torch.float32 and self.bucket.is_native
-        checksum = native.gather(pieces, self.own) if self._native else None
+        checksum = cpu.gather(pieces, self.own) if self._native else None
         bad = not_finite(pieces) if checksum is None else torch.zeros(len(pieces), dtype=torch.bool)
-        self.mixing.bad.append((self.bucket, bad))
+        self.stats.bad.append((self.bucket, bad))
         self._empty = bad.any()
         if checksum is None:
             self._fill()
@@ -101,15 +101,15 @@ class BucketExchange:
 
     def fetch(self) -> None:
         """See `Mail.fetch`."""
-        self._mail.fetch()
+        self._transfer.fetch()
 
     def wait(self) -> None:
         """Wait for the neighbours' messages, and check them."""
         with phase("wait"):
-            self.mixing.count(self._mail.wait())
-        if self.mixing.identical is not None:
+            self.stats.count(self._transfer.wait())
+        if self.stats.identical is not None:
             for message in self._incoming.values():
-                self.mixing.identical &= say_the_same(message, self._message).to(self.mixing.identical.device)
+                self.stats.identical &= say_the_same(message, self._message).to(self.stats.identical.device)
 
     @property
     def can_mix(self) -> bool:
@@ -125,8 +125,8 @@ class BucketExchange:
         with phase("decode"):
             weights = self._weights()
             terms = [self._term(peer) for peer in weights]
-            moved = native.average_(self.bucket.pieces, terms, list(weights.values()), self.own, late)
-        self.mixing.decode_seconds += time.perf_counter() - began
+            moved = cpu.average_(self.bucket.pieces, terms, list(weights.values()), self.own, late)
+        self.stats.decode_seconds += time.perf_counter() - began
         return moved
 
     def mixed(self, into: Tensor) -> Tensor:
@@ -141,9 +141,9 @@ class BucketExchange:
                 into.add_(self._term(peer), alpha=weight)
             if self._empty.device.type != "cpu" or self._empty:
                 finite = self._weight_of_the_finite()
-                self.mixing.lost.append(self._empty & (finite == 0))
+                self.stats.lost.append(self._empty & (finite == 0))
                 into.div_(torch.where(self._empty, finite, 1.0))
-        self.mixing.decode_seconds += time.perf_counter() - began
+        self.stats.decode_seconds += time.perf_counter() - began
         return into
 
     def _weights(self) -> dict[int, float]:
@@ -160,8 +160,8 @@ class BucketExchange:
             return torch.where(self._absent[peer], self.own, term)
         if not is_empty(message):
             return term
-        if peer not in self.mixing.empty_from:
-            self.mixing.empty_from.append(peer)
+        if peer not in self.stats.empty_from:
+            self.stats.empty_from.append(peer)
         return self.own
 
     def _weight_of_the_finite(self) -> Tensor:

@@ -28,8 +28,8 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.pd_sgdm.bucket_exchange import BucketExchange
-from decent_opt.buckets.bucket import Bucket, Turn, flatten, make_buckets
-from decent_opt.buckets.stats import Mixing
+from decent_opt.buckets.bucket import Bucket, Fragment, flatten, make_buckets
+from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
 from decent_opt.topology import Peers, Topology
 
@@ -60,22 +60,22 @@ class PeriodicGossip:
         tensors: Sequence[Tensor],
         round: int,
         remainders: Sequence[Tensor | None] | None = None,
-        turn: Turn | None = None,
+        fragment: Fragment | None = None,
     ) -> None:
         """Encode and post the first bucket. The tensors must not change before `finish`.
 
         Args:
             turn: the part of them that is exchanged; None: all.
         """
-        self._round, self._turn = round, turn or Turn(round)
-        self._peers = self.peers_in(self._turn)
-        self._buckets = self._turn.buckets(tensors, self._limit(tensors), remainders)
-        self._mixing, self._norms = Mixing(), list[Tensor]()
+        self._round, self._fragment = round, fragment or Fragment(round)
+        self._peers = self.peers_in(self._fragment)
+        self._buckets = self._fragment.buckets(tensors, self._limit(tensors), remainders)
+        self._stats, self._norms = RoundStats(), list[Tensor]()
         self._post_first()
 
-    def peers_in(self, turn: Turn) -> Peers:
+    def peers_in(self, fragment: Fragment) -> Peers:
         """Whom this worker exchanges with."""
-        return self.topology.peers(self.transport.rank, turn.graph)
+        return self.topology.peers(self.transport.rank, fragment.graph)
 
     def _limit(self, tensors: Sequence[Tensor]) -> int:
         """The upper limit of a bucket of these tensors."""
@@ -85,7 +85,7 @@ class PeriodicGossip:
         if self._buckets:
             self._exchange = self._post(self._buckets[0])
 
-    def finish(self) -> Mixing:
+    def finish(self) -> RoundStats:
         """x <- sum_j w_kj x_j, in place and bucket by bucket; return what was moved."""
         for index, bucket in enumerate(self._buckets):
             self._mix(bucket)
@@ -93,12 +93,12 @@ class PeriodicGossip:
                 self._exchange = self._post(self._buckets[index + 1])
         return self._done()
 
-    def _done(self) -> Mixing:
-        self._mixing.estimate_spread(self._norms, self._peers, self._turn.parts)
+    def _done(self) -> RoundStats:
+        self._stats.estimate_spread(self._norms, self._peers, self._fragment.parts)
         self._buckets = []
         # On the CPU they are kept for the next round: page faults of new memory take as long as the round's own work.
         self._pools = {key: pool for key, pool in self._pools.items() if pool.device.type == "cpu"}
-        return self._mixing
+        return self._stats
 
     def _post(self, bucket: Bucket) -> BucketExchange:
         dtype = message_dtype_of(bucket, self.message_dtype)
@@ -106,7 +106,7 @@ class PeriodicGossip:
         def allocate(slot: str, nbytes: int) -> Tensor:
             return self._pool(bucket, slot, nbytes)
 
-        exchange = BucketExchange(self.transport, self._peers, self._round, bucket, dtype, allocate, self._mixing)
+        exchange = BucketExchange(self.transport, self._peers, self._round, bucket, dtype, allocate, self._stats)
         exchange.fetch()
         return exchange
 
@@ -117,10 +117,10 @@ class PeriodicGossip:
         if exchange.can_mix:
             self._norms.append(exchange.mix_())
             return
-        wide = self._pool(bucket, "sum", bucket.numel * bucket.wide.itemsize).view(bucket.wide)
+        wide = self._pool(bucket, "sum", bucket.numel * bucket.compute_dtype.itemsize).view(bucket.compute_dtype)
         mixed = exchange.mixed(wide)
         began = time.perf_counter()
-        if exchange.dtype == bucket.wide or exchange.dtype == bucket.dtype:
+        if exchange.dtype == bucket.compute_dtype or exchange.dtype == bucket.dtype:
             bucket.write(mixed)
             # The sends are done, so the message can hold the correction.
             self._norms.append(torch.linalg.vector_norm(exchange.own.sub_(mixed)))
@@ -128,7 +128,7 @@ class PeriodicGossip:
             correction = mixed.sub_(exchange.own)
             self._norms.append(torch.linalg.vector_norm(correction))
             bucket.add(correction, exchange.lost)
-        self._mixing.decode_seconds += time.perf_counter() - began
+        self._stats.decode_seconds += time.perf_counter() - began
 
     def _pool(self, bucket: Bucket, slot: str, nbytes: int) -> Tensor:
         # All buckets of a round use one allocation per slot, one after the other. With a new one for each bucket the
@@ -136,7 +136,7 @@ class PeriodicGossip:
         key = (slot, bucket.kind)
         if key not in self._pools or self._pools[key].numel() < nbytes:
             longest = max(b.numel for b in self._buckets if b.kind == bucket.kind)
-            most = nbytes + (longest - bucket.numel) * bucket.wide.itemsize
+            most = nbytes + (longest - bucket.numel) * bucket.compute_dtype.itemsize
             self._pools[key] = torch.empty(most, dtype=torch.uint8, device=bucket.device)
         return self._pools[key][:nbytes]
 
@@ -157,35 +157,35 @@ class HostGossip(PeriodicGossip):
     def __init__(
         self,
         transport: Transport,
-        inside: Transport,
+        intra_node: Transport,
         topology: Topology,
         bucket_bytes: int,
         message_dtype: torch.dtype | None = None,
     ) -> None:
         super().__init__(transport, topology, bucket_bytes, message_dtype)
-        self.inside = inside
+        self.intra_node = intra_node
 
     def _limit(self, tensors: Sequence[Tensor]) -> int:
         # At least one bucket for each worker of the host.
-        workers = self.inside.size * self._turn.parts
+        workers = self.intra_node.size * self._fragment.parts
         share = -(-sum(t.nbytes for t in tensors) // workers)
         return max(1, min(self.bucket_bytes, share))
 
     def _post_first(self) -> None:
-        if self.inside.rank < len(self._buckets):
-            self._exchange = self._post(self._buckets[self.inside.rank])
+        if self.intra_node.rank < len(self._buckets):
+            self._exchange = self._post(self._buckets[self.intra_node.rank])
 
-    def finish(self) -> Mixing:
+    def finish(self) -> RoundStats:
         """Mix this worker's buckets, and exchange the results inside the host."""
-        g, me = self.inside.size, self.inside.rank
+        g, me = self.intra_node.size, self.intra_node.rank
         for wave in range(0, len(self._buckets), g):
             if wave + me < len(self._buckets):
                 self._mix(self._buckets[wave + me])
             for place, bucket in enumerate(self._buckets[wave : wave + g]):
-                values = torch.empty(bucket.numel, dtype=bucket.wide, device=bucket.device)
+                values = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
                 if place == me:
                     bucket.read(values)
-                self.inside.broadcast_([values], source=place)
+                self.intra_node.broadcast_([values], source=place)
                 if place != me:
                     bucket.write(values)
             if wave + g + me < len(self._buckets):
@@ -196,7 +196,7 @@ class HostGossip(PeriodicGossip):
 
 def message_dtype_of(bucket: Bucket, wanted: torch.dtype | None) -> torch.dtype:
     """The dtype of the messages about a bucket: what is wanted if that is narrower, else that of its full value."""
-    full = bucket.wide if bucket.remainders else bucket.dtype
+    full = bucket.compute_dtype if bucket.remainders else bucket.dtype
     return wanted if wanted is not None and wanted.itemsize < full.itemsize else full
 
 
@@ -219,9 +219,9 @@ class OverlappedGossip:
         tensors: Sequence[Tensor],
         round: int,
         remainders: Sequence[Tensor | None] | None = None,
-        turn: Turn | None = None,
+        fragment: Fragment | None = None,
         gamma: float = 1.0,
-    ) -> Mixing:
+    ) -> RoundStats:
         """Encode and post all buckets. The tensors may change from here on, but not their storage.
 
         The result says what was not finite; `finish` completes it.
@@ -230,9 +230,9 @@ class OverlappedGossip:
             turn: the part of them that is exchanged; None: all.
             gamma: how far to move; W becomes (1 - gamma) I + gamma W.
         """
-        self._turn = turn or Turn(round)
-        self._peers = self.peers_in(self._turn).damped(gamma)
-        self._mixing = Mixing()
+        self._fragment = fragment or Fragment(round)
+        self._peers = self.peers_in(self._fragment).damped(gamma)
+        self._stats = RoundStats()
         self._exchanges = [
             BucketExchange(
                 self.transport,
@@ -241,24 +241,24 @@ class OverlappedGossip:
                 bucket,
                 message_dtype_of(bucket, self.message_dtype),
                 lambda _, nbytes, device=bucket.device: torch.empty(nbytes, dtype=torch.uint8, device=device),  # type: ignore[misc]
-                self._mixing,
+                self._stats,
             )
-            for bucket in self._turn.buckets(tensors, self.bucket_bytes, remainders)
+            for bucket in self._fragment.buckets(tensors, self.bucket_bytes, remainders)
         ]
         for exchange in self._exchanges:
             exchange.fetch()
-        return self._mixing
+        return self._stats
 
-    def peers_in(self, turn: Turn) -> Peers:
+    def peers_in(self, fragment: Fragment) -> Peers:
         """Whom this worker exchanges with."""
-        return self.topology.peers(self.transport.rank, turn.graph)
+        return self.topology.peers(self.transport.rank, fragment.graph)
 
     @property
     def in_flight(self) -> bool:
         """Has a round been started and not finished?"""
         return bool(self._exchanges)
 
-    def finish(self, into: Sequence[Tensor] | None = None) -> Mixing:
+    def finish(self, into: Sequence[Tensor] | None = None) -> RoundStats:
         """Wait, and x <- x + c; with `into`, store c there instead.
 
         Args:
@@ -271,7 +271,7 @@ class OverlappedGossip:
             if into is None and exchange.can_mix:
                 norms.append(exchange.mix_(late=True))
                 continue
-            wide = torch.empty(bucket.numel, dtype=bucket.wide, device=bucket.device)
+            wide = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
             correction = exchange.mixed(wide).sub_(exchange.own)
             norms.append(torch.linalg.vector_norm(correction))
             if into is None:
@@ -280,9 +280,9 @@ class OverlappedGossip:
                 if exchange.lost is not None:
                     bucket.add(torch.zeros_like(correction), exchange.lost)  # on the CPU x is 0 there already
                 torch._foreach_copy_(_parts(bucket, into), bucket.split(correction))
-        self._mixing.estimate_spread(norms, self._peers, self._turn.parts)
+        self._stats.estimate_spread(norms, self._peers, self._fragment.parts)
         self._exchanges = []
-        return self._mixing
+        return self._stats
 
 
 def apply_corrections(

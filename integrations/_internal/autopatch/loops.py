@@ -22,7 +22,7 @@ from decent_opt.config import resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.autopatch.advice import engines, lines_to_add
 from decent_opt.integrations._internal.autopatch.averaging import will_meet
-from decent_opt.integrations._internal.autopatch.messages import replaced, tell, tell_replaced, workers
+from decent_opt.integrations._internal.autopatch.messages import print_rank0, replaced, tell_replaced, workers
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
 from decent_opt.integrations.ddp import GossipState, gossip_hook, silence
 from decent_opt.islands import refuse_to_meet
@@ -79,7 +79,7 @@ class InPlace(GossipState):
         if self.rounds.averages_gradients:
             return
         if self._hosts is not None:
-            average_inside(self.model, self._hosts.inside)
+            average_inside(self.model, self._hosts.intra_node)
         elif self.model.require_backward_grad_sync:
             # The reducer stays, also where it costs memory: a loop that accumulates may switch it on again by itself.
             views, self.model.gradient_as_bucket_view = self.model.gradient_as_bucket_view, False
@@ -131,7 +131,7 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
             f"add to the script:{lines_to_add(optimizer)}"
         )
     elif not any(hasattr(engine, "decent") for engine in engines()):
-        tell(f"left alone: {type(optimizer).__name__}, whose parameters are of no model that the workers share")
+        print_rank0(f"left alone: {type(optimizer).__name__}, whose parameters are of no model that the workers share")
 
 
 def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

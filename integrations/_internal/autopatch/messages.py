@@ -20,21 +20,21 @@ def workers() -> int:
     return int(os.environ.get("WORLD_SIZE") or os.environ.get("HOROVOD_SIZE") or 1)
 
 
-def tell(sentence: str) -> None:
+def print_rank0(sentence: str) -> None:
     """One line, by the first worker."""
     if (dist.get_rank() if dist.is_initialized() else int(os.environ.get("RANK", "0"))) == 0:
         print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
 
 
-def tell_replaced(what: str, among: int, left_alone: list[str]) -> None:
+def tell_replaced(what: str, among: int, ddp_ignored_tensors: list[str]) -> None:
     """Say what trains by gossip from here on, how, and what was found besides."""
     replaced.append(what)
     if among == 1:
-        tell(f"{what} trains as ever, since there is one worker; torchrun --nproc-per-node 4 starts four")
+        print_rank0(f"{what} trains as ever, since there is one worker; torchrun --nproc-per-node 4 starts four")
         return
-    rest = f"; left alone: {', '.join(left_alone)}" if left_alone else ""
+    rest = f"; left alone: {', '.join(ddp_ignored_tensors)}" if ddp_ignored_tensors else ""
     who = f"{among} workers" if DecentConfig.load().host_size in (None, 1) else f"hosts with {among} ranks in all"
-    tell(f"{what}: {who} exchange {_how()} in place of the all-reduce of gradients{rest}")
+    print_rank0(f"{what}: {who} exchange {_how()} in place of the all-reduce of gradients{rest}")
 
 
 def _how() -> str:

@@ -83,9 +83,9 @@ class GradientHookState:
         transport = DistributedTransport(self.group)
         self.rank, self.size = transport.rank, transport.size
         try:
-            with agreement(transport) as claims:
-                claims.update(describe(self._named or {}))
-                yield claims
+            with agreement(transport) as fingerprint:
+                fingerprint.update(describe(self._named or {}))
+                yield fingerprint
         finally:
             transport.close()
 
@@ -204,8 +204,8 @@ class GradientHookState:
         """Connect a copy, made by pickling or deepcopy, to the DDP model that its hook is registered on; collective."""
         self._adopt(model, None)
         self.monitor = Monitor(sinks)
-        with self._agreed() as claims:
-            claims.update({field: repr(value) for field, value in self.identity().items()})
+        with self._agreed() as fingerprint:
+            fingerprint.update({field: repr(value) for field, value in self.identity().items()})
             self.load_state_dict(self.__dict__.pop("_unbound"))
 
     def check_bound(self) -> None:

@@ -27,10 +27,10 @@ from decent_opt.communication.distributed import time_limit
 from decent_opt.communication.hosts import consecutive_ranks, groups_of, ranks_by_name
 from decent_opt.errors import ConfigError
 from decent_opt.state.checksums import checksums
-from decent_opt.state.ddp_ignored import left_alone
+from decent_opt.state.ddp_ignored import ddp_ignored_tensors
 from decent_opt.state.sharding import needs_closure
 from decent_opt.worker.local_step import is_state_probe
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
 
@@ -49,8 +49,8 @@ def choose_hosts(model: nn.Module, optimizer: Optimizer, size: int | str | None)
     if size in (None, 1) or not dist.is_initialized():
         return None, {}
     with closing(to_all(None)) as world:
-        with agreement(world) as claims:  # a rank without the option answers from the agreement of its rounds
-            claims["host_size"] = repr(size)
+        with agreement(world) as fingerprint:  # a rank without the option answers from the agreement of its rounds
+            fingerprint["host_size"] = repr(size)
         hosts, obstacle = _survey(world, model, optimizer, size)
     if len(hosts) == dist.get_world_size():
         return None, {"host_size": 1}
@@ -62,7 +62,7 @@ def choose_hosts(model: nn.Module, optimizer: Optimizer, size: int | str | None)
     return made[repr(hosts)], {}
 
 
-def suggest_hosts(model: nn.Module, rounds: Rounds) -> None:
+def suggest_hosts(model: nn.Module, rounds: Worker) -> None:
     """Without `host_size`: rank 0 says what "auto" would save, if it could be had; collective."""
     config, transport = rounds.config, rounds.transport
     needs_ranks = config.overlap_steps or config.on_peer_loss == "continue" or config.message_path == "device"
@@ -100,7 +100,7 @@ def _obstacle(model: nn.Module, optimizer: Optimizer) -> str | None:
             return "DDP has a process group of its own"
         if ddp._join_config.enable:
             return JOIN
-    if left_alone(bare(model)):
+    if ddp_ignored_tensors(bare(model)):
         return "each rank has a part of the model for itself"
     if needs_closure(optimizer):
         return f"{type(optimizer).__name__} steps by each rank's own loss"
@@ -112,10 +112,10 @@ def _obstacle(model: nn.Module, optimizer: Optimizer) -> str | None:
 FIRST_STEPS, EVERY = 3, 100  # more than one at first: a run often begins with a learning rate of 0
 
 
-def average_inside(ddp: DistributedDataParallel, inside: dist.ProcessGroup) -> None:
+def average_inside(ddp: DistributedDataParallel, intra_node: dist.ProcessGroup) -> None:
     """Call it between two steps. Buffers are left to the rounds, so one rank may still evaluate alone."""
     # The reducer's group alone: a DDP whose own is not the world cannot be copied.
-    ddp.reducer._update_process_group(inside)
+    ddp.reducer._update_process_group(intra_node)
     ddp.broadcast_buffers = False
 
 
@@ -145,7 +145,7 @@ class DriftGuard:
     only those that were trained when it was made), and then seldom, since it waits for the accelerator and all hosts.
     """
 
-    def __init__(self, ddp: DistributedDataParallel, rounds: Rounds) -> None:
+    def __init__(self, ddp: DistributedDataParallel, rounds: Worker) -> None:
         self._ddp, self._rounds = ddp, rounds
         self._seen, self._steps = set[int](), 0
         ddp.join_hook = partial(_refuse_join, rounds.config.host_size)  # type: ignore[method-assign]
@@ -163,10 +163,10 @@ class DriftGuard:
         self._ddp.reducer._check_reducer_finalized()  # DDP's own error about unused parameters says more than ours
         trained |= {f"the gradient of {name}": p.grad for name, p in trained.items() if p.grad is not None}
         own = checksums({name: tensor.detach() for name, tensor in trained.items()})
-        across, inside = self._rounds.transports
-        first, *others = cast("list[dict[str, int]]", inside.gather(own))
+        inter_node, intra_node = self._rounds.transports
+        first, *others = cast("list[dict[str, int]]", intra_node.gather(own))
         differ = (name for other in others for name in first | other if first.get(name) != other.get(name))
-        for name in filter(None, across.gather(next(differ, None))):
+        for name in filter(None, inter_node.gather(next(differ, None))):
             causes = "unfrozen after DDP was made, computed without DDP, or changed or loaded by each rank"
             refuse(self._rounds.config.host_size, f"the ranks of a host differ in {name} ({causes})")
 

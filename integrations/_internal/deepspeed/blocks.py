@@ -97,12 +97,12 @@ class BlockGradients:
         """As DeepSpeed's; from a checkpoint without our parts estimators begin anew."""
         tag = tag_of(load_dir, tag)
         saved: dict[str, Any] | None = None
-        with told_to_all() as claims:
-            claims["tag of the checkpoint"] = described(tag)
-            claims["folder of the checkpoint"] = "one" if Path(load_dir, tag or "").is_dir() else "none"
+        with told_to_all() as fingerprint:
+            fingerprint["tag of the checkpoint"] = described(tag)
+            fingerprint["folder of the checkpoint"] = "one" if Path(load_dir, tag or "").is_dir() else "none"
             if tag is not None and (part := self._part(load_dir, tag)).exists():
                 saved = torch.load(part, map_location="cpu", weights_only=True)
-            claims["part of a checkpoint"] = "none" if saved is None else f"one of step {saved['steps']}"
+            fingerprint["part of a checkpoint"] = "none" if saved is None else f"one of step {saved['steps']}"
         answer = self._load(load_dir, tag, *args, **kwargs)
         if answer[0] is not None and saved is not None:
             with told_to_all():

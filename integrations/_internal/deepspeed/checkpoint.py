@@ -101,16 +101,16 @@ class Checkpoints:
         load_optimizer_states &= not load_module_only  # else ZeRO 3 silently loads no parameters
         self.decent.rounds.runner.store_corrections()  # what the neighbours have sent has to be taken, if not used
         saved: dict[str, Any] | None = None
-        with told_to_all() as claims:
-            claims["tag of the checkpoint"] = described(tag)
+        with told_to_all() as fingerprint:
+            fingerprint["tag of the checkpoint"] = described(tag)
             if tag is not None and load_optimizer_states:
                 saved = self._read(load_dir, tag)
-            claims["part of a checkpoint"] = "one" if saved else "none"
+            fingerprint["part of a checkpoint"] = "one" if saved else "none"
             if saved is None:
-                claims["folder of the checkpoint"] = "one" if Path(load_dir, tag or "").is_dir() else "none"
+                fingerprint["folder of the checkpoint"] = "one" if Path(load_dir, tag or "").is_dir() else "none"
             else:
                 step, run = saved["carrier"]["groups"][0].get(STEP), saved.get("run", "one without a name")
-                claims.update({"step of the checkpoint": str(step), "run of the checkpoint": run})
+                fingerprint.update({"step of the checkpoint": str(step), "run of the checkpoint": run})
 
         def load(replica: int) -> Any:
             return self._load(

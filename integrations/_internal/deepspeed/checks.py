@@ -58,8 +58,8 @@ def told_to_all() -> Iterator[dict[str, str]]:
         return
     transport = connect(None, time_limit())  # one may have been busy for as long as DeepSpeed allows
     try:
-        with agreement(transport) as claims:
-            yield claims
+        with agreement(transport) as fingerprint:
+            yield fingerprint
     finally:
         transport.close()
 

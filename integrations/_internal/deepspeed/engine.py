@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
-from decent_opt.algorithms.base import exact_mixing
+from decent_opt.algorithms.base import exact_average_stats
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
@@ -28,7 +28,7 @@ from decent_opt.integrations._internal.deepspeed.private_api import before_updat
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.state.param_groups import DUE, ROUND
 from decent_opt.worker.local_step import Scaling
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 
 class DecentEngine:
@@ -52,8 +52,8 @@ class DecentEngine:
         self.engine, self.masters, self.config = engine, masters, config
         self.monitor, self.warmup_steps = Monitor([self._write]), config.warmup_steps
         self.carrier = Carrier(masters)
-        with agreement(transport) as claims:
-            claims.update(
+        with agreement(transport) as fingerprint:
+            fingerprint.update(
                 {
                     "zero_optimization.stage": str(engine.zero_optimization_stage()),
                     "optimizer": type(engine.basic_optimizer).__name__,
@@ -61,7 +61,7 @@ class DecentEngine:
                 }
             )
         masters.clean()
-        self.rounds = Rounds(
+        self.rounds = Worker(
             cast(torch.optim.Optimizer, self.carrier),
             config.model_copy(update={"shard_group_size": None}),
             transport,
@@ -145,7 +145,7 @@ class DecentEngine:
         if self.rounds.averages_gradients:
             began, gradients = time.perf_counter(), self.masters.gradients()
             sent, _ = average_(self.rounds.transport, gradients, self.rounds.bucket_bytes)
-            self.rounds.runner.record("gradient", -1, exact_mixing(sent, began), gradients)
+            self.rounds.runner.record("gradient", -1, exact_average_stats(sent, began), gradients)
 
     def deepspeed_io(
         self,
@@ -191,7 +191,7 @@ class DecentEngine:
         if not self.masters.shares:
             return distance
         square = torch.tensor([distance**2], device=self.engine.device)  # masters may be in host memory
-        dist.all_reduce(square, group=self.engine.mpu.inside)
+        dist.all_reduce(square, group=self.engine.mpu.intra_node)
         return float(square.sqrt())
 
     def close(self) -> None:

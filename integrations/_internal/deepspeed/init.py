@@ -41,18 +41,18 @@ class ShardGroups:
     """
 
     def __init__(self, hosts: Hosts) -> None:
-        self.inside, self.across = hosts.inside, hosts.across
+        self.intra_node, self.inter_node = hosts.intra_node, hosts.inter_node
         # Every rank is a model-parallel group by itself.
         self._alone = dist.new_group([dist.get_rank()], use_local_synchronization=True)
 
     def get_data_parallel_group(self) -> dist.ProcessGroup:
-        return self.inside
+        return self.intra_node
 
     def get_data_parallel_rank(self) -> int:
-        return dist.get_rank(self.inside)
+        return dist.get_rank(self.intra_node)
 
     def get_data_parallel_world_size(self) -> int:
-        return dist.get_world_size(self.inside)
+        return dist.get_world_size(self.intra_node)
 
     def get_model_parallel_group(self) -> dist.ProcessGroup:
         return self._alone

@@ -153,7 +153,7 @@ class Weights(Masters):
     @torch.no_grad()
     def clean(self) -> None:
         # Shards of parameters that cannot be divided by the ranks are filled up with what is never initialised.
-        optimizer, rank = self.engine.optimizer, dist.get_rank(self.engine.mpu.inside)
+        optimizer, rank = self.engine.optimizer, dist.get_rank(self.engine.mpu.intra_node)
         for parameters, flat in zip(optimizer.fp16_groups, optimizer.fp32_partitioned_groups_flat, strict=True):
             sizes = [p.partition_numel() for p in parameters]
             if sum(sizes) != flat.numel():

@@ -18,9 +18,9 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt.communication import ShardedHosts
-from decent_opt.config import shown
+from decent_opt.config import short_repr
 from decent_opt.errors import ConfigError
-from decent_opt.state.ddp_ignored import is_left_alone, leave_alone, left_alone
+from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored, leave_alone
 
 logger = logging.getLogger(__name__)
 
@@ -65,25 +65,25 @@ def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:
         raise ConfigError("model: sharded by FSDP1; use torch.distributed.fsdp.fully_shard, which is FSDP2")
     if isinstance(model, DistributedDataParallel):
         raise ConfigError("model: DistributedDataParallel holds whole replicas; use decent_opt.integrations.ddp")
-    left_alone(model)  # marks what the model names
+    ddp_ignored_tensors(model)  # marks what the model names
     ranks_of = {name: _ranks_of(name, p, mesh) for name, p in model.named_parameters()}
     if not ranks_of or not isinstance(model, FSDPModule):
         raise ConfigError("model: allowed is one that torch.distributed.fsdp.fully_shard has sharded, as a whole")
-    across = _dimension_of_replicas(model, mesh, ranks_of)
-    replica = _ranks_without(mesh, across)
-    apart = [name for name, p in model.named_parameters() if not is_left_alone(p) and not ranks_of[name] <= replica]
+    inter_node = _dimension_of_replicas(model, mesh, ranks_of)
+    replica = _ranks_without(mesh, inter_node)
+    apart = [name for name, p in model.named_parameters() if not is_ddp_ignored(p) and not ranks_of[name] <= replica]
     for name in apart:
         leave_alone(model.get_parameter(name))
-    inside = [name for name in names if name != across]
+    intra_node = [name for name in names if name != inter_node]
     if apart and dist.get_rank() == 0:
         logger.warning(
             "%s: sharded over other ranks than those of one replica, so FSDP2 averages gradients there at every step, "
             'and rounds leave them alone; what is to be mixed needs fully_shard(..., mesh=mesh["%s"])',
-            *(shown(apart), inside[0]),
+            *(short_repr(apart), intra_node[0]),
         )
     _average_inside_alone(model)
-    group = mesh.get_group(inside[0]) if len(inside) == 1 else mesh[tuple(inside)]._flatten().get_group()
-    return ShardedHosts(group, mesh.get_group(across))
+    group = mesh.get_group(intra_node[0]) if len(intra_node) == 1 else mesh[tuple(intra_node)]._flatten().get_group()
+    return ShardedHosts(group, mesh.get_group(inter_node))
 
 
 def _names_of(mesh: DeviceMesh) -> tuple[str, ...]:
@@ -129,7 +129,7 @@ def _ranks_of(name: str, parameter: Tensor, mesh: DeviceMesh) -> set[int]:
 def _dimension_of_replicas(model: nn.Module, mesh: DeviceMesh, ranks_of: dict[str, set[int]]) -> str:
     """The one over which parameters have copies: what has some is sharded over all others at most."""
     names: tuple[str, ...] = mesh.mesh_dim_names or ()
-    shared = {name: ranks_of[name] for name, p in model.named_parameters() if not is_left_alone(p)}
+    shared = {name: ranks_of[name] for name, p in model.named_parameters() if not is_ddp_ignored(p)}
     if not shared:
         raise ConfigError("model: allowed is one of which replicas have copies, got one that DDP is to ignore")
     without = {dimension: _ranks_without(mesh, dimension) for dimension in names}

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from decent_opt.errors import ConfigError
-from decent_opt.state.ddp_ignored import is_left_alone, leave_alone
+from decent_opt.state.ddp_ignored import is_ddp_ignored, leave_alone
 
 
 class Shard(nn.Parameter):
@@ -24,7 +24,7 @@ class Shard(nn.Parameter):
         with torch.no_grad():
             shard = cls(whole.to_local(), whole.requires_grad)
         shard.whole = whole
-        if is_left_alone(whole):
+        if is_ddp_ignored(whole):
             leave_alone(shard)
         return shard
 

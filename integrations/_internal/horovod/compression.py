@@ -104,13 +104,13 @@ class GradientCompression:
         transport: Transport = HorovodTransport(process_set)
         self._transport, self.rank, self.size = transport, transport.rank, transport.size
         self.error_feedback, self.seed, self.bytes_sent, self._last = error_feedback, seed, 0, -1
-        with agreement(transport) as claims:
+        with agreement(transport) as fingerprint:
             blocks = RandomBlocks(share=1 / self.size, unbiased="yes")
             self._given = blocks if compressor is None else make_compressor(compressor)
             self.compressor = self._given if error_feedback else self._given.unbiased_form()
             self._check()
-            claims.update({field: repr(value) for field, value in self._identity().items()})
-            claims.update(describe(named))
+            fingerprint.update({field: repr(value) for field, value in self._identity().items()})
+            fingerprint.update(describe(named))
         self.slots = [Slot(i, *item, self.compressor, error_feedback) for i, item in enumerate(named.items())]
         deltas = [self.compressor.delta(slot.layout) for slot in self.slots]
         if self.rank == 0 and not error_feedback and any(delta is not None and delta < 1 for delta in deltas):
@@ -162,7 +162,7 @@ class GradientCompression:
             ConfigError, Disagreement: of another configuration, rank, number of workers, model or step; on every rank,
                 and nothing was changed then.
         """
-        with agreement(self._transport) as claims:
+        with agreement(self._transport) as fingerprint:
             for field, value in {**self._identity(), "rank": self.rank, "workers": self.size}.items():
                 if state_dict.get(field) != value:
                     raise ConfigError(f"{field}: the saved state has {state_dict.get(field)!r}, this one {value!r}")
@@ -171,7 +171,7 @@ class GradientCompression:
                 raise ConfigError(
                     f"steps: the saved state has parameters {list(state_dict['steps'])}, this one {names}"
                 )
-            claims.update({f"step of {name}": str(step) for name, step in state_dict["steps"].items()})
+            fingerprint.update({f"step of {name}": str(step) for name, step in state_dict["steps"].items()})
         for slot in self.slots:
             slot.step = state_dict["steps"][slot.name]
             if slot.residual is not None:

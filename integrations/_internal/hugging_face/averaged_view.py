@@ -15,7 +15,7 @@ from decent_opt.state.checksums import checksums
 logger = logging.getLogger(__name__)
 
 
-class Shown:
+class AveragedView:
     """Shows the workers' average inside a block. Every rank enters and leaves the same blocks.
 
     What is changed inside a block, for example by a callback that loads other weights, stays changed after it: a plain
@@ -109,7 +109,7 @@ class Shown:
 class _Reads:
     """A hook of `state_dict` that tells `Shown`. Copies and pickles of the model take one along that tells nobody."""
 
-    def __init__(self, shown: Shown | None = None) -> None:
+    def __init__(self, shown: AveragedView | None = None) -> None:
         self.shown = shown
 
     def __call__(self, module: nn.Module, prefix: str, keep_vars: bool) -> None:

@@ -14,13 +14,13 @@ from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.collect import to_all
 from decent_opt.communication import Transport
 from decent_opt.integrations._internal.hugging_face.averaged_view import fingerprints, values_of
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
 
 
 @torch.no_grad()
-def take_last_changes(rounds: Rounds, model: nn.Module, agreed: dict[str, int]) -> None:
+def take_last_changes(rounds: Worker, model: nn.Module, agreed: dict[str, int]) -> None:
     """What has changed since all workers were equal becomes equal again; collective.
 
     Where all have changed it, each in its own way (averages over time that a callback has kept, for example), they take
@@ -34,7 +34,7 @@ def take_last_changes(rounds: Rounds, model: nn.Module, agreed: dict[str, int]) 
         _make_equal(rounds, transport, model, agreed)
 
 
-def _make_equal(rounds: Rounds, transport: Transport, model: nn.Module, agreed: dict[str, int]) -> None:
+def _make_equal(rounds: Worker, transport: Transport, model: nn.Module, agreed: dict[str, int]) -> None:
     now, tensors = fingerprints(model), values_of(model)
     changed = {name: value for name, value in now.items() if value != agreed.get(name)}
     answers = cast("list[tuple[dict[str, int], list[str]]]", transport.gather((changed, list(now))))

@@ -54,10 +54,10 @@ def agree_on_resume(trainer: Trainer, asked: Any) -> Any:
             if asked is not True and transport.rank == 0:
                 logger.warning("%s was interrupted while it was saved; the run resumes from %s", asked, found)
         descriptions = cast("list[str]", transport.gather(_checkpoint(found)))
-        with agreement(transport) as claims:
+        with agreement(transport) as fingerprint:
             known = [text for text in descriptions if text != _LACKING] if found is not None else []
             own = descriptions[transport.rank]
-            claims["resume_from_checkpoint"] = known[0] if known and own == _LACKING else own
+            fingerprint["resume_from_checkpoint"] = known[0] if known and own == _LACKING else own
         if found is not None:
             copy_files(found, _LAST, "rng_state", transport)
         return asked if found is None else str(found)
@@ -102,8 +102,8 @@ def agree_before_loading(accelerator: Accelerator) -> None:
 def _compare(name: str, found: Callable[[], str], timeout: float | None = None) -> None:
     transport = connect(None, timeout)
     try:
-        with agreement(transport) as claims:
-            claims[name] = found()
+        with agreement(transport) as fingerprint:
+            fingerprint[name] = found()
     finally:
         transport.close()
 

@@ -14,7 +14,7 @@ from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.integrations._internal.hugging_face.workers import on_any_rank
 from decent_opt.optim import Decentralized
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -35,7 +35,7 @@ class Saving:
         folder: of the checkpoint that is being written; None: there is none.
     """
 
-    def __init__(self, rounds: Callable[[], Rounds], wait: Callable[[], None]) -> None:
+    def __init__(self, rounds: Callable[[], Worker], wait: Callable[[], None]) -> None:
         self._rounds, self._wait = rounds, wait
         self.folder: Path | None = None
 

@@ -19,7 +19,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.config import Source
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.hugging_face.averaged_view import Shown, fingerprints
+from decent_opt.integrations._internal.hugging_face.averaged_view import AveragedView, fingerprints
 from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations._internal.hugging_face.final_sync import take_last_changes
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, meet
@@ -31,7 +31,7 @@ from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 from decent_opt.state.param_groups import STEP
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 if TYPE_CHECKING:
     from transformers import Trainer
@@ -57,7 +57,7 @@ class TrainerSide:
         self.resumed_from: str | None = None
         self._made: Decentralized | None = None
         self._workers: Workers | None = None
-        self._shown: Shown | None = None  # as long as the workers' parameters may differ
+        self._shown: AveragedView | None = None  # as long as the workers' parameters may differ
         self._agreed: dict[str, int] = {}
         self.saving = Saving(lambda: self.rounds, lambda: trainer.accelerator.wait_for_everyone())
         self._epochs_are_watched = False
@@ -134,10 +134,10 @@ class TrainerSide:
         return decentralized(self.trainer.optimizer)
 
     @property
-    def rounds(self) -> Rounds:
+    def rounds(self) -> Worker:
         """What the workers do together."""
         mixing = self.mixing
-        rounds: Rounds = (mixing.decent if self.trainer.is_deepspeed_enabled else mixing).rounds
+        rounds: Worker = (mixing.decent if self.trainer.is_deepspeed_enabled else mixing).rounds
         return rounds
 
     # -- from the first step to the last -------------------------------------------------------------------------
@@ -164,7 +164,7 @@ class TrainerSide:
         if not self.rounds.alone:
             watched = any(map(_watches_epochs, trainer.callback_handler.callbacks))
             self._epochs_are_watched = on_any_rank(self.rounds, watched)  # callbacks may be of one rank only
-            self._shown = Shown(self.model, self.mixing.averaged, lambda: int(self.rounds.group[STEP]))
+            self._shown = AveragedView(self.model, self.mixing.averaged, lambda: int(self.rounds.group[STEP]))
 
     @property
     def apart(self) -> bool:

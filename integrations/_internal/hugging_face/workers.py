@@ -23,7 +23,7 @@ from decent_opt.integrations._internal.ddp.hosts import (
 from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.optim import Decentralized
-from decent_opt.worker.worker import Rounds
+from decent_opt.worker.worker import Worker
 
 
 class Workers:
@@ -48,13 +48,13 @@ class Workers:
         ddp, rounds = getattr(model, "_orig_mod", model), self.optimizer.rounds
         if not isinstance(ddp, DistributedDataParallel) or not ddp.require_backward_grad_sync or ddp._comm_hooks:
             refuse(rounds.config.host_size, "the model is under no DDP that averages its gradients without a hook")
-        average_inside(ddp, self.hosts.inside)
+        average_inside(ddp, self.hosts.intra_node)
         settle_buckets(ddp)
         wait_as_long_as(None, rounds)
         self._guard = DriftGuard(ddp, rounds)
 
 
-def on_any_rank(rounds: Rounds, answer: bool) -> bool:
+def on_any_rank(rounds: Worker, answer: bool) -> bool:
     """Is it true on any rank? Collective."""
     for transport in rounds.transports:
         answer = any(transport.gather(answer))

@@ -11,9 +11,9 @@ from torch import Tensor, nn
 
 from decent_opt.algorithms.cpd_sgdm.setup import ModelBuckets
 from decent_opt.buckets import bucket
-from decent_opt.buckets.bucket import Turn
+from decent_opt.buckets.bucket import Fragment
 from decent_opt.compression import make_compressor
-from decent_opt.state.optimizer_state import PULL, OwnState
+from decent_opt.state.optimizer_state import CONSENSUS_TERM, OwnState
 from decent_opt.state.replica import Replica
 
 
@@ -30,7 +30,7 @@ def freeze(model: nn.Linear, optimizer: torch.optim.Optimizer) -> None:
 
 
 def load(model: nn.Linear, optimizer: torch.optim.Optimizer) -> None:
-    optimizer.state[model.weight][PULL] = torch.ones_like(model.weight)
+    optimizer.state[model.weight][CONSENSUS_TERM] = torch.ones_like(model.weight)
 
 
 @pytest.mark.parametrize("change", [move, transpose, freeze, load])
@@ -39,7 +39,7 @@ def test_a_change_is_seen(change: Callable[[nn.Linear, torch.optim.Optimizer], N
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     replica = Replica(optimizer, model)
     OwnState(optimizer, public_copies=True).create(model.parameters(), outer_momentum=False)
-    cuts, turn = ModelBuckets(replica, make_compressor("sign"), [], 10**6), Turn(0)
+    cuts, turn = ModelBuckets(replica, make_compressor("sign"), [], 10**6), Fragment(0)
     before = cuts.of(turn)
     assert cuts.of(turn._replace(graph=3)) is before
 
@@ -49,7 +49,7 @@ def test_a_change_is_seen(change: Callable[[nn.Linear, torch.optim.Optimizer], N
     assert cuts.of(turn) is after
     stepped = [p for p in (model.weight, model.bias) if p.requires_grad]
     assert addresses(after[0].bucket.pieces) == addresses(stepped)
-    assert addresses(after[0].pulls) == addresses([optimizer.state[p][PULL] for p in stepped])
+    assert addresses(after[0].corrections) == addresses([optimizer.state[p][CONSENSUS_TERM] for p in stepped])
 
 
 def addresses(tensors: list[Tensor]) -> set[int]:
@@ -60,6 +60,6 @@ def test_many_parts_cut_the_model_once() -> None:
     x, parts = torch.arange(3000.0), 100
     bucket._spans.cache_clear()
     with mock.patch.object(bucket, "Bucket", wraps=bucket.Bucket) as made:
-        found = [bucket for part in range(parts) for bucket in Turn(0, part, parts).buckets([x], 10**6)]
+        found = [bucket for part in range(parts) for bucket in Fragment(0, part, parts).buckets([x], 10**6)]
     assert torch.equal(torch.cat([piece for bucket in found for piece in bucket.pieces]), x)
     assert (made.call_count, bucket._spans.cache_info().misses) == (parts, 1)

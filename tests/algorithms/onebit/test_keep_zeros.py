@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from decent_opt import Decentralized
-from decent_opt.algorithms.onebit.keep_zeros import zeros_kept
+from decent_opt.algorithms.onebit.keep_zeros import keep_shared_zeros
 from decent_opt.communication import connect
 from decent_opt.testing import run_ranks
 
@@ -41,7 +41,7 @@ def test_a_pruned_model_stays_pruned(workers, kind, dtype):
 def with_ones_added(rank):
     alike, other = torch.tensor([0.0, 5.0, 0.0]), torch.tensor([0.0, 0.0, 0.0])
     other[rank] = 5
-    with zeros_kept(connect(), [alike, other], [None, None]):
+    with keep_shared_zeros(connect(), [alike, other], [None, None]):
         alike += 1
         other += 1
     return alike.tolist(), other.sort().values.tolist()

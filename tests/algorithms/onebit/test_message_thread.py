@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
-from decent_opt.algorithms.onebit.exchange import CommonGossip
-from decent_opt.buckets.fused_ops import SignPasses
+from decent_opt.algorithms.onebit.exchange import OneBitExchange
+from decent_opt.buckets.fused_ops import CpuSignOps
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.native.cpu import available
@@ -25,7 +25,7 @@ MESSAGE_THREAD = "decent_opt messages"  # the name of the thread
 
 def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
     """Parameters after each step; between steps all that changes parameters for a while is called."""
-    encode = SignPasses.send
+    encode = CpuSignOps.send
     slowed_threads = []
 
     def late(*arguments: Any, **options: Any) -> Tensor | None:
@@ -35,7 +35,7 @@ def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
         time.sleep(0.05)
         return encode(*arguments, **options)
 
-    with mock.patch.object(SignPasses, "send", late if slowly else encode):
+    with mock.patch.object(CpuSignOps, "send", late if slowly else encode):
         with seeded(0):
             model = nn.Linear(40, 30)
         optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9), model=model, **rule)
@@ -65,7 +65,7 @@ def test_a_slow_encoder_changes_no_bit(ranks: RankPool, rule: dict[str, Any]) ->
 
 def train_adam(rank: int, slowly: bool, inference: bool = False) -> list[Tensor]:
     """Parameters and moments after each step; between steps beta2 changes, and a moment that was kept is edited."""
-    send = CommonGossip.send
+    send = OneBitExchange.send
     slowed_threads = []
 
     def late(*arguments: Any) -> Any:
@@ -73,7 +73,7 @@ def train_adam(rank: int, slowly: bool, inference: bool = False) -> list[Tensor]
         time.sleep(0.05)
         return send(*arguments)
 
-    with mock.patch.object(CommonGossip, "send", late if slowly else send):
+    with mock.patch.object(OneBitExchange, "send", late if slowly else send):
         with seeded(0):
             model = nn.Linear(40, 30)
         base = torch.optim.AdamW(model.parameters(), lr=0.01)

@@ -9,7 +9,7 @@ import torch
 from decent_opt import Decentralized
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_SGD
 from decent_opt.state.optimizer_state import COPY, DRIFT
-from decent_opt.state.param_groups import RULE
+from decent_opt.state.param_groups import PRESET
 from decent_opt.testing import run_ranks
 from tests.native.in_torch import in_torch
 
@@ -85,7 +85,7 @@ def resumed(rank, rule):
     steps(rank, parameters, optimizer, range(7))
     state, values = copy.deepcopy((optimizer.state_dict(), parameters))
     for group in state["param_groups"] if rule else ():
-        group[RULE] = json.dumps(rule)
+        group[PRESET] = json.dumps(rule)
     steps(rank, parameters, optimizer, range(7, 14))
     optimizer.close()
     others, again = make()

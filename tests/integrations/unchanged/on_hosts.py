@@ -31,7 +31,7 @@ plain = model, optimizer, torch.amp.GradScaler("cpu"), torch.nn.utils.clip_grad_
 step(0, *plain)
 
 hosts = host_groups(2)
-twin = DDP(copy.deepcopy(model.module), process_group=hosts.inside)
+twin = DDP(copy.deepcopy(model.module), process_group=hosts.intra_node)
 base = torch.optim.AdamW(twin.parameters(), lr=0.01)
 for own, other in zip(twin.parameters(), model.parameters(), strict=True):
     base.state[own] = copy.deepcopy(optimizer.state[other])
