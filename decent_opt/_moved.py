@@ -250,6 +250,10 @@ PACKAGES: set[str] = {
 
 # Current module, or one of PACKAGES -> {old name: "name" in the same module, or "other.module:name"}.
 NAMES: dict[str, dict[str, str]] = {
+    "algorithms.adam.local_correction": {
+        "is_adam": "algorithms.adam.detect:is_adam",
+        "stepping_optimizer": "algorithms.adam.detect:stepping_optimizer",
+    },
     "algorithms.base": {"RoundRunner": "Algorithm", "exact_mixing": "exact_average_stats"},
     "algorithms.cpd_sgdm.algorithm": {"CompressedRunner": "CPDSGDMAlgorithm", "Watched": "_moved:Watched"},
     "algorithms.cpd_sgdm.gossip": {
@@ -275,7 +279,7 @@ NAMES: dict[str, dict[str, str]] = {
     "algorithms.onebit.keep_zeros": {"zeros_kept": "keep_shared_zeros"},
     "algorithms.onebit.second_moment": {
         "CommonMoment": "SecondMomentEstimator",
-        "can_have_common_moments": "has_plain_parameters",
+        "can_have_common_moments": "algorithms.adam.detect:has_plain_parameters",
     },
     "algorithms.onebit.sgd_momentum": {"Drifts": "SGDMomentumCorrection"},
     "algorithms.pd_sgdm.bucket_exchange": {"Mixing": "buckets.stats:RoundStats"},

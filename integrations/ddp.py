@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import islands
-from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages
+from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
 from decent_opt.config import Source, resolve
@@ -206,7 +206,7 @@ class GossipState:
         optimizer.register_step_post_hook(self._after_step)
 
     def _before_save(self, _: torch.optim.Optimizer) -> None:
-        self.rounds.runner.store_corrections()
+        self.rounds.flush_state()
 
     def _before_load(self, _: torch.optim.Optimizer, state_dict: dict[str, Any]) -> dict[str, Any]:
         state_dict = self.rounds.before_load(state_dict)
@@ -229,7 +229,7 @@ class GossipState:
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         self._probe = is_state_probe(optimizer, closure)
         self.rounds.before_step()
-        self._hidden = self.rounds.runner.own.hidden()
+        self._hidden = self.rounds.hide_own_state()
         self._hidden.__enter__()
         scaling = Scaling.of(optimizer)
         self._found_inf = scaling.found_inf

@@ -12,13 +12,11 @@ from typing import TypeAlias, cast
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.adam.local_correction import is_adam, stepping_optimizer
+from decent_opt.algorithms.adam.detect import LearnsFromAverages, has_plain_parameters, is_adam, stepping_optimizer
 from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
 from decent_opt.algorithms.cpd_sgdm.setup import check_topology, compressor_and_gamma, digests
-from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages
 from decent_opt.algorithms.onebit.exchange import OneBitExchange
 from decent_opt.algorithms.onebit.first_moment import corrected_groups
-from decent_opt.algorithms.onebit.second_moment import has_plain_parameters
 from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.algorithms.pd_sgdm.gossip import HostGossip, OverlappedGossip, PeriodicGossip
 from decent_opt.buckets.collectives import broadcast_

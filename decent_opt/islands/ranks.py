@@ -86,7 +86,6 @@ class IslandRanks:
 
     Attributes:
         place: (number of the island, islands).
-        runner: of the optimizer's rounds.
 
     Raises:
         ConfigError: the run does not take this island in; every rank raises.
@@ -104,7 +103,6 @@ class IslandRanks:
         with agreement(intra_node):
             if intra_node.rank == 0:
                 self._training = begin_or_join()
-        self.runner = optimizer.rounds.runner
         # Rounds also change such entries of the optimizer's state, see `replica.WEIGHT_LIKE_STATE`.
         self._has_weight_like_state = bool(optimizer.rounds.replica.weight_like)
         self._small_state = SmallState(optimizer) if self._training is None else self._training.small_state

@@ -161,7 +161,7 @@ def _touches_parameters(leader: Decentralized) -> bool:
     step, due = group[STEP] + 1, group[DUE]
     if rounds.alone:
         return False
-    return (due is not None and step >= due) or round_is_due(step, group[PERIOD], group[WARMUP], rounds.runner.parts)
+    return (due is not None and step >= due) or round_is_due(step, group[PERIOD], group[WARMUP], rounds.parts)
 
 
 def _copy_groups(source: torch.optim.Optimizer, target: torch.optim.Optimizer) -> None:

@@ -43,7 +43,6 @@ class IslandTraining:
 
     Attributes:
         island: this one.
-        runner: of the optimizer's rounds.
         small_state: for newcomers.
         view: the members with whom the rounds are.
         gather: called before the model is read between two steps, with whether the moments are needed, too. For a
@@ -64,7 +63,6 @@ class IslandTraining:
         self._begin(address, first=link is None)
         if link is not None:
             self._join(link)
-        self.runner = optimizer.rounds.runner
 
     @property
     def place(self) -> tuple[int, int]:
@@ -94,7 +92,7 @@ class IslandTraining:
             return
         self.gather(False)
         with self.surviving():
-            self.optimizer.rounds.runner.settle()
+            self.optimizer.rounds.finish_round()
         if view.number > self.view.number:  # else a member was lost meanwhile, and `surviving` has done it
             self._change_over(view)
 
@@ -151,7 +149,7 @@ class IslandTraining:
             self._model.load_state_dict(state["model"])
             self.optimizer.load_state_dict({**self.optimizer.base.state_dict(), "state": state["optimizer"]})
             rounds = self.optimizer.rounds
-            rounds.runner.non_optimized.begin(rounds.transport)  # it is what the others have
+            rounds.non_optimized.begin(rounds.transport)  # it is what the others have
             logger.warning(
                 "island %s has the state of the run, %.3g MB from %d islands in %.1f s",
                 *(self.island.me.address, came / 1e6, len(view.members), time.perf_counter() - began),

@@ -207,7 +207,7 @@ class Decentralized(AroundBase):
             at_start=self._at_start,
             sharded=sharded,
         )
-        self._at_start = self._rounds.runner.non_optimized.at_start
+        self._at_start = self._rounds.non_optimized.at_start
         return self._rounds
 
     @property
@@ -228,7 +228,7 @@ class Decentralized(AroundBase):
         # Transport and process group belong to a process and are found anew; records stay with the original. The model
         # goes along: of a pair that is copied together the new optimizer then minds the new model.
         if self._rounds is not None:
-            self._rounds.runner.store_corrections()
+            self._rounds.flush_state()
         base, bare = apart_from_base(self.base)
         own = {name: self.__dict__[name] for name in ("_config", "_model", "_buffers", "_at_start", "_subset")}
         return {"base": base, "_bare": bare, **own}
@@ -254,7 +254,7 @@ class Decentralized(AroundBase):
         A round in flight is waited for, and its pending correction is stored.
         """
         if self._rounds is not None:
-            self._rounds.runner.store_corrections()
+            self._rounds.flush_state()
         return self.base.state_dict()
 
     def plain_state_dict(self) -> dict[str, Any]:
@@ -297,7 +297,7 @@ class Decentralized(AroundBase):
         sharded = rounds.sharded_state
         if sharded is not None and closure is not None:
             closure = called(closure)  # it gives all parameters their gradients
-        with rounds.runner.own.hidden(), nullcontext() if sharded is None else sharded.own_gradients():
+        with rounds.hide_own_state(), nullcontext() if sharded is None else sharded.own_gradients():
             result = self.base.step(closure) if probe else rounds.local_step(self.base, Scaling.of(self), closure)
         if self.counts_steps and not probe:
             rounds.after_step()
@@ -338,7 +338,7 @@ class Decentralized(AroundBase):
 
     def before_change(self) -> None:
         if self._rounds is not None:
-            self._rounds.runner.wait_until_read()
+            self._rounds.wait_until_read()
 
     # -- consensus -----------------------------------------------------------------------------------------------
 

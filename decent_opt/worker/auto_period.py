@@ -23,7 +23,7 @@ from typing import cast
 
 import torch
 
-from decent_opt.algorithms.adam.local_correction import is_adam
+from decent_opt.algorithms.adam.detect import is_adam
 from decent_opt.algorithms.base import Algorithm
 from decent_opt.algorithms.onebit.algorithm import OneBitSync
 from decent_opt.algorithms.onebit.exchange import OneBitExchange

@@ -17,8 +17,9 @@ import torch
 from torch import Tensor
 
 from decent_opt._compile import untraced
+from decent_opt.algorithms.adam.detect import LearnsFromAverages
+from decent_opt.algorithms.base import exact_average_stats
 from decent_opt.algorithms.cpd_sgdm.setup import digests
-from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages
 from decent_opt.algorithms.onebit.algorithm import make_algorithm
 from decent_opt.algorithms.setup import (
     AlgorithmSetup,
@@ -111,7 +112,7 @@ class Worker:
         if intra_node is not None and shard_state:
             self.sharded_state = ShardedState(self.replica, intra_node, bytes_of_buckets(config))
         self.runner = make_algorithm(setup, self.replica, transport, monitor, non_optimized)
-        self.replica.wait_with(self._wait_until_read)
+        self.replica.wait_with(self.wait_until_read)
         if self.config.sync_init and fresh and not self.alone:
             take_values_of_rank_0(self.replica, model, non_optimized.buffers(), transport, self.bucket_bytes)
         non_optimized.begin(transport, at_start)
@@ -272,7 +273,7 @@ class Worker:
                 "optimizer.step() is being captured into a CUDA graph, whose replays would never run a round: capture "
                 "the forward and backward pass, and call step() after each replay"
             )
-        self._wait_until_read()
+        self.wait_until_read()
         if self.elastic is not None:
             self.elastic.before_step()
         self.replica.wait_for_mixers()
@@ -281,8 +282,31 @@ class Worker:
             self.runner.own.create(self.replica.trainable().values(), bool(self.group[OUTER]))
         self._entries_ready = True
 
-    def _wait_until_read(self) -> None:
+    def wait_until_read(self) -> None:
         self.runner.wait_until_read()
+
+    def flush_state(self) -> None:
+        self.runner.store_corrections()
+
+    def finish_round(self) -> None:
+        self.runner.settle()
+
+    def hide_own_state(self) -> AbstractContextManager[None]:
+        return self.runner.own.hidden()
+
+    def second_moments(self) -> dict[str, Tensor]:
+        return {} if self.runner.second_moments is None else self.runner.second_moments.by_name()
+
+    def record_gradient_average(self, sent: int, began: float, gradients: Sequence[Tensor]) -> None:
+        self.runner.record("gradient", -1, exact_average_stats(sent, began), gradients)
+
+    @property
+    def non_optimized(self) -> NonOptimizedTensors:
+        return self.runner.non_optimized
+
+    @property
+    def parts(self) -> int:
+        return self.runner.parts
 
     @untraced
     def after_step(self) -> None:

@@ -131,7 +131,7 @@ def with_deepspeed(rank: int, base: str) -> tuple[list[Any], list[str]]:
             world_size=2, zero_optimization_stage=lambda: 0, checkpoint_engine=SimpleNamespace(save=torch.save),
         )  # fmt: skip
         rounds = SimpleNamespace(
-            runner=SimpleNamespace(store_corrections=lambda: None),
+            flush_state=lambda: None,
             transport=SimpleNamespace(rank=rank, size=2),
             alone=False,
         )

@@ -20,22 +20,7 @@ import torch
 from torch import Tensor
 
 from decent_opt._compile import untraced
-from decent_opt.algorithms.adam.find_moments import SteppedParameters, has_betas, moments_of
-from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages
-
-
-def is_adam(optimizer: Any) -> bool:
-    """Do its parameter groups look like Adam's? Then its second moment is corrected, as far as its steps confirm it.
-
-    Not if it learns that moment from averaged gradients.
-    """
-    optimizer = stepping_optimizer(optimizer)
-    return any(map(has_betas, optimizer.param_groups)) and not isinstance(optimizer, LearnsFromAverages)
-
-
-def stepping_optimizer(optimizer: Any) -> Any:
-    """The optimizer that steps: with DeepSpeed another one than that whose groups the rounds use."""
-    return getattr(optimizer, "stands_for", optimizer)
+from decent_opt.algorithms.adam.find_moments import SteppedParameters, moments_of
 
 
 @untraced

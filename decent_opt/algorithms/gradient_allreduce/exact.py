@@ -3,38 +3,16 @@
 from __future__ import annotations
 
 import logging
-from typing import Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
 
+from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.buckets.collectives import average_
 from decent_opt.communication import Transport, global_rank
-from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
-
-
-@runtime_checkable
-class LearnsFromAverages(Protocol):
-    """A base optimizer that learns something from averaged gradients and uses it later, as `WarmupMomentAdamW`."""
-
-    def fingerprint(self, config: DecentConfig) -> dict[str, str]:
-        """What must be equal on all ranks (name -> value as text); raises `ConfigError` if something is not allowed."""
-        ...
-
-    def observe_own_gradients(self) -> None:
-        """Called just before this worker's gradients are averaged."""
-
-    def observe_mean_gradients(self) -> None:
-        """Called just after, when they are the workers' mean."""
-
-    def wants_average(self, round: int) -> bool:
-        """Should the step after this many rounds average gradients, too?"""
-
-    def end_warmup(self, workers: int) -> None:
-        """Called after the last step of the warm-up, in which `workers` took part."""
 
 
 def average_gradients_(

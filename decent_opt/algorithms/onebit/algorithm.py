@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt.algorithms.adam.detect import has_plain_parameters
 from decent_opt.algorithms.base import Algorithm
 from decent_opt.algorithms.cpd_sgdm.algorithm import CPDSGDMAlgorithm
 from decent_opt.algorithms.cpd_sgdm.setup import ModelBuckets
@@ -16,7 +17,7 @@ from decent_opt.algorithms.onebit import first_moment, grad_noise, second_moment
 from decent_opt.algorithms.onebit.exchange import OneBitExchange
 from decent_opt.algorithms.onebit.first_moment import FirstMomentCorrection
 from decent_opt.algorithms.onebit.keep_zeros import keep_shared_zeros
-from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator, has_plain_parameters
+from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator
 from decent_opt.algorithms.onebit.sgd_momentum import SGDMomentumCorrection, groups_with_momentum
 from decent_opt.algorithms.setup import AlgorithmSetup, Gossip
 from decent_opt.buckets.bucket import Fragment

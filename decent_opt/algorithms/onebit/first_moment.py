@@ -35,7 +35,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.onebit.second_moment import (
+from decent_opt.algorithms.adam.detect import (
     adam_steps,
     groups_of_adam,
     has_plain_parameters,

@@ -40,8 +40,14 @@ import torch
 from torch import Tensor
 
 from decent_opt._compile import untraced
-from decent_opt.algorithms.adam.find_moments import GradientWatch, GroupMoments, moments_of
-from decent_opt.algorithms.adam.local_correction import add_unless_, stepping_optimizer
+from decent_opt.algorithms.adam.detect import (
+    adam_steps,
+    groups_of_adam,
+    on_accelerator,
+    steps_as_adam,
+)
+from decent_opt.algorithms.adam.find_moments import GradientWatch, GroupMoments
+from decent_opt.algorithms.adam.local_correction import add_unless_
 from decent_opt.algorithms.onebit import second_moment_sync
 from decent_opt.algorithms.onebit.grad_noise import are_plain
 from decent_opt.buckets.bucket import flatten, piece_of
@@ -225,40 +231,6 @@ class SecondMomentEstimator:
             self._groups = {id(p): (group, moments) for group, moments in groups for p in group["params"]}
             self._trainable = trainable
         return list(trainable.values())
-
-
-def on_accelerator(number: float | Tensor) -> bool:
-    """Would the host have to wait to read it?"""
-    return isinstance(number, Tensor) and not number.is_cpu
-
-
-def adam_steps(replica: Replica, parameter: Tensor) -> float:
-    """How often Adam has stepped it. If the count is on an accelerator, the number of this worker's steps is taken."""
-    count = replica.optimizer.state.get(parameter, {}).get("step")
-    if count is None or on_accelerator(count):
-        count = replica.earlier_steps + replica.optimizer.param_groups[0][STEP]
-    return float(count)
-
-
-def steps_as_adam(optimizer: torch.optim.Optimizer) -> bool:
-    """Is its step -lr m / sqrt(v)?"""
-    return isinstance(stepping_optimizer(optimizer), torch.optim.Adam) or getattr(optimizer, "steps_as_adam", False)
-
-
-def has_plain_parameters(replica: Replica) -> bool:
-    """Are the parameters plain tensors, and no DTensors?"""
-    parameters = [p for one in replica.stepping for group in one.param_groups for p in group["params"]]
-    return not any(hasattr(p, "to_local") for p in parameters)
-
-
-def groups_of_adam(optimizer: torch.optim.Optimizer) -> Iterator[tuple[dict[str, Any], GroupMoments]]:
-    """The groups whose v is a mean of the gradients' squares alone."""
-    stepping = stepping_optimizer(optimizer)
-    own = dict(zip(map(id, stepping.param_groups), optimizer.param_groups, strict=True))
-    decoupled = getattr(stepping, "adam_w_mode", True)  # as DeepSpeed's optimizers say it
-    for group, moments in moments_of(stepping):
-        if not group.get("weight_decay") or group.get("decoupled_weight_decay", decoupled):
-            yield own[id(group)], moments
 
 
 RAMP, LONG_RAMP = 8, 24  # steps

@@ -25,8 +25,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.adam.local_correction import stepping_optimizer
-from decent_opt.algorithms.onebit.second_moment import has_plain_parameters
+from decent_opt.algorithms.adam.detect import has_plain_parameters, stepping_optimizer
 from decent_opt.buckets.bucket import Bucket, piece_of
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.fused_ops import add_but_to_zeros_

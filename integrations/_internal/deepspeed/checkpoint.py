@@ -52,7 +52,7 @@ class Checkpoints:
         """
         engine, rounds = self.decent.engine, self.decent.rounds
         tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
-        rounds.runner.store_corrections()
+        rounds.flush_state()
         exact = self.decent.config.exact_checkpoints and not rounds.alone
         folder = _folder(save_dir, rounds.transport.rank if exact else 0)
         writes = exact or is_first_here(self.decent, folder)
@@ -99,7 +99,7 @@ class Checkpoints:
         """
         tag = tag_of(load_dir, tag)
         load_optimizer_states &= not load_module_only  # else ZeRO 3 silently loads no parameters
-        self.decent.rounds.runner.store_corrections()  # what the neighbours have sent has to be taken, if not used
+        self.decent.rounds.flush_state()  # what the neighbours have sent has to be taken, if not used
         saved: dict[str, Any] | None = None
         with told_to_all() as fingerprint:
             fingerprint["tag of the checkpoint"] = described(tag)

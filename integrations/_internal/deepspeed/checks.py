@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from decent_opt.algorithms.gradient_allreduce.exact import LearnsFromAverages
+from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.compression import make_compressor
 from decent_opt.config import DecentConfig

@@ -18,7 +18,6 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
-from decent_opt.algorithms.base import exact_average_stats
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
@@ -145,7 +144,7 @@ class DecentEngine:
         if self.rounds.averages_gradients:
             began, gradients = time.perf_counter(), self.masters.gradients()
             sent, _ = average_(self.rounds.transport, gradients, self.rounds.bucket_bytes)
-            self.rounds.runner.record("gradient", -1, exact_average_stats(sent, began), gradients)
+            self.rounds.record_gradient_average(sent, began, gradients)
 
     def deepspeed_io(
         self,

@@ -78,7 +78,7 @@ def meet(optimizer: Decentralized) -> None:
     """
     optimizer.consensus_()
     rounds = optimizer.rounds
-    moments = {} if rounds.runner.second_moments is None else rounds.runner.second_moments.by_name()
+    moments = rounds.second_moments()
     if all(names == list(moments) for names in rounds.transport.gather(list(moments))):  # one may never have been used
         average_(rounds.transport, list(moments.values()), rounds.bucket_bytes)
 
@@ -121,7 +121,7 @@ class RankParts:
             OSError: the disk is full; not before all have done what the others wait for.
         """
         # The record of a round in flight belongs to the sums: it is waited for before they are read.
-        self.optimizer.rounds.runner.store_corrections()
+        self.optimizer.rounds.flush_state()
         extra = {
             "metrics": self.metrics.state_dict(),
             "scaler": self.scaler and self.scaler.state_dict(),
