@@ -255,19 +255,28 @@ NAMES: dict[str, dict[str, str]] = {
         "stepping_optimizer": "algorithms.adam.detect:stepping_optimizer",
     },
     "algorithms.base": {"RoundRunner": "Algorithm", "exact_mixing": "exact_average_stats"},
-    "algorithms.cpd_sgdm.algorithm": {"CompressedRunner": "CPDSGDMAlgorithm", "Watched": "_moved:Watched"},
+    "algorithms.cpd_sgdm.algorithm": {
+        "CompressedRunner": "CPDSGDMAlgorithm",
+        "Watched": "_moved:Watched",
+        "QUIET": "algorithms.reference_copies:ROUNDS_BETWEEN_WARNINGS",
+    },
     "algorithms.cpd_sgdm.gossip": {
         "Part": "BucketState",
         "memory_row": "buckets.compressed:memory_row",
         "restart": "buckets.compressed:restart",
     },
+    "algorithms.cpd_sgdm.setup": {
+        "digests": "algorithms.reference_copies:digests",
+        "ModelBuckets": "algorithms.reference_copies:ModelBuckets",
+        "check_gamma": "algorithms.onebit.algorithm:check_gamma",
+        "try_out": "algorithms.reference_copies:compile_kernels",
+    },
     "algorithms.onebit.algorithm": {
         "CommonRunner": "OneBitSync",
         "MOST_GAIN": "MAX_REDUCER_GAIN",
         "WAITING_ROUNDS": "config.default_exchange:WAITING_ROUNDS",
-        "make_runner": "make_algorithm",
     },
-    "algorithms.onebit.exchange": {"CommonGossip": "OneBitExchange"},
+    "algorithms.onebit.exchange": {"CommonGossip": "OneBitExchange", "SecondMoments": "SecondMomentEstimator"},
     "algorithms.onebit.first_moment": {
         "FirstMoments": "FirstMomentCorrection",
         "ahead": "lookahead_factor",
@@ -286,9 +295,15 @@ NAMES: dict[str, dict[str, str]] = {
     "algorithms.setup": {
         "rule_of": "preset_of",
         "ExchangeSetup": "AlgorithmSetup",
-        "is_for_slow_links": "is_slow_link_preset",
-        "may_be_sparse": "leaves_moments_open",
-        "rule_of_new_run": "default_preset",
+        "SPARSE": "algorithms.presets:SPARSE",
+        "agree": "worker.handshake:agree",
+        "bytes_of_buckets": "algorithms.base:bytes_of_buckets",
+        "is_for_slow_links": "algorithms.presets:is_slow_link_preset",
+        "leaves_moments_open": "algorithms.presets:leaves_moments_open",
+        "may_be_sparse": "algorithms.presets:leaves_moments_open",
+        "rule_of_new_run": "algorithms.presets:default_preset",
+        "take_values_of_rank_0": "worker.handshake:take_values_of_rank_0",
+        "warn_about_options": "worker.handshake:warn_about_options",
     },
     "buckets.bucket": {"Turn": "Fragment", "blank_": "_moved:blank_"},
     "buckets.compressed_allreduce": {"BucketOwners": "CompressedAllReduce", "LEADING_GAIN": "LOOKAHEAD_GAIN"},
@@ -357,6 +372,9 @@ NAMES: dict[str, dict[str, str]] = {
 
 # Current module -> class -> {old member: current member}.
 MEMBERS: dict[str, dict[str, dict[str, str]]] = {
+    "algorithms.base": {"Algorithm": {"settle": "finish_round", "store_corrections": "flush_state"}},
+    "algorithms.cpd_sgdm.gossip": {"CompressedGossip": {"absorb": "receive", "absorb_in_thread": "receive_in_thread"}},
+    "worker.worker": {"Worker": {"runner": "algorithm", "go_on_with": "continue_with"}},
     "communication.hosts": {"Hosts": {"inside": "intra_node", "across": "inter_node"}},
     "optim.local_adamw": {"WarmupMomentAdamW": {"claims": "fingerprint"}},
     "sparsification.sampler": {"BlockSampler": {"room": "max_message_numel"}},

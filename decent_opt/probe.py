@@ -21,7 +21,8 @@ import torch
 import torch.distributed as dist
 import typer
 
-from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip, Mixable
+from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
+from decent_opt.buckets.compressed import Mixable
 from decent_opt.cli.plan import Optimizer
 from decent_opt.cli.plan_shown import show
 from decent_opt.cli.quantities import PARAMETERS, STEP, STEPS

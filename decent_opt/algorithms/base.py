@@ -1,310 +1,418 @@
-"""Runs the rounds: what is mixed, the exchange, outer momentum, the record.
+"""The interface between a worker and its algorithm, and the parts of a round that all algorithms share.
 
-every p-th step:  x_k <- sum_j w_kj x_j   (or an exact average every H-th round), then outer momentum
-with overlap:     the exchange is started, and its correction is applied some steps later
+The worker (`worker/worker.py`) decides when something happens, and the algorithm decides what is sent:
 
-`CPDSGDMAlgorithm` (compressed.py) replaces the exchange by that of CPD-SGDM, and `OneBitSync` (common.py) by that
-with a common model.
-
-The record of an exchange.
+    before_step, after_step    around each local step of the base optimizer
+    run_round                  when a round is due; it calls `exchange`, or takes an exact average instead
+    finish_round               before anything that needs the result of an overlapped round
+    flush_state, on_load       before the optimizer's state is saved, and after it was loaded
+    regroup                    after workers were lost or have joined
 """
 
 from __future__ import annotations
 
 import logging
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, ClassVar, NamedTuple, cast
 
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
-from decent_opt.algorithms.onebit.first_moment import FirstMomentCorrection
-from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator
-from decent_opt.algorithms.onebit.sgd_momentum import SGDMomentumCorrection
-from decent_opt.algorithms.pd_sgdm.gossip import OverlappedGossip, PeriodicGossip, apply_corrections
-from decent_opt.algorithms.setup import AlgorithmSetup, Gossip, bytes_of_buckets
+from decent_opt.algorithms.adam.local_correction import correct_second_moment_, note_before_step
 from decent_opt.buckets.bucket import Fragment
 from decent_opt.buckets.collectives import average_
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport, global_rank, ring_all_reduce_bytes
+from decent_opt.compression import Compressor
+from decent_opt.config import DecentConfig
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.state import outer_momentum, param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
-from decent_opt.state.consistency import LastMixed
+from decent_opt.state.consistency import LastMixed, digest_of
 from decent_opt.state.nonfinite import NonFiniteRecovery, nothing_left
 from decent_opt.state.optimizer_state import REMAINDER, OwnState
 from decent_opt.state.param_groups import DUE, GAMMA, GLOBAL, MATRIX, OUTER, PERIOD, ROUND, STEP, SYNC
 from decent_opt.state.replica import Replica
+from decent_opt.state.sharding import Transports
+from decent_opt.topology import Peers, Topology
 
 logger = logging.getLogger(__name__)
 
 
-class Algorithm:
-    """Runs the rounds of one worker.
-
-    Args:
-        replica: the optimizer's parameters; its groups carry hyperparameters and counters.
-        setup: what the workers have agreed on.
-        transport: to the workers that mix. After the loss of a peer there is another one.
-        monitor: gets a record per exchange.
-        unstepped: the model's tensors that no optimizer steps.
+@dataclass(frozen=True)
+class AlgorithmSetup:
+    """A validated choice of algorithm and options; `setup.make_setup` creates it.
 
     Attributes:
-        matrix: the digest of the graph in force.
-        no_exchange_before: a step number. After the loss of a peer some workers are further than others; nobody
-            exchanges anything before all have come to this step.
+        algorithm: the class that runs the rounds.
+        config: the options in force, including those of the preset.
+        preset: the preset as JSON, or None if the user's options choose the method (see `presets.py`).
+        compressor: None if parameters are sent uncompressed.
+        gamma: the consensus step size; None if workers move all the way to their neighbors' mean.
     """
 
-    first_moments: FirstMomentCorrection | None = None
-    second_moments: SecondMomentEstimator | None = None
-    drifts: SGDMomentumCorrection | None = None
+    algorithm: type[Algorithm]
+    config: DecentConfig
+    preset: str | None
+    transports: Transports
+    topology: Topology
+    compressor: Compressor | None
+    gamma: float | None
+
+
+class SharedMomentum(NamedTuple):
+    """A momentum that the algorithm keeps close to the workers' mean: its key in the state, and its groups."""
+
+    key: str
+    groups: list[dict[str, Any]]
+
+
+class Algorithm(ABC):
+    """Base class of the algorithms that exchange parameters; one instance runs the rounds of one worker.
+
+    Args:
+        replica: the optimizer's parameters. Its parameter groups hold the hyperparameters and counters.
+        setup: the options that all workers have agreed on.
+        monitor: receives one record per exchange.
+        non_optimized: the model's tensors that no optimizer updates.
+
+    Attributes:
+        state_keys: the per-parameter entries that the algorithm keeps in the optimizer's state.
+        uses_reducers: whether messages go to all workers through reducers, rather than to neighbors.
+        matrix: a digest of the mixing matrices in force.
+        no_exchange_before: a step number. After the loss of a peer, some workers are ahead of others, and nothing is
+            exchanged until all have reached this step.
+    """
+
+    state_keys: ClassVar[tuple[str, ...]] = ()
+    uses_reducers: ClassVar[bool] = False
 
     def __init__(
-        self,
-        replica: Replica,
-        setup: AlgorithmSetup,
-        transport: Transport,
-        monitor: Monitor,
-        non_optimized: NonOptimizedTensors,
+        self, replica: Replica, setup: AlgorithmSetup, monitor: Monitor, non_optimized: NonOptimizedTensors
     ) -> None:
-        self.optimizer, self.replica, self.config = replica.optimizer, replica, setup.config
-        self.gossip, self.matrix, self.no_exchange_before = setup.gossip, setup.matrix, -1
-        self.transport, self.monitor, self.non_optimized = transport, monitor, non_optimized
-        non_optimized.rounds = 0
+        self.replica = replica
+        self.optimizer = replica.optimizer
+        self.config = setup.config
+        self.compressor = setup.compressor
+        self.transports = setup.transports
+        self.matrix = digest_of(setup.topology)
+        self.monitor = monitor
+        self.non_optimized = non_optimized
+        self.no_exchange_before = -1
         self.bucket_bytes = bytes_of_buckets(setup.config)
-        self.own = OwnState(self.optimizer, public_copies=setup.config.algorithm == "cpd")
-        self._in_flight: tuple[int, dict[str, Tensor]] | None = None  # (number, tensors) of a started round
-        self._identical: HostCopy | None = None  # did all workers send the same in the first round?
+        self.own = OwnState(self.optimizer, self.state_keys)
         self.recovery = NonFiniteRecovery(replica, raises=setup.config.on_nonfinite == "raise")
         self.last_mixed = LastMixed(replica.trainable(), self.bucket_bytes)
+        self._identical: HostCopy | None = None  # whether all workers sent the same message in the first round
+        non_optimized.rounds = 0
         replica.on_change = self.own.fit
 
-    @property
-    def group(self) -> dict[str, Any]:
-        """The first parameter group, whose entries are in force."""
-        return param_groups.in_force(self.optimizer)
+    # -- what every algorithm implements -------------------------------------------------------------------------
 
-    @torch.no_grad()
-    def run(self) -> None:
-        """Run a round: mix the parameters, and the momenta if asked for, with the neighbours; or start to."""
-        self.settle()
-        round = self.group[ROUND]
-        exact = self._wants_exact_average(round)
-        self.replica.agree(self.transport, now=exact)
-        tensors = self._mixed()
-        self._compare_mixed(tensors, round, exact)
-        self._set(ROUND, round + 1)
-        looked = self.non_optimized.look(exact, self._hides)
-        if not exact:
-            self._gossip(tensors, round, looked)
-            return
-        self.include_pending_(round - 1)
-        stats = self.average_(tensors, round)
-        self.non_optimized.compare(self.transport, looked, self._hides)
-        self.non_optimized.make_equal_(self.transport, self.bucket_bytes)
-        parameters = list(self.replica.trainable().values())
-        self.are_equal()
-        self._outer_step(parameters)
-        self.record("average", round, stats, parameters)
+    @classmethod
+    @abstractmethod
+    def configure(
+        cls, config: DecentConfig, topology: Topology, replica: Replica, transports: Transports
+    ) -> tuple[Compressor | None, float | None]:
+        """Validate the options, and return the compressor and gamma. Does not communicate.
 
-    def include_pending_(self, round: int) -> None:
-        """Before an exact average: add to x what the last round has left out of the workers' mean; here nothing."""
-
-    @property
-    def _hides(self) -> bool:
-        """Are messages sent while the workers train?"""
-        return not isinstance(self.gossip, PeriodicGossip)
-
-    @property
-    def parts(self) -> int:
-        """The number of rounds in which all of the model is exchanged; with period="auto" a part at every step."""
-        return self.group[PERIOD] if isinstance(self.config.period, str) else self.config.parts
-
-    def fragment_of(self, round: int) -> Fragment:
-        """The part of the model that a round exchanges."""
-        return Fragment.of(round, self.parts)
-
-    def _wants_exact_average(self, round: int) -> bool:
-        return param_groups.is_exact_average(round, self.group[GLOBAL], self.parts)
-
-    @torch.no_grad()
-    def regroup(self, transport: Transport, gossip: Gossip, matrix: str) -> None:
-        """Go on with other workers: an exact average, and new public copies. Collective among them."""
-        self.wait_until_read()
-        self.transport, self.gossip, self.matrix = transport, gossip, matrix
-        self._in_flight, self.recovery.lost_for, self.non_optimized.rounds = None, 0, 0
-        self.own.take_corrections()
-        counters = transport.gather((self.group[STEP], self.group[ROUND]))
-        step, round = (max(pair[i] for pair in counters) for i in range(2))  # type: ignore[index]
-        for name, value in ((ROUND, round), (DUE, None), (MATRIX, matrix)):
-            self._set(name, value)
-        self.replica.agree(transport, now=True)
-        tensors = self._mixed()
-        parameters = list(self.replica.trainable().values())
-        stats = self.average_(tensors, round)
-        self.non_optimized.agree(transport)
-        self.non_optimized.make_equal_(transport, self.bucket_bytes)
-        if self.group[OUTER]:
-            self.own.create(parameters, with_outer_momentum=True)
-            outer_momentum.restart(self.optimizer, parameters)
-        self.are_equal()
-        self.record("average", round, stats, parameters)
-        self.no_exchange_before = step
-
-    def are_equal(self, surely: bool = True) -> None:
-        """Called when all workers hold the same parameters: after an exact average, and at the end of the warm-up.
-
-        `surely`: False if they do only if they were equal at the start.
+        Raises:
+            ConfigError: the algorithm does not support these options.
         """
 
-    def check_loaded(self, fresh: bool = False) -> None:
-        """Called when the state may be another one: loaded, or empty (`fresh`)."""
+    @abstractmethod
+    def connect(self, topology: Topology) -> None:
+        """Set up the exchange over `self.transports`. Called by the constructor, and again by `regroup`."""
+
+    @abstractmethod
+    def exchange(self, tensors: dict[str, Tensor], round: int, checksums: Checksums | None) -> None:
+        """Run one round of the method on these tensors, or start it if it overlaps with the next steps.
+
+        Args:
+            checksums: of the non-optimized tensors, to be passed to `compare_non_optimized`.
+        """
+
+    @abstractmethod
+    def finish_round(self) -> None:
+        """Wait for the round in flight, if there is one, and complete it."""
+
+    @abstractmethod
+    def flush_state(self) -> None:
+        """Write everything that a resumed run needs into the optimizer's state, including messages in flight.
+
+        This waits only for messages that the peers have already posted, so one rank can save on its own.
+        """
+
+    @abstractmethod
+    def neighbors(self, round: int) -> Peers | None:
+        """Return the peers that this worker exchanges with in a round; None if it uses reducers."""
+
+    # -- what an algorithm may override --------------------------------------------------------------------------
+
+    def before_step(self, optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> str | None:
+        """Prepare a step of Adam on this worker's own gradients. Called only with the option `averaged_moment`.
+
+        Args:
+            workers: the number of workers that take steps of their own.
+            found_inf: nonzero if the gradients have overflowed; None without a GradScaler.
+
+        Returns:
+            The reason why some second moments cannot be corrected, or None.
+        """
+        return note_before_step(optimizer)
+
+    def after_step(self, optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> None:
+        """Complete the step that `before_step` prepared. By default, correct Adam's second moment locally."""
+        correct_second_moment_(optimizer, workers, found_inf)
+
+    def wait_until_read(self) -> None:  # noqa: B027
+        """Wait until the message thread has finished reading the parameters, so that they may change."""
+
+    def apply_pending(self, round: int) -> None:  # noqa: B027
+        """Before an exact average, add to the parameters whatever the last round left out of the workers' mean."""
+
+    def on_load(self, fresh: bool = False) -> None:
+        """Adopt the optimizer's state after it was loaded, or at the start of a new run (`fresh`)."""
         self.own.know(self.replica.every_parameter().values())
         self.own.fit(self.replica.trainable())
 
+    def on_synchronized(self, verified: bool = True) -> None:  # noqa: B027
+        """Restart from identical replicas: after an exact average, or at the end of the warm-up.
+
+        Args:
+            verified: False if the replicas are identical only provided that they started out identical.
+        """
+
+    def needs_exact_average(self, round: int) -> bool:
+        """Return whether this round must be an exact average. Overrides may be collective."""
+        return param_groups.is_exact_average(round, self.group[GLOBAL], self.parts)
+
+    def uninitialized(self, tensors: dict[str, Tensor]) -> list[str]:
+        """Return the names of the tensors that must be averaged exactly before they can be exchanged."""
+        return []
+
+    @property
+    def overlaps(self) -> bool:
+        """Whether messages can travel while the workers compute their next steps."""
+        return True
+
+    @property
+    def message_transport(self) -> Transport:
+        """The transport that carries the messages of a round."""
+        return self.transport
+
+    def shared_momentum(self, workers: int) -> SharedMomentum | None:
+        """Return the momentum from which clipping can estimate the mean gradient; None to clip by the local norm."""
+        return None
+
+    def second_moments(self) -> dict[str, Tensor]:
+        """Return the second moments that estimate those of the mean gradient, by parameter name."""
+        return {}
+
+    # `period="auto"` uses the next five.
+
+    @property
+    def estimates_second_moment(self) -> bool:
+        """Whether Adam's second moment is an estimate for the mean gradient, which `release_second_moment` undoes."""
+        return False
+
+    def release_second_moment(self) -> None:  # noqa: B027
+        """Rescale Adam's second moment for a preset under which each worker keeps its own."""
+
+    @property
+    def gains_from_blocking(self) -> bool:
+        """Whether blocking rounds reach a lower loss than overlapped ones."""
+        return False
+
+    def relative_message_size(self) -> float:
+        """Return the size of the last round's messages, relative to their size in steady state."""
+        return 1.0
+
+    def before_repartition(self) -> None:  # noqa: B027
+        """Move all per-bucket state into the parameters, because the bucket layout is about to change."""
+
+    # -- rounds --------------------------------------------------------------------------------------------------
+
+    @torch.no_grad()
+    def run_round(self) -> None:
+        """Run the next round: the algorithm's own exchange, or an exact average if one is due. Collective."""
+        self.finish_round()
+        round = self.group[ROUND]
+        exact = self.needs_exact_average(round)
+        self.replica.agree(self.transport, now=exact)
+        tensors = self._mixed_tensors()
+        self._check_mixed_tensors(tensors, round, exact)
+        self.set_entry(ROUND, round + 1)
+        checksums = self.non_optimized.look(exact, self.overlaps)
+        if not exact:
+            self.exchange(tensors, round, checksums)
+            return
+
+        self.apply_pending(round - 1)
+        stats = self.average_(tensors, round)
+        self.compare_non_optimized(checksums)
+        self.non_optimized.make_equal_(self.transport, self.bucket_bytes)
+        parameters = list(self.replica.trainable().values())
+        self.on_synchronized()
+        self.outer_step(parameters)
+        self.record("average", round, stats, parameters)
+
+    @torch.no_grad()
+    def regroup(self, setup: AlgorithmSetup) -> None:
+        """Continue with another set of workers, from their exact average. Collective among them.
+
+        Only the transports and the topology are taken from `setup`. The options and gamma stay as they are.
+        """
+        # Drop the round in flight, since some of its peers are gone.
+        self.wait_until_read()
+        self.transports = setup.transports
+        self.matrix = digest_of(setup.topology)
+        self.connect(setup.topology)
+        self.recovery.lost_for = 0
+        self.non_optimized.rounds = 0
+        self.own.take_corrections()
+
+        # Continue from the counters of the worker that is furthest ahead.
+        counters = cast("list[tuple[int, int]]", self.transport.gather((self.group[STEP], self.group[ROUND])))
+        step = max(step for step, _ in counters)
+        round = max(round for _, round in counters)
+        self.set_entry(ROUND, round)
+        self.set_entry(DUE, None)
+        self.set_entry(MATRIX, self.matrix)
+
+        self.replica.agree(self.transport, now=True)
+        tensors = self._mixed_tensors()
+        parameters = list(self.replica.trainable().values())
+        stats = self.average_(tensors, round)
+        self.non_optimized.agree(self.transport)
+        self.non_optimized.make_equal_(self.transport, self.bucket_bytes)
+        self.restart_outer_momentum()
+        self.on_synchronized()
+        self.record("average", round, stats, parameters)
+        self.no_exchange_before = step
+
+    def _mixed_tensors(self) -> dict[str, Tensor]:
+        """Return the trainable parameters, and the optimizer state that is averaged with them."""
+        with_momenta = self.group[SYNC] == "average"
+        trainable = self.replica.trainable()
+        entries = self.replica.shared_entries(self.transport, momenta=with_momenta)
+        return trainable | entries if entries else trainable
+
+    def _check_mixed_tensors(self, tensors: dict[str, Tensor], round: int, exact: bool) -> None:
+        """Verify that all workers mix the same tensors after a change, such as freezing or a new parameter group.
+
+        Parameters that are no longer mixed have diverged since the last round, so they are averaged exactly, once.
+        """
+        uninitialized = [] if exact else self.uninitialized(tensors)
+        if exact or uninitialized or self.last_mixed.differs(tensors):
+            # Before an exact average all workers compare anyway. Otherwise the neighbors have to be notified.
+            peers = None if exact else self.neighbors(round)
+            self.last_mixed.agree(tensors, uninitialized, self.transport, peers, round)
+            frozen = {f"{i} of what was frozen": t for i, t in enumerate(self.no_longer_mixed(tensors))}
+            self.average_(frozen, round)
+        self.last_mixed.tensors = tensors
+
+    # -- building blocks for the algorithms ----------------------------------------------------------------------
+
+    @property
+    def transport(self) -> Transport:
+        """The transport to the other workers. `regroup` replaces it."""
+        return self.transports.inter_node
+
+    @property
+    def group(self) -> dict[str, Any]:
+        """The first parameter group, whose hyperparameters and counters are in force."""
+        return param_groups.in_force(self.optimizer)
+
+    @property
+    def parts(self) -> int:
+        """The number of rounds that exchange the whole model once. With `period="auto"`, every step has a round."""
+        return self.group[PERIOD] if isinstance(self.config.period, str) else self.config.parts
+
+    @property
+    def codec(self) -> str | None:
+        """The compressor's name and options; None if parameters are sent uncompressed."""
+        return None if self.compressor is None else self.compressor.spec
+
+    def fragment_of(self, round: int) -> Fragment:
+        """Return the part of the model that a round exchanges."""
+        return Fragment.of(round, self.parts)
+
+    def set_entry(self, name: str, value: int | str | None) -> None:
+        """Write an entry into every parameter group."""
+        for group in self.optimizer.param_groups:
+            group[name] = value
+
+    def no_longer_mixed(self, tensors: dict[str, Tensor]) -> list[Tensor]:
+        """Return the parameters that were mixed in the last round and are not in `tensors`."""
+        current = {id(t) for t in tensors.values()}
+        known = {id(t) for t in self.replica.parameters().values()}  # a parameter may have been replaced
+        return [t for t in self.last_mixed.tensors.values() if id(t) in known - current]
+
+    def compare_non_optimized(self, checksums: Checksums | None) -> None:
+        """Find out which non-optimized tensors training has changed. Collective in some rounds."""
+        self.non_optimized.compare(self.transport, checksums, self.overlaps)
+
     def average_(self, tensors: dict[str, Tensor], round: int) -> RoundStats:
-        """x <- mean of the workers whose values are finite; collective."""
-        began, names, bad = time.perf_counter(), list(tensors), list[int]()
+        """Replace each tensor by its exact mean over the workers whose values are finite. Collective."""
+        began = time.perf_counter()
+        names = list(tensors)
+        nonfinite: list[int] = []
         remainders = self.own.remainders(list(tensors.values()))
-        sent, used = average_(self.transport, list(tensors.values()), self.bucket_bytes, remainders, bad.extend)
+        sent, used = average_(self.transport, list(tensors.values()), self.bucket_bytes, remainders, nonfinite.extend)
         stats = exact_average_stats(sent, began)
         shares = used.tolist()
         all_used = all(share == 1 for share in shares)
-        self.recovery.handle([names[i] for i in bad], stats, self.transport, round, all_used)
+        self.recovery.handle([names[i] for i in nonfinite], stats, self.transport, round, all_used)
         if 0 in shares:
             raise nothing_left("on no worker", stats, self.transport, round)
         return stats
 
-    def _gossip(self, tensors: dict[str, Tensor], round: int, looked: Checksums | None) -> None:
-        assert not isinstance(self.gossip, CompressedGossip)
-        names, mixed, fragment = list(tensors), list(tensors.values()), self.fragment_of(round)
-        self.own.create(self.replica.trainable().values(), with_outer_momentum=False)  # of new parameters
-        if isinstance(self.gossip, OverlappedGossip):
-            self.non_optimized.compare(self.transport, looked, self._hides)
-            gamma = self.group[GAMMA] or 1.0
-            stats = self.gossip.start(mixed, round, self.own.remainders(mixed), fragment, gamma)
-            stats.copy_flags()
-            if self.replica.device.type == "cpu":  # else the host would wait; `settle` does it
-                self.recovery.handle([names[i] for i in stats.not_finite()], stats, self.transport, round)
-            self._in_flight = (round, tensors)
-            self._set(DUE, self.group[STEP] + self.config.overlap_steps)
-            return
-        self.gossip.start(mixed, round, self.own.remainders(mixed), fragment)
-        stats = self.gossip.finish()
-        self.recovery.after_mixing([names[i] for i in stats.not_finite()], stats, self.transport, round)
-        self.non_optimized.compare(self.transport, looked, self._hides)
-        self._warn_if_identical(stats)
-        parameters = list(self.replica.trainable().values())
-        if fragment.ends_pass:
-            self.non_optimized.mix_(lambda tensors: self._mix_separately(tensors, round, stats))
-            self._outer_step(parameters)
-        self.record("gossip", round, stats, parameters)
+    def initialize_unfrozen(self, tensors: dict[str, Tensor], round: int) -> None:
+        """Average the `uninitialized` parameters, which have already diverged, and create their state.
 
-    def _mix_separately(self, tensors: list[Tensor], round: int, stats: RoundStats) -> None:
-        """Mix other tensors in messages of their own, whose cost is added to the round's."""
-        assert isinstance(self.gossip, PeriodicGossip)
-        self.gossip.start(tensors, round, fragment=Fragment(self.fragment_of(round).graph))
-        stats.include(self.gossip.finish())
-
-    @torch.no_grad()
-    def settle(self) -> None:
-        """Wait for the round in flight, if there is one, and apply its corrections, or those in the state."""
-        if self.group[DUE] is None:
-            return
-        self._set(DUE, None)
-        if self._in_flight is not None:
-            round, parameters = self._finish()
-            if self.fragment_of(round).ends_pass:
-                self._outer_step(parameters)
-        else:
-            self.replica.trainable()  # removes corrections that do not fit any more
-            stored = self.own.take_corrections()
-            parameters = list(stored)
-            apply_corrections(parameters, list(stored.values()), self.own.remainders(parameters), self.bucket_bytes)
-            if self.fragment_of(self.group[ROUND] - 1).ends_pass:
-                self._outer_step(parameters)
-
-    def wait_until_read(self) -> None:
-        """Return when the parameters may change: the message thread may still encode them."""
-
-    @torch.no_grad()
-    def store_corrections(self) -> None:
-        """Wait for the round in flight and keep its corrections in the state, to be applied when they are due.
-
-        This needs the neighbours' messages only, which have been posted, so one rank alone may save its state.
+        All workers have compared the tensors that they mix, so they find the same parameters.
         """
-        if self._in_flight is not None:
-            self._finish(into=self.own.put_corrections(list(self._in_flight[1].values())))
+        new = {name: tensors[name] for name in self.uninitialized(tensors)}
+        if new:
+            stats = self.average_(new, round)
+            self.own.create(new.values(), bool(self.group[OUTER]))
+            self.record("average", round, stats, new.values())
 
-    def _finish(self, into: Sequence[Tensor] | None = None) -> tuple[int, list[Tensor]]:
-        """Finish the round in flight; return its number and what was mixed. `into`: see `OverlappedGossip.finish`."""
-        assert self._in_flight is not None
-        assert isinstance(self.gossip, OverlappedGossip)
-        (round, tensors), self._in_flight = self._in_flight, None
-        names, stats = list(tensors), self.gossip.finish(into)
-        bad = [] if stats.reported else [names[i] for i in stats.not_finite()]
-        self.recovery.after_mixing(bad, stats, self.transport, round)
-        self._warn_if_identical(stats)
-        self.record("gossip", round, stats, tensors.values())
-        return round, list(tensors.values())
-
-    def _outer_step(self, parameters: Sequence[Tensor]) -> None:
-        beta, state = self.group[OUTER], self.optimizer.state
+    def outer_step(self, parameters: Sequence[Tensor]) -> None:
+        """Apply outer momentum, if the run uses it."""
+        beta = self.group[OUTER]
         if not beta:
             return
+        state = self.optimizer.state
         for parameter in parameters:
             if outer_momentum.X_PREV in state.get(parameter, {}):
                 outer_momentum.apply_(state[parameter], parameter, beta, state[parameter].get(REMAINDER))
-        # For a parameter that was unfrozen since the last round, outer momentum begins here.
+        # Outer momentum starts here for parameters that were unfrozen since the last round.
         self.own.create(self.replica.trainable().values(), with_outer_momentum=True)
 
-    def _set(self, name: str, value: int | str | None) -> None:
-        for group in self.optimizer.param_groups:
-            group[name] = value
+    def restart_outer_momentum(self) -> None:
+        """Restart outer momentum from the current parameters, if the run uses it."""
+        if self.group[OUTER]:
+            parameters = list(self.replica.trainable().values())
+            self.own.create(parameters, with_outer_momentum=True)
+            outer_momentum.restart(self.optimizer, parameters)
 
-    def _mixed(self) -> dict[str, Tensor]:
-        averages = self.group[SYNC] == "average"
-        trainable, entries = self.replica.trainable(), self.replica.shared_entries(self.transport, momenta=averages)
-        return trainable | entries if entries else trainable
+    def warn_if_identical(self, stats: RoundStats) -> None:
+        """Warn if all workers sent the same message in the first round.
 
-    def _compare_mixed(self, tensors: dict[str, Tensor], round: int, exact: bool) -> None:
-        """After a change of what is mixed (freezing, new group, first momenta, more rows) compare it with the others.
-
-        Parameters that are not mixed any more differ since the last round: they are averaged exactly, once.
+        Call this in every round: on an accelerator the result is read a round later, to avoid a host synchronization.
         """
-        anew = [] if exact else self._begins_anew(tensors)
-        if exact or anew or self.last_mixed.differs(tensors):
-            # Before an exact average all workers compare.
-            peers = None if exact else self.gossip.peers_in(self.fragment_of(round))
-            self.last_mixed.agree(tensors, anew, self.transport, peers, round)
-            left = {f"{i} of what was frozen": t for i, t in enumerate(self.no_longer_mixed(tensors))}
-            self.average_(left, round)
-        self.last_mixed.tensors = tensors
-
-    def _begins_anew(self, tensors: dict[str, Tensor]) -> list[str]:
-        """Names of those that have to be averaged before they can be mixed."""
-        return []
-
-    @property
-    def codec(self) -> str | None:
-        """The compressor of the messages; None if parameters are sent."""
-        return None
-
-    def no_longer_mixed(self, tensors: dict[str, Tensor]) -> list[Tensor]:
-        """Parameters that were mixed in the last round and are not in `tensors`."""
-        now = {id(t) for t in tensors.values()}
-        known = {id(t) for t in self.replica.parameters().values()}  # another may have replaced one
-        return [t for t in self.last_mixed.tensors.values() if id(t) in known - now]
-
-    def _warn_if_identical(self, stats: RoundStats) -> None:
-        """Call it in every round: from an accelerator the first round's answer has come in the second."""
-        answer, self._identical = self._identical, None if stats.identical is None else HostCopy(stats.identical)
+        answer = self._identical
+        self._identical = None if stats.identical is None else HostCopy(stats.identical)
         if self._identical is not None and self.replica.device.type == "cpu":
-            answer, self._identical = self._identical, None
+            answer = self._identical
+            self._identical = None
         if answer is not None and bool(answer.read()):
             logger.warning(
                 "rank %d: after the first local steps this worker and its neighbours hold exactly the same parameters. "
@@ -316,8 +424,18 @@ class Algorithm:
 
     def record(self, kind: str, round: int, stats: RoundStats, mixed: Iterable[Tensor]) -> None:
         """Emit the record of an exchange of these parameters or gradients."""
-        workers, codec = self.transport.size, self.codec
-        self.monitor.emit(record_of(kind, self.group, round, stats, mixed, workers, codec))
+        self.monitor.emit(record_of(kind, self.group, round, stats, mixed, self.transport.size, self.codec))
+
+
+def bytes_of_buckets(config: DecentConfig) -> int:
+    """Return the maximum size of a bucket, in bytes."""
+    return int(config.bucket_mb * 1e6)
+
+
+def exact_average_stats(sent: int, began: float) -> RoundStats:
+    """Return the statistics of an exact average that started at `began`. Peer -1 stands for all peers."""
+    seconds = time.perf_counter() - began
+    return RoundStats(sent={-1: sent}, received={-1: sent}, wait_seconds={-1: seconds})
 
 
 def record_of(
@@ -329,11 +447,11 @@ def record_of(
     workers: int,
     codec: str | None,
 ) -> RoundRecord:
-    """What an exchange of these parameters or gradients cost.
+    """Build the monitor's record of an exchange of these parameters or gradients.
 
     Args:
         group: the parameter group with the counters.
-        codec: what the messages of gossip are encoded with.
+        codec: the compressor of gossip messages.
     """
     gossip = kind == "gossip"
     return RoundRecord(
@@ -353,9 +471,3 @@ def record_of(
         not_finite=stats.reported,
         workers=workers,
     )
-
-
-def exact_average_stats(sent: int, began: float) -> RoundStats:
-    """What an exact average since `began` cost; it does not tell peers apart."""
-    seconds = time.perf_counter() - began
-    return RoundStats(sent={-1: sent}, received={-1: sent}, wait_seconds={-1: seconds})

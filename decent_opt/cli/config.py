@@ -95,7 +95,8 @@ def _rows(topology: Any) -> int | None:
 
 def _check_exchange(config: DecentConfig, workers: int | None) -> None:
     """Raise the `ConfigError` that a run would raise about the graph, the compressor or gamma."""
-    from decent_opt.algorithms.cpd_sgdm.setup import check_gamma, check_topology
+    from decent_opt.algorithms.cpd_sgdm.setup import check_topology
+    from decent_opt.algorithms.onebit.algorithm import check_gamma
     from decent_opt.compression import make_compressor, names
     from decent_opt.errors import ConfigError
     from decent_opt.topology import make_topology

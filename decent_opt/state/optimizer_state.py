@@ -24,7 +24,7 @@ which it makes longer as well. Ours are then removed and made again, as for a pa
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
@@ -41,6 +41,7 @@ REMAINDER = OWN_PREFIX + "remainder"
 CORRECTION = OWN_PREFIX + "correction"
 COPY = OWN_PREFIX + "public_copy"
 CONSENSUS_TERM = OWN_PREFIX + "pull"
+PENDING_CORRECTION = CONSENSUS_TERM  # 1-bit sync stores it under the same key
 DRIFT = OWN_PREFIX + "drift"
 RESIDUALS = OWN_PREFIX + "owed"
 VELOCITIES = OWN_PREFIX + "owner_momentum"
@@ -60,10 +61,9 @@ _NOTHING = nullcontext()
 class OwnState:
     """Creates our entries and hides them where the base must not see them yet; `public_copies`: CPD-SGDM's, too."""
 
-    keeps_pulls = True
-
-    def __init__(self, optimizer: torch.optim.Optimizer, public_copies: bool = False) -> None:
-        self.optimizer, self.public_copies = optimizer, public_copies
+    def __init__(self, optimizer: torch.optim.Optimizer, keys: Collection[str] = ()) -> None:
+        self.optimizer = optimizer
+        self._keys = keys
         self._made_for: WeakIdKeyDictionary = WeakIdKeyDictionary()  # parameter -> the shape that it had then
 
     def know(self, parameters: Iterable[Tensor]) -> None:
@@ -87,7 +87,7 @@ class OwnState:
                 continue
             if COPY in ours and parameter.dtype.itemsize == 2 and REMAINDER not in ours:
                 entries[REMAINDER] = like(parameter, torch.float32)  # the parameter had more bits until now
-            if COPY in ours and self.keeps_pulls and CONSENSUS_TERM not in ours:
+            if COPY in ours and CONSENSUS_TERM in self._keys and CONSENSUS_TERM not in ours:
                 entries[CONSENSUS_TERM] = like(parameter, entries[COPY].dtype)  # there was a common model until now
         self.know(trainable.values())
 
@@ -99,10 +99,10 @@ class OwnState:
                 state[parameter][REMAINDER] = like(parameter, torch.float32)
             if with_outer_momentum and outer_momentum.X_PREV not in state.get(parameter, {}):
                 outer_momentum.create(state[parameter], parameter)
-            if self.public_copies and COPY not in state.get(parameter, {}):
+            if COPY in self._keys and COPY not in state.get(parameter, {}):
                 wide = torch.promote_types(parameter.dtype, torch.float32)
                 state[parameter][COPY] = like(parameter, wide).copy_(parameter.detach())
-                if self.keeps_pulls:
+                if CONSENSUS_TERM in self._keys:
                     state[parameter][CONSENSUS_TERM] = like(parameter, wide)
                 if (remainder := state[parameter].get(REMAINDER)) is not None:
                     state[parameter][COPY].add_(remainder)

@@ -55,6 +55,11 @@ class Transports(NamedTuple):
         """To the ranks that step and mix the other parts of this replica; None if there are none."""
         return self.intra_node if self.sharded or self.shard_state else None
 
+    @property
+    def each_holds_all(self) -> bool:
+        """Whether there are hosts, and each of their ranks updates and exchanges the whole replica."""
+        return self.intra_node is not None and self.shards is None
+
 
 def check_layout(config: DecentConfig, replica: Replica, transports: Transports) -> None:
     """Raise `ConfigError` for an option about the ranks of a host that cannot be had here."""

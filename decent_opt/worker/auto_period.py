@@ -25,12 +25,8 @@ import torch
 
 from decent_opt.algorithms.adam.detect import is_adam
 from decent_opt.algorithms.base import Algorithm
-from decent_opt.algorithms.onebit.algorithm import OneBitSync
-from decent_opt.algorithms.onebit.exchange import OneBitExchange
-from decent_opt.algorithms.pd_sgdm.gossip import HostGossip
-from decent_opt.algorithms.setup import SPARSE, default_preset, is_slow_link_preset, leaves_moments_open
+from decent_opt.algorithms.presets import SPARSE, default_preset, is_slow_link_preset, leaves_moments_open
 from decent_opt.communication import Transport, global_rank
-from decent_opt.communication.hosts import HostTransport
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import slow_exchange
 from decent_opt.config.values import share_of_pace
@@ -89,100 +85,101 @@ class AutoPeriod:
         self._steps = [] if self._measured else [*self._steps[-SELDOM:], step_ended - self._since]
         self._since, self._measured = time.perf_counter(), False
 
-    def after_round(self, runner: Algorithm, step_ended: float, intra_node: Transport | None = None) -> None:
+    def after_round(self, algorithm: Algorithm, step_ended: float) -> None:
         """Measure, if it is time to, and set the period, perhaps the rule; collective.
 
         Args:
             step_ended: what `end_step` returned before the round.
-            inside: with hosts, to the ranks of the own host, which have the same period.
         """
         self._rounds += 1
         if not self._measures(self._rounds):
             return
-        runner.settle()
+        algorithm.finish_round()
+        intra_node = algorithm.transports.intra_node  # the ranks of a host must choose the same period
         # The first round allocates and compiles.
         asked = self._rounds > 1 and not self._measured
-        part = intra_node.rank if intra_node is not None and runner.config.shard_state else 0
-        answers = ask_everyone(self._seconds(runner, step_ended, part), runner.transport, intra_node) if asked else []
+        part = intra_node.rank if intra_node is not None and algorithm.config.shard_state else 0
+        answers = (
+            ask_everyone(self._seconds(algorithm, step_ended, part), algorithm.transport, intra_node) if asked else []
+        )
         if everyone := cast("list[tuple[float, ...]]", list(filter(None, answers))):
             steps, codecs, ways, latencies, lengths, parts = zip(*everyone, strict=True)
             self._latency = latency = min(self._latency, *latencies)
             # With owners all wait for the slowest link, but the last one to come waits for nothing else.
             shortest = (min(way for way, its in zip(ways, parts, strict=True) if its == one) for one in set(parts))
-            way = max(0.0, max(shortest if isinstance(runner, OneBitSync) else ways) - latency) / max(lengths)
+            way = max(0.0, max(shortest if algorithm.uses_reducers else ways) - latency) / max(lengths)
             step, codec = max(*steps, 1e-9), max(codecs) / max(lengths)
             # A part has a fixed cost, too, by which c would seem to grow with each longer period.
-            codec = min(codec, self._codec / runner.parts)
+            codec = min(codec, self._codec / algorithm.parts)
             if max(lengths) < 1.1:
-                self._codec = runner.parts * codec
-            self._advise(runner, step, runner.parts * codec, runner.parts * way, intra_node, max(lengths))
-            waiting = with_rounds(step, latency + runner.parts * way, runner.parts * codec, 1, hides=False)
+                self._codec = algorithm.parts * codec
+            self._advise(algorithm, step, algorithm.parts * codec, algorithm.parts * way, intra_node, max(lengths))
+            waiting = with_rounds(step, latency + algorithm.parts * way, algorithm.parts * codec, 1, hides=False)
             # Bytes have what latency leaves of a step. If that is little, smaller parts would save little time.
-            self._choose(runner, step, codec, way * step / max(step - latency, latency), 1 - step / waiting)
+            self._choose(algorithm, step, codec, way * step / max(step - latency, latency), 1 - step / waiting)
         self._measured = True
 
-    def _seconds(self, runner: Algorithm, step_ended: float, part: int) -> tuple[float, ...] | None:
+    def _seconds(self, algorithm: Algorithm, step_ended: float, part: int) -> tuple[float, ...] | None:
         """Of a step, the codec, the messages and an empty round; the last round's length over the usual one; `part`.
 
         None after an exact average, and on a rank whose part of the model is frozen.
         """
-        records = runner.monitor.records
-        if not records or records[-1].kind != "gossip" or not runner.replica.mixed:
+        records = algorithm.monitor.records
+        if not records or records[-1].kind != "gossip" or not algorithm.replica.mixed:
             return None
         step, record = usual([*self._steps, step_ended - self._since]), records[-1]
-        if runner.replica.device.type != "cpu":  # in the other steps the host may have run ahead
+        if algorithm.replica.device.type != "cpu":  # in the other steps the host may have run ahead
             step = max(step, step_ended - self._since)
         codec, way = record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
-        length = runner.over_usual() if isinstance(runner, OneBitSync) else 1.0
-        return step, codec, way, empty_round(runner) if self._hides else 0.0, length, part
+        length = algorithm.relative_message_size()
+        return step, codec, way, empty_round(algorithm) if self._hides else 0.0, length, part
 
-    def _choose(self, runner: Algorithm, step: float, codec: float, way: float, waiting: float) -> None:
+    def _choose(self, algorithm: Algorithm, step: float, codec: float, way: float, waiting: float) -> None:
         """Write period and rule into `param_groups`; the seconds are those of one round.
 
         Args:
             waiting: the share of the time that it would take to wait for all of the model at every step.
         """
-        now, rule = runner.parts, runner.group[PRESET]
-        better, length = self._rule_for(runner, step, now * codec, now * way)
+        now, rule = algorithm.parts, algorithm.group[PRESET]
+        better, length = self._rule_for(algorithm, step, now * codec, now * way)
         period = self.period(step, now * codec, now * way * length)
-        if isinstance(runner, OneBitSync) and runner.drifts is None and better is not None and self._chooses_order:
-            most = self._share * (1 if runner.config.order == "fresh" else WORTH)
+        if algorithm.gains_from_blocking and better is not None and self._chooses_order:
+            most = self._share * (1 if algorithm.config.order == "fresh" else WORTH)
             better = with_order(better, waits=period == 1 and waiting <= most)
         # Where parts of the present size fit, smaller ones would have the same fixed cost.
         if better == rule and (period == now or (self.period(step, codec, way) == 1 and period > WORTH * now)):
             return
-        if isinstance(runner, OneBitSync):
-            runner.leave_buckets()
+        algorithm.before_repartition()
         was_slow, slow = is_slow_link_preset(rule), is_slow_link_preset(better)
-        if slow and runner.second_moments is not None:
-            runner.second_moments.restore_local_scale()
-        write(runner.optimizer.param_groups, {"period": period})
+        if slow:
+            algorithm.release_second_moment()
+        write(algorithm.optimizer.param_groups, {"period": period})
         if self._asked is not None and slow and better != SPARSE:
-            better = json.dumps(slow_exchange(runner.transport.size, period))
-        runner.group[PRESET] = better
-        if global_rank(runner.transport, runner.transport.rank) == 0:
+            better = json.dumps(slow_exchange(algorithm.transport.size, period))
+        algorithm.group[PRESET] = better
+        if global_rank(algorithm.transport, algorithm.transport.rank) == 0:
             how = ", with a momentum of the common model" if slow and not was_slow else ""
             how += ", and wait for it" if "order" in json.loads(better or "{}") else ""
             logger.log(
                 logging.INFO if slow == was_slow else logging.WARNING,
                 'period="auto": after step %d workers exchange %s of the model at every step%s',
-                *(runner.group[STEP], "all" if period == 1 else f"1/{period}", how),
+                *(algorithm.group[STEP], "all" if period == 1 else f"1/{period}", how),
             )
 
     @property
     def _chooses_order(self) -> bool:
         return self._asked is not None and "order" not in self._asked.model_fields_set
 
-    def _rule_for(self, runner: Algorithm, step: float, codec: float, way: float) -> tuple[str | None, float]:
+    def _rule_for(self, algorithm: Algorithm, step: float, codec: float, way: float) -> tuple[str | None, float]:
         """The rule for this link, and its bytes over those of the present one; arguments as `period`."""
-        rule = runner.group[PRESET]
+        rule = algorithm.group[PRESET]
         if self._asked is None or rule is None or not leaves_moments_open(self._asked):
             return rule, 1.0
         longer = sign_bits(adam=True) / (SPARSE_BITS if rule == SPARSE else sign_bits(adam=False))
         if is_slow_link_preset(rule) and self.period(step, codec, way * longer) <= BACK_TO_SIGNS:
-            return default_preset(self._asked, runner.replica), longer
-        if runner.second_moments is not None and way > TO_SLOW * step:
-            return json.dumps(slow_exchange(runner.transport.size, math.ceil(way / step))), 1 / longer
+            return default_preset(self._asked, algorithm.replica), longer
+        if algorithm.estimates_second_moment and way > TO_SLOW * step:
+            return json.dumps(slow_exchange(algorithm.transport.size, math.ceil(way / step))), 1 / longer
         return rule, 1.0
 
     def period(self, step: float, codec: float, way: float) -> int:
@@ -195,7 +192,7 @@ class AutoPeriod:
 
     def _advise(
         self,
-        runner: Algorithm,
+        algorithm: Algorithm,
         step: float,
         codec: float,
         way: float,
@@ -203,22 +200,22 @@ class AutoPeriod:
         length: float = 1,
     ) -> None:
         """Log, once, if another method would reach DDP's loss sooner; arguments as `period` and `after_round`."""
-        numel = sum(p.numel() for p in runner.replica.trainable().values())
-        if runner.transport.rank or (intra_node is not None and intra_node.rank) or not numel:
+        numel = sum(p.numel() for p in algorithm.replica.trainable().values())
+        if algorithm.transport.rank or (intra_node is not None and intra_node.rank) or not numel:
             return
         ranks = 1 if intra_node is None else intra_node.size
-        have_copies = isinstance(runner.gossip, HostGossip) or isinstance(runner.gossip.transport, HostTransport)
+        have_copies = algorithm.transports.each_holds_all
         parameters = numel if have_copies else numel * ranks  # else the ranks of a host have shards
-        adam = any(map(is_adam, runner.replica.stepping))
-        job = Job(ranks * runner.transport.size, parameters, max(step, 1e-6), ranks, "adamw" if adam else "sgd")
-        sent = sum(runner.monitor.records[-1].bytes_sent.values()) * runner.parts * ranks / length
+        adam = any(map(is_adam, algorithm.replica.stepping))
+        job = Job(ranks * algorithm.transport.size, parameters, max(step, 1e-6), ranks, "adamw" if adam else "sgd")
+        sent = sum(algorithm.monitor.records[-1].bytes_sent.values()) * algorithm.parts * ranks / length
         if not sent:
             return  # the ranks of a host take turns in sending, and it was not this one's
-        processor = Processor(CPU_COPIES if runner.replica.device.type == "cpu" else GPU_COPIES)
+        processor = Processor(CPU_COPIES if algorithm.replica.device.type == "cpu" else GPU_COPIES)
         signs = codec * processor.copies / (FLOAT32 * numel)
-        key = "common" if isinstance(runner.gossip, OneBitExchange) else "signs" if self._hides else "parameters"
-        if key == "common" and is_slow_link_preset(runner.group[PRESET]):
-            key = "sparse" if runner.group[PRESET] == SPARSE else "momentum"
+        key = "common" if algorithm.uses_reducers else "signs" if self._hides else "parameters"
+        if key == "common" and is_slow_link_preset(algorithm.group[PRESET]):
+            key = "sparse" if algorithm.group[PRESET] == SPARSE else "momentum"
         better = sooner(job, Link(sent / max(way, 1e-9), latency=0.0), processor, signs, key)
         if better is not None and better[0] != self._advised:
             self._advised = better[0]
@@ -240,15 +237,16 @@ def usual(steps: list[float]) -> float:
     return statistics.fmean(seconds for seconds in steps if seconds <= limit)
 
 
-def empty_round(runner: Algorithm) -> float:
+def empty_round(algorithm: Algorithm) -> float:
     """Seconds that a round of CPD-SGDM would take without a payload, on the last worker to come; collective."""
-    if runner.config.message_path == "device":
+    if algorithm.config.message_path == "device":
         return 0.0
-    transport, common = runner.gossip.transport, isinstance(runner, OneBitSync)
+    transport = algorithm.message_transport
+    neighbors = algorithm.neighbors(0)
     others = [rank for rank in range(transport.size) if rank != transport.rank]
-    peers = others if common else runner.gossip.peers_in(runner.fragment_of(0)).send
+    peers = others if neighbors is None else neighbors.send
     began = time.perf_counter()
     for _ in range(2):  # there and back: what the others have sent before is there at once
         out, back = ({peer: torch.zeros(8, dtype=torch.uint8) for peer in peers} for _ in range(2))
-        transport.post(out, back, runner.group[ROUND] - 1).wait()
-    return (time.perf_counter() - began) / (1 if common else 2)
+        transport.post(out, back, algorithm.group[ROUND] - 1).wait()
+    return (time.perf_counter() - began) / (1 if algorithm.uses_reducers else 2)

@@ -14,7 +14,7 @@ from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
 from decent_opt.state import outer_momentum
 from decent_opt.state.param_groups import ROUND
-from decent_opt.state.sharding import ShardedState, Transports
+from decent_opt.state.sharding import ShardedState
 from decent_opt.worker.peer_loss import Surviving
 
 Remainders = Sequence[Tensor | None]
@@ -24,16 +24,12 @@ class Consensus:
     """The average of all that the workers of a runner have in common; all calls are collective.
 
     Args:
-        transports: with sharded hosts a distance is that of the whole replica.
         surviving: see `survival.Surviving`.
         sharded: with `shard_state` a rank averages its own parameters, and gets the others inside its host.
     """
 
-    def __init__(
-        self, runner: Algorithm, transports: Transports, surviving: Surviving, sharded: ShardedState | None = None
-    ) -> None:
-        self.runner, self._surviving, self._sharded = runner, surviving, sharded
-        self._intra_node = transports.shards
+    def __init__(self, algorithm: Algorithm, surviving: Surviving, sharded: ShardedState | None = None) -> None:
+        self.algorithm, self._surviving, self._sharded = algorithm, surviving, sharded
 
     @torch.no_grad()
     def reach_(self) -> None:
@@ -41,13 +37,13 @@ class Consensus:
 
         Outer momentum is averaged, too: with different x_prev the workers would differ again after the next round.
         """
-        runner = self.runner
+        algorithm = self.algorithm
         with self._surviving():
-            runner.settle()
-            runner.replica.agree(runner.transport, now=True)
-            runner.non_optimized.agree(runner.transport)
+            algorithm.finish_round()
+            algorithm.replica.agree(algorithm.transport, now=True)
+            algorithm.non_optimized.agree(algorithm.transport)
             tensors, remainders = self._shared()
-            state = runner.optimizer.state
+            state = algorithm.optimizer.state
             outers = [
                 state[t][k]
                 for t in tensors
@@ -55,12 +51,12 @@ class Consensus:
                 if k in state.get(t, {})
             ]
             everything = [*remainders, *[None] * len(outers)]
-            runner.include_pending_(runner.group[ROUND] - 1)
-            average_(runner.transport, [*tensors, *outers], runner.bucket_bytes, everything)
-            runner.are_equal()
+            algorithm.apply_pending(algorithm.group[ROUND] - 1)
+            average_(algorithm.transport, [*tensors, *outers], algorithm.bucket_bytes, everything)
+            algorithm.on_synchronized()
             if self._sharded is not None:
                 self._sharded.broadcast_()
-            runner.non_optimized.make_equal_(runner.transport, runner.bucket_bytes)
+            algorithm.non_optimized.make_equal_(algorithm.transport, algorithm.bucket_bytes)
 
     @contextmanager
     def held(self) -> Iterator[None]:
@@ -73,14 +69,18 @@ class Consensus:
         with ExitStack() as block:
             while not entered:
                 with self._surviving(), ExitStack() as attempt:  # if a peer is lost, another attempt follows
-                    runner = self.runner
-                    non_optimized, transport, limit = runner.non_optimized, runner.transport, runner.bucket_bytes
-                    runner.replica.agree(transport, now=True)
+                    algorithm = self.algorithm
+                    non_optimized, transport, limit = (
+                        algorithm.non_optimized,
+                        algorithm.transport,
+                        algorithm.bucket_bytes,
+                    )
+                    algorithm.replica.agree(transport, now=True)
                     non_optimized.agree(transport)
                     tensors, remainders = self._shared()
                     attempt.enter_context(restored([*tensors, *(r for r in remainders if r is not None)]))
                     with torch.no_grad():
-                        runner.include_pending_(runner.group[ROUND] - 1)
+                        algorithm.apply_pending(algorithm.group[ROUND] - 1)
                         average_(transport, tensors, limit, remainders)
                     if self._sharded is not None:
                         attempt.enter_context(restored(self._sharded.others()))
@@ -98,20 +98,21 @@ class Consensus:
                 return self._distance()
 
     def _shared(self) -> tuple[list[Tensor], list[Tensor | None]]:
-        replica = self.runner.replica
-        stepped, weight_like = replica.stepped(), replica.shared_entries(self.runner.transport, following=True)
-        tensors = [*stepped.values(), *weight_like.values(), *self.runner.no_longer_mixed(stepped)]
-        return tensors, self.runner.own.remainders(tensors)
+        replica = self.algorithm.replica
+        stepped, weight_like = replica.stepped(), replica.shared_entries(self.algorithm.transport, following=True)
+        tensors = [*stepped.values(), *weight_like.values(), *self.algorithm.no_longer_mixed(stepped)]
+        return tensors, self.algorithm.own.remainders(tensors)
 
     def _distance(self) -> float:
-        runner = self.runner
-        tensors = list(runner.replica.stepped().values())
-        found = distance(runner.transport, tensors, runner.own.remainders(tensors), runner.bucket_bytes)
-        if self._intra_node is None:
+        algorithm = self.algorithm
+        tensors = list(algorithm.replica.stepped().values())
+        found = distance(algorithm.transport, tensors, algorithm.own.remainders(tensors), algorithm.bucket_bytes)
+        shards = algorithm.transports.shards
+        if shards is None:
             return found
-        square = torch.tensor([found**2], device=runner.replica.device)
-        self._intra_node.average_([square])
-        return float(square * self._intra_node.size) ** 0.5
+        square = torch.tensor([found**2], device=algorithm.replica.device)
+        shards.average_([square])
+        return float(square * shards.size) ** 0.5
 
 
 @contextmanager

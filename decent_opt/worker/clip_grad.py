@@ -30,9 +30,9 @@ from torch import Tensor
 from torch.nn import utils
 
 from decent_opt._compile import untraced
-from decent_opt.algorithms.onebit.first_moment import FEW_WORKERS, corrected_groups, is_like
+from decent_opt.algorithms.base import SharedMomentum
+from decent_opt.algorithms.onebit.first_moment import is_like
 from decent_opt.algorithms.onebit.grad_noise import products
-from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.buckets.bucket import flatten
 from decent_opt.state.optimizer_state import NORM
 from decent_opt.state.param_groups import STEP
@@ -47,9 +47,8 @@ _clip_own = utils.clip_grad_norm_  # `decent_opt.run` puts another function in i
 
 def estimates_mean(rounds: Worker, parameters: Iterable[Tensor]) -> bool:
     """Are any of these parameters clipped by the norm of the mean? The same on all ranks of a replica."""
-    if _key_of_m(rounds) is None or rounds.local_step.workers() == 1 or rounds.averages_gradients:
-        return False
-    return bool(_pulled(rounds, parameters))
+    momentum = _shared_momentum(rounds)
+    return momentum is not None and bool(_pulled(rounds, momentum, parameters))
 
 
 @untraced
@@ -70,17 +69,20 @@ def clip_grad_norm_(
     for parameter in parameters:
         if parameter.grad is not None:  # torch takes DTensors of one mesh at a time
             by_mesh[getattr(parameter, "device_mesh", None)].append(parameter)
-    if float(norm_type) != 2 or not by_mesh or not estimates_mean(rounds, parameters):
+    momentum = _shared_momentum(rounds) if float(norm_type) == 2 and by_mesh else None
+    pulled = {} if momentum is None else _pulled(rounds, momentum, parameters)
+    if momentum is None or not pulled:
         return _clip_own(parameters, max_norm, norm_type, error_if_nonfinite, foreach)
     norms = [utils.get_total_norm([p.grad for p in some], 2, error_if_nonfinite, foreach) for some in by_mesh.values()]
     own = reduce(torch.hypot, ((one.full_tensor() if hasattr(one, "full_tensor") else one).float() for one in norms))
-    pulled = _pulled(rounds, parameters)
     averaged_away = (1 - 1 / rounds.local_step.workers()) * (1 - DOUBT ** rounds.group[STEP])
-    norm: Tensor = own * (1 - averaged_away * _share_of_noise(rounds, parameters, pulled).to(own.device)).sqrt()
+    norm: Tensor = (
+        own * (1 - averaged_away * _share_of_noise(rounds, momentum.key, parameters, pulled).to(own.device)).sqrt()
+    )
     state = rounds.optimizer.state
     # With an infinite `max_norm` the caller only wants to know the norm.
     if rounds.group[STEP] >= FIRST_STEPS and max_norm < math.inf:
-        with_m = (state[p] for p in pulled.values() if _key_of_m(rounds) in state.get(p, {}))
+        with_m = (state[p] for p in pulled.values() if momentum.key in state.get(p, {}))
         if (entries := next(with_m, None)) is not None:
             norm = _smoothed(norm, entries)
         if rounds.sharded_state is not None:  # a rank that keeps none of them knows no earlier norm
@@ -95,21 +97,21 @@ def listed(parameters: Tensor | Iterable[Tensor]) -> list[Tensor]:
     return [parameters] if isinstance(parameters, Tensor) else list(parameters)
 
 
-def _key_of_m(rounds: Worker) -> str | None:
-    """In the optimizer's state; None where the own norm counts."""
-    if rounds.runner.drifts is not None:
-        return "momentum_buffer" if rounds.local_step.workers() > FEW_WORKERS else None
-    return None if rounds.runner.first_moments is None else "exp_avg"
+def _shared_momentum(rounds: Worker) -> SharedMomentum | None:
+    """Return the momentum m; None if the next step is clipped by the local norm."""
+    workers = rounds.local_step.workers()
+    if workers == 1 or rounds.averages_gradients:
+        return None
+    return rounds.algorithm.shared_momentum(workers)
 
 
-def _pulled(rounds: Worker, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
+def _pulled(rounds: Worker, momentum: SharedMomentum, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
     """Id -> what the optimizer steps for it, of those whose first moments are pulled; under FSDP2 that is a shard."""
     replica, wanted = rounds.replica, set(map(id, parameters))
     mixed = set(map(id, replica.mixed.values()))
     if rounds.sharded_state is not None:  # all ranks of the host have to find the same
         mixed = {id(p) for p in replica.parameters().values() if replica.is_stepped(p)}
-    groups = corrected_groups(replica) or [group for group, _ in groups_with_momentum(replica)]
-    stepped = (p for group in groups for p in group["params"] if id(p) in mixed)
+    stepped = (p for group in momentum.groups for p in group["params"] if id(p) in mixed)
     return {key: p for p in stepped if (key := id(getattr(p, "whole", p))) in wanted}
 
 
@@ -121,7 +123,7 @@ def _smoothed(estimate: Tensor, entries: dict[str, Any]) -> Tensor:
     return norm
 
 
-def _share_of_noise(rounds: Worker, parameters: list[Tensor], pulled: dict[int, Tensor]) -> Tensor:
+def _share_of_noise(rounds: Worker, key: str, parameters: list[Tensor], pulled: dict[int, Tensor]) -> Tensor:
     """noise / ||g||^2, (), from 0 to 1. The host does not wait for an accelerator."""
     device = rounds.replica.device
     gradients, moments, others = [], [], []
@@ -129,7 +131,7 @@ def _share_of_noise(rounds: Worker, parameters: list[Tensor], pulled: dict[int, 
         stepped = pulled.get(id(parameter), parameter)
         if (gradient := stepped.grad) is None or not rounds.replica.keeps(parameter):
             continue
-        moment = rounds.optimizer.state.get(stepped, {}).get(_key_of_m(rounds))
+        moment = rounds.optimizer.state.get(stepped, {}).get(key)
         if id(parameter) in pulled and is_like(moment, gradient):
             gradients.append(flatten(gradient)[0])
             moments.append(flatten(moment)[0])

@@ -18,7 +18,6 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt.algorithms.adam.detect import LearnsFromAverages, is_adam
-from decent_opt.algorithms.adam.local_correction import correct_second_moment_, note_before_step
 from decent_opt.algorithms.base import Algorithm, exact_average_stats
 from decent_opt.algorithms.gradient_allreduce.exact import average_gradients_
 from decent_opt.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
@@ -119,45 +118,41 @@ class LocalStep:
     """
 
     def __init__(
-        self, runner: Algorithm, learner: LearnsFromAverages | None, data: UnevenData, surviving: Surviving
+        self, algorithm: Algorithm, learner: LearnsFromAverages | None, data: UnevenData, surviving: Surviving
     ) -> None:
-        self.runner, self._learner, self._data, self._surviving = runner, learner, data, surviving
-        self.workers: Callable[[], int] = lambda: self.runner.transport.size
+        self.algorithm, self._learner, self._data, self._surviving = algorithm, learner, data, surviving
+        self.workers: Callable[[], int] = lambda: self.algorithm.transport.size
         self._said_what_is_left = False
 
     @property
     def averages_gradients(self) -> bool:
         """Does the next step use the workers' mean gradient?"""
-        group = self.runner.group
-        if self.runner.transport.size == 1 or group[STEP] < self.runner.no_exchange_before:
+        group = self.algorithm.group
+        if self.algorithm.transport.size == 1 or group[STEP] < self.algorithm.no_exchange_before:
             return False
         return group[STEP] < group[WARMUP] or (
             self._learner is not None
             and round_is_due(group[STEP], group[PERIOD], group[WARMUP])
-            and self._learner.wants_average(group[ROUND] // self.runner.parts)
+            and self._learner.wants_average(group[ROUND] // self.algorithm.parts)
         )
 
     def end_learning(self) -> None:
         """Tell the learner that the warm-up is over, if it is; also on a worker that has joined the others later."""
-        group = self.runner.group
+        group = self.algorithm.group
         if self._learner is not None and group[STEP] >= group[WARMUP]:
-            self._learner.end_warmup(self.runner.transport.size)
+            self._learner.end_warmup(self.algorithm.transport.size)
 
     def corrects(self, base: torch.optim.Optimizer) -> bool:
         """Is its second moment corrected in steps on own gradients?"""
-        return self.runner.config.averaged_moment and self.workers() > 1 and is_adam(base)
+        return self.algorithm.config.averaged_moment and self.workers() > 1 and is_adam(base)
 
     def prepare(self, base: torch.optim.Optimizer, scaling: Scaling) -> bool:
         """Call it right before a step on own gradients, which it unscales. True: call `complete` after the step."""
         if not self.corrects(base):
             return False
         scaling.unscale_(p for group in base.param_groups for p in group["params"])
-        if self.runner.second_moments is not None:
-            self.runner.second_moments.before_step(base, self.workers(), scaling.found_inf)
-        if self.runner.first_moments is not None:
-            self.runner.first_moments.before_step(base)
-        left = note_before_step(base, corrects=self.runner.second_moments is None)
-        if left is not None and not self._said_what_is_left and self.runner.transport.rank == 0:
+        left = self.algorithm.before_step(base, self.workers(), scaling.found_inf)
+        if left is not None and not self._said_what_is_left and self.algorithm.transport.rank == 0:
             self._said_what_is_left = True
             logger.warning(
                 "averaged_moment: workers do not correct the second moment of all parameters of %s, because %s; they "
@@ -168,15 +163,12 @@ class LocalStep:
 
     def complete(self, base: torch.optim.Optimizer, found_inf: Tensor | None) -> None:
         """Correct the second moment, after the step, to what it would be with averaged gradients."""
-        if self.runner.second_moments is None:
-            correct_second_moment_(base, self.workers(), found_inf)
-        else:
-            self.runner.second_moments.after_step(base, found_inf)
+        self.algorithm.after_step(base, self.workers(), found_inf)
 
     def __call__(self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None) -> Any:
         """Take the step, unless the gradients have overflowed."""
         averages = self._mean_gradient_is_due()
-        if averages or self.runner.recovery.is_recovering() or not self.corrects(base):
+        if averages or self.algorithm.recovery.is_recovering() or not self.corrects(base):
             return self._stepped(base, scaling, closure, averages)
         closure = closure and called(closure)
         with self._prepared(base, scaling):
@@ -186,7 +178,7 @@ class LocalStep:
 
     def _prepared(self, base: torch.optim.Optimizer, scaling: Scaling) -> AbstractContextManager[object]:
         """`prepare`; if the base has hooks, which may change gradients, then after the last of them."""
-        if self.runner.second_moments is None or not getattr(base, "_optimizer_step_pre_hooks", None):
+        if not self.algorithm.estimates_second_moment or not getattr(base, "_optimizer_step_pre_hooks", None):
             return nullcontext(self.prepare(base, scaling))
         scaling.unscale_(self._parameters(base).values())
         due = [base]  # a subclass that calls its parent's `step` runs the hooks twice
@@ -206,13 +198,13 @@ class LocalStep:
             # Who has no batch left has no scaler either, and skips what the others skip.
             if scaling.found_inf is not None or self._data.has_batches is False:
                 scaling.found_inf = anyone_overflowed
-        if scaling.found_inf is None or self.runner.recovery.is_recovering():
+        if scaling.found_inf is None or self.algorithm.recovery.is_recovering():
             return self._step(base, closure)
         return scaled_step(base, scaling, self._parameters(base).values())
 
     def _step(self, base: torch.optim.Optimizer, closure: Closure | None) -> Any:
         """Step, unless this worker is still recovering from values that were not finite."""
-        if not self.runner.recovery.is_recovering():
+        if not self.algorithm.recovery.is_recovering():
             return base.step(closure)
         with torch.enable_grad():
             loss = None if closure is None else closure()
@@ -241,7 +233,7 @@ class LocalStep:
             if isinstance(loss, Tensor):
                 # A line search calls the closure as often as the loss demands, which has to be the same on all workers.
                 loss = loss.detach().clone().reshape(1)
-                self.runner.transport.average_([loss])
+                self.algorithm.transport.average_([loss])
                 loss = loss[0]
             return loss
 
@@ -250,22 +242,24 @@ class LocalStep:
     @untraced
     def _average_gradients(self, base: torch.optim.Optimizer, found_inf: Tensor | None = None) -> Tensor:
         """g <- mean of the workers' gradients; if one is lost, of those who are left. See `average_gradients_`."""
-        while self.runner.group[STEP] >= self.runner.no_exchange_before:
+        while self.algorithm.group[STEP] >= self.algorithm.no_exchange_before:
             with self._surviving():
                 return self._exchange(base, found_inf)
-        return torch.zeros((), device=self.runner.replica.device) if found_inf is None else found_inf
+        return torch.zeros((), device=self.algorithm.replica.device) if found_inf is None else found_inf
 
     @torch.no_grad()
     def _exchange(self, base: torch.optim.Optimizer, found_inf: Tensor | None) -> Tensor:
-        began, runner = time.perf_counter(), self.runner
-        runner.replica.agree(runner.transport)
-        replica = runner.replica
+        began, algorithm = time.perf_counter(), self.algorithm
+        algorithm.replica.agree(algorithm.transport)
+        replica = algorithm.replica
         parameters = {n: p for n, p in self._parameters(base).items() if replica.is_stepped(p) and replica.keeps(p)}
-        overflow, sent = average_gradients_(runner.transport, parameters, runner.bucket_bytes, found_inf, self._learner)
+        overflow, sent = average_gradients_(
+            algorithm.transport, parameters, algorithm.bucket_bytes, found_inf, self._learner
+        )
         gradients = [p.grad for p in parameters.values() if p.grad is not None]
-        runner.record("gradient", -1, exact_average_stats(sent, began), gradients)
+        algorithm.record("gradient", -1, exact_average_stats(sent, began), gradients)
         return overflow
 
     def _parameters(self, base: torch.optim.Optimizer) -> dict[str, Tensor]:
         own = {id(p) for group in base.param_groups for p in group["params"]}
-        return {name: p for name, p in self.runner.replica.every_parameter().items() if id(p) in own}
+        return {name: p for name, p in self.algorithm.replica.every_parameter().items() if id(p) in own}

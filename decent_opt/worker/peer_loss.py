@@ -1,7 +1,12 @@
-"""Going on without other workers: after the loss of a peer, and when the data of some has ended.
+"""What a worker does when a peer dies, or when the data of some workers runs out.
 
-After a loss the workers that are left get another transport and another graph. See `docs/faults.md` for the whole;
-`communication/roll_call.py` finds out who is left.
+By default, a lost peer raises `PeerLost` on every rank. With `on_peer_loss="continue"`, `PeerLossRecovery` catches it:
+
+    1. A roll call finds the workers that remain (`communication/peer_loss.py`).
+    2. They create a new transport, and a topology for their number.
+    3. They continue from their exact average (`Algorithm.regroup`).
+
+`docs/faults.md` describes this for users. Islands, which can also join a run, implement `ElasticGroup` in `islands/`.
 """
 
 from __future__ import annotations
@@ -15,145 +20,156 @@ from typing import Protocol, TypeAlias
 import torch
 
 from decent_opt.algorithms.base import Algorithm
-from decent_opt.algorithms.setup import make_gossip
-from decent_opt.communication import DistributedTransport, RollCall, SurvivorsTransport, agreement, global_rank
+from decent_opt.communication import (
+    DistributedTransport,
+    RollCall,
+    SurvivorsTransport,
+    Transport,
+    agreement,
+    global_rank,
+)
+from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, PeerLost
-from decent_opt.state.consistency import digest_of
 from decent_opt.state.sharding import Transports
-from decent_opt.topology import make_topology
+from decent_opt.topology import Topology
 
 logger = logging.getLogger(__name__)
 
 Surviving: TypeAlias = Callable[[], AbstractContextManager[None]]
-"""Opens a block around an exchange. If a peer is lost in it, then with `on_peer_loss="continue"` the others average
-exactly, and the block ends without an error."""
+"""Returns a context for an exchange. If a peer is lost inside it and the run is elastic, the remaining workers regroup,
+and the block ends early without an error."""
 
 
 class ElasticGroup(Protocol):
-    """The workers of a run, of whom some may be lost and others may come."""
-
-    runner: Algorithm
+    """A set of workers that can lose members, and perhaps gain new ones."""
 
     def surviving(self) -> AbstractContextManager[None]:
-        """See `Surviving`."""
+        """Return a context for an exchange, see `Surviving`."""
         ...
 
     def before_step(self) -> None:
-        """Called before each step; newcomers may be taken in here."""
+        """Admit workers that want to join. Called before each step."""
 
     def close(self) -> None:
         """Leave the group."""
 
 
 class PeerLossRecovery:
-    """One rank of a group that goes on when others are lost; construction is collective.
+    """Lets one rank continue after other ranks are lost. Construction is collective.
 
     Args:
-        runner: gets the transport and the graph of the workers that are left.
-        transports: those of the rounds.
+        regroup: continues training over a new transport, and returns the new topology.
 
     Raises:
-        ConfigError: the survivors could not go on in this setting; every rank raises.
+        ConfigError: the remaining workers could not continue in this setting. Every rank raises.
     """
 
-    def __init__(self, runner: Algorithm, transports: Transports) -> None:
-        self.runner, self._config, transport = runner, runner.config, transports.inter_node
+    def __init__(self, config: DecentConfig, transports: Transports, regroup: Callable[[Transport], Topology]) -> None:
+        transport = transports.inter_node
         with agreement(transport):
             problem = None
             if not isinstance(transport, DistributedTransport) or transports.intra_node is not None:
                 problem = "on processes without hosts"
-            elif self._config.message_path == "device" or not transport.is_on_gloo:
+            elif config.message_path == "device" or not transport.is_on_gloo:
                 problem = "with messages over gloo"
-            elif not isinstance(self._config.topology, str):
+            elif not isinstance(config.topology, str):
                 problem = "with a topology by name, which can be made for any number of workers"
             if problem is not None:
                 raise ConfigError(f'on_peer_loss: "continue" works {problem}; use "raise"')
-        self._in_world = [global_rank(transport, rank) for rank in range(transport.size)]
-        self._roll = RollCall(transport, self._config.timeout)
+        self._transport = transport
+        self._timeout = config.timeout
+        self._regroup = regroup
+        self._global_ranks = [global_rank(transport, rank) for rank in range(transport.size)]
+        self._roll = RollCall(transport, config.timeout)
 
     @contextmanager
     def surviving(self) -> Iterator[None]:
-        """See `Surviving`."""
+        """Return a context for an exchange, see `Surviving`."""
         try:
             yield
         except PeerLost as error:
-            self._regroup(error)
+            self._recover(error)
 
-    def _regroup(self, error: PeerLost) -> None:
-        """Find the workers that are left, and go on with them; again if another one is lost meanwhile.
+    def _recover(self, error: PeerLost) -> None:
+        """Regroup with the remaining workers, and start over if another one is lost meanwhile.
 
         Raises:
-            PeerLost: this rank is alone, or in the smaller part.
+            PeerLost: this rank is alone, or in the smaller part of a partition.
         """
-        began, before, missed = time.perf_counter(), len(self._roll.members), error
-        broken = self.runner.transport
+        began = time.perf_counter()
+        size_before = len(self._roll.members)
+        last_error = error
         while True:
-            listed, store = self._roll.survivors(missed)
+            survivors, store = self._roll.survivors(last_error)
             try:
-                topology = make_topology(self._config.topology, len(listed))
-            except ConfigError:  # a hypercube of seven
-                topology = make_topology("ring", len(listed))
-            try:
-                place = listed.index(self._roll.rank)
-                names = [self._in_world[rank] for rank in listed]
-                inter_node = SurvivorsTransport(store, place, len(listed), self._config.timeout, in_world=names)
-                transports = Transports(inter_node)
-                gossip = make_gossip(self._config, transports, topology)
-                self.runner.regroup(transports.inter_node, gossip, digest_of(topology))
+                rank = survivors.index(self._roll.rank)
+                names = [self._global_ranks[survivor] for survivor in survivors]
+                transport = SurvivorsTransport(store, rank, len(survivors), self._timeout, in_world=names)
+                topology = self._regroup(transport)
                 break
             except PeerLost as another:
-                missed = another
-        broken.close()  # else the end of the program would wait for the lost peer in its group, where that is NCCL's
+                last_error = another
+        # Otherwise an NCCL group would make the process wait for the lost peer when it exits.
+        self._transport.close()
+        self._transport = transport
         logger.warning(
             "rank %d of the start: %s; %d of %d go on with the topology %s, after %.1f s",
-            *(self._in_world[self._roll.rank], error, len(listed), before, topology.name, time.perf_counter() - began),
+            self._global_ranks[self._roll.rank],
+            error,
+            len(survivors),
+            size_before,
+            topology.name,
+            time.perf_counter() - began,
         )
 
     def before_step(self) -> None:
-        """Does nothing: nobody can join."""
+        """Do nothing, since no worker can join."""
 
     def close(self) -> None:
-        """Stop answering the others' roll calls."""
+        """Stop answering roll calls."""
         self._roll.close()
 
 
 class UnevenData:
-    """Do other workers still have batches? Outside `until_all_are_done` all have some.
+    """Tracks whether any worker still has batches; this implements `optimizer.join()`.
 
     Attributes:
-        has_batches: has this worker any left? None outside `until_all_are_done`.
-        over: has no worker any left?
-        may_be_uneven: False for the ranks of one island, which have to take all steps together.
+        has_batches: whether this worker has batches left; None outside `until_all_are_done`.
+        over: whether all workers have run out of batches.
+        may_be_uneven: False for the ranks of one island, which must take all steps together.
     """
 
-    def __init__(self, runner: Algorithm) -> None:
-        self.runner = runner
+    def __init__(self, algorithm: Algorithm) -> None:
+        self.algorithm = algorithm
         self.has_batches: bool | None = None
-        self.over, self.may_be_uneven = False, True
+        self.over = False
+        self.may_be_uneven = True
 
     @contextmanager
     def until_all_are_done(self, empty_step: Callable[[], object]) -> Iterator[None]:
-        """After the block call `empty_step` until no worker has a batch left; all leave at the same step.
+        """After the block, call `empty_step` until no worker has a batch left. All workers leave at the same step.
 
         Raises:
             ConfigError: this worker's data may not be uneven.
         """
         if not self.may_be_uneven:
             raise ConfigError("join: allowed with meet are islands of one rank, got several; give all as many batches")
-        self.has_batches, self.over = True, self.runner.transport.size == 1
+        self.has_batches = True
+        self.over = self.algorithm.transport.size == 1
         try:
             yield
             self.has_batches = False
             while not self.over:
                 empty_step()
         finally:
-            self.has_batches, self.over = None, False
+            self.has_batches = None
+            self.over = False
 
     def anyone_goes_on(self) -> bool:
-        """Has any worker still batches? Call it before each exchange; collective inside `until_all_are_done`."""
+        """Return whether any worker has batches. Call it before each exchange; collective in `until_all_are_done`."""
         if self.has_batches is None or self.over:
             return not self.over
-        active = torch.tensor([float(self.has_batches)]).to(self.runner.replica.device)
-        self.runner.transport.average_([active])
+        active = torch.tensor([float(self.has_batches)]).to(self.algorithm.replica.device)
+        self.algorithm.transport.average_([active])
         self.over = not bool(active)
         return not self.over

@@ -1,9 +1,9 @@
-"""Rounds: everything that one worker does besides the base optimizer's step.
+"""`Worker`: everything that one worker does around the base optimizer's step.
 
-An optimizer step is `before_step`, the base optimizer's own step (`local_step`) and `after_step`. The last one counts
-the step, and runs a round when one is due (`runner.py`). `Decentralized` calls them in its `step`, `GossipState` from
-an optimizer's step hooks. Hyperparameters and counters are read from, and kept in, `param_groups`
-(`hyperparameters.py`).
+An optimizer step consists of `before_step`, the base optimizer's own step (`local_step.py`) and `after_step`. The last
+counts the step and, when a round is due, lets the algorithm run it (`algorithms/base.py`). `Decentralized` calls them
+from its `step`, and `GossipState` from an optimizer's step hooks. Hyperparameters and counters live in the parameter
+groups (`state/param_groups.py`).
 """
 
 from __future__ import annotations
@@ -18,30 +18,24 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
-from decent_opt.algorithms.base import exact_average_stats
-from decent_opt.algorithms.cpd_sgdm.setup import digests
-from decent_opt.algorithms.onebit.algorithm import make_algorithm
-from decent_opt.algorithms.setup import (
-    AlgorithmSetup,
-    agree,
-    bytes_of_buckets,
-    make_setup,
-    preset_of,
-    take_values_of_rank_0,
-    warn_about_options,
-)
+from decent_opt.algorithms.base import Algorithm, AlgorithmSetup, bytes_of_buckets, exact_average_stats
+from decent_opt.algorithms.presets import preset_of
+from decent_opt.algorithms.reference_copies import digests
+from decent_opt.algorithms.setup import make_setup, make_setup_after_regrouping
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.monitoring import Monitor
-from decent_opt.state import outer_momentum, param_groups
+from decent_opt.state import param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, PRESET, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.state.replica import Replica, describe
 from decent_opt.state.sharding import ShardedState, Transports, check_part
+from decent_opt.topology import Topology
 from decent_opt.worker.auto_period import AutoPeriod
 from decent_opt.worker.averaging import Consensus
+from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_options
 from decent_opt.worker.local_step import LocalStep
 from decent_opt.worker.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
 
@@ -49,34 +43,33 @@ logger = logging.getLogger(__name__)
 
 
 class Worker:
-    """One worker's side of PD-SGDM around a base optimizer.
+    """Drives an algorithm around a base optimizer; this is `optimizer.rounds`. Construction is collective.
 
     Args:
-        optimizer: the base; its `state` and `param_groups` carry all that must survive.
-        config: the options, or what is wrong with them, which the other ranks are told before it is raised.
-        transport: this worker's access to the others. Construction is collective.
-        monitor: gets a record per exchange.
-        model: names the parameters in errors. Its other tensors start equal, and are averaged if training changes them
-            (`unstepped.py`).
-        buffers: stand in for the model's where there is no model.
-        inside: with hosts, access to the workers of the own host; `transport` then goes across hosts.
-        sharded: the ranks of a host hold shards of one replica, not copies of it.
-        at_start: `NonOptimizedTensors.at_start` of an optimizer that was copied or unpickled, whose workers may differ.
-            None: the run begins here, from rank 0's values if the config says so.
+        optimizer: the base optimizer. Its `state` and `param_groups` hold everything that a resumed run needs.
+        config: the options, or the error that reading them raised. The other ranks are told before it is re-raised.
+        transport: the transport to the other workers.
+        monitor: receives one record per exchange.
+        buffers: used in place of the model's buffers if there is no model.
+        model: names the parameters in errors. Its other tensors start equal on all workers, and are averaged if
+            training changes them (`state/buffers.py`).
+        intra_node: with hosts, the transport to the ranks of this host. `transport` then connects the hosts.
+        at_start: `NonOptimizedTensors.at_start` of an optimizer that was copied or unpickled, whose workers may
+            already differ. None if the run starts here, from rank 0's values unless `sync_init` is False.
+        sharded: whether the ranks of a host hold shards of one replica rather than copies of it.
 
     Attributes:
-        runner: runs the rounds.
-        sharded_state: None without `shard_state`.
+        algorithm: runs the rounds. Loading a state, `period="auto"` and islands may replace it.
+        non_optimized: the model's tensors that no optimizer updates.
+        sharded_state: None without the option `shard_state`.
         local_step: takes the base optimizer's step.
-        data: do workers still have batches?
-        elastic: changes the group of workers when some are lost or come; None: the loss of one is an error.
+        data: tracks whether any worker still has batches.
+        elastic: changes the set of workers when some are lost or join; None if the loss of a peer is an error.
 
     Raises:
-        ConfigError: a value is not allowed; every rank raises.
-        Disagreement: the ranks differ in options, or in names, shapes or dtypes of parameters; every rank raises.
+        ConfigError: an option is invalid. Every rank raises.
+        Disagreement: the ranks differ in options, or in names, shapes or dtypes of parameters. Every rank raises.
     """
-
-    _closed = False
 
     def __init__(
         self,
@@ -90,57 +83,69 @@ class Worker:
         at_start: dict[str, int] | None = None,
         sharded: bool = False,
     ) -> None:
-        self.optimizer, self.replica = optimizer, Replica(optimizer, model)
-        shard_state = (
-            getattr(config, "shard_state", False) and intra_node is not None and intra_node.size > 1 and not sharded
-        )
-        self._transports = transports = Transports(transport, intra_node, sharded, shard_state)
-        self._learner = optimizer if isinstance(optimizer, LearnsFromAverages) else None
-        non_optimized = NonOptimizedTensors(
-            self.replica, model, buffers, getattr(config, "buffers", "local"), self.copies
-        )
+        self.optimizer = optimizer
+        self.replica = Replica(optimizer, model)
+        self._monitor = monitor
+        self._closed = False
+        self._state_created = False
         fresh = at_start is None
-        setup = agree(self.replica, config, transports, non_optimized.fingerprint, self._learner, fresh)
+        learner = optimizer if isinstance(optimizer, LearnsFromAverages) else None
+
+        # Agree on the options. Until then `config` may be an error.
+        several_on_host = intra_node is not None and intra_node.size > 1
+        shard_state = getattr(config, "shard_state", False) and several_on_host and not sharded
+        transports = Transports(transport, intra_node, sharded, shard_state)
+        copies = intra_node if transports.have_copies else None
+        buffer_rule: Any = getattr(config, "buffers", "local")
+        self.non_optimized = NonOptimizedTensors(self.replica, model, buffers, buffer_rule, copies)
+        setup = agree(self.replica, config, transports, self.non_optimized.fingerprint, learner, fresh)
         assert isinstance(config, DecentConfig)
-        self._asked, self._rule, self._gamma = config, setup.rule, setup.gamma
+        self._requested = config
+
+        # Create the algorithm.
         if isinstance(transport, DistributedTransport):
             transport.through_host = config.message_path != "device"
             if not transport.through_host:
-                # NCCL connects a group at its first call, which all ranks have to make. In a round not all may send.
+                # NCCL connects a group in its first call, which all ranks must make. In a round, some may not send.
                 transport.average_([torch.zeros(1, device=self.replica.device)])
         self.sharded_state = None
         if intra_node is not None and shard_state:
             self.sharded_state = ShardedState(self.replica, intra_node, bytes_of_buckets(config))
-        self.runner = make_algorithm(setup, self.replica, transport, monitor, non_optimized)
+        self.algorithm = self._make_algorithm(setup)
         self.replica.wait_with(self.wait_until_read)
+
+        # Start from equal values.
         if self.config.sync_init and fresh and not self.alone:
-            take_values_of_rank_0(self.replica, model, non_optimized.buffers(), transport, self.bucket_bytes)
-        non_optimized.begin(transport, at_start)
+            take_values_of_rank_0(self.replica, model, self.non_optimized.buffers(), transport, self.bucket_bytes)
+        self.non_optimized.begin(transport, at_start)
         self.enter_hyperparameters()
         if transport.rank == 0 and not self.alone:
             warn_about_options(self.replica, self.config, self.group[GAMMA])
-        self.runner.check_loaded(fresh)
-        survives = self.config.on_peer_loss == "continue" and not self.alone
-        self.elastic: ElasticGroup | None = PeerLossRecovery(self.runner, transports) if survives else None
-        self.data, self._auto_period = UnevenData(self.runner), AutoPeriod.of(self.config, config)
-        self.local_step = LocalStep(self.runner, self._learner, self.data, self._surviving)
-        self._consensus = Consensus(self.runner, transports, self._surviving, self.sharded_state)
+        self.algorithm.on_load(fresh)
 
-    @property
-    def config(self) -> DecentConfig:
-        """The options in force."""
-        return self.runner.config
+        self.elastic: ElasticGroup | None = None
+        if self.config.on_peer_loss == "continue" and not self.alone:
+            self.elastic = PeerLossRecovery(self.config, transports, self._regroup_survivors)
+        self.data = UnevenData(self.algorithm)
+        self.local_step = LocalStep(self.algorithm, learner, self.data, self._surviving)
+        self._auto_period = AutoPeriod.of(self.config, config)
+        self._consensus = Consensus(self.algorithm, self._surviving, self.sharded_state)
+
+    def _make_algorithm(self, setup: AlgorithmSetup) -> Algorithm:
+        self._preset = setup.preset
+        self._default_gamma = setup.gamma
+        return setup.algorithm(self.replica, setup, self._monitor, self.non_optimized)
 
     def close(self) -> None:
-        """Complete a round in flight and release the transports."""
+        """Complete the round in flight and release the transports."""
         try:
-            self.runner.settle()
+            self.algorithm.finish_round()
             if self.sharded_state is not None and self.config.overlap_steps and not self._closed:
                 self.sharded_state.broadcast_()
         except PeerLost as error:
             if self.elastic is None:
                 raise
-            logger.warning("%s; what it sent last is missing", error)  # the others need not go on without it
+            logger.warning("%s; what it sent last is missing", error)  # training is over, so nobody has to regroup
         finally:
             self._closed = True
             self.replica.release()
@@ -148,105 +153,149 @@ class Worker:
                 if part is not None:
                     part.close()
 
-    @property
-    def transport(self) -> Transport:
-        """To the workers that mix. After the loss of a peer there is another one."""
-        return self.runner.transport
+    # -- one optimizer step --------------------------------------------------------------------------------------
 
-    @property
-    def transports(self) -> list[Transport]:
-        """To the workers that mix, and with hosts to those of the own host."""
-        return [self.transport, *([] if self._transports.intra_node is None else [self._transports.intra_node])]
+    @untraced
+    def before_step(self) -> None:
+        """Wait until the parameters may change, and create our entries in the state if they are missing."""
+        if self.replica.device.type == "cuda" and torch.cuda.is_current_stream_capturing() and not self.alone:
+            raise DecentError(
+                "optimizer.step() is being captured into a CUDA graph, whose replays would never run a round: capture "
+                "the forward and backward pass, and call step() after each replay"
+            )
+        self.wait_until_read()
+        if self.elastic is not None:
+            self.elastic.before_step()
+        self.replica.wait_for_mixers()
+        self.replica.note_gradients()
+        if not self._state_created and not self.alone:
+            self.algorithm.own.create(self.replica.trainable().values(), bool(self.group[OUTER]))
+        self._state_created = True
 
-    @property
-    def shards(self) -> Transport | None:
-        """To the ranks that step and mix the other parts of this replica; None if there are none."""
-        return self._transports.shards
+    def hide_own_state(self) -> AbstractContextManager[None]:
+        """Return a context for the base optimizer's step, in which it does not mistake our entries for its own."""
+        return self.algorithm.own.hidden()
 
-    @property
-    def copies(self) -> Transport | None:
-        """To the ranks of the own host, if they hold copies of this replica."""
-        return self._transports.intra_node if self._transports.have_copies else None
+    @untraced
+    def after_step(self) -> None:
+        """Count the step, complete an overlapped round that is due, and run the next round if one is due."""
+        self.replica.take_turn()
+        group = self.group
+        step_ended = 0.0 if self._auto_period is None else self._auto_period.end_step(self.replica.device)
+        step = group[STEP] + 1
+        self.algorithm.set_entry(STEP, step)
 
-    @property
-    def bucket_bytes(self) -> int:
-        """The upper limit of a message."""
-        return self.runner.bucket_bytes
+        if not self.alone:
+            if isinstance(self.transport, DistributedTransport):
+                self.transport.progress = step, group[ROUND]
+            with self._surviving():
+                if group[DUE] is not None and step >= group[DUE]:
+                    self.algorithm.finish_round()
+                if self._in_warmup and step >= group[WARMUP]:
+                    self._end_warmup()
+                due = round_is_due(step, group[PERIOD], group[WARMUP], self.parts)
+                if due and step > self.algorithm.no_exchange_before and self.data.anyone_goes_on():
+                    self.algorithm.run_round()
+                    self._adapt_period(step_ended)
+            if self._auto_period is not None:
+                self._auto_period.count_step(step_ended)
 
-    @property
-    def group(self) -> dict[str, Any]:
-        """The first parameter group, which holds the counters and the hyperparameters that are in force."""
-        return param_groups.in_force(self.optimizer)
+        if self.sharded_state is not None:
+            self.sharded_state.broadcast_()
 
-    @property
-    def alone(self) -> bool:
-        """A world of one rank: nothing is exchanged, and there is no outer momentum."""
-        return self.transport.size == 1
+    def _end_warmup(self) -> None:
+        self._in_warmup = False
+        self.algorithm.restart_outer_momentum()
+        self.algorithm.on_synchronized(verified=False)
+        self.local_step.end_learning()
 
-    @property
-    def averages_gradients(self) -> bool:
-        """Does the coming step average gradients exactly: in the warm-up, or because the base asks for it?"""
-        return self.local_step.averages_gradients
+    def _adapt_period(self, step_ended: float) -> None:
+        if self._auto_period is not None:
+            self._auto_period.after_round(self.algorithm, step_ended)
+            if self.group[PRESET] != self._preset:
+                self.enter_loaded()
 
-    # -- changes of what is in force -----------------------------------------------------------------------------
+    def wait_until_read(self) -> None:
+        """Wait until the message thread has finished reading the parameters. Call this before changing them."""
+        self.algorithm.wait_until_read()
 
-    def enter_hyperparameters(self) -> None:
-        """Write hyperparameters and counters into every group; the first group's win."""
-        in_force = param_groups.enter(self.optimizer, self.config, self._gamma, self._rule)
-        for group in self.optimizer.param_groups if self.sharded_state is None else ():
-            group.pop(param_groups.SHARD, None)  # of a file with groups alone, which stands beside the ranks' parts
-            group.pop(param_groups.KEEPERS, None)
-        self._entries_ready = False
-        self._warming = in_force[STEP] < in_force[WARMUP]
+    def finish_round(self) -> None:
+        """Wait for the round in flight, if there is one, and complete it."""
+        self.algorithm.finish_round()
+
+    def record_gradient_average(self, sent: int, began: float, gradients: Sequence[Tensor]) -> None:
+        """Record an exact average of gradients that an integration started at `began` and has just finished."""
+        self.algorithm.record("gradient", -1, exact_average_stats(sent, began), gradients)
+
+    # -- exact averages; all are collective ----------------------------------------------------------------------
+
+    def consensus_(self) -> None:
+        """Replace every worker's parameters and buffers by their average, after completing the round in flight."""
+        if not self.alone:
+            self._consensus.reach_()
+
+    @contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Hold the workers' average inside the block, and restore every worker's own values after it."""
+        if self.alone:
+            yield
+            return
+        self.wait_until_read()
+        with self._consensus.held():
+            yield
+
+    def consensus_distance(self) -> float:
+        """Return sqrt((1/n) sum_k ||x_k - xbar||^2) of the parameters, exactly."""
+        return 0.0 if self.alone else self._consensus.distance()
+
+    # -- saving and loading --------------------------------------------------------------------------------------
+
+    def flush_state(self) -> None:
+        """Write everything in flight into the optimizer's state. Call this before saving or copying the state."""
+        self.algorithm.flush_state()
 
     def before_load(self, state_dict: dict[str, Any]) -> dict[str, Any]:
-        """Call it before `load_state_dict`, and load what it returns; `ConfigError` for another rank's part."""
-        check_part(state_dict["state"], state_dict["param_groups"], self._transports)
-        # These may be the optimizer's own dicts, filled in place, which the next line writes to.
+        """Prepare for `load_state_dict`, and return the state dict to load.
+
+        Raises:
+            ConfigError: the state dict is another rank's shard.
+        """
+        check_part(state_dict["state"], state_dict["param_groups"], self.algorithm.transports)
+        # These may be the optimizer's own dicts, filled in place, and flushing writes to those.
         state = {index: dict(entries) for index, entries in state_dict["state"].items()}
-        self.runner.store_corrections()  # what the neighbours have sent has to be taken, if not used
+        self.flush_state()  # messages in flight must be received, even though they are discarded
         return {**state_dict, "state": state}
 
     def enter_loaded(self) -> None:
-        """Call it after `load_state_dict`: what was loaded is in force from here on, also how to exchange."""
+        """Adopt a state after `load_state_dict`, including the method that it was saved with."""
         if self.sharded_state is not None:
             self.sharded_state.take_own()
-        transports = self._transports._replace(inter_node=self.transport)
-        if preset_of(self._asked, self.replica) != self._rule:
-            self._replace_runner(make_setup(self.replica, self._asked, transports), self.transport)
+        if preset_of(self._requested, self.replica) != self._preset:
+            self._replace_algorithm(make_setup(self.replica, self._requested, self.algorithm.transports))
         self.enter_hyperparameters()
-        self.runner.check_loaded()
+        self.algorithm.on_load()
 
-    def _replace_runner(self, setup: AlgorithmSetup, transport: Transport) -> None:
-        self._rule, self._gamma = setup.rule, setup.gamma
-        self.runner = make_algorithm(setup, self.replica, transport, self.runner.monitor, self.runner.non_optimized)
-        for part in (self.data, self.local_step, self._consensus, self.elastic):
-            if part is not None:
-                part.runner = self.runner
+    def enter_hyperparameters(self) -> None:
+        """Write the hyperparameters and counters into every parameter group. The first group's values win."""
+        in_force = param_groups.enter(self.optimizer, self.config, self._default_gamma, self._preset)
+        if self.sharded_state is None:
+            # A checkpoint of a run with `shard_state` also has a file with only the groups, which keeps these entries.
+            for group in self.optimizer.param_groups:
+                group.pop(param_groups.SHARD, None)
+                group.pop(param_groups.KEEPERS, None)
+        self._state_created = False
+        self._in_warmup = in_force[STEP] < in_force[WARMUP]
 
-    def continue_with(self, transport: Transport) -> None:
-        """Go on with other workers: a graph for their number, an exact average, new public copies. Collective."""
-        if self.alone and self._warming:
-            self.local_step.end_learning()
-        self._transports = transports = self._transports._replace(inter_node=transport)
-        try:
-            setup = make_setup(self.replica, self._asked, transports)
-        except ConfigError:  # a hypercube of seven
-            setup = make_setup(self.replica, DecentConfig.load(self._asked, topology="ring"), transports)
-        # With a new runner all workers begin to compare from the start, as newcomers do.
-        if self.group[GAMMA] == self._gamma:
-            self.group[GAMMA] = None  # the user has not edited it, and the new graph has another one
-        self._replace_runner(setup, transport)
-        self.enter_hyperparameters()
-        self._auto_period = AutoPeriod.of(self.config)  # the rule stays: an island's other ranks would not hear of it
-        self.runner.check_loaded()
-        self.runner.regroup(transport, setup.gossip, setup.matrix)
+    def _replace_algorithm(self, setup: AlgorithmSetup) -> None:
+        self.algorithm = self._make_algorithm(setup)
+        self.data.algorithm = self.algorithm
+        self.local_step.algorithm = self.algorithm
+        self._consensus.algorithm = self.algorithm
 
-    def _surviving(self) -> AbstractContextManager[None]:
-        return nullcontext() if self.elastic is None else self.elastic.surviving()
+    # -- changes of the parameters or of the set of workers ------------------------------------------------------
 
     def admit(self, group: dict[str, Any]) -> None:
-        """Call it after a parameter group was added, which every rank does at the same step; collective."""
+        """Take in a parameter group that every rank has just added. Collective."""
         self.replica.claim()
         if self.alone:
             param_groups.check_alike(self.optimizer, group)
@@ -258,115 +307,92 @@ class Worker:
             param_groups.check_alike(self.optimizer, group)
             self.enter_hyperparameters()
             fingerprint.update(describe(new))
-            if self.config.algorithm == "cpd" and not self.config.sync_init:
+            if self.algorithm.compressor is not None and not self.config.sync_init:
                 fingerprint.update(digests(new))
         if self.config.sync_init:
             broadcast_(self.transport, list(new.values()), self.bucket_bytes)
 
-    # -- one optimizer step --------------------------------------------------------------------------------------
+    def continue_with(self, transport: Transport) -> None:
+        """Continue with a new set of islands, from their exact average and with a new gamma. Collective among them."""
+        if self.alone and self._in_warmup:
+            self.local_step.end_learning()
+        setup = self._setup_for(transport, self._requested)
+        if self.group[GAMMA] == self._default_gamma:
+            self.group[GAMMA] = None  # the user has not edited it, and the new topology has its own
+        # A new algorithm object puts all workers in the same position as those that have just joined.
+        self._replace_algorithm(setup)
+        self.enter_hyperparameters()
+        self._auto_period = AutoPeriod.of(self.config)  # the preset is fixed: an island's other ranks would not see it
+        self.algorithm.on_load()
+        self.algorithm.regroup(setup)
 
-    @untraced
-    def before_step(self) -> None:
-        """Wait until the parameters may change, and make our entries in the state that are missing."""
-        if self.replica.device.type == "cuda" and torch.cuda.is_current_stream_capturing() and not self.alone:
-            raise DecentError(
-                "optimizer.step() is being captured into a CUDA graph, whose replays would never run a round: capture "
-                "the forward and backward pass, and call step() after each replay"
-            )
-        self.wait_until_read()
-        if self.elastic is not None:
-            self.elastic.before_step()
-        self.replica.wait_for_mixers()
-        self.replica.note_gradients()
-        if not self._entries_ready and not self.alone:
-            self.runner.own.create(self.replica.trainable().values(), bool(self.group[OUTER]))
-        self._entries_ready = True
+    def _regroup_survivors(self, transport: Transport) -> Topology:
+        """Continue with the workers that remain after a loss, keeping gamma. Return their topology."""
+        setup = self._setup_for(transport, self.config)
+        self.algorithm.regroup(setup)
+        return setup.topology
 
-    def wait_until_read(self) -> None:
-        self.runner.wait_until_read()
+    def _setup_for(self, transport: Transport, config: DecentConfig) -> AlgorithmSetup:
+        transports = self.algorithm.transports._replace(inter_node=transport)
+        return make_setup_after_regrouping(self.replica, config, transports)
 
-    def flush_state(self) -> None:
-        self.runner.store_corrections()
+    def _surviving(self) -> AbstractContextManager[None]:
+        return nullcontext() if self.elastic is None else self.elastic.surviving()
 
-    def finish_round(self) -> None:
-        self.runner.settle()
-
-    def hide_own_state(self) -> AbstractContextManager[None]:
-        return self.runner.own.hidden()
-
-    def second_moments(self) -> dict[str, Tensor]:
-        return {} if self.runner.second_moments is None else self.runner.second_moments.by_name()
-
-    def record_gradient_average(self, sent: int, began: float, gradients: Sequence[Tensor]) -> None:
-        self.runner.record("gradient", -1, exact_average_stats(sent, began), gradients)
+    # -- what callers can ask ------------------------------------------------------------------------------------
 
     @property
-    def non_optimized(self) -> NonOptimizedTensors:
-        return self.runner.non_optimized
+    def config(self) -> DecentConfig:
+        """The options in force."""
+        return self.algorithm.config
+
+    @property
+    def group(self) -> dict[str, Any]:
+        """The first parameter group, whose hyperparameters and counters are in force."""
+        return param_groups.in_force(self.optimizer)
+
+    @property
+    def transport(self) -> Transport:
+        """The transport to the other workers. It is replaced after the loss of a peer."""
+        return self.algorithm.transport
+
+    @property
+    def transports(self) -> list[Transport]:
+        """The transport to the other workers and, with hosts, that to the ranks of this host."""
+        intra_node = self.algorithm.transports.intra_node
+        return [self.transport] if intra_node is None else [self.transport, intra_node]
+
+    @property
+    def shards(self) -> Transport | None:
+        """The transport to the ranks that update the other shards of this replica; None if there are none."""
+        return self.algorithm.transports.shards
+
+    @property
+    def copies(self) -> Transport | None:
+        """The transport to the ranks of this host if they hold copies of this replica, else None."""
+        transports = self.algorithm.transports
+        return transports.intra_node if transports.have_copies else None
+
+    @property
+    def bucket_bytes(self) -> int:
+        """The maximum size of a bucket, in bytes."""
+        return self.algorithm.bucket_bytes
 
     @property
     def parts(self) -> int:
-        return self.runner.parts
+        """The number of rounds that exchange the whole model once."""
+        return self.algorithm.parts
 
-    @untraced
-    def after_step(self) -> None:
-        """Count the step; apply what is due, and run a round if one is due."""
-        self._count_and_mix()
-        if self.sharded_state is not None:
-            self.sharded_state.broadcast_()
+    @property
+    def alone(self) -> bool:
+        """Whether this is the only worker. It then exchanges nothing and has no outer momentum."""
+        return self.transport.size == 1
 
-    def _count_and_mix(self) -> None:
-        self.replica.take_turn()
-        group = self.group
-        step_ended = 0.0 if self._auto_period is None else self._auto_period.end_step(self.replica.device)
-        step = group[STEP] + 1
-        for g in self.optimizer.param_groups:
-            g[STEP] = step
-        if self.alone:
-            return
-        if isinstance(self.transport, DistributedTransport):
-            self.transport.progress = step, group[ROUND]
-        with self._surviving():
-            if group[DUE] is not None and step >= group[DUE]:
-                self.runner.settle()
-            if self._warming and step >= group[WARMUP]:
-                self._end_warmup()
-            due = round_is_due(step, group[PERIOD], group[WARMUP], self.runner.parts)
-            if due and step > self.runner.no_exchange_before and self.data.anyone_goes_on():
-                self.runner.run()
-                if self._auto_period is not None:
-                    self._auto_period.after_round(self.runner, step_ended, self._transports.intra_node)
-                    if group[PRESET] != self._rule:
-                        self.enter_loaded()
-        if self._auto_period is not None:
-            self._auto_period.count_step(step_ended)
+    @property
+    def averages_gradients(self) -> bool:
+        """Whether the next step averages gradients exactly: in the warm-up, or because the base optimizer asks."""
+        return self.local_step.averages_gradients
 
-    def _end_warmup(self) -> None:
-        self._warming = False
-        if self.group[OUTER]:
-            parameters = list(self.replica.trainable().values())
-            self.runner.own.create(parameters, with_outer_momentum=True)
-            outer_momentum.restart(self.optimizer, parameters)
-        self.runner.are_equal(surely=False)
-        self.local_step.end_learning()
-
-    # -- consensus; collective -----------------------------------------------------------------------------------
-
-    def consensus_(self) -> None:
-        """x_k <- (1/n) sum_j x_j on every rank, buffers too; a round in flight is completed first."""
-        if not self.alone:
-            self._consensus.reach_()
-
-    @contextmanager
-    def averaged(self) -> Iterator[None]:
-        """Hold the workers' average inside the block, and every worker's own values again after it."""
-        if self.alone:
-            yield
-            return
-        self.runner.wait_until_read()
-        with self._consensus.held():
-            yield
-
-    def consensus_distance(self) -> float:
-        """Return sqrt((1/n) sum_k ||x_k - xbar||^2) of the parameters, exactly."""
-        return 0.0 if self.alone else self._consensus.distance()
+    def second_moments(self) -> dict[str, Tensor]:
+        """Return the second moments that estimate those of the mean gradient, by parameter name."""
+        return self.algorithm.second_moments()

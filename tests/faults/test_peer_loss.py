@@ -93,7 +93,7 @@ def interrupted(rank: int, folder: str) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         if step == 20:
             if rank == 4:
-                vars(optimizer.rounds.runner)["regroup"] = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+                vars(optimizer.rounds.algorithm)["regroup"] = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
             with optimizer.averaged():
                 pass
         x, _ = problem(rank, step)

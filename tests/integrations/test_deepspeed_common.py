@@ -116,7 +116,7 @@ def resumed(rank: int, cell: Cell, offload: bool, folder: str) -> None:
     expected = train(engine, range(SAVED, STEPS))
     assert json.loads(engine.decent.rounds.group[PRESET]) == DEFAULT_EXCHANGE_WITH_ADAM
     assert engine.skipped_steps == (3 if cell.dtype == "fp16" and rank < 2 else 0)
-    assert len(engine.decent.rounds.runner.second_moments.by_name()) == len(engine.decent.carrier.state)
+    assert len(engine.decent.rounds.second_moments()) == len(engine.decent.carrier.state)
     engine.decent.close()
     engine = engine_of(cell, {}, offload)
     engine.load_checkpoint(folder)
@@ -141,7 +141,7 @@ def test_a_run_goes_on_to_the_bit(deepspeed_ranks: RankPool, tmp_path: Path, cel
 
 def saved_with_neighbours(rank: int, folder: str) -> None:
     cell, rule = Cell(), json.dumps({**DEFAULT_EXCHANGE, "averaged_moment": True})
-    with mock.patch("decent_opt.algorithms.setup.default_preset", return_value=rule) as default_preset:
+    with mock.patch("decent_opt.algorithms.presets.default_preset", return_value=rule) as default_preset:
         engine = engine_of(cell, {})
     default_preset.assert_called()
     list(small.train(engine, cell, rank, range(3)))

@@ -112,7 +112,7 @@ def test_without_an_option_a_run_goes_on_to_the_bit(ranks: RankPool, tmp_path: P
 def one_rank_recovers(rank: int) -> bool:
     model, _ = sharded(hybrid=True)
     muon, adamw = decentralize(model, both(model), period=2, timeout=60)
-    muon.rounds.runner.recovery.is_recovering = lambda: rank == 0
+    muon.rounds.algorithm.recovery.is_recovering = lambda: rank == 0
     before = model.first.weight.to_local().clone()
     train(model, [muon, adamw], rank, range(1))
     adamw.close()

@@ -37,7 +37,7 @@ class Run:
         self.rounds: dict[tuple[View, int], set[int]] = defaultdict(set)  # -> the steps after which it was
 
     def listen(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        meet, run = IslandTraining._meet, Algorithm.run
+        meet, run = IslandTraining._meet, Algorithm.run_round
 
         def meet_and_note(training: IslandTraining, transport: IslandTransport) -> None:
             meet(training, transport)
@@ -51,7 +51,7 @@ class Run:
             run(runner)
 
         monkeypatch.setattr(IslandTraining, "_meet", meet_and_note)
-        monkeypatch.setattr(Algorithm, "run", note_and_run)
+        monkeypatch.setattr(Algorithm, "run_round", note_and_run)
 
     def add(self) -> None:
         leads = self.random.choice(self.there()) if self.workers else None

@@ -22,7 +22,7 @@ class Own(Sign):
 
 def make(rank: int, same: bool) -> str:
     compressor = Own(strength=1.0 if same else 1.0 + rank)
-    return CPDSGDM([nn.Parameter(torch.zeros(3))], lr=0.1, compressor=compressor).rounds.runner.codec
+    return CPDSGDM([nn.Parameter(torch.zeros(3))], lr=0.1, compressor=compressor).rounds.algorithm.codec
 
 
 def test_compressors_that_differ_in_a_field_of_their_own() -> None:

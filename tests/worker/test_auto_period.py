@@ -105,8 +105,8 @@ def advice(step: float, way: float) -> list[str]:
     )  # fmt: skip
     record = SimpleNamespace(bytes_sent=dict.fromkeys(range(3), 10**7 // 8))
     runner: Any = SimpleNamespace(
-        replica=replica, gossip=SimpleNamespace(transport=None), parts=1, monitor=SimpleNamespace(records=[record]),
-        transport=SimpleNamespace(rank=0, size=4),
+        replica=replica, uses_reducers=False, parts=1, monitor=SimpleNamespace(records=[record]),
+        transport=SimpleNamespace(rank=0, size=4), transports=SimpleNamespace(each_holds_all=False),
     )  # fmt: skip
     pace = AutoPeriod(0.05, hides=True)
     with mock.patch("decent_opt.worker.auto_period.logger.info") as info:

@@ -1,314 +1,218 @@
-"""One round of CPD-SGDM: only a compressed difference to a public copy travels (arXiv 2008.10435; Choco-SGD).
+"""The arithmetic and the messages of CPD-SGDM, bucket by bucket. `algorithm.py` has the steps of the method.
 
-    mix:      x_k    <- x_k + gamma z_k,       z_k = sum_j w_kj (xhat_j - xhat_k)
-    send:     q_k     = Q(x_k - xhat_k);       xhat_k <- xhat_k + q_k;     post q_k
-    absorb:   z_k    <- z_k + sum_j w_kj q_j - (1 - w_kk) q_k              when the neighbours' q_j are there
+Of its neighbors' public copies, a worker needs only the weighted sum in the consensus term
 
-In the paper's order a round absorbs, mixes and sends. So it mixes with the copies of the last round, and its messages
-are sent during the p local steps until the next one. The "fresh" order, Choco-SGD's, is send, absorb, mix.
+    z_k = sum_j w_kj (xhat_j - xhat_k)
 
-Of its neighbours' copies a worker needs only the weighted sum in the pull z. So the state is two vectors, xhat and z,
-whatever the degree, but W has to be the same in every round. Since W is symmetric and doubly stochastic, sum_k z_k = 0,
-and mixing keeps the workers' average.
+So it keeps two vectors, xhat and z, however many neighbors it has, but W must be the same in every round. Since W is
+symmetric and doubly stochastic, the z_k sum to 0, and mixing preserves the workers' average.
 """
 
 from __future__ import annotations
 
-import math
-import threading
 import time
 from collections.abc import Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
 from decent_opt.buckets.bucket import ALL, Fragment
-from decent_opt.buckets.compressed import BucketState, Mixable, Scratch, cut
-from decent_opt.buckets.fused_ops import CpuSignOps, mix_but_zeros_
-from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.buckets.message import HEADER_BYTES, flag_empty, is_empty, say_the_same, seal, stamp
+from decent_opt.buckets.compressed import BucketState, Mixable, cut
+from decent_opt.buckets.delta import BackgroundRound, DeltaCodec, Norms, Term, can_encode_in_thread, record_norms
+from decent_opt.buckets.fused_ops import CpuSignOps, TritonOps
+from decent_opt.buckets.message import is_empty, say_the_same, seal, stamp
 from decent_opt.buckets.send_recv import SendRecv
 from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
-from decent_opt.compression import PHILOX, Key, Sign
+from decent_opt.compression import PHILOX
 from decent_opt.monitoring.ranges import phase
-from decent_opt.topology import Peers, Topology
-
-Norms = Tensor | tuple[float, float]  # ||x - xhat||^2 and ||x||^2
+from decent_opt.topology import Topology
 
 
 @dataclass
 class _Posted:
-    """A bucket whose messages have been posted."""
+    """A bucket whose messages are in flight."""
 
     state: BucketState
     message: Tensor
     incoming: dict[int, Tensor]
     transfer: SendRecv
-    own_weight: float  # of this worker's q_k, which is still to be added to z; 0 if it has been
+    own_weight: float  # the weight with which this worker's q_k must still be added to z; 0 once it has been
 
 
 class CompressedGossip:
-    """Mixes parameters with the neighbours of a topology through compressed differences.
+    """Mixes parameters with the neighbors of a topology by exchanging compressed differences.
 
     Args:
-        transport: this worker's access to the others.
-        topology: has one symmetric mixing matrix for all rounds.
-        bucket_bytes: upper limit of the parameters that one message is about.
-        seed: of random compressors; the same on all ranks.
-
-    Attributes:
-        draws: how random compressors draw, see `compression.Key`; the same on all ranks.
+        transport: the transport to the other workers.
+        topology: must have one symmetric mixing matrix for all rounds.
+        bucket_bytes: the maximum size of the parameters in one bucket.
+        seed: the seed of random compressors, the same on all ranks.
     """
 
-    moves_copies = True  # does `send`? With a common model `absorb` does
-    slack = 1.0  # for elements that stay 0, see `passes.py`
-
     def __init__(self, transport: Transport, topology: Topology, bucket_bytes: int, seed: int = 0) -> None:
-        self.transport, self.bucket_bytes, self.seed, self.draws = transport, bucket_bytes, seed, PHILOX
+        self.transport = transport
+        self.bucket_bytes = bucket_bytes
         self.peers = topology.peers(transport.rank, 0)
+        self._codec = DeltaCodec(transport.rank, seed)
+        self._background = BackgroundRound()
         self._posted: list[_Posted] = []
-        self._absorbing: Future[None] | None = None
-        self._read = threading.Event()  # has the message thread read x? Until the first round there is nothing to read
-        self._read.set()
         self._round = -1
         self._stats = RoundStats()
-        self._scratch = Scratch()
-        # Buffers of messages are kept for the next round: their memory, freed in pieces, would not always be reused.
-        self._messages: dict[int, list[Tensor]] = {}
 
     @property
     def in_flight(self) -> int | None:
-        """The number of the round whose messages have been posted and not absorbed; None if there is none."""
-        return None if self._absorbing is None and not self._posted else self._round
-
-    def peers_in(self, fragment: Fragment) -> Peers:
-        """The neighbours, which are the same in all rounds."""
-        return self.peers
+        """The number of the round that was sent and not yet received, or None."""
+        return self._round if self._posted or self._background.is_running else None
 
     def cut(self, mixables: Sequence[Mixable], fragment: Fragment = ALL) -> list[BucketState]:
-        """Cut the parameters, or the part of them that is wanted, into buckets."""
+        """Split the parameters, or one fragment of them, into buckets."""
         return cut(mixables, self.bucket_bytes, fragment)
 
     def mix(self, states: Sequence[BucketState], gamma: float) -> bool:
-        """x <- x + gamma z. With signs, elements that are to stay 0 do so (`passes.py`).
-
-        Return False if x is not finite; only compiled code on the CPU notices.
-        """
-        self._scratch.reserve(states)
-        finite = [self._mix(state, gamma) for state in states]
+        """Apply x <- x + gamma z. Return False if x is not finite, which only the fused CPU kernel detects."""
+        self._codec.reserve(states)
+        finite = [self._codec.add_correction(state, gamma, self.peers.self_weight) for state in states]
         return all(finite)
 
-    def _mix(self, state: BucketState, gamma: float) -> bool:
-        bucket, self_weight = state.bucket, self.peers.self_weight
-        if isinstance(state.ops, CpuSignOps):
-            return state.ops.mix(bucket.pieces, state.corrections, gamma, state.copies, self_weight, self.slack)
-        if isinstance(state.compressor, Sign):
-            mix_but_zeros_(
-                bucket, self._scratch.of(state), state.copies, state.corrections, gamma, self_weight, self.slack
-            )
-        elif bucket.dtype == bucket.compute_dtype and not bucket.scattered:
-            torch._foreach_add_(bucket.pieces, state.corrections, alpha=gamma)
-        else:
-            correction = self._scratch.of(state)
-            torch.cat(state.corrections, out=correction)
-            bucket.add(correction.mul_(gamma))
-        return True
+    # -- sending -------------------------------------------------------------------------------------------------
 
-    def send(self, states: Sequence[BucketState], round: int, gamma: float = 0.0) -> RoundStats:
-        """q = Q(x - xhat); xhat <- xhat + q; post q to the neighbours. `absorb` completes what is returned.
+    def send(self, states: Sequence[BucketState], round: int, gamma: float = 0.0, draws: str = PHILOX) -> RoundStats:
+        """Encode q = Q(x - xhat), add it to xhat, and post it. `receive` completes the returned statistics.
 
         Args:
-            gamma: if not 0, `mix` with it first, which together saves a pass over memory.
+            gamma: if not 0, `mix` with it first. On a GPU this saves a pass over memory.
+            draws: the generator of random compressors (see `compression.Key`), the same on all ranks.
         """
-        self._round, self._stats = round, RoundStats()
+        self._round = round
+        self._stats = RoundStats()
+        self._codec.begin_round(states, round, draws)
         norms = []
-        self._scratch.reserve(states)
-        self._messages = {state.bucket_id: self._buffers(state) for state in states}
         for state in states:
+            message, *buffers = self._codec.buffers(state, 1 + len(self.peers.receive))
             began = time.perf_counter()
             with phase("encode"):
-                message, *others = self._messages[state.bucket_id]
                 stamp(message, round, self.transport.rank)
                 norms.append(self._encode(state, message, gamma))
             self._stats.encode_seconds += time.perf_counter() - began
-            self._post(state, message, others)
-        if norms:
-            total = _total(norms)
-            self._stats.norms, (self._stats.error, self._stats.scale) = HostCopy(total), total
+            incoming = dict(zip(self.peers.receive, buffers, strict=True))
+            transfer = SendRecv(self.transport, message, self.peers.send, incoming, round)
+            own_weight = 0.0 if state.ops is None else self.peers.self_weight - 1.0
+            self._posted.append(_Posted(state, message, incoming, transfer, own_weight))
+        record_norms(self._stats, norms)
         return self._stats
 
-    def _post(self, state: BucketState, message: Tensor, others: Sequence[Tensor]) -> None:
-        """Send a message that is complete; `others`: buffers for those of the neighbours."""
-        incoming = dict(zip(self.peers.receive, others, strict=True))
-        transfer = SendRecv(self.transport, message, self.peers.send, incoming, self._round)
-        own_weight = 0.0 if state.ops is None else self.peers.self_weight - 1.0
-        self._posted.append(_Posted(state, message, incoming, transfer, own_weight))
+    def _encode(self, state: BucketState, message: Tensor, gamma: float) -> Norms:
+        """Mix, fill the message, and update the public copy."""
+        if gamma and not isinstance(state.ops, TritonOps):  # only the Triton kernel mixes while it encodes
+            self.mix([state], gamma)
+            gamma = 0.0
+        if state.ops is not None:
+            key = self._codec.key(self.transport.rank, state)
+            norms = state.ops.encode(state.bucket.pieces, state.corrections, gamma, state.copies, message, key)
+            if norms is not None:
+                seal(message)
+                return norms
+        norms = self._codec.encode_in_torch(state, message)
+        own = state.bucket.split(self._codec.decode(state, [Term(self.transport.rank, message, 1.0)]))
+        torch._foreach_add_(state.copies, own)
+        if state.ops is None:  # a fused kernel adds this term together with the neighbors' messages
+            torch._foreach_add_(state.corrections, own, alpha=self.peers.self_weight - 1.0)
+        return norms
 
     def can_run_in_thread(self, states: Sequence[BucketState]) -> bool:
-        """May `run_in_thread` be called? Only with signs on the CPU."""
-        thread = getattr(self.transport, "message_thread", None)
-        able = bool(states) and all(isinstance(state.ops, CpuSignOps) for state in states)
-        return able and thread is not None
+        """Return whether `run_in_thread` supports these buckets."""
+        return can_encode_in_thread(self.transport, states)
 
-    def run_in_thread(self, states: Sequence[BucketState], round: int, gamma: float) -> bool:
-        """`mix`, and have the message thread `send` and `absorb`. False if x is not finite: then call `send`.
+    def run_in_thread(self, states: Sequence[BucketState], round: int, gamma: float, draws: str = PHILOX) -> bool:
+        """Mix, then send and receive on the message thread.
 
-        x must not change before `wait_until_read` has returned. Copies and pulls may be read after `absorb`.
+        x must not change until `wait_until_read` returns, and xhat and z may be read only after `receive`.
+
+        Returns:
+            False if x is not finite. Nothing was sent then, and the caller must call `send`.
         """
         if not self.mix(states, gamma):
             return False
         self._round = round
-        self._read.clear()
-
-        def exchange() -> None:
-            try:
-                self.send(states, round)
-            finally:
-                self._read.set()
-            self._take_in()
-
-        self._absorbing = self.transport.message_thread(exchange)  # type: ignore[attr-defined]
+        thread = self.transport.message_thread  # type: ignore[attr-defined]
+        self._background.start(thread, self._receive, send=lambda: self.send(states, round, draws=draws))
         return True
 
     def wait_until_read(self) -> None:
-        """Return when the message thread has read x, which may change then."""
-        self._read.wait()
+        """Wait until the message thread has finished reading x."""
+        self._background.wait_until_read()
 
-    def complete_pulls(self) -> None:
-        """z <- z - (1 - w_kk) q_k, where `absorb` would do it. Call it before z is read between `send` and `absorb`."""
-        for posted in self._posted:
-            if posted.state.ops is not None:
-                posted.state.ops.accumulate(posted.state.corrections, [posted.message], [posted.own_weight])
-                posted.own_weight = 0.0
+    # -- receiving -----------------------------------------------------------------------------------------------
 
     def receive_in_thread(self) -> None:
-        """Have the message thread wait for the messages and, with signs on the CPU, add them to z."""
+        """Let the message thread wait for the messages. With the fused CPU kernel, it also adds them to z."""
         thread = getattr(self.transport, "message_thread", None)
-        if thread is None or self._absorbing is not None:
+        if thread is None or self._background.is_running:
             return
         if self._posted and all(isinstance(posted.state.ops, CpuSignOps) for posted in self._posted):
-            self._absorbing = thread(self._take_in)
+            self._background.start(thread, self._receive)
             return
         for posted in self._posted:
             posted.transfer.fetch()
 
     def receive(self) -> RoundStats:
-        """Wait for the neighbours' messages, and z <- z + sum_j w_kj q_j; return what the round did."""
-        if self._absorbing is None:
-            self._take_in()
+        """Wait for the neighbors' messages and add them to z. Return the statistics of the round."""
+        if self._background.is_running:
+            waited = self._background.join()  # first: the thread may still replace the statistics
+            self._stats.limit_wait(waited)
         else:
-            absorbing, self._absorbing = self._absorbing, None
-            began = time.perf_counter()
-            with phase("wait"):
-                absorbing.result()
-            self._stats.limit_wait(time.perf_counter() - began)
+            self._receive()
         self._posted = []
         return self._stats
 
-    def _take_in(self) -> None:
-        corrections = []
+    def complete_consensus_terms(self) -> None:
+        """Add this worker's own message to z now. Call this before reading z between `send` and `receive`."""
+        for posted in self._posted:
+            if posted.state.ops is not None:
+                posted.state.ops.accumulate(posted.state.corrections, [posted.message], [posted.own_weight])
+                posted.own_weight = 0.0
+
+    def _receive(self) -> None:
+        norms = []
         for posted in self._posted:
             with phase("wait"):
                 self._stats.count(posted.transfer.wait())
             began = time.perf_counter()
             with phase("decode"):
-                corrections.append(self._decode(posted))
+                norms.append(self._decode(posted))
             self._stats.decode_seconds += time.perf_counter() - began
-        self._stats.estimate_spread(corrections, self.peers)
+        self._stats.estimate_spread(norms, self.peers)
         if self._round == 0 and self._stats.error is not None:
-            # If no parameter has changed yet, as with a learning rate of 0, equal messages mean nothing.
-            answers = [self._stats.error > 0, *map(_all_the_same, self._posted)]
+            # Equal messages mean nothing if no parameter has changed yet, as with a learning rate of 0.
+            answers = [self._stats.error > 0, *map(_all_sent_the_same, self._posted)]
             self._stats.identical = torch.stack([answer.to(answers[0].device) for answer in answers]).all()
 
-    def _buffers(self, state: BucketState) -> list[Tensor]:
-        """Buffers for the message about a bucket, and for those of all neighbours."""
-        nbytes, device = HEADER_BYTES + self._length(state), state.bucket.device
-        buffers = self._messages.get(state.bucket_id)
-        if buffers and (buffers[0].numel(), buffers[0].device) == (nbytes, device):
-            return buffers
-        return [torch.empty(nbytes, dtype=torch.uint8, device=device) for _ in range(1 + len(self.peers.receive))]
-
-    def _length(self, state: BucketState) -> int:
-        return state.compressor.nbytes(state.layout, state.bucket.compute_dtype)
-
-    def _encode(self, state: BucketState, message: Tensor, gamma: float) -> Norms:
-        """Mix, fill the message and move the public copy."""
-        key = self._key(self.transport.rank, state)
-        if state.ops is not None:
-            if gamma and isinstance(state.ops, CpuSignOps):
-                self.mix([state], gamma)
-                gamma = 0.0
-            x, moves = state.bucket.pieces, self.moves_copies
-            norms = state.ops.encode(x, state.corrections, gamma, state.copies, message, key, moves)
-            if norms is not None:
-                seal(message)
-                return norms
-        elif gamma:
-            self.mix([state], gamma)
-        difference = self._scratch.of(state)
-        state.bucket.read(difference)
-        scale = torch.dot(difference, difference)
-        pieces = state.bucket.split(difference)
-        torch._foreach_sub_(pieces, state.copies)
-        square = torch.dot(difference, difference)
-        # A value that is not finite is never sent and never added to a copy: the update is empty then.
-        empty = (square < math.inf).logical_not()
-        if difference.device.type != "cpu" or empty:
-            difference.masked_fill_(empty, 0)
-            flag_empty(message, empty)
-        state.compressor.encode(difference, state.layout, state.encoded(message), key)
-        seal(message)
-        if self.moves_copies:
-            own, damping = difference.zero_(), state.compressor.damping(state.layout)
-            state.compressor.decode_add_(own, state.layout, state.encoded(message), damping, key)
-            torch._foreach_add_(state.copies, pieces)
-            if state.ops is None:
-                torch._foreach_add_(state.corrections, pieces, alpha=self.peers.self_weight - 1.0)
-        return torch.stack([square, scale])
-
     def _decode(self, posted: _Posted) -> Tensor:
-        """z <- z + sum_j w_kj q_j, and - (1 - w_kk) q_k if `_encode` has left that out; return ||z||."""
-        state, incoming = posted.state, dict(sorted(posted.incoming.items()))
-        empty = [peer for peer, message in incoming.items() if is_empty(message)]
-        self._stats.empty_from += empty
-        weights = {peer: self.peers.receive[peer] for peer in incoming if peer not in empty}
+        """Add the neighbors' messages to z, and this worker's own unless `_encode` did. Return ||z||."""
+        state = posted.state
+        terms = []
+        for peer, message in sorted(posted.incoming.items()):
+            if is_empty(message):
+                self._stats.empty_from.append(peer)
+            else:
+                terms.append(Term(peer, message, self.peers.receive[peer]))
         if state.ops is not None:
-            messages = [posted.message, *(incoming[peer] for peer in weights)]
-            return torch.as_tensor(
-                state.ops.accumulate(state.corrections, messages, [posted.own_weight, *weights.values()])
-            )
-        pulled, damping = self._scratch.of(state).zero_(), state.compressor.damping(state.layout)
-        for peer, weight in weights.items():
-            message = state.encoded(incoming[peer])
-            state.compressor.decode_add_(pulled, state.layout, message, weight * damping, self._key(peer, state))
-        torch._foreach_add_(state.corrections, state.bucket.split(pulled))
+            messages = [posted.message, *(term.message for term in terms)]
+            weights = [posted.own_weight, *(term.weight for term in terms)]
+            return torch.as_tensor(state.ops.accumulate(state.corrections, messages, weights))
+        self._codec.accumulate(state, state.corrections, terms)
         return _norm(state.corrections)
 
-    def _key(self, sender: int, state: BucketState) -> Key:
-        return Key(self.seed, self._round, sender, state.bucket_id, self.draws)
 
-
-def _all_the_same(posted: _Posted) -> Tensor:
-    """(), bool: have all neighbours sent the same as this worker? Random compressors draw differently on each."""
+def _all_sent_the_same(posted: _Posted) -> Tensor:
+    """Return a boolean scalar: whether every neighbor sent the same payload as this worker."""
     answers = [say_the_same(message, posted.message) for message in posted.incoming.values()]
     return torch.stack(answers).all() if answers else torch.zeros((), dtype=torch.bool)
-
-
-def _total(norms: Sequence[Norms]) -> Tensor:
-    """(2,), float64, where the first tensor among them is."""
-    tensors, numbers = [n for n in norms if isinstance(n, Tensor)], [n for n in norms if not isinstance(n, Tensor)]
-    if numbers:
-        sums = torch.tensor([sum(column) for column in zip(*numbers, strict=True)], dtype=torch.float64)
-        if not tensors:
-            return sums
-        tensors.append(sums)
-    return torch.stack([n.to(tensors[0]) for n in tensors]).double().sum(dim=0)
 
 
 def _norm(tensors: Sequence[Tensor]) -> Tensor:
     if tensors[0].device.type == "cpu":
         return torch.stack([torch.dot(t, t) for t in tensors]).sum().sqrt()
-    return torch.linalg.vector_norm(torch.stack(torch._foreach_norm(list(tensors))))  # few kernels
+    return torch.linalg.vector_norm(torch.stack(torch._foreach_norm(list(tensors))))  # few kernel launches

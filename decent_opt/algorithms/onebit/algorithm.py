@@ -1,307 +1,440 @@
-"""Runs the rounds with a common model (`gossip/common.py`): those of CPD-SGDM, and the state of owned buckets."""
+"""1-bit sync, the default method for Adam, AdamW and momentum SGD (`topology="common"`).
+
+All n workers hold the same global model C next to their own parameters x_k. After its local step, worker k runs one
+round, with the compressor Q (by default one sign bit per element):
+
+    1. Correct:  x_k <- x_k + (b - q_k), with b and q_k of the previous round. The same term corrects the momentum.
+    2. Encode:   q_k = Q(x_k - C).
+    3. Reduce:   b = Q(mean_j q_j + s). One worker per bucket computes this, keeps the error as its residual s, and
+                 broadcasts b.
+    4. Update:   C <- C + b.
+
+Steps 3 and 4 overlap with the next local step. The first rounds block instead: they wait for b and apply their own
+correction at once. What Q leaves out stays in x_k - C and is sent later, which is error feedback. So the workers'
+average moves by their steps alone, with the reducers' rate and momentum, up to the residuals.
+
+`OneBitSync.exchange` follows these steps. Their parts are in:
+
+    exchange.py                        the arithmetic and messages of steps 1, 2 and 4
+    buckets/compressed_allreduce.py    step 3
+    first_moment.py, sgd_momentum.py   the momentum correction of step 1, for Adam and for SGD
+    second_moment.py                   the correction of Adam's second moment, before each local step
+    second_moment_sync.py              the occasional averaging of second moments
+    saved_state.py                     what a checkpoint stores of a round in flight
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
-from types import ModuleType
-from typing import Any
 
 import torch
 from torch import Tensor
 
 from decent_opt.algorithms.adam.detect import has_plain_parameters
-from decent_opt.algorithms.base import Algorithm
-from decent_opt.algorithms.cpd_sgdm.algorithm import CPDSGDMAlgorithm
-from decent_opt.algorithms.cpd_sgdm.setup import ModelBuckets
-from decent_opt.algorithms.onebit import first_moment, grad_noise, second_moment, second_moment_sync, sgd_momentum
-from decent_opt.algorithms.onebit.exchange import OneBitExchange
+from decent_opt.algorithms.adam.local_correction import note_before_step
+from decent_opt.algorithms.base import Algorithm, AlgorithmSetup, SharedMomentum
+from decent_opt.algorithms.onebit import first_moment, grad_noise, second_moment, sgd_momentum
+from decent_opt.algorithms.onebit.exchange import MomentumCorrection, OneBitExchange, RoundPlan
 from decent_opt.algorithms.onebit.first_moment import FirstMomentCorrection
 from decent_opt.algorithms.onebit.keep_zeros import keep_shared_zeros
+from decent_opt.algorithms.onebit.saved_state import SavedState
 from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator
-from decent_opt.algorithms.onebit.sgd_momentum import SGDMomentumCorrection, groups_with_momentum
-from decent_opt.algorithms.setup import AlgorithmSetup, Gossip
+from decent_opt.algorithms.onebit.sgd_momentum import SGDMomentumCorrection
+from decent_opt.algorithms.reference_copies import (
+    ErrorMonitor,
+    ModelBuckets,
+    ReferenceCopies,
+    check_message_path,
+    compile_kernels,
+    compressor_for,
+    found_nonfinite,
+    transport_for_deltas,
+)
 from decent_opt.buckets.bucket import Fragment
-from decent_opt.buckets.compressed import BucketState, cut_alike
+from decent_opt.buckets.compressed import BucketState
+from decent_opt.buckets.compressed_allreduce import ReducerSettings
+from decent_opt.buckets.delta import can_encode_in_thread
 from decent_opt.buckets.fused_ops import EARLY_ROUNDS
+from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
-from decent_opt.compression import Sign
+from decent_opt.compression import Compressor, Sign
+from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import waiting_rounds
+from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
+from decent_opt.native.cpu import Moments
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
-from decent_opt.state.optimizer_state import (
-    CONSENSUS_TERM,
-    COPY,
-    DRIFT,
-    IDLE,
-    MOMENTS,
-    RESIDUAL_BUCKETS,
-    RESIDUALS,
-    VELOCITIES,
-    like,
-)
-from decent_opt.state.param_groups import ROUND, STEP, period_now
+from decent_opt.state.optimizer_state import COPY
+from decent_opt.state.param_groups import OUTER, ROUND, STEP, period_now
 from decent_opt.state.replica import Replica
+from decent_opt.state.sharding import Transports
+from decent_opt.topology import Topology
+from decent_opt.topology.factory import COMMON
 
 MAX_REDUCER_GAIN = 1.35
-"""The largest gain of signs that an owner sends. If something sets weights by hand after each step, as a mask does, the
-common model explodes with an owner's gain of 1.6, and with a gain of 1.1 in the workers' own messages."""
+"""The largest gain of the reducers' signs. If weights are overwritten after each step, as by a pruning mask, the global
+model diverges with a gain of 1.6 at the reducers, or with a gain of 1.1 in the workers' own messages."""
 
 MOMENTUM_RAMP = 256
-"""Steps in which the owners' momentum rises from 0. It makes up for workers whose steps go apart; at first they agree,
-and a new model that overshoots then does not recover in hundreds of steps."""
+"""The steps over which the reducers' momentum rises from 0. It compensates for workers whose steps disagree. At first
+they agree, and a new model that overshoots then takes hundreds of steps to recover."""
 
 
-class OneBitSync(CPDSGDMAlgorithm):
-    """`Algorithm` for `topology="common"`."""
+class OneBitSync(Algorithm):
+    """Runs the rounds of 1-bit sync.
 
-    gossip: OneBitExchange
+    Attributes:
+        second_moment: the correction of Adam's second moment; None if the run has none.
+        first_moment, sgd_momentum: the momentum correction. At most one of them is not None.
+    """
 
-    def __init__(self, replica: Replica, setup: AlgorithmSetup, *args: Any) -> None:
-        super().__init__(replica, setup, *args)
-        self.own.keeps_pulls, self._shards = False, setup.shards
-        if self.config.averaged_moment and has_plain_parameters(self.replica):
-            self.second_moments = SecondMomentEstimator(self.replica, self.config.momentum_pull)
-            self._compile(second_moment, first_moment, grad_noise)
-        elif self.config.momentum_pull and groups_with_momentum(replica):
-            self.drifts = SGDMomentumCorrection(replica, self.config.momentum_pull)
-            self._compile(sgd_momentum, grad_noise)
-        self._set_owners(self.gossip)
+    state_keys = (COPY,)
+    uses_reducers = True
+    compressor: Compressor
 
-    def _compile(self, *modules: ModuleType) -> None:
-        """Have Triton compile their kernels now, and not while the others wait for a message."""
-        for module in modules if self.transport.size > 1 else ():
-            module.has_kernels(self.replica.device)
+    def __init__(
+        self, replica: Replica, setup: AlgorithmSetup, monitor: Monitor, non_optimized: NonOptimizedTensors
+    ) -> None:
+        super().__init__(replica, setup, monitor, non_optimized)
+        self._copies = ReferenceCopies(replica, self.config, self.transports)
+        self._errors = ErrorMonitor(replica, self.config, self.compressor)
+        self.second_moment: SecondMomentEstimator | None = None
+        self.first_moment: FirstMomentCorrection | None = None
+        self.sgd_momentum: SGDMomentumCorrection | None = None
+        if self.config.averaged_moment and has_plain_parameters(replica):
+            self.second_moment = SecondMomentEstimator(replica, self.config.momentum_pull)
+        elif self.config.momentum_pull and sgd_momentum.groups_with_momentum(replica):
+            self.sgd_momentum = SGDMomentumCorrection(replica, self.config.momentum_pull)
+        if self.transport.size > 1:
+            self._compile_kernels()
+        self.connect(setup.topology)
 
-    def store_corrections(self) -> None:
-        """Keep what is late, and the state of the buckets that this worker owns."""
-        super().store_corrections()
-        self._store_late()
-        if self.second_moments is not None:
-            self.second_moments.save_checks()
-        if residuals := sorted(self.gossip.owners.residuals.items()):
-            self._first_entries()[RESIDUALS] = torch.cat([s for _, s in residuals])[None]
-            if velocities := self.gossip.owners.velocities:
-                found = [velocities[place] if place in velocities else torch.zeros_like(s) for place, s in residuals]
-                self._first_entries()[VELOCITIES] = torch.cat(found)
-            sizes = [(place, len(s)) for place, s in residuals]
-            self._first_entries().pop(RESIDUAL_BUCKETS, None)
-            if self._begins_anew(self.replica.mixed) or sizes != self._owned_sizes():
-                self._first_entries()[RESIDUAL_BUCKETS] = torch.tensor(sizes)
-        if received := self.gossip.received_moments:
-            self._first_entries()[MOMENTS] = torch.cat([torch.stack(both) for _, *both in received], dim=1)
-        if idle := self.gossip.owners.idle:
-            self._first_entries()[IDLE] = torch.tensor(sorted(idle))
+    @classmethod
+    def configure(
+        cls, config: DecentConfig, topology: Topology, replica: Replica, transports: Transports
+    ) -> tuple[Compressor, float]:
+        compressor = compressor_for(config, replica.parameters())
+        check_gamma(config, topology.name)
+        check_message_path(config, transports)
+        return compressor, 1.0
 
-    def check_loaded(self, fresh: bool = False) -> None:
-        super().check_loaded(fresh)
-        self.gossip.forget()  # what owners know belongs to another state
-        self.gossip.slack = self._slack
-        if self.second_moments is not None:
-            self.second_moments.on_load()
-        if self.drifts is not None and self.transport.rank == 0:
-            self.drifts.warn_if_lost()
+    def connect(self, topology: Topology) -> None:
+        workers = self.transport.size
+        config = self.config
+        if self.second_moment is not None and config.momentum_pull:
+            self.first_moment = FirstMomentCorrection(self.replica, config.momentum_pull, workers)
 
-    def are_equal(self, surely: bool = True) -> None:
-        """Nothing is late, no residual is left, and drifts and the owners' momentum begin anew."""
-        super().are_equal(surely)
-        self.gossip.late = {}
-        self.gossip.owners.restart()
-        self.gossip.received_moments = []  # the next round would take them for those of an exact average
-        for key in (MOMENTS, RESIDUALS, RESIDUAL_BUCKETS, VELOCITIES):
-            self._first_entries().pop(key, None)
-        for entries in self._entries():
-            entries.pop(CONSENSUS_TERM, None)
-            if DRIFT in entries:
-                entries[DRIFT].zero_()
+        # Only the reducers apply the gain of sign compression.
+        compressor = self.compressor
+        gain = 1.0
+        if isinstance(compressor, Sign):
+            gain = min(compressor.gain, MAX_REDUCER_GAIN)
+            if self.first_moment is not None:
+                gain = min(gain, first_moment.max_reducer_gain(workers))
+            compressor = replace(compressor, gain=1.0)
+
+        self._reducer = ReducerSettings(config.outer_rate, config.owner_momentum or None, gain)
+        self._buckets = ModelBuckets(
+            self.replica, compressor, config.dense, self.bucket_bytes, self.state_keys, reducers=workers
+        )
+        self.messages = OneBitExchange(transport_for_deltas(self.transports), config.seed, self.second_moment)
+        self._saved = SavedState(self.replica, self.messages)
+
+    def _compile_kernels(self) -> None:
+        """Compile the Triton kernels now, rather than while other workers wait for a message."""
+        device = self.replica.device
+        compile_kernels(self.compressor, device)
+        if self.second_moment is not None:
+            second_moment.has_kernels(device)
+            first_moment.has_kernels(device)
+            grad_noise.has_kernels(device)
+        if self.sgd_momentum is not None:
+            sgd_momentum.has_kernels(device)
+            grad_noise.has_kernels(device)
+
+    # -- the local step ------------------------------------------------------------------------------------------
+
+    def before_step(self, optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> str | None:
+        if self.second_moment is None:
+            return super().before_step(optimizer, workers, found_inf)
+        self.second_moment.before_step(optimizer, workers, found_inf)
+        if self.first_moment is not None:
+            self.first_moment.before_step(optimizer)
+        return note_before_step(optimizer, corrects=False)
+
+    def after_step(self, optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> None:
+        if self.second_moment is None:
+            super().after_step(optimizer, workers, found_inf)
+        else:
+            self.second_moment.after_step(optimizer, found_inf)
+
+    # -- one round -----------------------------------------------------------------------------------------------
+
+    def exchange(self, tensors: dict[str, Tensor], round: int, checksums: Checksums | None) -> None:
+        blocking = self._blocks(round)
+        self._begin_round(tensors, round, blocking)
+        self.compare_non_optimized(checksums)
+        draws = self._copies.agree_on_draws(self.transport)
+        self.initialize_unfrozen(tensors, round)
+        buckets = self._buckets_of(round)
+        plan = self._plan(buckets, round, blocking, draws)
+
+        # 1. Apply the previous round's correction. A blocking round applies its own instead, at the end.
+        encode_in_thread = False
+        if not blocking:
+            finite = self._correct(self._buckets_of(round - 1), tensors, round)
+            encode_in_thread = finite and self._can_encode_in_thread(buckets)
+
+        # 2. Encode q_k = Q(x_k - C).
+        if encode_in_thread:
+            self.messages.send_in_thread(buckets, plan)
+        else:
+            stats = self.messages.send(buckets, plan)
+            self._errors.observe(stats, self.fragment_of(round))
+            if self.replica.device.type == "cpu":  # on an accelerator this would synchronize; `finish_round` does it
+                self._recover(stats, round)
+
+        # 3. and 4. Reduce, and update C. The next round completes an overlapped one in `finish_round`.
+        if blocking:
+            self.finish_round()
+            self._correct(buckets, tensors, round)
+            self.messages.pending = {}
+            self._average_second_moments(round, steps_since=0)
+        else:
+            self.messages.receive_in_thread()
 
     @torch.no_grad()
-    def include_pending_(self, round: int) -> None:
-        """x_k <- x_k + late_k, and + n s in the buckets that this worker owns: the mean over n workers has s then.
+    def finish_round(self) -> None:
+        """Complete steps 3 and 4 of the round in flight. Its correction stays pending."""
+        round = self.messages.in_flight
+        if round is None:
+            return
+        stats = self.messages.receive()
+        stats.spread = stats.spread * self.parts**0.5
+        self._errors.observe(stats, self.fragment_of(round))
+        self._recover(stats, round)
+        self.warn_if_identical(stats)
+        if self.fragment_of(round).ends_pass:
+            self._errors.warn_if_growing(round, self.transport)
+        self.record("gossip", round, stats, self.last_mixed.tensors.values())
 
-        Collective.
-        """
-        self.settle()
+    def _blocks(self, round: int) -> bool:
+        """Return whether a round waits for its own messages."""
+        blocking_rounds = self.config.waiting_rounds
+        if blocking_rounds is None:
+            blocking_rounds = waiting_rounds(self.transport.size, self.first_moment is not None)
+        return round < blocking_rounds or self.config.order == "fresh"
+
+    def _begin_round(self, tensors: dict[str, Tensor], round: int, blocking: bool) -> None:
+        """Pick up what the previous round left behind, from memory or from a saved state."""
+        if self.first_moment is not None:
+            self.first_moment.begin_round(not blocking)
+        if self.sgd_momentum is not None:
+            self.sgd_momentum.begin_round()
+        if round == 0 and self.group[STEP] == 1 and self.second_moment is not None:  # later, its ramp has begun
+            self.second_moment.compare_first_gradients(self.transport, self.transports.shards)
+
+        self._saved.restore_idle()
+        if self.uninitialized(tensors):  # parameters were unfrozen or resized, so the buckets have changed
+            self._saved.discard_moments()
+            self.messages.clear()
+        else:
+            self._restore_reducer()
+            if self._is_direct:  # residuals of a saved run are sent as part of this worker's own difference
+                self._add_residuals(1 / self.config.outer_rate)
+                self.messages.all_reduce.residuals.clear()
+            self._average_second_moments(round - 1, steps_since=max(1, period_now(self.group) // self.parts))
+            if blocking:  # the previous round may have been overlapped
+                self._apply_pending_correction(round - 1, self._zero_slack(round))
+            else:
+                self._saved.restore_correction(self._buckets_of(round - 1))
+        self._saved.discard_correction()
+
+    def _plan(self, buckets: Sequence[BucketState], round: int, blocking: bool, draws: str) -> RoundPlan:
+        reducer = self._reducer
+        if reducer.momentum is not None:
+            reducer = replace(reducer, momentum=reducer.momentum * min(1, self.group[STEP] / MOMENTUM_RAMP))
+        idle = set()
+        if self.first_moment is not None:
+            reducer = replace(reducer, lookahead=first_moment.uses_lookahead(self.transport.size, not blocking))
+            idle = {state.bucket_id for state in buckets if self.first_moment.is_idle(state)}
+        return RoundPlan(round, round // self.parts, reducer, draws, idle)
+
+    def _correct(self, buckets: Sequence[BucketState], tensors: dict[str, Tensor], round: int) -> bool:
+        """Run step 1 on these buckets, then outer momentum. Return False if the parameters are not finite."""
+        momentum = None
+        if self.sgd_momentum is not None:
+            momentum = MomentumCorrection(self.sgd_momentum.for_bucket, sgd_momentum.follow_)
+        elif self.first_moment is not None:
+            momentum = MomentumCorrection(self._first_moments_of, first_moment.pull_)
+        finite = self.messages.apply_correction(buckets, self._zero_slack(round), momentum)
+        if self.fragment_of(round).ends_pass:
+            self.outer_step(list(tensors.values()))
+        return finite
+
+    def _first_moments_of(self, state: BucketState) -> Sequence[Moments | None]:
+        """Return Adam's moments in a bucket; none if some worker had a parameter without a gradient in it."""
+        assert self.first_moment is not None
+        return [] if state.bucket_id in self.messages.all_reduce.idle else self.first_moment.for_bucket(state)
+
+    def _can_encode_in_thread(self, buckets: Sequence[BucketState]) -> bool:
+        # Step 1 must have checked the very values that are encoded, since only the training thread can restore them.
+        checked = self.parts == 1 and not self.group[OUTER]
+        return checked and can_encode_in_thread(self.messages.transport, buckets)
+
+    def _recover(self, stats: RoundStats, round: int) -> None:
+        """Replace non-finite parameters by the global model."""
+        restored = self._copies.restore_nonfinite(self_weight=0.0) if found_nonfinite(stats) else []
+        self.recovery.handle(restored, stats, self.transport, round, not stats.empty_from)
+
+    def _average_second_moments(self, round: int, steps_since: int) -> None:
+        """Apply the second moments that a round has delivered."""
+        pass_index = round // self.parts
+        self._saved.restore_moments(self._buckets_of(round), pass_index)
+        self.messages.average_second_moments(pass_index, steps_since, self._is_direct)
+
+    def _zero_slack(self, round: int) -> float:
+        """Return the tolerance for elements that must stay 0, see `buckets/fused_ops.py`."""
+        early = max(1, EARLY_ROUNDS / max(1, (round + 1) / self.parts))
+        return early * max(1, self.config.outer_rate) * (1 + self.config.owner_momentum)
+
+    def _buckets_of(self, round: int) -> list[BucketState]:
+        return self._buckets.of(self.fragment_of(round))
+
+    @property
+    def _is_direct(self) -> bool:
+        return self._reducer.is_direct(self.transport.size)
+
+    # -- moving the pending correction and the residuals into the parameters -------------------------------------
+
+    @torch.no_grad()
+    def apply_pending(self, round: int) -> None:
+        """Add the pending correction and the residuals to the parameters, so that their mean has both. Collective."""
+        self.finish_round()
         parameters = self.replica.trainable()
         tensors = list(parameters.values())
         with keep_shared_zeros(self.transport, tensors, self.own.remainders(tensors)):
-            if round >= 0 and not self._begins_anew(parameters):
-                self._restore_owned()
-                self._add_late(round)
+            if round >= 0 and not self.uninitialized(parameters):
+                self._restore_reducer()
+                self._apply_pending_correction(round, self._zero_slack(round))
                 self._add_residuals()
 
     @torch.no_grad()
-    def leave_buckets(self) -> None:
-        """Before the model is cut anew: move what is late, and the residuals, into x, from where they are sent."""
-        self.settle()
+    def before_repartition(self) -> None:
+        self.finish_round()
         round = self.group[ROUND] - 1
-        self.gossip.mix_parameters(self._buckets.of(self.fragment_of(round)))
+        self.messages.apply_correction(self._buckets_of(round), self._zero_slack(round))
         self._add_residuals(1 / self.config.outer_rate)
-        self._use_received_moments(round)
-        self.gossip.forget()
+        self._average_second_moments(round, steps_since=0)
+        self.messages.clear()
 
-    def over_usual(self) -> float:
-        """The length of the last round's messages over that of later ones."""
-        return self.gossip.over_usual(self._buckets.of(self.fragment_of(self.group[ROUND] - 1)))
+    def _apply_pending_correction(self, round: int, zero_slack: float) -> None:
+        """Apply a round's correction to the parameters alone, without the momentum correction."""
+        if not self.messages.pending and not self._saved.has_correction():
+            return  # even adding zero would re-round 16-bit parameters
+        buckets = self._buckets_of(round)
+        self._saved.restore_correction(buckets)
+        self.messages.apply_correction(buckets, zero_slack)
 
     def _add_residuals(self, share: float = 1.0) -> None:
-        """x_k <- x_k + share n s. After freezing there may be residuals of buckets that are no more."""
-        residuals = self.gossip.owners.residuals
-        for state in self._owned() if residuals else ():
-            if (residual := residuals.get(state.bucket_id)) is not None and len(residual) == state.bucket.numel:
+        """Apply x_k <- x_k + share n s in the buckets that this worker reduces."""
+        residuals = self.messages.all_reduce.residuals
+        if not residuals:
+            return
+        for state in self._reduced_buckets():
+            residual = residuals.get(state.bucket_id)
+            if residual is not None and len(residual) == state.bucket.numel:  # freezing may have changed the bucket
                 state.bucket.add(residual.to(state.bucket.compute_dtype) * (share * self.transport.size))
 
-    def regroup(self, transport: Transport, gossip: Gossip, matrix: str) -> None:
-        assert isinstance(gossip, OneBitExchange)
-        self._set_owners(gossip)
-        super().regroup(transport, gossip, matrix)
-
-    @property
-    def _slack(self) -> float:
-        """For elements that stay 0, see `gossip/passes.py`."""
-        early = max(1, EARLY_ROUNDS / max(1, self.group[ROUND] / self.parts))
-        return early * max(1, self.config.outer_rate) * (1 + self.config.owner_momentum)
-
-    def _set_owners(self, gossip: OneBitExchange) -> None:
-        """Each worker owns equally many buckets. Signs have their gain only in the owners' messages."""
-        gossip.second_moments, gossip.owners.rate = self.second_moments, self.config.outer_rate
-        gossip.owners.momentum = self.config.owner_momentum or None
-        gossip.slack = self._slack
-        workers, compressor = gossip.transport.size, self.compressor
-        if self.second_moments is not None and self.config.momentum_pull:
-            gossip.first_moments = self.first_moments = FirstMomentCorrection(
-                self.replica, self.config.momentum_pull, workers
-            )
-        if self.drifts is not None:
-            gossip.drifts = self.drifts.for_bucket
-        if isinstance(compressor, Sign):
-            most = (
-                MAX_REDUCER_GAIN
-                if self.first_moments is None
-                else min(MAX_REDUCER_GAIN, first_moment.max_reducer_gain(workers))
-            )
-            gossip.owners.gain, compressor = min(compressor.gain, most), replace(compressor, gain=1.0)
-        self._buckets = ModelBuckets(self.replica, compressor, self.config.dense, self.bucket_bytes, workers)
-
-    def _gossip(self, tensors: dict[str, Tensor], round: int, looked: Checksums | None) -> None:
-        self.gossip.slack = self._slack
-        if self.first_moments is not None:
-            self.first_moments.begin_round(hidden := not self._waits(round))
-            self.gossip.owners.leads = first_moment.uses_lookahead(self.transport.size, hidden)
-        if self.drifts is not None:
-            self.drifts.begin_round()
-        if round == 0 and self.group[STEP] == 1 and self.second_moments is not None:  # later the ramp has begun
-            self.second_moments.compare_first_gradients(self.transport, self._shards)
-        if momentum := self.config.owner_momentum:
-            self.gossip.owners.momentum = momentum * min(1, self.group[STEP] / MOMENTUM_RAMP)
-        if (idle := self._first_entries().pop(IDLE, None)) is not None:
-            self.gossip.owners.idle = set(idle.tolist())
-        if self._begins_anew(tensors):  # parameters were unfrozen, or have other rows, so the buckets are others
-            self._first_entries().pop(MOMENTS, None)
-            self.gossip.forget()
-        else:
-            self._restore_owned()
-            if self.gossip.owners.in_pair:  # that was saved with residuals, which this worker sends with its own moves
-                self._add_residuals(1 / self.config.outer_rate)
-                self.gossip.owners.residuals.clear()
-            self._use_received_moments(round - 1, since=max(1, period_now(self.group) // self.parts))
-            if self._waits(round):  # the last round may not have
-                self._add_late(round - 1)
-            else:
-                self._find_late(round - 1)
-        for entries in self._entries():
-            entries.pop(CONSENSUS_TERM, None)
-        self.gossip.parts = self.parts
-        super()._gossip(tensors, round, looked)
-        if self._waits(round):
-            self.gossip.late = {}  # it has been added
-            self._use_received_moments(round)
-
-    def _waits(self, round: int) -> bool:
-        if (first := self.config.waiting_rounds) is None:
-            first = waiting_rounds(self.transport.size, self.first_moments is not None)
-        return round < first or super()._waits(round)
-
-    def _add_late(self, round: int) -> None:
-        """x_k <- x_k + late_k of this round, if any is left. To add 0 would split 16-bit values anew."""
-        saved = (entries[CONSENSUS_TERM] for entries in self._entries() if CONSENSUS_TERM in entries)
-        if self.gossip.late or any(map(torch.any, saved)):
-            self._find_late(round)
-            self.gossip.mix_parameters(self._buckets.of(self.fragment_of(round)))
-
-    def _store_late(self) -> None:
-        """Move late_k of the last round to the state, where the next one finds it."""
-        parameters = self.replica.trainable()
-        if self._begins_anew(parameters):
-            return
-        for p, entries in zip(parameters.values(), self._entries(), strict=True):
-            if CONSENSUS_TERM not in entries:
-                entries[CONSENSUS_TERM] = like(p, entries[COPY].dtype)
-        for state in self._buckets.of(self.fragment_of(self.group[ROUND] - 1)):
-            self.gossip.add_late(state, self._pulls(state))
-        self.gossip.late = {}
-
-    def _find_late(self, round: int) -> None:
-        """Have the next mixing add late_k of this round from the state, if that was saved."""
-        if all(CONSENSUS_TERM in entries for entries in self._entries()):
-            for state in self._buckets.of(self.fragment_of(round)):
-                state.corrections = self._pulls(state)
-
-    def _pulls(self, state: BucketState) -> list[Tensor]:
-        return cut_alike(state.bucket, [entries[CONSENSUS_TERM] for entries in self._entries()])
-
-    def _entries(self) -> list[dict[str, Any]]:
-        """Of the parameters that are mixed."""
-        return [self.optimizer.state.get(p, {}) for p in self.replica.mixed.values()]
-
-    def _owned(self) -> list[BucketState]:
-        """The buckets that this worker owns, of all parts of the model."""
-        turns = [Fragment(0, part, self.parts) for part in range(self.parts)]
-        own = [state for fragment in turns for state in self.gossip.owners.own(self._buckets.of(fragment))]
+    def _reduced_buckets(self) -> list[BucketState]:
+        """Return the buckets that this worker reduces, over all fragments of the model."""
+        fragments = [Fragment(0, part, self.parts) for part in range(self.parts)]
+        own = [state for fragment in fragments for state in self.messages.all_reduce.own(self._buckets.of(fragment))]
         return sorted(own, key=lambda state: state.bucket_id)
 
-    def _owned_sizes(self) -> list[tuple[int, int]]:
-        return [(state.bucket_id, state.bucket.numel) for state in self._owned()]
+    # -- saving, loading and restarting --------------------------------------------------------------------------
 
-    def _restore_owned(self) -> None:
-        """Restore the state of owned buckets that was saved, if it is known which they were."""
-        entries, owners = self._first_entries(), self.gossip.owners
-        stored, places, velocities = (entries.pop(key, None) for key in (RESIDUALS, RESIDUAL_BUCKETS, VELOCITIES))
-        if stored is None or owners.residuals:
-            return
-        sizes = dict(self._owned_sizes() if places is None else places.tolist())
-        devices = {state.bucket_id: state.bucket.device for state in self._owned()}
-        # Earlier releases have stored more rows than that of the residuals.
-        for kept, row in ((owners.residuals, stored[0]), (owners.velocities, velocities if owners.momentum else None)):
-            if row is not None and sum(sizes.values()) == len(row):
-                for place, piece in zip(sizes, row.split(list(sizes.values())), strict=True):
-                    kept[place] = piece.to(devices.get(place, piece.device), copy=True)
+    def flush_state(self) -> None:
+        self.finish_round()
+        has_buckets = not self.uninitialized(self.replica.trainable())
+        if has_buckets:
+            self._saved.store_correction(self._buckets_of(self.group[ROUND] - 1))
+        if self.second_moment is not None:
+            self.second_moment.save_checks()
+        if self.messages.all_reduce.residuals:
+            self._saved.store_reducer(self._reduced_buckets() if has_buckets else None)
+        self._saved.store_last_round()
 
-    def _use_received_moments(self, round: int, since: int = 0) -> None:
-        """Average the second moments that this round, `since` steps ago, was about; its messages may be saved ones."""
-        gossip, stored = self.gossip, self._first_entries().pop(MOMENTS, None)
-        states, fragment = self._buckets.of(self.fragment_of(round)), round // self.parts
-        if stored is not None and not gossip.received_moments:
-            sizes = [
-                second_moment_sync.nbytes(second_moment_sync.span(fragment, state.bucket.numel)) for state in states
-            ]
-            if sum(sizes) == stored.shape[1]:
-                for state, both in zip(states, stored.split(sizes, dim=1), strict=True):
-                    gossip.received_moments.append((state, *both.to(state.bucket.device, torch.uint8)))
-        if not {id(state) for state, _, _ in gossip.received_moments} <= set(map(id, states)):
-            gossip.received_moments = []  # other parameters are mixed now
-        gossip.average_moments(fragment, since)
+    def _restore_reducer(self) -> None:
+        if self._saved.has_reducer():
+            self._saved.restore_reducer(self._reduced_buckets(), with_momentum=self._reducer.momentum is not None)
 
-    def _first_entries(self) -> dict[str, Any]:
-        first = next(iter(self.replica.mixed.values()), None)
-        return {} if first is None else self.optimizer.state.get(first, {})
+    def on_load(self, fresh: bool = False) -> None:
+        super().on_load(fresh)
+        self._copies.on_load(self.matrix, fresh)
+        self.messages.clear()
+        if self.second_moment is not None:
+            self.second_moment.on_load()
+        if self.sgd_momentum is not None and self.transport.rank == 0:
+            self.sgd_momentum.warn_if_lost()
+
+    def on_synchronized(self, verified: bool = True) -> None:
+        self._copies.restart(self._buckets, verified)
+        self.messages.pending = {}
+        self.messages.received_moments = []  # the next round would take them for those of the exact average
+        self.messages.all_reduce.restart()
+        self._saved.restart()
+
+    # -- the rest of the interface -------------------------------------------------------------------------------
+
+    def wait_until_read(self) -> None:
+        self.messages.wait_until_read()
+
+    def needs_exact_average(self, round: int) -> bool:
+        return not self._copies.are_usable(self.transport) or super().needs_exact_average(round)
+
+    def uninitialized(self, tensors: dict[str, Tensor]) -> list[str]:
+        return self._copies.missing(tensors)
+
+    def neighbors(self, round: int) -> None:
+        return None
+
+    @property
+    def message_transport(self) -> Transport:
+        return self.messages.transport
+
+    def shared_momentum(self, workers: int) -> SharedMomentum | None:
+        if self.first_moment is not None:
+            return SharedMomentum("exp_avg", first_moment.corrected_groups(self.replica))
+        # Steps that overshoot on all workers look like noise, and SGD has no second moment to shorten them. With few
+        # workers, whose local norms are at most twice the mean's, that cost more than the estimate gained.
+        if self.sgd_momentum is not None and workers > first_moment.FEW_WORKERS:
+            groups = [group for group, _ in sgd_momentum.groups_with_momentum(self.replica)]
+            return SharedMomentum("momentum_buffer", groups)
+        return None
+
+    def second_moments(self) -> dict[str, Tensor]:
+        return {} if self.second_moment is None else self.second_moment.by_name()
+
+    @property
+    def estimates_second_moment(self) -> bool:
+        return self.second_moment is not None
+
+    def release_second_moment(self) -> None:
+        if self.second_moment is not None:
+            self.second_moment.restore_local_scale()
+
+    @property
+    def gains_from_blocking(self) -> bool:
+        return self.sgd_momentum is None  # with SGD's momentum correction, blocking rounds did not lower the loss
+
+    def relative_message_size(self) -> float:
+        return self.messages.relative_message_size(self._buckets_of(self.group[ROUND] - 1))
 
 
-def make_algorithm(
-    setup: AlgorithmSetup, replica: Replica, transport: Transport, monitor: Monitor, non_optimized: NonOptimizedTensors
-) -> Algorithm:
-    """The runner for the exchange that the workers have agreed on."""
-    if isinstance(setup.gossip, OneBitExchange):
-        return OneBitSync(replica, setup, transport, monitor, non_optimized)
-    kind = Algorithm if setup.compressor is None else CPDSGDMAlgorithm
-    return kind(replica, setup, transport, monitor, non_optimized)
+def check_gamma(config: DecentConfig, topology: str) -> None:
+    """Raise `ConfigError` if the named topology selects 1-bit sync, which has no step size, and gamma is set."""
+    if topology == COMMON and config.gamma not in (None, 1.0):
+        raise ConfigError(f'gamma: allowed with topology="{COMMON}" is None or 1, got {config.gamma!r}')

@@ -240,7 +240,7 @@ def exposed(rank: int, order: str, share: float) -> tuple[float, float, Tensor]:
     optimizer = CPDSGDM(model.parameters(), lr=0.01, period=period, order=order, timeout=60)
     delay = share * period * compute
     if share:
-        optimizer.rounds.runner.gossip.transport = Delayed(optimizer.rounds.transport, delay)
+        optimizer.rounds.algorithm.gossip.transport = Delayed(optimizer.rounds.transport, delay)
     for step in range(period * (rounds + 1)):
         time.sleep(compute if share else 0.0)  # a step on an accelerator: the host is free and the clock runs
         train(model, optimizer, rank, range(step, step + 1))
@@ -332,7 +332,7 @@ def tuned(rank: int, how: str) -> tuple[float, float, bool]:
     same = torch.equal(train(model, optimizer, rank, range(104, 160)), train(again, second, rank, range(104, 160)))
     assert optimizer.param_groups[0]["decent_gamma"] == second.param_groups[0]["decent_gamma"]
     optimizer.close()
-    return optimizer.param_groups[0]["decent_gamma"], optimizer.rounds.runner.compressor.gamma, same
+    return optimizer.param_groups[0]["decent_gamma"], optimizer.rounds.algorithm.compressor.gamma, same
 
 
 @pytest.mark.parametrize("how", ["sign", "topk:share=0.1,block=64"])

@@ -9,11 +9,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decent_opt.algorithms.cpd_sgdm.setup import ModelBuckets
+from decent_opt.algorithms.reference_copies import ModelBuckets
 from decent_opt.buckets import bucket
 from decent_opt.buckets.bucket import Fragment
 from decent_opt.compression import make_compressor
-from decent_opt.state.optimizer_state import CONSENSUS_TERM, OwnState
+from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, OwnState
 from decent_opt.state.replica import Replica
 
 
@@ -38,7 +38,7 @@ def test_a_change_is_seen(change: Callable[[nn.Linear, torch.optim.Optimizer], N
     model = nn.Linear(5, 5)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     replica = Replica(optimizer, model)
-    OwnState(optimizer, public_copies=True).create(model.parameters(), outer_momentum=False)
+    OwnState(optimizer, (COPY, CONSENSUS_TERM)).create(model.parameters(), with_outer_momentum=False)
     cuts, turn = ModelBuckets(replica, make_compressor("sign"), [], 10**6), Fragment(0)
     before = cuts.of(turn)
     assert cuts.of(turn._replace(graph=3)) is before

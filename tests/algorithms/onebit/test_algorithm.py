@@ -98,7 +98,7 @@ def known_to_all(rank: int, options: dict[str, Any]) -> tuple[list[Tensor], set[
     """C after 20 steps, and what the state has between two of them."""
     model, optimizer = make(options)
     train(model, optimizer, range(20), rank)
-    optimizer.rounds.runner.settle()
+    optimizer.rounds.algorithm.finish_round()
     entries = list(optimizer.state.values())
     return [own["decent_public_copy"] for own in entries], {key for own in entries for key in own}
 
@@ -205,7 +205,7 @@ def first_hidden_round(rank: int, options: dict[str, Any]) -> int:
     x = nn.Parameter(torch.zeros(20))
     optimizer, x.grad = Decentralized(torch.optim.Adam([x]), **options), torch.full((20,), 1.0 - rank)
     optimizer.step()
-    while optimizer.rounds.runner.gossip.in_flight is None:
+    while optimizer.rounds.algorithm.messages.in_flight is None:
         optimizer.step()
     optimizer.close()
     return optimizer.decent_round - 1

@@ -14,7 +14,7 @@ from tests.algorithms.onebit.test_slow_links import link as link
 
 def waits(rank, optimizer, which, signs, latency=0.0):
     steps(rank, optimizer, which, signs, latency=latency)
-    return optimizer.rounds.runner.gossip.in_flight is None
+    return optimizer.rounds.algorithm.messages.in_flight is None
 
 
 @pytest.mark.parametrize(

@@ -222,7 +222,7 @@ def moved(rank, rate):
         optimizer.step()
         x.grad = torch.zeros_like(x)
     assert optimizer.param_groups[0]["period"] == 1
-    optimizer.rounds.runner.leave_buckets()
+    optimizer.rounds.algorithm.before_repartition()
     agreed = optimizer.state[x][COPY]
     return first, agreed + rate * (x.detach() - agreed)
 

@@ -1,0 +1,335 @@
+"""Reference copies: the state that CPD-SGDM and 1-bit sync compute their compressed differences against.
+
+Each trainable parameter has a copy xhat in the optimizer's state: the worker's public copy in CPD-SGDM, the global
+model in 1-bit sync. Both algorithms hold the three objects of this file:
+
+    ReferenceCopies    decides whether the copies are valid, restarts them, and restores parameters from them
+    ModelBuckets       splits the parameters and their copies into buckets
+    ErrorMonitor       warns if the copies stop following the parameters
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import math
+from collections.abc import Collection
+from fnmatch import fnmatchcase
+from typing import NamedTuple, cast
+
+import torch
+from torch import Tensor
+
+from decent_opt.buckets.bucket import Fragment, flatten, not_finite
+from decent_opt.buckets.compressed import BucketState, Mixable, cut, restart
+from decent_opt.buckets.host_copy import HostCopy
+from decent_opt.buckets.stats import RoundStats
+from decent_opt.communication import Transport, global_rank
+from decent_opt.communication.hosts import HostTransport
+from decent_opt.compression import PHILOX, Compressor, Identity, Key, Layout, make_compressor
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+from decent_opt.state.consistency import ask_everyone
+from decent_opt.state.nonfinite import restore_from_copies_
+from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
+from decent_opt.state.param_groups import DRAWS, GAMMA, MATRIX, in_force
+from decent_opt.state.replica import Replica
+from decent_opt.state.sharding import Transports
+from decent_opt.theory.step_size import GrowthGuard
+
+logger = logging.getLogger(__name__)
+
+ROUNDS_BETWEEN_WARNINGS = 200  # a growing error lasts for many rounds and would otherwise flood the log
+
+
+class CopyReport(NamedTuple):
+    """What a rank tells the others about its copies after a start or a load."""
+
+    valid: bool
+    fresh: bool
+
+
+class ReferenceCopies:
+    """Tracks whether the reference copies of all workers are consistent with each other.
+
+    They are not if the state was saved with another mixing matrix or by PD-SGDM, or if the workers started from
+    different parameters. The next round is then an exact average, which restarts the copies.
+    """
+
+    def __init__(self, replica: Replica, config: DecentConfig, transports: Transports) -> None:
+        self._replica = replica
+        self._optimizer = replica.optimizer
+        self._shard_owners = transports.shards if config.shard_state else None  # they take exact averages together
+        self._valid = True
+        self._fresh = False
+        self._confirmed = True  # whether all ranks have exchanged their reports
+        self._first_checksum: HostCopy | None = None  # of the copies in the first round; compared in the second
+        self._draws_agreed = False
+
+    def missing(self, tensors: dict[str, Tensor]) -> list[str]:
+        """Return the names of the tensors that have no copy yet."""
+        return [name for name, p in tensors.items() if COPY not in self._optimizer.state.get(p, {})]
+
+    def on_load(self, matrix: str, fresh: bool) -> None:
+        """Check whether the state holds copies that were made for the mixing matrix with this digest."""
+        state = self._optimizer.state
+        has_copy = [COPY in state.get(p, {}) for p in self._replica.trainable().values()]
+        # New copies may start from the parameters only while the workers are equal: before the first step.
+        self._fresh = not any(has_copy) and (fresh or not state)
+        self._valid = self._fresh or (all(has_copy) and in_force(self._optimizer)[MATRIX] == matrix)
+        self._confirmed = False
+        self._first_checksum = None
+        self._draws_agreed = False
+        for group in self._optimizer.param_groups:
+            group[MATRIX] = matrix
+
+    def restart(self, buckets: ModelBuckets, verified: bool) -> None:
+        """Set the copies to the parameters, which are equal on all workers. See `Algorithm.on_synchronized`."""
+        state = self._optimizer.state
+        restart(buckets.mixables([name for name, p in self._replica.trainable().items() if COPY in state.get(p, {})]))
+        self._valid = True
+        self._fresh = True
+        self._confirmed = verified
+        self._first_checksum = None
+
+    def are_usable(self, transport: Transport) -> bool:
+        """Return whether all ranks can keep their copies. Collective in the first two rounds after a start or load."""
+        if not self._confirmed:
+            # All ranks must decide alike, even if only one of them has loaded a state that does not fit.
+            own = CopyReport(self._valid, self._fresh) if self._replica.trainable() else None
+            answers = ask_everyone(None if own is None else tuple(own), transport, self._shard_owners)
+            reports = [CopyReport(*cast("tuple[bool, bool]", answer)) for answer in answers if answer is not None]
+            # A fresh rank and a resumed rank hold different copies.
+            same_origin = len({report.fresh for report in reports}) <= 1
+            self._valid = same_origin and all(report.valid for report in reports)
+            self._confirmed = True
+            if self._valid and any(report.fresh for report in reports):
+                self._first_checksum = HostCopy(self._checksum())
+        elif self._first_checksum is not None:
+            checksums = transport.gather(int(self._first_checksum.read()))
+            self._first_checksum = None
+            equal = len(set(checksums)) == 1
+            self._valid = equal if self._shard_owners is None else all(self._shard_owners.gather(equal))
+            if not self._valid and transport.rank == 0:
+                logger.warning(
+                    "the workers began with different parameters, which are averaged now: were weights loaded or drawn "
+                    "after the optimizer was made, and not the same on all ranks?"
+                )
+        return self._valid
+
+    def agree_on_draws(self, transport: Transport) -> str:
+        """Return the generator of random compressors. Collective in the first round after a start or load.
+
+        Receivers must draw the same numbers as the sender, so if loaded states disagree, all ranks follow rank 0.
+        """
+        if not self._draws_agreed:
+            draws = str(transport.gather(in_force(self._optimizer)[DRAWS])[0])
+            for group in self._optimizer.param_groups:
+                group[DRAWS] = draws
+            self._draws_agreed = True
+        return str(in_force(self._optimizer)[DRAWS])
+
+    def restore_nonfinite(self, self_weight: float) -> list[str]:
+        """Restore the non-finite parameters from the copies, and return their names. Synchronizes with the host."""
+        trainable = self._replica.trainable()
+        flags = not_finite(list(trainable.values())).tolist()
+        missing = self.missing(trainable)
+        names = [name for name, flag in zip(trainable, flags, strict=True) if flag and name not in missing]
+        for name in names:
+            restore_from_copies_(self._optimizer, trainable[name], self_weight)
+        return names
+
+    def _checksum(self) -> Tensor:
+        device = self._replica.device
+        sums = [torch.zeros((), dtype=torch.int64, device=device)]
+        for parameter in self._replica.trainable().values():
+            if (copy := self._optimizer.state.get(parameter, {}).get(COPY)) is not None:
+                words = flatten(copy)[0].view(torch.int32)
+                # Summing two words at a time is 30 times faster. The last word may be left over.
+                sums += [words[: len(words) // 2 * 2].view(torch.int64).sum(), words[-1:].sum()]
+        return torch.stack([total.to(device) for total in sums]).sum()
+
+
+class ModelBuckets:
+    """Splits the parameters and their state into buckets, and splits them again when one of the tensors is replaced.
+
+    Args:
+        dense: name patterns of the parameters whose differences are sent uncompressed.
+        bucket_bytes: the maximum size of the parameters in one bucket.
+        keys: the algorithm's per-parameter state, see `Algorithm.state_keys`.
+        reducers: if not 0, the bucket size is chosen so that each of this many reducers gets equally many buckets.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        compressor: Compressor,
+        dense: Collection[str],
+        bucket_bytes: int,
+        keys: Collection[str] = (COPY, CONSENSUS_TERM),
+        reducers: int = 0,
+    ) -> None:
+        self._replica = replica
+        self._compressor = compressor
+        self._dense = dense
+        self._bucket_bytes = bucket_bytes
+        self._keys = (*keys, REMAINDER)
+        self._reducers = reducers
+        self._trainable: dict[str, Tensor] = {}
+        self._entries: list[Tensor | None] = []
+        self._cache: dict[Fragment, list[BucketState]] = {}
+
+    def of(self, fragment: Fragment) -> list[BucketState]:
+        """Return the buckets of one fragment of the model."""
+        trainable = self._replica.trainable()
+        states = [self._replica.optimizer.state[p] for p in trainable.values()]
+        entries = [state.get(key) for state in states for key in self._keys]
+        unchanged = trainable is self._trainable and all(a is b for a, b in zip(entries, self._entries, strict=True))
+        fragment = fragment._replace(graph=0)
+        if not unchanged or fragment.parts != next(iter(self._cache), fragment).parts:
+            self._trainable = trainable
+            self._entries = entries
+            self._cache = {}
+        if fragment not in self._cache:
+            mixables = self.mixables()
+            self._cache[fragment] = cut(mixables, self._limit(mixables, fragment.parts), fragment)
+        return self._cache[fragment]
+
+    def mixables(self, names: Collection[str] | None = None) -> list[Mixable]:
+        """Return the named parameters with their state; by default all trainable ones."""
+        state = self._replica.optimizer.state
+        return [
+            Mixable(
+                p,
+                state[p][COPY],
+                state[p][CONSENSUS_TERM] if CONSENSUS_TERM in self._keys else None,
+                self._compressor_of(name),
+                state[p].get(REMAINDER),
+            )
+            for name, p in self._replica.trainable().items()
+            if names is None or name in names
+        ]
+
+    def _limit(self, mixables: list[Mixable], parts: int) -> int:
+        total = sum(m.x.nbytes for m in mixables)
+        if not self._reducers or not total:
+            return self._bucket_bytes
+        shares = parts * self._reducers
+        buckets_per_share = -(-total // (shares * self._bucket_bytes))
+        return -(-total // (shares * buckets_per_share))
+
+    def _compressor_of(self, name: str) -> Compressor:
+        return Identity() if any(fnmatchcase(name, pattern) for pattern in self._dense) else self._compressor
+
+
+class ErrorMonitor:
+    """Watches ||x - xhat|| relative to ||x||, and warns if it grows."""
+
+    def __init__(self, replica: Replica, config: DecentConfig, compressor: Compressor) -> None:
+        self._optimizer = replica.optimizer
+        self._config = config
+        self._compressor = compressor
+        self._guard = GrowthGuard()
+        self._quiet_until = 0
+        self._norms: Tensor | None = None  # ||x - xhat||^2 and ||x||^2, summed over the current pass so far
+        self._last_pass: tuple[HostCopy, HostCopy] | None = None  # its norms and learning rate, read a round later
+        self._last_stats: RoundStats | None = None
+
+    def observe(self, stats: RoundStats, fragment: Fragment) -> Tensor | None:
+        """Add the norms of a round, once. Return their sum over the model if this completes a pass, else None."""
+        if stats is self._last_stats:
+            return None
+        self._last_stats = stats
+        if stats.error is None or stats.scale is None:
+            return None
+        norms = torch.stack([stats.error, stats.scale]).nan_to_num(nan=0.0, posinf=0.0)
+        self._norms = norms if fragment.part == 0 or self._norms is None else self._norms + norms
+        if not fragment.ends_pass:
+            return None
+        self._last_pass = HostCopy(self._norms), HostCopy(total_learning_rate(self._optimizer))
+        return self._norms
+
+    def warn_if_growing(self, round: int, transport: Transport) -> None:
+        """Check the last complete pass, and name the option to reduce if the error grows."""
+        if self._last_pass is None:
+            return
+        norms, rate = self._last_pass
+        error, scale = norms.read().tolist()
+        reason = self._guard.update(error, scale, rate.read().item())
+        if reason is None or round < self._quiet_until:
+            return
+        self._quiet_until = round + ROUNDS_BETWEEN_WARNINGS
+        logger.warning(
+            "rank %d, round %d: the public copies do not follow, and training may explode: %s; make %s smaller "
+            "(it is %g, try %g), or compress less than %s",
+            *(global_rank(transport, transport.rank), round, reason, *self._advice(), self._compressor.spec),
+        )
+
+    def _advice(self) -> tuple[str, float, float]:
+        """Return the option that most likely causes the growth, its value, and a smaller value."""
+        if self._config.outer_rate > 1:
+            return "outer_rate", self._config.outer_rate, (1 + self._config.outer_rate) / 2
+        if self._config.owner_momentum:
+            return "owner_momentum", self._config.owner_momentum, self._config.owner_momentum / 2
+        gamma = in_force(self._optimizer)[GAMMA]
+        return "gamma", gamma, gamma / 3
+
+
+def found_nonfinite(stats: RoundStats) -> bool:
+    """Return whether encoding found non-finite parameters that have not been handled yet."""
+    return stats.norms is not None and not stats.reported and not math.isfinite(stats.norms.read().tolist()[0])
+
+
+def total_learning_rate(optimizer: torch.optim.Optimizer) -> Tensor:
+    """Return the sum of the groups' learning rates, which may be numbers or tensors, as a float64 scalar."""
+    total = sum(group.get("lr", 0.0) for group in optimizer.param_groups)
+    return total.double() if isinstance(total, Tensor) else torch.tensor(total, dtype=torch.float64)
+
+
+def compressor_for(config: DecentConfig, parameters: dict[str, Tensor]) -> Compressor:
+    """Create the configured compressor.
+
+    Raises:
+        ConfigError: the compressor is unknown, or a pattern of `dense` matches no parameter.
+    """
+    compressor = make_compressor(config.compressor)
+    for pattern in config.dense:
+        if not any(fnmatchcase(name, pattern) for name in parameters):
+            raise ConfigError(
+                f"dense: {pattern!r} is the name of no parameter; there is {next(iter(parameters))!r}, for example. "
+                "Names are the model's if it is given: model=, or connect(model=...) of a copy"
+            )
+    return compressor
+
+
+def compile_kernels(compressor: Compressor, device: torch.device) -> None:
+    """On an accelerator, compile the compressor's kernels and check them against torch before the first round."""
+    if device.type == "cpu":
+        return
+    x = torch.zeros(64, dtype=torch.float32, device=device)
+    layout = Layout.of((64,))
+    message = torch.empty(compressor.nbytes(layout, x.dtype), dtype=torch.uint8, device=device)
+    compressor.encode(x, layout, message, Key(draws=PHILOX))
+
+
+def check_message_path(config: DecentConfig, transports: Transports) -> None:
+    """Raise `ConfigError` if the ranks of a host must share messages that would stay in device memory."""
+    if transports.each_holds_all and config.message_path == "device":
+        raise ConfigError('message_path: allowed is "host" with hosts and algorithm="cpd", got "device"')
+
+
+def transport_for_deltas(transports: Transports) -> Transport:
+    """Return the transport for compressed differences. The ranks of a host take turns if they send the same."""
+    if transports.intra_node is not None and transports.each_holds_all:
+        return HostTransport(transports.inter_node, transports.intra_node)
+    return transports.inter_node
+
+
+def digests(parameters: dict[str, Tensor]) -> dict[str, str]:
+    """Return a fingerprint of the parameters' values. Copies start from them, so they must be equal on all ranks."""
+    return {f"sync_init=False, start of {name}": _digest(p.detach()) for name, p in parameters.items()}
+
+
+def _digest(tensor: Tensor) -> str:
+    data = tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+    return hashlib.sha256(data.tobytes()).hexdigest()[:12]

@@ -1,0 +1,227 @@
+"""Messages that carry a compressed difference Q(x - xhat) between parameters and a reference copy.
+
+CPD-SGDM and 1-bit sync both send such messages. The reference copy xhat is the worker's public copy in the first, and
+the global model in the second. `DeltaCodec` does the arithmetic on one bucket, with a fused kernel where there is one
+(`fused_ops.py`) and in torch otherwise. `BackgroundRound` hands the rest of a round to the message thread.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from decent_opt.buckets.compressed import BucketState, Scratch
+from decent_opt.buckets.fused_ops import CpuSignOps, mix_but_zeros_
+from decent_opt.buckets.host_copy import HostCopy
+from decent_opt.buckets.message import HEADER_BYTES, flag_empty, seal
+from decent_opt.buckets.stats import RoundStats
+from decent_opt.communication.message_thread import MessageThread
+from decent_opt.compression import PHILOX, Key, Sign
+from decent_opt.monitoring.ranges import phase
+
+Norms = Tensor | tuple[float, float]
+"""The squared norms ||x - xhat||^2 and ||x||^2 of one bucket."""
+
+
+class Term(NamedTuple):
+    """A message and its weight in a sum. With n workers, sender n stands for a reducer."""
+
+    sender: int
+    message: Tensor
+    weight: float
+
+
+class DeltaCodec:
+    """Encodes and decodes the messages of one worker, and owns their buffers.
+
+    Args:
+        rank: this worker's rank.
+        seed: the seed of random compressors, the same on all ranks.
+    """
+
+    def __init__(self, rank: int, seed: int) -> None:
+        self._rank = rank
+        self._seed = seed
+        self._round = -1
+        self._draws = PHILOX
+        self._scratch = Scratch()
+        # Buffers are kept for the next round, because the allocator does not always reuse memory freed in pieces.
+        self._buffers: dict[int, list[Tensor]] = {}
+
+    def begin_round(self, states: Sequence[BucketState], round: int, draws: str) -> None:
+        """Start a round. Until the next call, messages are encoded and decoded with its random numbers.
+
+        Args:
+            draws: the generator of random compressors (see `compression.Key`), the same on all ranks.
+        """
+        self._round = round
+        self._draws = draws
+        self.reserve(states)
+        current = {state.bucket_id for state in states}
+        self._buffers = {bucket_id: kept for bucket_id, kept in self._buffers.items() if bucket_id in current}
+
+    def reserve(self, states: Sequence[BucketState]) -> None:
+        """Allocate scratch memory for the largest of these buckets."""
+        self._scratch.reserve(states)
+
+    def zeros(self, state: BucketState) -> Tensor:
+        """Return zeroed scratch memory of the bucket's length, which the next call of any method overwrites."""
+        return self._scratch.of(state).zero_()
+
+    def key(self, sender: int, state: BucketState) -> Key:
+        """Return the key from which a random compressor draws for this sender and bucket."""
+        return Key(self._seed, self._round, sender, state.bucket_id, self._draws)
+
+    def buffers(self, state: BucketState, count: int, trailer_bytes: int = 0) -> list[Tensor]:
+        """Return `count` message buffers for a bucket, with room for a trailer after the compressed difference."""
+        nbytes = HEADER_BYTES + encoded_bytes(state) + trailer_bytes
+        device = state.bucket.device
+        kept = self._buffers.get(state.bucket_id)
+        if not kept or (kept[0].numel(), kept[0].device) != (nbytes, device):
+            kept = [torch.empty(nbytes, dtype=torch.uint8, device=device) for _ in range(count)]
+            self._buffers[state.bucket_id] = kept
+        return kept
+
+    def encode(self, state: BucketState, message: Tensor) -> Norms:
+        """Write q = Q(x - xhat) into the message and seal it. The reference copy does not change."""
+        if state.ops is not None:
+            key = self.key(self._rank, state)
+            norms = state.ops.encode(state.bucket.pieces, [], 0.0, state.copies, message, key, update_copies=False)
+            if norms is not None:
+                seal(message)
+                return norms
+        return self.encode_in_torch(state, message)
+
+    def encode_in_torch(self, state: BucketState, message: Tensor) -> Tensor:
+        """Do what `encode` does, without a fused kernel. This path also handles non-finite parameters."""
+        difference = self._scratch.of(state)
+        state.bucket.read(difference)
+        scale = torch.dot(difference, difference)
+        torch._foreach_sub_(state.bucket.split(difference), state.copies)
+        error = torch.dot(difference, difference)
+        # Non-finite values must never reach a peer or a reference copy, so the message is marked as empty instead.
+        empty = (error < math.inf).logical_not()
+        if difference.device.type != "cpu" or empty:
+            difference.masked_fill_(empty, 0)
+            flag_empty(message, empty)
+        state.compressor.encode(difference, state.layout, state.encoded(message), self.key(self._rank, state))
+        seal(message)
+        return torch.stack([error, scale])
+
+    def decode(self, state: BucketState, terms: Sequence[Term]) -> Tensor:
+        """Return sum_j w_j q_j in scratch memory, computed in torch."""
+        total = self.zeros(state)
+        damping = state.compressor.damping(state.layout)
+        for sender, message, weight in terms:
+            key = self.key(sender, state)
+            state.compressor.decode_add_(total, state.layout, state.encoded(message), weight * damping, key)
+        return total
+
+    def accumulate(self, state: BucketState, total: list[Tensor], terms: Sequence[Term]) -> None:
+        """Add sum_j w_j q_j to `total`, which is split into pieces like the bucket."""
+        if state.ops is not None:
+            state.ops.accumulate(total, [term.message for term in terms], [term.weight for term in terms])
+        else:
+            torch._foreach_add_(total, state.bucket.split(self.decode(state, terms)))
+
+    def add_correction(self, state: BucketState, gamma: float, self_weight: float, zero_slack: float = 1.0) -> bool:
+        """Add gamma times `state.corrections` to the parameters.
+
+        With sign compression, elements that are 0 on all workers stay 0. `fused_ops.py` explains how, and the role of
+        `self_weight` and `zero_slack`.
+
+        Returns:
+            False if the parameters are not finite. Only the fused CPU kernel detects this.
+        """
+        bucket = state.bucket
+        if isinstance(state.ops, CpuSignOps):
+            return state.ops.mix(bucket.pieces, state.corrections, gamma, state.copies, self_weight, zero_slack)
+        scratch = self._scratch.of(state)
+        if isinstance(state.compressor, Sign):
+            mix_but_zeros_(bucket, scratch, state.copies, state.corrections, gamma, self_weight, zero_slack)
+        elif bucket.dtype == bucket.compute_dtype and not bucket.scattered:
+            torch._foreach_add_(bucket.pieces, state.corrections, alpha=gamma)
+        else:
+            torch.cat(state.corrections, out=scratch)
+            bucket.add(scratch.mul_(gamma))
+        return True
+
+
+class BackgroundRound:
+    """The part of a round that runs on the message thread while the next step computes."""
+
+    def __init__(self) -> None:
+        self._future: Future[None] | None = None
+        self._parameters_read = threading.Event()
+        self._parameters_read.set()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether work was handed to the thread and `join` has not been called since."""
+        return self._future is not None
+
+    def start(
+        self, thread: MessageThread, receive: Callable[[], None], send: Callable[[], object] | None = None
+    ) -> None:
+        """Run `send`, if given, and then `receive` on the thread. Only `send` may read the parameters."""
+        if send is None:
+            self._future = thread(receive)
+            return
+
+        def send_and_receive() -> None:
+            try:
+                send()
+            finally:
+                self._parameters_read.set()
+            receive()
+
+        self._parameters_read.clear()
+        self._future = thread(send_and_receive)
+
+    def wait_until_read(self) -> None:
+        """Wait until the thread has finished reading the parameters."""
+        self._parameters_read.wait()
+
+    def join(self) -> float:
+        """Wait for the thread and re-raise its error, if any. Return the seconds spent waiting."""
+        assert self._future is not None
+        future = self._future
+        self._future = None
+        began = time.perf_counter()
+        with phase("wait"):
+            future.result()
+        return time.perf_counter() - began
+
+
+def encoded_bytes(state: BucketState) -> int:
+    """Return the size of a bucket's compressed difference, in bytes."""
+    return state.compressor.nbytes(state.layout, state.bucket.compute_dtype)
+
+
+def can_encode_in_thread(transport: object, states: Sequence[BucketState]) -> bool:
+    """Return whether the message thread can encode these buckets, which takes the fused CPU kernel for signs."""
+    fused = bool(states) and all(isinstance(state.ops, CpuSignOps) for state in states)
+    return fused and getattr(transport, "message_thread", None) is not None
+
+
+def record_norms(stats: RoundStats, norms: Sequence[Norms]) -> None:
+    """Sum the buckets' norms in float64, store them in the statistics, and start copying them to the host."""
+    if not norms:
+        return
+    tensors = [n for n in norms if isinstance(n, Tensor)]
+    numbers = [n for n in norms if not isinstance(n, Tensor)]
+    if numbers:
+        tensors.append(torch.tensor([sum(column) for column in zip(*numbers, strict=True)], dtype=torch.float64))
+    if len(numbers) == len(norms):
+        total = tensors[0]
+    else:
+        total = torch.stack([n.to(tensors[0]) for n in tensors]).double().sum(dim=0)
+    stats.norms = HostCopy(total)
+    stats.error, stats.scale = total

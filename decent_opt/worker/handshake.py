@@ -1,0 +1,137 @@
+"""The start of a run: the ranks compare their options and parameters, and take rank 0's initial values."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from typing import cast
+
+import torch
+from torch import Tensor
+
+from decent_opt.algorithms.adam.detect import LearnsFromAverages, is_adam, stepping_optimizer
+from decent_opt.algorithms.base import AlgorithmSetup
+from decent_opt.algorithms.onebit.first_moment import corrected_groups
+from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
+from decent_opt.algorithms.reference_copies import digests
+from decent_opt.algorithms.setup import make_setup
+from decent_opt.buckets.collectives import broadcast_
+from decent_opt.communication import Transport, agreement
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+from decent_opt.state import param_groups
+from decent_opt.state.consistency import digest_of, fingerprint_of
+from decent_opt.state.ddp_ignored import is_ddp_ignored
+from decent_opt.state.replica import Replica, describe
+from decent_opt.state.sharding import Transports, check_layout
+from decent_opt.topology.factory import COMMON
+
+logger = logging.getLogger(__name__)
+
+_PIPELINE_HINT = (
+    ". Ranks that train another part of a model, as pipeline stages do, mix with those that train the same part: "
+    "process_group=dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0], for two stages on two ranks each"
+)
+
+
+def agree(
+    replica: Replica,
+    config: DecentConfig | ConfigError,
+    transports: Transports,
+    rest_of_model: Callable[[], dict[str, str]],
+    learner: LearnsFromAverages | None,
+    fresh: bool,
+) -> AlgorithmSetup:
+    """Validate the options, and verify that all ranks have the same options and parameters. Collective.
+
+    Args:
+        config: the options, or the error that reading them raised. The other ranks are told before it is re-raised.
+        rest_of_model: returns the fingerprint of the non-optimized tensors, which start from rank 0's values.
+        learner: the base optimizer, if it learns from averaged gradients.
+        fresh: whether the run starts here, so that reference copies start from the current parameters.
+
+    Raises:
+        ConfigError: an option is invalid. Every rank raises.
+        Disagreement: the ranks differ in options, or in names, shapes or dtypes of parameters. Every rank raises.
+    """
+    optimizer = replica.optimizer
+    # Each rank compares with its counterparts on the other hosts, and then with the ranks of its own host.
+    on_host = nullcontext(dict[str, str]()) if transports.intra_node is None else agreement(transports.intra_node)
+    with on_host as host_fingerprint, agreement(transports.inter_node, _PIPELINE_HINT) as fingerprint:
+        host_fingerprint["config"] = repr(config)
+
+        # Validate locally. An error that is raised inside this block reaches the other ranks.
+        if isinstance(config, ConfigError):
+            raise config
+        replica.check_not_empty()
+        check_layout(config, replica, transports)
+        if config.averaged_moment and not any(map(is_adam, replica.stepping)):
+            kinds = " and ".join(type(stepping_optimizer(one)).__name__ for one in replica.stepping)
+            raise ConfigError(f"averaged_moment: allowed is False with {kinds}, True with Adam and AdamW")
+        for group in optimizer.param_groups[1:]:
+            param_groups.check_alike(optimizer, group)
+        setup = make_setup(replica, config, transports)
+
+        # Collect everything that must be equal on all ranks.
+        in_force = param_groups.enter(optimizer, setup.config, setup.gamma, setup.preset)
+        fingerprint.update(fingerprint_of(setup.config, digest_of(setup.topology), setup.compressor, in_force))
+        if setup.compressor is not None and fresh and not config.sync_init and transports.inter_node.size > 1:
+            fingerprint.update(digests(replica.parameters()))
+        fingerprint["base optimizer"] = replica.kind
+        fingerprint["entries of its state that are mixed"] = ", ".join(replica.weight_like) or "none"
+        fingerprint.update(describe(replica.parameters()))
+        fingerprint.update(replica.place)
+        rest = rest_of_model()  # always called, because it also validates the option `buffers`
+        if fresh and config.sync_init:
+            fingerprint.update(rest)
+        if learner is not None:
+            fingerprint.update(learner.fingerprint(setup.config))
+    return setup
+
+
+def take_values_of_rank_0(
+    replica: Replica, model: torch.nn.Module | None, buffers: Sequence[Tensor], transport: Transport, bucket_bytes: int
+) -> None:
+    """Broadcast rank 0's parameters (optimized or not), weight-like optimizer state and buffers. Collective.
+
+    A buffer whose shape differs between workers, such as a cache, is left unchanged on all of them.
+    """
+    others: list[Tensor] = [] if model is None else [p for p in model.parameters() if not is_ddp_ignored(p)]
+    others += replica.shared_entries(transport, following=True).values()
+    layouts = cast("list[list[object]]", transport.gather([(tuple(b.shape), b.dtype) for b in buffers]))
+    matching = [buffer for buffer, *seen in zip(buffers, *layouts, strict=True) if all(one == seen[0] for one in seen)]
+    everything = {id(t): t for t in (*replica.parameters().values(), *others, *matching)}
+    broadcast_(transport, list(everything.values()), bucket_bytes)
+
+
+def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | None) -> None:
+    """Warn about options that have no effect, and about optimizers that may undo or distort the rounds."""
+    if config.overlap_steps and gamma is not None and gamma < 1 and config.gamma is None:
+        logger.warning(
+            "overlap_steps: corrections that come %d steps late are damped by gamma=%.2g, or workers would part",
+            *(config.overlap_steps, gamma),
+        )
+    is_onebit = isinstance(config.topology, str) and config.topology == COMMON
+    has_momentum = (config.averaged_moment and corrected_groups(replica)) or groups_with_momentum(replica)
+    if config.momentum_pull and not (is_onebit and has_momentum):
+        logger.warning(
+            'momentum_pull: %g does nothing here; it is for topology="common", with SGD that has a momentum, or with '
+            "Adam and AdamW of torch or DeepSpeed and averaged_moment=True",
+            config.momentum_pull,
+        )
+    if config.waiting_rounds is not None and (not is_onebit or (config.order == "fresh" and config.waiting_rounds)):
+        logger.warning(
+            "waiting_rounds: %d does nothing here; it is for hidden rounds about a common model, which SGD with a "
+            "momentum, Adam and AdamW have without an option of the exchange",
+            config.waiting_rounds,
+        )
+    packages = {type(stepping_optimizer(one)).__module__.partition(".")[0] for one in replica.stepping}
+    if config.shard_state and packages - {"torch", "decent_opt"}:
+        logger.warning("%s sees this rank's parameters alone: right if it takes each for itself", replica.kind)
+    if replica.recomputed and config.momentum_sync != "average":
+        logger.warning(
+            "%s computes parameters from something else than what they were, so what a round does to them is soon "
+            'lost. If that lies in its state, momentum_sync="average" mixes it, too',
+            replica.kind,
+        )
