@@ -3,7 +3,7 @@
     torchrun --nproc-per-node 8 -m decent_opt.run [--config run.yaml] train.py --its-own-flags
 
 It serves scripts of transformers' Trainer and its subclasses, TRL's among them, of Accelerate and of plain
-DistributedDataParallel. What is replaced while a script runs is in integrations/inside/unchanged/.
+DistributedDataParallel. What is replaced while a script runs is in integrations/_internal/autopatch/.
 """
 
 from __future__ import annotations

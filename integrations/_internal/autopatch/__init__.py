@@ -1,1 +1,1 @@
-"""Scripts that nobody changes, run by `decent_opt.run`: what of their frameworks is replaced while they run."""
+"""Framework patches that let `decent_opt.run` run unmodified training scripts."""

@@ -1,4 +1,4 @@
-"""`accelerator.prepare` of a script's own loop goes to `integrations.accelerate.prepare`."""
+"""Redirect `accelerator.prepare` in a script's own training loop to `integrations.accelerate.prepare`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Pair = tuple[nn.Module, Optimizer]
 
 
 def watch_accelerators() -> None:
-    """From here on models and optimizers that are prepared together train by gossip."""
+    """Patch Accelerate so that each model and optimizer prepared together use decentralized training."""
     after_import("accelerate.accelerator", _change)
 
 
@@ -40,7 +40,7 @@ def _change(module: Any) -> None:
 
 @contextmanager
 def _own_method(accelerator: Any, plain: Callable[..., Any]) -> Iterator[None]:
-    """Inside the block the accelerator's `prepare` is its own, for ours to call."""
+    """Restore the accelerator's original `prepare` inside the context, so that our `prepare` can call it."""
     accelerator.prepare = plain.__get__(accelerator)
     try:
         yield
@@ -49,7 +49,11 @@ def _own_method(accelerator: Any, plain: Callable[..., Any]) -> Iterator[None]:
 
 
 def _prepare(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair]) -> Any:
-    """Each pair by itself; what belongs to no pair, such as a teacher, as ever; the rest with the last pair."""
+    """Prepare each model and optimizer pair separately, and return all objects in their original order.
+
+    Unpaired models and optimizers, such as a teacher model, go through Accelerate's original `prepare`. All other
+    objects are prepared with the last pair.
+    """
     from decent_opt.integrations.accelerate import decentralized, prepare
 
     paired = {id(item) for pair in pairs for item in pair}
@@ -68,7 +72,7 @@ def _prepare(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair]) -> A
 
 
 def _pairs(accelerator: Any, objects: tuple[Any, ...]) -> list[Pair]:
-    """Each plain optimizer with the model that it trains, which may have been prepared before it."""
+    """Pair each plain optimizer with the model that it trains, which may have been prepared earlier."""
     models = [item for item in (*objects, *accelerator._models) if isinstance(item, nn.Module)]
     found: list[Pair] = []
     for optimizer in objects:

@@ -1,4 +1,4 @@
-"""What to add to a script that cannot be served as it is."""
+"""Suggest the lines to add to a script that cannot be patched automatically."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ optimizer = decentralize(model, optimizer, mesh=mesh)"""
 
 
 def lines_to_add(optimizer: Optimizer) -> str:
-    """For an optimizer whose model is under no DistributedDataParallel: what to write, by what it is under."""
+    """Return the code to add for an optimizer that cannot be patched, based on the framework in use."""
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     if any(isinstance(p, DTensor) or type(p).__name__ == "FlatParameter" for p in parameters):
         framework, lines = "fsdp", _FSDP
@@ -34,7 +34,7 @@ def lines_to_add(optimizer: Optimizer) -> str:
 
 
 def engines() -> list[Any]:
-    """Those of DeepSpeed in this process."""
+    """Return the DeepSpeed engines in this process."""
     if "deepspeed" not in sys.modules:
         return []
     return [item for item in gc.get_objects() if type(item).__name__ == "DeepSpeedEngine"]

@@ -1,4 +1,4 @@
-"""Do something with a module as soon as it is imported. What a script never imports is not imported for it, either."""
+"""Patch a module as soon as it is imported, without importing modules that the script does not use."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Change = Callable[[Any], None]
 
 
 def after_import(name: str, change: Change) -> None:
-    """Call `change(module)` when `name` has been imported: now, if it has been."""
+    """Call `change(module)` after the module `name` is imported, or immediately if it already has been."""
     if name in sys.modules:
         change(sys.modules[name])
     else:
@@ -22,7 +22,7 @@ def after_import(name: str, change: Change) -> None:
 
 
 class _Finder(MetaPathFinder):
-    """Finds one module as the others do, and has its loader call `change` at the end."""
+    """An import finder that delegates to the other finders and calls `change` after one module has loaded."""
 
     def __init__(self, name: str, change: Change) -> None:
         self.name, self.change = name, change

@@ -1,7 +1,8 @@
-"""When the workers of an unchanged script take their average, so that what it evaluates and saves is that of all.
+"""Average the replicas of an unmodified script, so that it evaluates and saves the averaged model.
 
-A loop does not say that it is about to evaluate. But some places are reached by all workers after the same step: where
-a pass over data begins or ends that is dealt out among them, since DDP demands as many steps of each, and a barrier.
+A training loop does not announce that it is about to evaluate. Replicas are therefore averaged at points that all
+workers reach after the same step: at barriers, and at the start and end of each pass over a distributed data loader,
+where DDP requires the same number of steps on every rank.
 """
 
 from __future__ import annotations
@@ -17,20 +18,24 @@ from torch.utils.data import DataLoader, DistributedSampler
 from decent_opt.integrations._internal.autopatch.after_import import after_import
 from decent_opt.state.param_groups import STEP
 
-_equal_since: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # after how many steps the workers took their average
+# The step at which the replicas of each registered optimizer or engine were last averaged.
+_equal_since: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 
 
 def will_meet(mixing: Any) -> None:
-    """From here on the workers take the average of what it trains.
+    """Register an optimizer or engine whose replicas `meet` should average.
 
     Args:
-        mixing: an optimizer with `consensus_`, or DeepSpeed's engine.
+        mixing: An optimizer with `consensus_`, or a DeepSpeed engine.
     """
     _equal_since[mixing] = _steps(mixing)
 
 
 def meet() -> None:
-    """Take the average, unless nobody has stepped since the last time; all workers call it after the same step."""
+    """Average the replicas of each registered model that has been stepped since it was last averaged.
+
+    All workers must call this after the same step.
+    """
     for mixing, since in list(_equal_since.items()):
         if (steps := _steps(mixing)) != since:
             _equal_since[mixing] = steps
@@ -42,7 +47,7 @@ def _steps(mixing: Any) -> int:
 
 
 def watch_meetings() -> None:
-    """Have the workers meet at each of these places."""
+    """Patch distributed data loaders and `dist.barrier` to average the replicas."""
     DataLoader.__iter__ = _dealt_out(DataLoader.__iter__)  # type: ignore[method-assign]
     after_import("accelerate.data_loader", _watch_accelerate)
     barrier = dist.barrier

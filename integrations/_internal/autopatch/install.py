@@ -1,4 +1,4 @@
-"""Switch gossip on in a process, and in those that it starts."""
+"""Install the patches in this process and in the processes that it spawns."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from decent_opt.integrations._internal.autopatch.trainers import watch_trainers
 
 @functools.cache
 def switch_on() -> None:
-    """From here on each Trainer, Accelerator and DDP model of this process trains by gossip."""
+    """Enable decentralized training for every Trainer, Accelerator and DDP model in this process."""
     watch_trainers()
     watch_accelerators()
     watch_loops()
@@ -31,7 +31,7 @@ def switch_on() -> None:
 
 
 class _SwitchedOn:
-    """What a script has its processes do, after `switch_on`."""
+    """A picklable wrapper that calls `switch_on` in a spawned process before running the script's function."""
 
     def __init__(self, fn: Callable[..., object]) -> None:
         self.fn = fn

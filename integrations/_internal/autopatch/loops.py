@@ -1,7 +1,7 @@
-"""A loop with DistributedDataParallel, whose model and optimizer the script holds: both stay, and get hooks.
+"""Patch a plain DistributedDataParallel loop by adding hooks to the script's own model and optimizer.
 
-They are found at the optimizer's first step, where model, optimizer and the other workers are there for sure. DDP has
-averaged the gradients of this one; gossip begins after it.
+The pair is detected at the optimizer's first step, when the model, the optimizer and the other workers are certain to
+exist. DDP has already averaged the gradients of that step, so decentralized training begins with the second step.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from decent_opt.state.sharding import needs_closure
 from decent_opt.worker import clip_grad
 
 _models: WeakSet[DistributedDataParallel] = WeakSet()
-_known: WeakSet[Optimizer] = WeakSet()  # looked at already
+_known: WeakSet[Optimizer] = WeakSet()  # Optimizers that have already been inspected.
 _in_first_step: WeakKeyDictionary[Optimizer, DistributedDataParallel] = WeakKeyDictionary()
 
 
 def watch_loops() -> None:
-    """From here on each optimizer of a DDP model trains by gossip, from its second step."""
+    """Patch torch so that each optimizer of a DDP model uses decentralized training from its second step."""
     begin = DistributedDataParallel.__init__
 
     @functools.wraps(begin)
@@ -52,15 +52,17 @@ def watch_loops() -> None:
 
 
 class InPlace(GossipState):
-    """`GossipState` for any DDP model: after the warm-up it is silenced, so that it sends no map of used parameters.
+    """A `GossipState` that works with any DDP model.
 
-    With `host_size` it goes on to average gradients inside each host.
+    After the warm-up, DDP's synchronization is disabled, so it no longer all-reduces the map of used parameters. With
+    `host_size`, DDP continues to average gradients within each host.
     """
 
     def __init__(self, optimizer: Optimizer, model: DistributedDataParallel) -> None:
         self.model = model
         self._hosts, options = choose_hosts(model, optimizer, getattr(resolve(None, {}), "host_size", None))
-        maps, model.find_unused_parameters = model.find_unused_parameters, False  # GossipState alone could not have it
+        # GossipState rejects find_unused_parameters=True, which this class supports, so hide it temporarily.
+        maps, model.find_unused_parameters = model.find_unused_parameters, False
         try:
             super().__init__(optimizer, ddp=model, **options)
         finally:
@@ -81,18 +83,19 @@ class InPlace(GossipState):
         if self._hosts is not None:
             average_inside(self.model, self._hosts.intra_node)
         elif self.model.require_backward_grad_sync:
-            # The reducer stays, also where it costs memory: a loop that accumulates may switch it on again by itself.
+            # Keep DDP's reducer even though it costs memory: a loop that accumulates gradients may re-enable it.
+            # `silence` would free it if gradient_as_bucket_view were set.
             views, self.model.gradient_as_bucket_view = self.model.gradient_as_bucket_view, False
             silence(self.model)
             self.model.gradient_as_bucket_view = views
 
     def consensus_(self) -> None:
-        """All workers take their average; collective."""
+        """Replace all replicas with their average. This is a collective call."""
         self.rounds.consensus_()
 
 
 def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    """As under DDP, where the largest norm is one for the mean of all workers' gradients."""
+    """Wrap `clip_grad_norm_` so that `max_norm` applies to the mean gradient of all workers, as under DDP."""
 
     @functools.wraps(clip)
     def clip_grad_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
@@ -110,7 +113,7 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
         return
     _known.add(optimizer)
     if isinstance(optimizer, Decentralized):
-        _known.add(optimizer.base)  # whose step comes next
+        _known.add(optimizer.base)  # The base optimizer steps next.
     if isinstance(optimizer, Decentralized):
         return
     if not any(isinstance(known, Decentralized) for known in _known):
@@ -120,7 +123,7 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
     stepped = {id(p) for group in optimizer.param_groups for p in group["params"]}
     model = next((m for m in _models if stepped & {id(p) for p in m.parameters()}), None)
     if model is not None and any(h is gossip_hook and not isinstance(s, InPlace) for h, s in model._comm_hooks):
-        return  # the script has it by itself
+        return  # The script has registered the hook itself.
     if model is not None:
         _check(model, optimizer)
         _in_first_step[optimizer] = model
@@ -142,10 +145,10 @@ def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, A
 
 
 def _check(model: DistributedDataParallel, optimizer: Optimizer) -> None:
-    """Refuse what hooks cannot do.
+    """Validate that a model and optimizer can be decentralized with hooks alone.
 
     Raises:
-        ConfigError: names what to write instead.
+        ConfigError: If they cannot. The message says what to write instead.
     """
     if isinstance(optimizer, ZeroRedundancyOptimizer):
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""What the user of an unchanged script is told."""
+"""Status messages for the user of an unmodified script."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ import torch.distributed as dist
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import has_exchange_options
 
-replaced: list[str] = []  # what trains by gossip in this process
+replaced: list[str] = []  # Descriptions of what uses decentralized training in this process.
 
 
 def workers() -> int:
-    """How many there are, or will be when the script connects them."""
+    """Return the world size, from the environment if the process group is not initialized yet."""
     if dist.is_initialized():
         return dist.get_world_size()
     return int(os.environ.get("WORLD_SIZE") or os.environ.get("HOROVOD_SIZE") or 1)
 
 
 def print_rank0(sentence: str) -> None:
-    """One line, by the first worker."""
+    """Print one line to stderr on rank 0."""
     if (dist.get_rank() if dist.is_initialized() else int(os.environ.get("RANK", "0"))) == 0:
         print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
 
 
 def tell_replaced(what: str, among: int, ddp_ignored_tensors: list[str]) -> None:
-    """Say what trains by gossip from here on, how, and what was found besides."""
+    """Record and report what now uses decentralized training, how it communicates, and what was left unchanged."""
     replaced.append(what)
     if among == 1:
         print_rank0(f"{what} trains as ever, since there is one worker; torchrun --nproc-per-node 4 starts four")

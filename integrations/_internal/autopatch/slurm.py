@@ -1,4 +1,4 @@
-"""What torchrun tells each process, where srun has started them by itself."""
+"""Set torchrun's environment variables for processes that srun has launched directly."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ FIRST_PORT, PORTS = 20_000, 10_000
 
 
 def variables_of_torchrun(srun: Mapping[str, str]) -> dict[str, str]:
-    """RANK, WORLD_SIZE and the others, from what srun sets for each task of a step; none where there is no step."""
+    """Derive RANK, WORLD_SIZE and torchrun's other variables from the environment of an srun task.
+
+    Outside of a Slurm job step, the result is empty.
+    """
     if "SLURM_STEP_NUM_TASKS" not in srun or "SLURM_PROCID" not in srun:
         return {}
     hosts = srun["SLURM_STEP_NODELIST"]
@@ -20,27 +23,27 @@ def variables_of_torchrun(srun: Mapping[str, str]) -> dict[str, str]:
         "LOCAL_RANK": srun["SLURM_LOCALID"],
         "LOCAL_WORLD_SIZE": _tasks_here(srun["SLURM_STEP_TASKS_PER_NODE"], int(srun["SLURM_NODEID"])),
         "MASTER_ADDR": _first(hosts),
-        # The same on all hosts, and another one for each job, as two may share a host.
+        # The port is the same on all hosts but depends on the job, because two jobs may share a host.
         "MASTER_PORT": str(FIRST_PORT + int(srun["SLURM_JOB_ID"]) % PORTS),
     }
 
 
 def enter_variables() -> None:
-    """Set them, unless another launcher has: srun may start torchrun."""
+    """Set torchrun's variables unless another launcher already has, for example when srun starts torchrun."""
     if "RANK" not in os.environ:
         for name, value in variables_of_torchrun(os.environ).items():
             os.environ.setdefault(name, value)
 
 
 def _first(hosts: str) -> str:
-    """`gpu[03-07,11],login` -> `gpu03`"""
+    """Return the first host of a Slurm node list, for example `gpu03` for `gpu[03-07,11],login`."""
     found = re.match(r"([^\[,]+)(?:\[(\d+)[^\]]*\]([^,]*))?", hosts)
     assert found is not None
     return "".join(part or "" for part in found.groups())
 
 
 def _tasks_here(tasks: str, host: int) -> str:
-    """`4(x2),3` is 4, 4 and 3."""
+    """Return the number of tasks on a host from a Slurm task list, in which `4(x2),3` means 4, 4 and 3."""
     counts: list[str] = []
     for number, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", tasks):
         counts += [number] * int(times or 1)

@@ -1,6 +1,6 @@
-"""Each Trainer that a script makes gets `DecentTrainerMixin` before its own class: TRL's and the script's own, too.
+"""Add `DecentTrainerMixin` to every Trainer that a script constructs, including TRL's and custom subclasses.
 
-It happens when an object is made, so it does not matter where a class was imported from, and under what name.
+The mixin is added at instantiation, so it does not matter where or under what name the class was imported.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from decent_opt.integrations._internal.autopatch.messages import tell_replaced
 
 
 def watch_trainers() -> None:
-    """From here on each Trainer that is made trains by gossip."""
+    """Patch transformers so that every new Trainer uses decentralized training."""
     after_import("transformers.trainer", _change)
 
 
@@ -26,8 +26,8 @@ def _change(module: Any) -> None:
 
 @cache
 def _with_gossip(trainer: type) -> type:
-    """The class with the mixin, under its own name."""
-    # Not before a Trainer is made: this module imports transformers, which may be in the midst of its own import.
+    """Return a subclass of `trainer` that has the mixin and keeps the original name."""
+    # Import lazily: this module imports transformers, which may still be initializing when the patch is applied.
     from decent_opt.integrations.transformers import DecentTrainerMixin
 
     if issubclass(trainer, DecentTrainerMixin):
@@ -36,7 +36,7 @@ def _with_gossip(trainer: type) -> type:
     class Unchanged(DecentTrainerMixin):
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             super().__init__(*args, **kwargs)
-            # What a script's own loop gets in the place of `prepare` is not for a Trainer.
+            # The patched `prepare` is meant for custom loops, so give the Trainer the original one.
             accelerator: Any = self.accelerator
             if hasattr(type(accelerator).prepare, "plain"):
                 accelerator.prepare = type(accelerator).prepare.plain.__get__(accelerator)

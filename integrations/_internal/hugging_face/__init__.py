@@ -1,1 +1,1 @@
-"""Accelerate and the Trainer: FSDP2, every rank's part of a checkpoint, metrics of rounds, checks."""
+"""Internals of the Accelerate and Trainer integrations: FSDP2, per-rank checkpoints, metrics and checks."""

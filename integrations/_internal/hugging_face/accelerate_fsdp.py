@@ -1,4 +1,6 @@
-"""FSDP2 through Accelerate: a replica is sharded over `dp_shard`, and gossip goes across `dp_replicate`.
+"""FSDP2 support for Accelerate.
+
+Each replica is sharded over the `dp_shard` mesh dimension, and replicas synchronize across `dp_replicate`:
 
     accelerator = Accelerator(
         fsdp_plugin=FullyShardedDataParallelPlugin(fsdp_version=2, auto_wrap_policy="transformer_based_wrap"),
@@ -6,7 +8,7 @@
     )
     model, optimizer, loader = prepare(accelerator, model, optimizer, loader, config="decent.yaml")
 
-Accelerate shards as it does.
+Accelerate shards the model as usual.
 """
 
 from __future__ import annotations
@@ -31,11 +33,14 @@ REPLICATE, SHARD = "dp_replicate", "dp_shard"
 def prepare_sharded(
     accelerator: Accelerator, objects: tuple[Any, ...], config: Source
 ) -> tuple[Any, nn.Module, Decentralized]:
-    """What `accelerator.prepare` returns, the model in it, and the `Decentralized` inside its optimizer.
+    """Prepare the objects with FSDP2 and wrap the optimizer in `Decentralized`.
+
+    Returns:
+        The result of `accelerator.prepare`, the prepared model, and the `Decentralized` inside the prepared optimizer.
 
     Raises:
-        ConfigError: the optimizer mixes already: it was made of whole parameters.
-        ConfigError, Disagreement: as `integrations.fsdp.decentralize`.
+        ConfigError: If the optimizer is already a `Decentralized`, which was built on unsharded parameters.
+        ConfigError, Disagreement: See `integrations.fsdp.decentralize`.
     """
     if any(isinstance(item, Decentralized) for item in objects):
         raise ConfigError(
@@ -52,9 +57,10 @@ def prepare_sharded(
 
 
 def _leave_shards_to_us(accelerator: Accelerator, model: nn.Module, optimizer: AcceleratedOptimizer) -> None:
-    """Keep Accelerate's `save_state` and `load_state` off a model and its optimizer; they do all the rest.
+    """Exclude a model and its optimizer from Accelerate's `save_state` and `load_state`.
 
-    They would write one replica's shards over the other's. The rank's parts go through the hooks that they call.
+    Accelerate would overwrite one replica's shards with another's. It still handles all other state, and each rank's
+    shards are saved and loaded by the hooks that these methods call.
     """
 
     def without_shards(of_state: Callable[..., Any]) -> Callable[..., Any]:

@@ -1,4 +1,4 @@
-"""Which model is to be seen while it trains: the workers' average where somebody looks, each one's own elsewhere."""
+"""Temporarily replace a worker's local model with the average of all workers, for evaluation and saving."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ logger = logging.getLogger(__name__)
 
 
 class AveragedView:
-    """Shows the workers' average inside a block. Every rank enters and leaves the same blocks.
+    """Switch a model between its local values and the average over all workers.
 
-    What is changed inside a block, for example by a callback that loads other weights, stays changed after it: a plain
-    Trainer would train on from there, too.
+    Every rank must enter and leave the same contexts. Changes made to the averaged model, for example by a callback
+    that loads other weights, persist after the context exits, because a plain Trainer would also continue from them.
 
     Args:
-        model: the one that is looked at.
-        averaged: `Decentralized.averaged`, or the one of a DeepSpeed engine.
-        step: how many steps the worker has taken.
+        model: The model to switch.
+        averaged: `Decentralized.averaged`, or the same method of a DeepSpeed engine.
+        step: Returns the number of steps that this worker has taken.
     """
 
     def __init__(
@@ -40,7 +40,10 @@ class AveragedView:
 
     @contextmanager
     def average(self) -> Iterator[None]:
-        """Show the average inside the block; inside another one, or if all have met, it is shown already."""
+        """Hold the averaged model inside the context.
+
+        This is a no-op if the context is nested or if the replicas are already equal.
+        """
         if self._block is not None or self.are_equal:
             yield
             return
@@ -52,7 +55,7 @@ class AveragedView:
 
     @contextmanager
     def own(self) -> Iterator[None]:
-        """Inside a block of `average` each worker has its own model again, to save it and to go on from it later."""
+        """Restore the local model inside an `average` context, so that it can be saved for resuming."""
         shown = self._block is not None
         self._hide()
         self._own_is_wanted = True
@@ -65,18 +68,18 @@ class AveragedView:
 
     @property
     def are_equal(self) -> bool:
-        """Do all workers hold the average, and not their own models?"""
+        """Whether all replicas were permanently replaced by their average at the current step."""
         return self._met_at == self._step()
 
     def meet(self, consensus_: Callable[[], None]) -> None:
-        """All workers go on from their average, once a step."""
+        """Permanently replace all replicas with their average by calling `consensus_`, at most once per step."""
         if not self.are_equal:
             self._hide()
             consensus_()
             self._met_at = self._step()
 
     def close(self) -> None:
-        """The workers are equal from here on."""
+        """Remove the `state_dict` hook, which is not needed once the replicas are equal."""
         self._reads.remove()
 
     def _show(self) -> None:
@@ -95,7 +98,7 @@ class AveragedView:
             tensors[name].copy_(value)
 
     def note_read(self, module: nn.Module) -> None:
-        """Say, once, that somebody takes one worker's model for the result of all."""
+        """Warn once if `state_dict()` is called on a local model that differs from the other replicas."""
         if self._block is not None or self._own_is_wanted or self._warned or self.are_equal:
             return
         if module is self.model:
@@ -107,7 +110,10 @@ class AveragedView:
 
 
 class _Reads:
-    """A hook of `state_dict` that tells `Shown`. Copies and pickles of the model take one along that tells nobody."""
+    """A `state_dict` pre-hook that notifies an `AveragedView`.
+
+    Copies and pickles of the model get an inactive hook.
+    """
 
     def __init__(self, shown: AveragedView | None = None) -> None:
         self.shown = shown
@@ -121,10 +127,10 @@ class _Reads:
 
 
 def values_of(model: nn.Module) -> dict[str, Tensor]:
-    """Name -> parameter or buffer."""
+    """Return the model's parameters and buffers by name, detached."""
     return {name: t.detach() for name, t in (*model.named_parameters(), *model.named_buffers())}
 
 
 def fingerprints(model: nn.Module) -> dict[str, int]:
-    """Name -> a number that changes with the values."""
+    """Return a checksum of each parameter and buffer, by name."""
     return checksums(values_of(model))

@@ -1,6 +1,6 @@
-"""What an Accelerator may be asked for that cannot work with gossip, each with what to use instead.
+"""Reject Accelerator and Trainer settings that are incompatible with decentralized training.
 
-What a Trainer may be asked for that cannot work with gossip, each with what to use instead (docs/trainer.md).
+Each error names an alternative. See docs/accelerate.md and docs/trainer.md.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from decent_opt.errors import ConfigError
 
 
 def check_accelerator(accelerator: Accelerator) -> None:
-    """Refuse what cannot work.
+    """Validate the settings of an Accelerator.
 
     Raises:
-        ConfigError: names what to use instead.
+        ConfigError: If a setting is not supported. The message names an alternative.
     """
     kind = accelerator.distributed_type
     if dist.is_initialized() and dist.get_world_size() != accelerator.num_processes:
@@ -51,10 +51,10 @@ def check_accelerator(accelerator: Accelerator) -> None:
 
 
 def check_sharded(accelerator: Accelerator) -> None:
-    """Refuse what cannot work.
+    """Validate the FSDP settings of an Accelerator.
 
     Raises:
-        ConfigError: names what to use instead.
+        ConfigError: If a setting is not supported. The message names an alternative.
     """
     plugin, parallel = accelerator.state.fsdp_plugin, accelerator.parallelism_config
     if plugin.fsdp_version != 2:
@@ -76,10 +76,10 @@ _STEPS_IN_BACKWARD = "they step inside backward(), where no round can follow"
 
 
 def check_trainer(trainer: Trainer) -> None:
-    """Look at a trainer that was just made.
+    """Validate the settings of a newly constructed Trainer.
 
     Raises:
-        ConfigError: names the argument, its value and what to use.
+        ConfigError: If a setting is not supported. The message names the argument, its value and an alternative.
     """
     if trainer.accelerator.distributed_type == DistributedType.FSDP:
         raise ConfigError(
@@ -88,7 +88,8 @@ def check_trainer(trainer: Trainer) -> None:
         )
     check_accelerator(trainer.accelerator)
     args = trainer.args
-    if getattr(trainer, "is_distributed_loading_by_transformers", False):  # from transformers 5.19 on, as the next one
+    # This attribute, like `enable_jit_checkpoint` below, is available from transformers 5.19.
+    if getattr(trainer, "is_distributed_loading_by_transformers", False):
         raise ConfigError(
             "distributed_config: allowed is a model that each process holds as a whole, got one that was sharded when "
             "it was loaded; use from_pretrained() without distributed_config"
@@ -128,7 +129,7 @@ def check_trainer(trainer: Trainer) -> None:
             f'include_num_input_tokens_seen: allowed is "no", got {args.include_num_input_tokens_seen!r}, with which '
             "all workers wait for each other at every micro-batch; count the tokens of a worker in a callback"
         )
-    config: Any = args.accelerator_config  # an AcceleratorConfig by now, whatever was given
+    config: Any = args.accelerator_config  # Already converted to an AcceleratorConfig.
     dispatch = config.dispatch_batches
     if dispatch or (dispatch is None and isinstance(trainer.train_dataset, IterableDataset)):
         raise ConfigError(

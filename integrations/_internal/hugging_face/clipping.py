@@ -1,4 +1,4 @@
-"""Has Accelerate clip gradients as under DDP, where `max_norm` is one for the mean of all workers' gradients."""
+"""Make Accelerate clip gradients as under DDP, where `max_norm` applies to the mean gradient of all workers."""
 
 from __future__ import annotations
 
@@ -12,14 +12,18 @@ from decent_opt.worker.clip_grad import estimates_mean, listed
 
 
 def clip_for_mean(accelerator: Accelerator, optimizer: Decentralized) -> None:
-    """For this optimizer's parameters `accelerator.clip_grad_norm_` becomes `optimizer.clip_grad_norm_`."""
+    """Redirect `accelerator.clip_grad_norm_` to `optimizer.clip_grad_norm_` for this optimizer's parameters."""
     if not isinstance(accelerator.clip_grad_norm_, _Clip):
         accelerator.clip_grad_norm_ = _Clip(accelerator)
-    accelerator.clip_grad_norm_.optimizers.insert(0, ref(optimizer))  # the newest first: a model may be trained again
+    # The newest optimizer takes precedence, because the same model may be trained again.
+    accelerator.clip_grad_norm_.optimizers.insert(0, ref(optimizer))
 
 
 class _Clip:
-    """An accelerator's `clip_grad_norm_`. It keeps no optimizer from being freed, and a copy of it knows none."""
+    """A replacement for `Accelerator.clip_grad_norm_`.
+
+    It holds only weak references to the optimizers, and copies and pickles of it hold none.
+    """
 
     def __init__(self, accelerator: Accelerator) -> None:
         self.accelerator, self.optimizers = accelerator, list[ref[Decentralized]]()

@@ -1,4 +1,4 @@
-"""The end of `train()`: all workers leave it with the same model, whatever was loaded last, and by whom."""
+"""Ensure that all workers return from `train()` with the same model, even if some loaded other weights at the end."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ logger = logging.getLogger(__name__)
 
 @torch.no_grad()
 def take_last_changes(rounds: Worker, model: nn.Module, agreed: dict[str, int]) -> None:
-    """What has changed since all workers were equal becomes equal again; collective.
+    """Synchronize the tensors that have changed since the replicas were last equal. This is a collective call.
 
-    Where all have changed it, each in its own way (averages over time that a callback has kept, for example), they take
-    the mean. Where only some have (a file that one machine has, or a callback of the main process), the others take the
-    first one's.
+    A tensor that changed differently on every worker (for example, to a moving average kept by a callback) is averaged.
+    A tensor that changed on only some workers (for example, from a file on one machine or by a callback of the main
+    process) is broadcast from the lowest rank that changed it.
 
     Args:
-        agreed: `fingerprints` of the model when the workers were equal.
+        agreed: The `fingerprints` of the model when the replicas were last equal.
     """
     with nullcontext(rounds.transport) if rounds.copies is None else closing(to_all(None)) as transport:
         _make_equal(rounds, transport, model, agreed)
@@ -48,7 +48,7 @@ def _make_equal(rounds: Worker, transport: Transport, model: nn.Module, agreed: 
         if not by_rank or (everywhere and len(set(by_rank.values())) == 1):
             continue
         taken += 1
-        # Where the rounds were: the model may have been moved away from there.
+        # Communicate on the training device, because the model may have been moved since.
         value = tensor.to(rounds.replica.device, copy=True)
         if everywhere and tensor.dtype in MIXABLE:
             average_(transport, [value], rounds.bucket_bytes)
@@ -62,7 +62,7 @@ def _make_equal(rounds: Worker, transport: Transport, model: nn.Module, agreed: 
 
 
 def _take(transport: Transport, value: Tensor, source: int) -> None:
-    """x_k <- x_source."""
+    """Broadcast `value` from rank `source` in place: x_k <- x_source."""
     flat = value.reshape(-1)
-    transport.broadcast_([flat.view(torch.uint8)], source)  # as bytes: the backends do not take every dtype
+    transport.broadcast_([flat.view(torch.uint8)], source)  # Send bytes: backends do not support every dtype.
     value.copy_(flat.view(value.shape))

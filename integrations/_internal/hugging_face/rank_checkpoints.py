@@ -1,7 +1,8 @@
-"""Every rank's own part, inside the checkpoint folder of a framework that itself keeps what rank 0 has.
+"""Store per-rank state inside the checkpoint folder of a framework that saves only rank 0's state.
 
-The framework's files hold the consensus model, for others to load; a resume takes each rank's part. With
-`exact_checkpoints=False` the framework's files are all that it takes, and the parts hold little.
+The framework's files hold the averaged model, which other tools can load. Resuming reads each rank's own part. With
+`exact_checkpoints=False`, the model and optimizer are restored from the framework's files, and the parts hold only the
+small remaining state.
 """
 
 from __future__ import annotations
@@ -29,35 +30,36 @@ logger = logging.getLogger(__name__)
 
 
 class OwnValues:
-    """What of a model may differ between ranks, as a state: parameters that are or were trained, and buffers.
+    """A view of the tensors of a model that may differ between ranks.
 
-    A frozen base with adapters is the same on all ranks and in all checkpoints, so it stays out of the parts.
+    These are the buffers and the parameters that are or were trained. A frozen base model under adapters is the same on
+    all ranks and in all checkpoints, so it is left out of the per-rank parts.
     """
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         self._model, self._optimizer = model, optimizer
 
     def named_parameters(self, **_: Any) -> Iterator[tuple[str, Tensor]]:
-        """Each parameter once."""
+        """Yield each parameter that requires gradients or belongs to the optimizer, without duplicates."""
         optimized = {id(p) for group in self._optimizer.param_groups for p in group["params"]}
         for name, parameter in self._model.named_parameters():
             if parameter.requires_grad or id(parameter) in optimized:
                 yield name, parameter
 
     def named_buffers(self) -> Iterator[tuple[str, Tensor]]:
-        """Each buffer once."""
+        """Return an iterator over the model's buffers, without duplicates."""
         return self._model.named_buffers()
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Name -> the live tensor."""
+        """Return the tensors by name. They share storage with the model."""
         return {name: t.detach() for name, t in (*self.named_parameters(), *self.named_buffers())}
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Tensor]) -> None:
-        """Copy values in.
+        """Copy the tensors in `state` into the model.
 
         Raises:
-            ConfigError: they are of another model.
+            ConfigError: If their names or shapes do not match the model.
         """
         own = self.state_dict()
         saved, here = ({name: tuple(t.shape) for name, t in tensors.items()} for tensors in (state, own))
@@ -72,55 +74,58 @@ class OwnValues:
 
 @torch.no_grad()
 def meet(optimizer: Decentralized) -> None:
-    """All workers take their average, and go on from it; collective.
+    """Permanently replace all replicas with their average. This is a collective call.
 
-    So do Adam's second moments with a common model: then a checkpoint has them once.
+    With 1-bit sync, Adam's second moments are averaged too, so that a checkpoint stores them only once.
     """
     optimizer.consensus_()
     rounds = optimizer.rounds
     moments = rounds.second_moments()
-    if all(names == list(moments) for names in rounds.transport.gather(list(moments))):  # one may never have been used
+    if all(names == list(moments) for names in rounds.transport.gather(list(moments))):  # Unused parameters have none.
         average_(rounds.transport, list(moments.values()), rounds.bucket_bytes)
 
 
 class RankParts:
-    """Saves and loads this rank's part: model, optimizer, gradient scaler, sums of the metrics.
+    """Save and load this rank's part of a checkpoint: model, optimizer, gradient scaler and metric counters.
 
     Args:
-        model, optimizer: of this rank.
-        metrics: goes on counting after a resume.
-        scaler: a GradScaler, whose scale may differ between ranks, or None.
-        name: of the folder inside the framework's.
+        model: This rank's model.
+        optimizer: This rank's optimizer.
+        metrics: The counters, which continue from their saved values after a resume.
+        scaler: A `GradScaler`, whose scale may differ between ranks, or None.
+        name: The name of the subfolder inside the framework's checkpoint folder.
     """
 
     def __init__(
         self, model: nn.Module, optimizer: Decentralized, metrics: RoundMetrics, scaler: Any, name: str = "decent_opt"
     ) -> None:
         self.optimizer, self.metrics, self.scaler, self.name = optimizer, metrics, scaler, name
-        self.model = cast(nn.Module, OwnValues(model, optimizer))  # all of a module that `checkpoint` asks for
+        # `OwnValues` implements every method of a module that `checkpoint` uses.
+        self.model = cast(nn.Module, OwnValues(model, optimizer))
 
     def there(self, folder: str | os.PathLike[str]) -> bool:
-        """Does the framework's folder hold parts?"""
+        """Return whether the framework's checkpoint folder contains per-rank parts."""
         return Path(folder, self.name).is_dir()
 
     def clear(self, folder: str | os.PathLike[str]) -> None:
-        """Remove the parts of an older save, which the framework is about to write over; all ranks, before any saves.
+        """Remove the parts of an older checkpoint that the framework is about to overwrite.
 
-        Each machine may have a folder of its own. Where they share one, another rank may have been faster.
+        All ranks must call this before any of them saves, because each machine may have its own folder. On a shared
+        file system, another rank may have removed the parts already.
         """
         shutil.rmtree(Path(folder, self.name), ignore_errors=True)
 
     def save(self, folder: str | os.PathLike[str], exact: bool, in_files: bool) -> None:
-        """Write this rank's part; collective.
+        """Write this rank's part. This is a collective call.
 
         Args:
-            exact: each worker's own state, else the average.
-            in_files: the framework's own files have the model and the optimizer, and the part what is left.
+            exact: If True, save each worker's own state. Otherwise, save the average.
+            in_files: If True, the framework's files hold the model and optimizer, and the part holds only the rest.
 
         Raises:
-            OSError: the disk is full; not before all have done what the others wait for.
+            OSError: If the disk is full. It is raised only after the collectives, so no other rank is left waiting.
         """
-        # The record of a round in flight belongs to the sums: it is waited for before they are read.
+        # Wait for a round in flight before reading the counters, so that they include it.
         self.optimizer.rounds.flush_state()
         extra = {
             "metrics": self.metrics.state_dict(),
@@ -132,9 +137,10 @@ class RankParts:
             raise OSError(errno.ENOSPC, "there was no room for this worker's part")
 
     def load(self, folder: str | os.PathLike[str]) -> None:
-        """Read this rank's part back; collective. On another number of ranks all start from the mean.
+        """Load this rank's part. This is a collective call.
 
-        Options that the new run gives count, as the frameworks' own flags do, and not those of the saved one.
+        If the world size has changed, all ranks start from the average. Options set for the new run override the saved
+        ones, as the frameworks' own flags do.
         """
         path = Path(folder, self.name)
         extra = checkpoint.load(path)
@@ -145,7 +151,8 @@ class RankParts:
             logger.warning("%s: %r from here on, as this run asks for; the saved one had %r", name, asked, loaded)
         rounds.enter_hyperparameters()
         self.metrics.load_state_dict(extra["metrics"])
-        if (host := rounds.copies) is not None:  # its ranks may have been workers, each with a scale of its own
+        if (host := rounds.copies) is not None:
+            # The ranks of this host may have been separate workers in the saved run, each with its own scale.
             extra["scaler"] = host.gather(extra["scaler"])[0]
         if self.scaler is not None and extra["scaler"]:
             self.scaler.load_state_dict(extra["scaler"])

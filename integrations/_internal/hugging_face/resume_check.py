@@ -1,7 +1,8 @@
-"""Before anything is loaded all workers have found the same checkpoint, or each of them says that they have not.
+"""Verify that all workers have found the same checkpoint before any of them loads it.
 
-The frameworks look on each machine by themselves. Without this a worker that finds nothing would stop alone, or train
-from the start, while the others wait for it. Paths may differ: machines that share no folder have copies.
+The frameworks search for checkpoints on each machine independently. Without this check, a worker that finds nothing
+would exit alone or train from scratch while the others wait for it. With it, all workers raise the same error. Paths
+may differ between workers, because machines without a shared file system hold copies.
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 PARTS = "decent_opt"
-"""The folder of the workers' parts, in that of a checkpoint."""
+"""The subfolder of a checkpoint that holds the per-rank parts."""
 
 _LAST = "trainer_state.json"
 _LACKING = f"a folder without {_LAST}"
 
 
 def agree_on_resume(trainer: Trainer, asked: Any) -> Any:
-    """What a Trainer is to resume from, asked for `train(resume_from_checkpoint=asked)`; collective.
+    """Return the checkpoint to resume from for `train(resume_from_checkpoint=asked)`. This is a collective call.
 
-    True, or "true" from a command line, is the newest. One that was interrupted while it was saved gives way to the one
-    before it. A machine that lacks some of the Trainer's files gets them from one that has them: transformers writes
-    weights on one machine only.
+    True, or "true" from a command line, selects the newest checkpoint. If saving a checkpoint was interrupted, the
+    newest complete one is used instead. A machine that lacks some of the Trainer's files receives them from one that
+    has them, because transformers writes the weights on one machine only.
 
     Raises:
-        Disagreement: on every rank, if it is not the same step on all, or if only some have the workers' parts.
+        Disagreement: On every rank, if the checkpoints are from different steps or only some have per-rank parts.
     """
     asked = True if asked in ("true", "True") else asked
     beside = Path(trainer.args.output_dir or ".") if asked is True else Path(asked).parent if asked else None
@@ -66,7 +67,11 @@ def agree_on_resume(trainer: Trainer, asked: Any) -> Any:
 
 
 def _nothing_complete(beside: Path, asked: Any) -> Any:
-    """The first save of a run was interrupted, so it begins anew; or there is nothing, as the Trainer will say."""
+    """Return the value of `resume_from_checkpoint` for a folder without a complete checkpoint.
+
+    If the run's first save was interrupted, return None to restart training. If there is no checkpoint at all, return
+    `asked` unchanged and let the Trainer report it.
+    """
     interrupted = [path for path in beside.glob("checkpoint-*") if path.is_dir()] if beside.is_dir() else []
     if not interrupted:
         return asked
@@ -75,18 +80,18 @@ def _nothing_complete(beside: Path, asked: Any) -> Any:
 
 
 def _steps(folder: Path) -> list[int]:
-    """Of the complete checkpoints in an output folder."""
+    """Return the step numbers of the complete checkpoints in an output folder."""
     found = folder.glob("checkpoint-*") if folder.is_dir() else ()
     return [int(path.name[11:]) for path in found if path.name[11:].isdigit() and _is_complete(path)]
 
 
 def _is_complete(checkpoint: Path) -> bool:
-    """The Trainer writes this file last."""
+    """Return whether a checkpoint contains the file that the Trainer writes last."""
     return (checkpoint / _LAST).is_file()
 
 
 def agree_before_loading(accelerator: Accelerator) -> None:
-    """Have `load_state` compare first whether all ranks have the folder."""
+    """Patch `accelerator.load_state` to verify first that all ranks see an equivalent checkpoint folder."""
     load = accelerator.load_state
 
     @wraps(load)

@@ -1,4 +1,4 @@
-"""What a framework's loggers are told of the rounds: three numbers, of this worker."""
+"""Per-worker communication metrics for the loggers of Accelerate and the Trainer."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from decent_opt.optim import Decentralized
 
 
 class RoundMetrics:
-    """A sink that adds up records.
+    """A monitor sink that accumulates round records into three metrics.
 
-        decent/bytes_sent            by this worker, all of its ranks together, since the start of the run
-        decent/compression_ratio     bytes that a ring all-reduce at every step would have sent, over the bytes sent
-        decent/consensus_distance    of this worker to the mean before the last round, estimated (`RoundRecord`)
+        decent/bytes_sent            bytes sent by all ranks of this worker since the start of the run
+        decent/compression_ratio     bytes that a ring all-reduce at every step would have sent, over bytes sent
+        decent/consensus_distance    estimated distance to the mean before the last round (see `RoundRecord`)
 
-    The sums go into checkpoints, so that a resumed run goes on counting.
+    The counters are saved in checkpoints, so a resumed run continues from them.
     """
 
     def __init__(self) -> None:
@@ -27,7 +27,7 @@ class RoundMetrics:
         self._last: RoundRecord | None = None
 
     def __call__(self, record: RoundRecord) -> None:
-        """Add a record: it stands for all steps since the one before."""
+        """Add a record, which covers all steps since the previous one."""
         self.bytes_sent += sum(record.bytes_sent.values())
         self.allreduce_bytes += record.allreduce_bytes * (record.step - self.step)
         self.step = record.step
@@ -35,20 +35,20 @@ class RoundMetrics:
             self._last = record
 
     def count_host(self, optimizer: Decentralized) -> None:
-        """The ranks of a host take turns at the messages: have them add up their bytes after each step."""
+        """Sum the bytes sent over the ranks of a host after each step, because they take turns sending."""
         if optimizer.rounds.copies is not None:
             optimizer.register_step_post_hook(self._add_up)
 
     @untraced
     def _add_up(self, optimizer: Any, *_: object) -> None:
-        # Not after a step that only makes state, which one rank may take alone.
+        # Skip a step that only initializes optimizer state, because one rank may take it alone.
         if optimizer.decent_step and (host := optimizer.rounds.copies) is not None:
             mean = torch.tensor([self.bytes_sent], dtype=torch.float64)
             host.average_([mean])
             self._of_other_ranks = round(float(mean) * host.size) - self.bytes_sent
 
     def values(self) -> dict[str, float]:
-        """The numbers that are known by now. Reading the distance waits for the accelerator."""
+        """Return the metrics that are available so far. Reading the distance synchronizes with the device."""
         sent = self.bytes_sent + self._of_other_ranks
         known: dict[str, float] = {"decent/bytes_sent": sent}
         if sent:
@@ -58,10 +58,10 @@ class RoundMetrics:
         return known
 
     def state_dict(self) -> dict[str, Any]:
-        """The sums."""
+        """Return the counters."""
         return {"bytes_sent": self.bytes_sent, "allreduce_bytes": self.allreduce_bytes, "step": self.step}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from sums that were saved."""
+        """Restore the counters from a checkpoint."""
         self.bytes_sent, self.allreduce_bytes = state["bytes_sent"], state["allreduce_bytes"]
         self.step, self._last = state["step"], None

@@ -1,4 +1,4 @@
-"""Saving on all ranks or on none: where one has a full disk, the others give the checkpoint up with it."""
+"""Save a checkpoint on all ranks or on none: if one rank's disk is full, all ranks abandon the checkpoint."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ if TYPE_CHECKING:
 
 
 class NoRoom(Exception):
-    """Raised on every rank where one of them has found its disk full."""
+    """Raised on every rank when the disk of any rank is full."""
 
 
 class Saving:
-    """One worker's side of a framework's saving.
+    """Coordinate a framework's checkpoint writes with the other workers.
 
     Args:
-        rounds: have the transports to the others.
-        wait: until all are here, for as long as the framework allows: one may write for long.
+        rounds: Returns the `Worker`, whose transports reach the other ranks.
+        wait: A barrier with the framework's timeout, because one rank may write for a long time.
 
     Attributes:
-        folder: of the checkpoint that is being written; None: there is none.
+        folder: The folder of the checkpoint being written, or None if no save is in progress.
     """
 
     def __init__(self, rounds: Callable[[], Worker], wait: Callable[[], None]) -> None:
@@ -41,7 +41,7 @@ class Saving:
 
     @contextmanager
     def checkpoint(self, folder: Path, discard: Callable[[Path], object]) -> Iterator[None]:
-        """Around all of it. Without room what there is of it is discarded, and training goes on."""
+        """Guard a whole checkpoint. If a disk is full, discard the partial checkpoint and continue training."""
         self.folder, full = folder, False
         try:
             with self.step():
@@ -57,7 +57,10 @@ class Saving:
 
     @contextmanager
     def step(self) -> Iterator[None]:
-        """Around what all ranks do and some write; errors outside of a checkpoint are the user's."""
+        """Guard one stage of saving that all ranks enter and some ranks write in.
+
+        Outside of `checkpoint`, errors propagate to the user unchanged.
+        """
         if self.folder is None:
             yield
             return
@@ -76,12 +79,13 @@ class Saving:
 
 
 def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable[[Path], object]) -> Callable[..., Any]:
-    """Its `save_state`, after which training goes on if there was no room."""
+    """Return a version of `accelerator.save_state` that lets training continue if a disk is full."""
     save = accelerator.save_state
 
     @wraps(save)
     def save_state(*args: Any, **kwargs: Any) -> Any:
-        given = args[0] if args else kwargs.get("output_dir")  # or one that Accelerate names, and tells a hook
+        # If Accelerate chooses the folder itself, it passes it to a save hook, which updates `saving.folder`.
+        given = args[0] if args else kwargs.get("output_dir")
         with own_is_wanted(), saving.checkpoint(Path(given or accelerator.project_dir or "."), discard):
             return save(*args, **kwargs)
 
@@ -90,7 +94,7 @@ def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable
 
 @contextmanager
 def shown_as(optimizer: Decentralized, state: dict[str, Any]) -> Iterator[None]:
-    """Inside the block a framework that saves the optimizer's state gets this one."""
+    """Make `optimizer.state_dict()` return `state` inside the context, so that the framework saves it instead."""
     optimizer.state_dict = lambda: state  # type: ignore[method-assign]
     try:
         yield
@@ -100,7 +104,10 @@ def shown_as(optimizer: Decentralized, state: dict[str, Any]) -> Iterator[None]:
 
 @contextmanager
 def written_where_asked(model: nn.Module) -> Iterator[None]:
-    """Inside the block `save_pretrained(is_main_process=True)` writes on any rank; transformers 5.27 does on rank 0."""
+    """Make `save_pretrained(is_main_process=True)` write on any rank inside the context.
+
+    In transformers 5.27, it otherwise writes only on rank 0.
+    """
     if not hasattr(model, "should_save_on_this_rank"):
         yield
         return
@@ -112,5 +119,8 @@ def written_where_asked(model: nn.Module) -> Iterator[None]:
 
 
 def without_tensors(optimizer: Decentralized) -> dict[str, Any]:
-    """Its state for a file beside which the workers' parts lie: counters and learning rates."""
+    """Return the optimizer's state dict with only counters and learning rates.
+
+    The framework saves this when the per-rank parts hold the tensors.
+    """
     return {**optimizer.state_dict(), "state": {}}

@@ -1,4 +1,4 @@
-"""What a Trainer has of ours, all of it under the one name `trainer.decent`."""
+"""The state that decent-opt adds to a Trainer, kept under the single attribute `trainer.decent`."""
 
 from __future__ import annotations
 
@@ -39,15 +39,15 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 LOOKS = ("evaluate", "predict", "evaluation_loop", "prediction_loop", "save_model", "_save_checkpoint")
-"""Methods that look at the model. Subclasses override some of them, and call others by themselves."""
+"""Trainer methods that read the model. Subclasses override some of them and call others directly."""
 
 
 class TrainerSide:
-    """One worker's side of the training, between a Trainer and its optimizer or its DeepSpeed engine.
+    """Connect a Trainer to this worker's decentralized optimizer or DeepSpeed engine.
 
     Attributes:
-        config: where the options come from.
-        metrics: the numbers of the rounds that are logged.
+        config: The source of the options.
+        metrics: The communication metrics that are logged.
     """
 
     def __init__(self, trainer: Trainer) -> None:
@@ -57,16 +57,19 @@ class TrainerSide:
         self.resumed_from: str | None = None
         self._made: Decentralized | None = None
         self._workers: Workers | None = None
-        self._shown: AveragedView | None = None  # as long as the workers' parameters may differ
+        self._shown: AveragedView | None = None  # Set while the workers' parameters may differ.
         self._agreed: dict[str, int] = {}
         self.saving = Saving(lambda: self.rounds, lambda: trainer.accelerator.wait_for_everyone())
         self._epochs_are_watched = False
 
     def watch(self) -> None:
-        """Have whoever looks at the model while it trains see the workers' average; once, when the trainer is made."""
+        """Patch the Trainer so that evaluation, saving and callbacks see the averaged model during training.
+
+        This is called once, when the Trainer is constructed.
+        """
         trainer: Any = self.trainer
         handler = trainer.callback_handler
-        # Before all callbacks that may look at the model, after the one that decides what a step ends with.
+        # Run after the callback that controls the training flow and before any that may read the model.
         handler.callbacks.insert(1, _BeginAndEnd(self))
         for name in LOOKS:
             if hasattr(trainer, name):
@@ -91,10 +94,10 @@ class TrainerSide:
 
         return call
 
-    # -- the optimizer -------------------------------------------------------------------------------------------
+    # -- Optimizer -----------------------------------------------------------------------------------------------
 
     def wrap(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-        """The optimizer with rounds; one that has them from here is returned as it is."""
+        """Wrap an optimizer in `Decentralized`, unless it is already wrapped here or DeepSpeed is enabled."""
         if self.trainer.is_deepspeed_enabled or self._made in (optimizer, getattr(optimizer, "optimizer", optimizer)):
             return optimizer
         refuse_to_meet("the Trainer")
@@ -106,7 +109,7 @@ class TrainerSide:
         return self._made
 
     def attach(self) -> None:
-        """The engine with rounds, where there is one."""
+        """Attach decent-opt to the DeepSpeed engine, if DeepSpeed is enabled."""
         if self.trainer.is_deepspeed_enabled:
             if self.trainer.accelerator.deepspeed_engine_wrapped is None:
                 raise ConfigError(
@@ -121,13 +124,13 @@ class TrainerSide:
 
     @property
     def model(self) -> nn.Module:
-        """The bare one, which callbacks are given."""
+        """The unwrapped model, which is the one passed to callbacks."""
         assert self.trainer.model is not None
         return self.trainer.model
 
     @property
     def mixing(self) -> Any:
-        """What has `consensus_()` and `averaged()`: the optimizer or the engine."""
+        """The optimizer or DeepSpeed engine that provides `consensus_()` and `averaged()`."""
         if self.trainer.is_deepspeed_enabled:
             return self.trainer.deepspeed
         assert self.trainer.optimizer is not None
@@ -135,15 +138,15 @@ class TrainerSide:
 
     @property
     def rounds(self) -> Worker:
-        """What the workers do together."""
+        """The `Worker` that communicates with the other replicas."""
         mixing = self.mixing
         rounds: Worker = (mixing.decent if self.trainer.is_deepspeed_enabled else mixing).rounds
         return rounds
 
-    # -- from the first step to the last -------------------------------------------------------------------------
+    # -- Training lifecycle --------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Called when all is made and loaded, before the first step."""
+        """Finish the setup after everything is constructed and loaded, before the first step."""
         trainer = self.trainer
         if not trainer.is_deepspeed_enabled:
             if not isinstance(getattr(trainer.optimizer, "optimizer", None), Decentralized):
@@ -158,34 +161,34 @@ class TrainerSide:
             if self.resumed_from is not None:
                 self._load_part(self.resumed_from)
         self.resumed_from = None
-        if self._shown is not None:  # a training that broke off
+        if self._shown is not None:  # Left over from an interrupted training run.
             self._shown.close()
             self._shown = None
         if not self.rounds.alone:
             watched = any(map(_watches_epochs, trainer.callback_handler.callbacks))
-            self._epochs_are_watched = on_any_rank(self.rounds, watched)  # callbacks may be of one rank only
+            self._epochs_are_watched = on_any_rank(self.rounds, watched)  # A callback may exist on one rank only.
             self._shown = AveragedView(self.model, self.mixing.averaged, lambda: int(self.rounds.group[STEP]))
 
     @property
     def apart(self) -> bool:
-        """May the workers' parameters differ?"""
+        """Whether the workers' parameters may currently differ."""
         return self._shown is not None
 
     def average(self) -> AbstractContextManager[None]:
-        """While it trains, the model is the workers' average inside the block, and each one's own after it."""
+        """Return a context that holds the averaged model during training and restores the local model on exit."""
         return nullcontext() if self._shown is None else self._shown.average()
 
     def meet(self) -> None:
-        """Before an exact checkpoint all workers take their average and go on from it: it is in the checkpoint once."""
+        """Replace the replicas with their average before an exact checkpoint, so that it stores the model once."""
         if self._shown is not None and self.saves_parts and self.exact:
             self._shown.meet(lambda: meet(self.mixing))
 
     def own(self) -> AbstractContextManager[None]:
-        """Inside a block of `average`: each worker's own model again."""
+        """Return a context that restores the local model inside an `average` context."""
         return nullcontext() if self._shown is None else self._shown.own()
 
     def agree(self) -> None:
-        """All workers take their average, once, at the end; collective."""
+        """Replace the replicas with their average, once, at the end of training. This is a collective call."""
         if self._shown is not None:
             self._shown.close()
             self._shown = None
@@ -193,41 +196,45 @@ class TrainerSide:
             self._agreed = fingerprints(self.model)
 
     def end(self) -> None:
-        """Called when nobody else has a say: what was loaded or changed since `agree` is taken by all workers."""
+        """Synchronize whatever was loaded or changed since `agree`, after all callbacks have run."""
         if not self.rounds.alone:
             take_last_changes(self.rounds, self.model, self._agreed)
 
-    # -- every worker's part of a checkpoint ---------------------------------------------------------------------
+    # -- Per-rank checkpoints ------------------------------------------------------------------------------------
 
     @property
     def exact(self) -> bool:
-        """Do checkpoints hold each worker's own state? One alone has it in the Trainer's files."""
+        """Whether checkpoints hold each worker's own state in its part. A single worker uses the Trainer's files."""
         return self.rounds.config.exact_checkpoints and not self.rounds.alone
 
     @property
     def saves_parts(self) -> bool:
-        """Do the workers write parts? DeepSpeed's engine does it by itself."""
+        """Whether this class writes per-rank parts. A DeepSpeed engine writes its own."""
         return not (self.trainer.is_deepspeed_enabled or self.trainer.args.save_only_model)
 
     def _part(self) -> RankParts:
         return RankParts(self.model, self.mixing, self.metrics, self.trainer.accelerator.scaler)
 
     def weights_on_each_node(self) -> AbstractContextManager[None]:
-        """Inside the block the model is written wherever `args.should_save`, as `save_on_each_node` asks for."""
+        """Return a context that honors `save_on_each_node` by writing the model wherever `args.should_save` is set."""
         trainer = self.trainer
         if not trainer.args.save_on_each_node or trainer.is_deepspeed_enabled:
             return nullcontext()
         return written_where_asked(trainer.accelerator.unwrap_model(self.model, keep_torch_compile=False))
 
     def state_for_file(self) -> AbstractContextManager[None]:
-        """What the Trainer writes as the optimizer's state: the workers' average of it, or what stands beside parts."""
+        """Return a context that substitutes the optimizer state that the Trainer writes.
+
+        Exact checkpoints get the state without tensors, which are in the per-rank parts. Other checkpoints get the
+        state averaged over the workers.
+        """
         if not self.saves_parts:
             return nullcontext()
         optimizer, writes = self.mixing, self.trainer.args.should_save
         return shown_as(optimizer, without_tensors(optimizer) if self.exact else averaged_state(optimizer, writes))
 
     def save_part(self, folder: str) -> None:
-        """Write this worker's part."""
+        """Write this rank's part of a checkpoint."""
         if not self.saves_parts:
             return
         self._part().clear(folder)
@@ -235,11 +242,11 @@ class TrainerSide:
         self._part().save(folder, self.exact, in_files=not self.exact)
 
     def discard(self, folder: Path) -> None:
-        """Remove a checkpoint for which there was no room, on every machine."""
+        """Remove a checkpoint folder on this machine, for example after a disk has filled up."""
         shutil.rmtree(folder, ignore_errors=True)
 
     def follow_rotation(self, earlier: list[Path]) -> None:
-        """Remove those of these checkpoints that the Trainer has removed on the first machine; collective."""
+        """Remove the checkpoints in `earlier` that the Trainer has deleted on rank 0. This is a collective call."""
         if not (self.saves_parts and self.trainer.args.save_total_limit):
             return
         gone = [folder.name for folder in earlier if self.trainer.is_world_process_zero() and not folder.exists()]
@@ -250,7 +257,7 @@ class TrainerSide:
                 self.discard(folder)
 
     def _load_part(self, checkpoint: str) -> None:
-        if on_any_rank(self.rounds, self._part().there(checkpoint)):  # a new machine has none yet
+        if on_any_rank(self.rounds, self._part().there(checkpoint)):  # A new machine has no parts yet.
             self._part().load(checkpoint)
         elif self.trainer.is_world_process_zero():
             logger.warning(
@@ -261,13 +268,13 @@ class TrainerSide:
 
 
 def _watches_epochs(callback: TrainerCallback) -> bool:
-    """Is it a callback of the user's own that may look at the model when an epoch ends?"""
+    """Return whether a callback is user-defined and may read the model at the end of an epoch."""
     kind = type(callback)
     return kind.on_epoch_end is not TrainerCallback.on_epoch_end and not kind.__module__.startswith("transformers.")
 
 
 class _BeginAndEnd(TrainerCallback):
-    """Tells when training begins, and ends."""
+    """A callback that notifies `TrainerSide` when training begins and ends."""
 
     def __init__(self, side: TrainerSide) -> None:
         self.side = side

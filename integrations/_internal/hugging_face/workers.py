@@ -1,6 +1,6 @@
-"""The workers of the Trainer and of Accelerate: the ranks, or with `host_size` the hosts.
+"""Set up the workers for the Trainer and Accelerate: one per rank, or one per host with `host_size`.
 
-What a framework does on every rank has to be agreed between all of them, also where the workers are hosts.
+A framework acts on every rank, so its decisions must be agreed among all ranks, even when the workers are hosts.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ from decent_opt.worker.worker import Worker
 
 
 class Workers:
-    """Makes `optimizer`, the one to step; collective. With `hosts`, call `take` when the model is under DDP."""
+    """Build the decentralized optimizer, available as `optimizer`. Construction is a collective call.
+
+    If `hosts` is not None, call `take` once the model is wrapped in DDP.
+    """
 
     def __init__(self, model: nn.Module, base: Optimizer, config: Source) -> None:
         size = None if isinstance(base, Decentralized) else getattr(resolve(config, {}), "host_size", None)
@@ -43,7 +46,7 @@ class Workers:
             self.optimizer.register_step_pre_hook(lambda *_: self._guard.before_step() if self._guard else None)
 
     def take(self, model: nn.Module) -> None:
-        """Have DDP average inside the host; collective."""
+        """Make DDP average gradients only within each host. This is a collective call."""
         assert self.hosts is not None
         ddp, rounds = getattr(model, "_orig_mod", model), self.optimizer.rounds
         if not isinstance(ddp, DistributedDataParallel) or not ddp.require_backward_grad_sync or ddp._comm_hooks:
@@ -55,7 +58,7 @@ class Workers:
 
 
 def on_any_rank(rounds: Worker, answer: bool) -> bool:
-    """Is it true on any rank? Collective."""
+    """Return whether `answer` is true on any rank. This is a collective call."""
     for transport in rounds.transports:
         answer = any(transport.gather(answer))
     return answer
