@@ -20,18 +20,18 @@ Pair = tuple[nn.Module, Optimizer]
 
 def watch_accelerators() -> None:
     """Patch Accelerate so that each model and optimizer prepared together use decentralized training."""
-    after_import("accelerate.accelerator", _change)
+    after_import("accelerate.accelerator", _patch_accelerator)
 
 
-def _change(module: Any) -> None:
+def _patch_accelerator(module: Any) -> None:
     plain = module.Accelerator.prepare
 
     @functools.wraps(plain)
     def prepare(self: Any, *objects: Any, **options: Any) -> Any:
-        pairs = _pairs(self, objects)
+        pairs = _find_pairs(self, objects)
         if not pairs or self.num_processes == 1:
             return plain(self, *objects, **options)
-        with _own_method(self, plain):
+        with _original_prepare(self, plain):
             return _prepare(self, objects, pairs)
 
     prepare.plain = plain  # type: ignore[attr-defined]
@@ -39,7 +39,7 @@ def _change(module: Any) -> None:
 
 
 @contextmanager
-def _own_method(accelerator: Any, plain: Callable[..., Any]) -> Iterator[None]:
+def _original_prepare(accelerator: Any, plain: Callable[..., Any]) -> Iterator[None]:
     """Restore the accelerator's original `prepare` inside the context, so that our `prepare` can call it."""
     accelerator.prepare = plain.__get__(accelerator)
     try:
@@ -57,21 +57,21 @@ def _prepare(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair]) -> A
     from decent_opt.integrations.accelerate import decentralized, prepare
 
     paired = {id(item) for pair in pairs for item in pair}
-    alone = [item for item in objects if isinstance(item, (nn.Module, Optimizer)) and id(item) not in paired]
-    rest = [item for item in objects if id(item) not in paired | {id(item) for item in alone}]
-    ready = {id(item): accelerator.prepare(item) for item in alone}
+    unpaired = [item for item in objects if isinstance(item, (nn.Module, Optimizer)) and id(item) not in paired]
+    rest = [item for item in objects if id(item) not in paired | {id(item) for item in unpaired}]
+    ready = {id(item): accelerator.prepare(item) for item in unpaired}
     for model, optimizer in pairs:
         given = (model, optimizer, *(rest if optimizer is pairs[-1][1] else ()))
         ready |= zip(map(id, given), prepare(accelerator, *given), strict=True)
         engine = ready[id(model)]
         will_meet(engine if hasattr(engine, "decent") else decentralized(ready[id(optimizer)]))
     names = [f"{type(getattr(m, 'module', m)).__name__} with {type(o).__name__}" for m, o in pairs]
-    tell_replaced(" and ".join(names), accelerator.num_processes, [type(item).__name__ for item in alone])
+    tell_replaced(" and ".join(names), accelerator.num_processes, [type(item).__name__ for item in unpaired])
     result = tuple(ready[id(item)] for item in objects)
     return result if len(result) > 1 else result[0]
 
 
-def _pairs(accelerator: Any, objects: tuple[Any, ...]) -> list[Pair]:
+def _find_pairs(accelerator: Any, objects: tuple[Any, ...]) -> list[Pair]:
     """Pair each plain optimizer with the model that it trains, which may have been prepared earlier."""
     models = [item for item in (*objects, *accelerator._models) if isinstance(item, nn.Module)]
     found: list[Pair] = []

@@ -20,17 +20,22 @@ def lines_to_add(optimizer: Optimizer) -> str:
     """Return the code to add for an optimizer that cannot be patched, based on the framework in use."""
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     if any(isinstance(p, DTensor) or type(p).__name__ == "FlatParameter" for p in parameters):
-        framework, lines = "fsdp", _FSDP
+        framework = "fsdp"
+        lines = _FSDP
     elif engines():
-        framework, lines = "deepspeed", "engine, optimizer, _, _ = initialize(model=model, config=config)"
-        return _text(f"from decent_opt.integrations.{framework} import initialize", lines)
+        framework = "deepspeed"
+        lines = "engine, optimizer, _, _ = initialize(model=model, config=config)"
+        return _indented(f"from decent_opt.integrations.{framework} import initialize", lines)
     elif (horovod := sys.modules.get("horovod.torch")) is not None and horovod.is_initialized():
-        framework, lines = "horovod", _DDP
+        framework = "horovod"
+        lines = _DDP
     elif not dist.is_initialized():
-        framework, lines = "ddp", f"torch.distributed.init_process_group()\n{_DDP}"
+        framework = "ddp"
+        lines = f"torch.distributed.init_process_group()\n{_DDP}"
     else:
-        framework, lines = "ddp", _DDP
-    return _text(f"from decent_opt.integrations.{framework} import decentralize", lines)
+        framework = "ddp"
+        lines = _DDP
+    return _indented(f"from decent_opt.integrations.{framework} import decentralize", lines)
 
 
 def engines() -> list[Any]:
@@ -40,5 +45,5 @@ def engines() -> list[Any]:
     return [item for item in gc.get_objects() if type(item).__name__ == "DeepSpeedEngine"]
 
 
-def _text(*lines: str) -> str:
+def _indented(*lines: str) -> str:
     return "".join(f"\n    {line}" for text in lines for line in text.splitlines())

@@ -25,19 +25,20 @@ class _Finder(MetaPathFinder):
     """An import finder that delegates to the other finders and calls `change` after one module has loaded."""
 
     def __init__(self, name: str, change: Change) -> None:
-        self.name, self.change = name, change
-        self._asks_others = False
+        self.name = name
+        self.change = change
+        self._is_delegating = False
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name != self.name or self._asks_others:
+        if name != self.name or self._is_delegating:
             return None
-        self._asks_others = True
+        self._is_delegating = True
         try:
             spec = importlib.util.find_spec(name)
         finally:
-            self._asks_others = False
+            self._is_delegating = False
         if spec is not None and spec.loader is not None:
             load = spec.loader.exec_module
 

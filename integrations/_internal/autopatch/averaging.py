@@ -19,7 +19,7 @@ from decent_opt.integrations._internal.autopatch.after_import import after_impor
 from decent_opt.state.param_groups import STEP
 
 # The step at which the replicas of each registered optimizer or engine were last averaged.
-_equal_since: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+_last_averaged_step: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 
 
 def will_meet(mixing: Any) -> None:
@@ -28,7 +28,7 @@ def will_meet(mixing: Any) -> None:
     Args:
         mixing: An optimizer with `consensus_`, or a DeepSpeed engine.
     """
-    _equal_since[mixing] = _steps(mixing)
+    _last_averaged_step[mixing] = _steps(mixing)
 
 
 def meet() -> None:
@@ -36,47 +36,47 @@ def meet() -> None:
 
     All workers must call this after the same step.
     """
-    for mixing, since in list(_equal_since.items()):
+    for mixing, since in list(_last_averaged_step.items()):
         if (steps := _steps(mixing)) != since:
-            _equal_since[mixing] = steps
+            _last_averaged_step[mixing] = steps
             mixing.consensus_()
+
+
+def watch_meetings() -> None:
+    """Patch distributed data loaders and `dist.barrier` to average the replicas."""
+    DataLoader.__iter__ = _average_if_distributed(DataLoader.__iter__)  # type: ignore[method-assign]
+    after_import("accelerate.data_loader", _watch_accelerate)
+    barrier = dist.barrier
+
+    @functools.wraps(barrier)
+    def average_at_barrier(group: dist.ProcessGroup | None = None, *args: Any, **kwargs: Any) -> Any:
+        if group is None or group is dist.group.WORLD:
+            meet()
+        return barrier(group, *args, **kwargs)
+
+    dist.barrier = average_at_barrier
 
 
 def _steps(mixing: Any) -> int:
     return int(getattr(mixing, "decent", mixing).rounds.group[STEP])
 
 
-def watch_meetings() -> None:
-    """Patch distributed data loaders and `dist.barrier` to average the replicas."""
-    DataLoader.__iter__ = _dealt_out(DataLoader.__iter__)  # type: ignore[method-assign]
-    after_import("accelerate.data_loader", _watch_accelerate)
-    barrier = dist.barrier
-
-    @functools.wraps(barrier)
-    def meet_at_barrier(group: dist.ProcessGroup | None = None, *args: Any, **kwargs: Any) -> Any:
-        if group is None or group is dist.group.WORLD:
-            meet()
-        return barrier(group, *args, **kwargs)
-
-    dist.barrier = meet_at_barrier
-
-
 def _watch_accelerate(module: Any) -> None:
     loader = module.DataLoaderShard
-    loader.__iter__ = _meeting_around(loader.__iter__)
+    loader.__iter__ = _average_before_and_after(loader.__iter__)
 
 
-def _dealt_out(iterate: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    around = _meeting_around(iterate)
+def _average_if_distributed(iterate: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    averaging_iter = _average_before_and_after(iterate)
 
     @functools.wraps(iterate)
     def __iter__(self: Any) -> Any:
-        return (around if isinstance(self.sampler, DistributedSampler) else iterate)(self)
+        return (averaging_iter if isinstance(self.sampler, DistributedSampler) else iterate)(self)
 
     return __iter__
 
 
-def _meeting_around(iterate: Callable[[Any], Any]) -> Callable[[Any], Any]:
+def _average_before_and_after(iterate: Callable[[Any], Any]) -> Callable[[Any], Any]:
     @functools.wraps(iterate)
     def __iter__(self: Any) -> Iterator[Any]:
         meet()

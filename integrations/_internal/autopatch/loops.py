@@ -37,16 +37,17 @@ _in_first_step: WeakKeyDictionary[Optimizer, DistributedDataParallel] = WeakKeyD
 
 def watch_loops() -> None:
     """Patch torch so that each optimizer of a DDP model uses decentralized training from its second step."""
-    begin = DistributedDataParallel.__init__
+    original_init = DistributedDataParallel.__init__
 
-    @functools.wraps(begin)
+    @functools.wraps(original_init)
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
-        begin(self, *args, **kwargs)
+        original_init(self, *args, **kwargs)
         _models.add(self)
 
     DistributedDataParallel.__init__ = __init__  # type: ignore[method-assign]
     clip = _clip_for_mean(torch.nn.utils.clip_grad_norm_)
-    torch.nn.utils.clip_grad_norm_ = torch.nn.utils.clip_grad.clip_grad_norm_ = clip
+    torch.nn.utils.clip_grad_norm_ = clip
+    torch.nn.utils.clip_grad.clip_grad_norm_ = clip
     register_optimizer_step_pre_hook(_before_step)
     register_optimizer_step_post_hook(_after_step)
 
@@ -62,11 +63,12 @@ class InPlace(GossipState):
         self.model = model
         self._hosts, options = choose_hosts(model, optimizer, getattr(resolve(None, {}), "host_size", None))
         # GossipState rejects find_unused_parameters=True, which this class supports, so hide it temporarily.
-        maps, model.find_unused_parameters = model.find_unused_parameters, False
+        find_unused = model.find_unused_parameters
+        model.find_unused_parameters = False
         try:
             super().__init__(optimizer, ddp=model, **options)
         finally:
-            model.find_unused_parameters = maps
+            model.find_unused_parameters = find_unused
         model.register_comm_hook(self, gossip_hook)
         self._guard = None if self._hosts is None else DriftGuard(model, self.rounds)
         suggest_hosts(model, self.rounds)
@@ -85,9 +87,10 @@ class InPlace(GossipState):
         elif self.model.require_backward_grad_sync:
             # Keep DDP's reducer even though it costs memory: a loop that accumulates gradients may re-enable it.
             # `silence` would free it if gradient_as_bucket_view were set.
-            views, self.model.gradient_as_bucket_view = self.model.gradient_as_bucket_view, False
+            as_bucket_view = self.model.gradient_as_bucket_view
+            self.model.gradient_as_bucket_view = False
             silence(self.model)
-            self.model.gradient_as_bucket_view = views
+            self.model.gradient_as_bucket_view = as_bucket_view
 
     def consensus_(self) -> None:
         """Replace all replicas with their average. This is a collective call."""
@@ -114,7 +117,6 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
     _known.add(optimizer)
     if isinstance(optimizer, Decentralized):
         _known.add(optimizer.base)  # The base optimizer steps next.
-    if isinstance(optimizer, Decentralized):
         return
     if not any(isinstance(known, Decentralized) for known in _known):
         refuse_to_meet("a loop that stays as it is")

@@ -39,11 +39,13 @@ def tell_replaced(what: str, among: int, ddp_ignored_tensors: list[str]) -> None
 
 def _how() -> str:
     config = DecentConfig.load()
-    given = ", ".join(f"{name}={getattr(config, name)}" for name in sorted(config.model_fields_set))
+    options = ", ".join(f"{name}={getattr(config, name)}" for name in sorted(config.model_fields_set))
     if has_exchange_options(config) or not config.sync_init:
         what = "compressed changes of the parameters" if config.algorithm == "cpd" else "parameters"
     elif config.dense:
         what = "compressed changes of the parameters"
+    elif isinstance(config.period, str):
+        what = "as much as the link hides"
     else:
-        what = "as much as the link hides" if isinstance(config.period, str) else "a bit per parameter at every step"
-    return f"{what} with {given}" if given else what
+        what = "a bit per parameter at every step"
+    return f"{what} with {options}" if options else what

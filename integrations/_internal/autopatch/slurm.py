@@ -6,7 +6,9 @@ import os
 import re
 from collections.abc import Mapping
 
-FIRST_PORT, PORTS = 20_000, 10_000
+# The job ID selects MASTER_PORT from this range, so that jobs sharing a host are unlikely to collide.
+FIRST_PORT = 20_000
+PORTS = 10_000
 
 
 def variables_of_torchrun(srun: Mapping[str, str]) -> dict[str, str]:
@@ -21,8 +23,8 @@ def variables_of_torchrun(srun: Mapping[str, str]) -> dict[str, str]:
         "RANK": srun["SLURM_PROCID"],
         "WORLD_SIZE": srun["SLURM_STEP_NUM_TASKS"],
         "LOCAL_RANK": srun["SLURM_LOCALID"],
-        "LOCAL_WORLD_SIZE": _tasks_here(srun["SLURM_STEP_TASKS_PER_NODE"], int(srun["SLURM_NODEID"])),
-        "MASTER_ADDR": _first(hosts),
+        "LOCAL_WORLD_SIZE": _tasks_on_host(srun["SLURM_STEP_TASKS_PER_NODE"], int(srun["SLURM_NODEID"])),
+        "MASTER_ADDR": _first_host(hosts),
         # The port is the same on all hosts but depends on the job, because two jobs may share a host.
         "MASTER_PORT": str(FIRST_PORT + int(srun["SLURM_JOB_ID"]) % PORTS),
     }
@@ -35,14 +37,14 @@ def enter_variables() -> None:
             os.environ.setdefault(name, value)
 
 
-def _first(hosts: str) -> str:
+def _first_host(hosts: str) -> str:
     """Return the first host of a Slurm node list, for example `gpu03` for `gpu[03-07,11],login`."""
     found = re.match(r"([^\[,]+)(?:\[(\d+)[^\]]*\]([^,]*))?", hosts)
     assert found is not None
     return "".join(part or "" for part in found.groups())
 
 
-def _tasks_here(tasks: str, host: int) -> str:
+def _tasks_on_host(tasks: str, host: int) -> str:
     """Return the number of tasks on a host from a Slurm task list, in which `4(x2),3` means 4, 4 and 3."""
     counts: list[str] = []
     for number, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", tasks):

@@ -14,18 +14,18 @@ from decent_opt.integrations._internal.autopatch.messages import tell_replaced
 
 def watch_trainers() -> None:
     """Patch transformers so that every new Trainer uses decentralized training."""
-    after_import("transformers.trainer", _change)
+    after_import("transformers.trainer", _patch_trainer)
 
 
-def _change(module: Any) -> None:
+def _patch_trainer(module: Any) -> None:
     def __new__(cls: type, *args: Any, **kwargs: Any) -> Any:
-        return object.__new__(_with_gossip(cls))
+        return object.__new__(_with_mixin(cls))
 
     module.Trainer.__new__ = __new__
 
 
 @cache
-def _with_gossip(trainer: type) -> type:
+def _with_mixin(trainer: type) -> type:
     """Return a subclass of `trainer` that has the mixin and keeps the original name."""
     # Import lazily: this module imports transformers, which may still be initializing when the patch is applied.
     from decent_opt.integrations.transformers import DecentTrainerMixin

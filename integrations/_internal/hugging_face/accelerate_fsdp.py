@@ -27,7 +27,8 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations.fsdp import decentralize
 from decent_opt.optim import Decentralized
 
-REPLICATE, SHARD = "dp_replicate", "dp_shard"
+REPLICATE = "dp_replicate"
+SHARD = "dp_shard"
 
 
 def prepare_sharded(
@@ -51,28 +52,31 @@ def prepare_sharded(
     model = next(item for item in prepared if isinstance(item, nn.Module))
     optimizer = next(item for item in prepared if isinstance(item, AcceleratedOptimizer))
     base: torch.optim.Optimizer = optimizer.optimizer
-    inner = optimizer.optimizer = decentralize(model, base, mesh=mesh, config=config)
-    _leave_shards_to_us(accelerator, model, optimizer)
+    inner = decentralize(model, base, mesh=mesh, config=config)
+    optimizer.optimizer = inner
+    _exclude_from_accelerate_state(accelerator, model, optimizer)
     return prepared, model, inner
 
 
-def _leave_shards_to_us(accelerator: Accelerator, model: nn.Module, optimizer: AcceleratedOptimizer) -> None:
+def _exclude_from_accelerate_state(accelerator: Accelerator, model: nn.Module, optimizer: AcceleratedOptimizer) -> None:
     """Exclude a model and its optimizer from Accelerate's `save_state` and `load_state`.
 
     Accelerate would overwrite one replica's shards with another's. It still handles all other state, and each rank's
     shards are saved and loaded by the hooks that these methods call.
     """
 
-    def without_shards(of_state: Callable[..., Any]) -> Callable[..., Any]:
-        @wraps(of_state)
+    def without_shards(state_method: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(state_method)
         def call(*args: Any, **kwargs: Any) -> Any:
-            models, optimizers = accelerator._models, accelerator._optimizers
+            models = accelerator._models
+            optimizers = accelerator._optimizers
             accelerator._models = [item for item in models if item is not model]
             accelerator._optimizers = [item for item in optimizers if item is not optimizer]
             try:
-                return of_state(*args, **kwargs)
+                return state_method(*args, **kwargs)
             finally:
-                accelerator._models, accelerator._optimizers = models, optimizers
+                accelerator._models = models
+                accelerator._optimizers = optimizers
 
         return call
 

@@ -30,13 +30,16 @@ class AveragedView:
     def __init__(
         self, model: nn.Module, averaged: Callable[[], AbstractContextManager[None]], step: Callable[[], int]
     ) -> None:
-        self.model, self._averaged, self._step = model, averaged, step
-        self._met_at = -1
-        self._block: ExitStack | None = None
-        self._seen: dict[str, int] = {}
-        self._own_is_wanted = self._warned = False
+        self.model = model
+        self._averaged = averaged
+        self._step = step
+        self._synchronized_at = -1
+        self._average_context: ExitStack | None = None
+        self._entry_checksums: dict[str, int] = {}
+        self._local_requested = False
+        self._warned = False
         stop_watching(model)
-        self._reads = model.register_state_dict_pre_hook(_Reads(self))
+        self._hook_handle = model.register_state_dict_pre_hook(_Reads(self))
 
     @contextmanager
     def average(self) -> Iterator[None]:
@@ -44,62 +47,64 @@ class AveragedView:
 
         This is a no-op if the context is nested or if the replicas are already equal.
         """
-        if self._block is not None or self.are_equal:
+        if self._average_context is not None or self.are_equal:
             yield
             return
-        self._show()
+        self._enter_average()
         try:
             yield
         finally:
-            self._hide()
+            self._exit_average()
 
     @contextmanager
     def own(self) -> Iterator[None]:
         """Restore the local model inside an `average` context, so that it can be saved for resuming."""
-        shown = self._block is not None
-        self._hide()
-        self._own_is_wanted = True
+        was_averaged = self._average_context is not None
+        self._exit_average()
+        self._local_requested = True
         try:
             yield
         finally:
-            self._own_is_wanted = False
-        if shown:
-            self._show()
+            self._local_requested = False
+        if was_averaged:
+            self._enter_average()
 
     @property
     def are_equal(self) -> bool:
         """Whether all replicas were permanently replaced by their average at the current step."""
-        return self._met_at == self._step()
+        return self._synchronized_at == self._step()
 
     def meet(self, consensus_: Callable[[], None]) -> None:
         """Permanently replace all replicas with their average by calling `consensus_`, at most once per step."""
         if not self.are_equal:
-            self._hide()
+            self._exit_average()
             consensus_()
-            self._met_at = self._step()
+            self._synchronized_at = self._step()
 
     def close(self) -> None:
         """Remove the `state_dict` hook, which is not needed once the replicas are equal."""
-        self._reads.remove()
+        self._hook_handle.remove()
 
-    def _show(self) -> None:
+    def _enter_average(self) -> None:
         block = ExitStack()
         block.enter_context(self._averaged())
-        self._block, self._seen = block, fingerprints(self.model)
+        self._average_context = block
+        self._entry_checksums = fingerprints(self.model)
 
-    def _hide(self) -> None:
-        if self._block is None:
+    def _exit_average(self) -> None:
+        if self._average_context is None:
             return
-        now, tensors = fingerprints(self.model), values_of(self.model)
-        changed = {name: tensors[name].clone() for name in now if now[name] != self._seen.get(name)}
-        self._block.close()
-        self._block = None
+        now = fingerprints(self.model)
+        tensors = values_of(self.model)
+        changed = {name: tensors[name].clone() for name in now if now[name] != self._entry_checksums.get(name)}
+        self._average_context.close()
+        self._average_context = None
         for name, value in changed.items():
             tensors[name].copy_(value)
 
     def note_read(self, module: nn.Module) -> None:
         """Warn once if `state_dict()` is called on a local model that differs from the other replicas."""
-        if self._block is not None or self._own_is_wanted or self._warned or self.are_equal:
+        if self._average_context is not None or self._local_requested or self._warned or self.are_equal:
             return
         if module is self.model:
             self._warned = True
@@ -107,6 +112,16 @@ class AveragedView:
                 "state_dict() was called on one worker's own model, and the others' differ; `with "
                 "trainer.consensus_model():`, entered on all ranks, shows their average"
             )
+
+
+def values_of(model: nn.Module) -> dict[str, Tensor]:
+    """Return the model's parameters and buffers by name, detached."""
+    return {name: t.detach() for name, t in (*model.named_parameters(), *model.named_buffers())}
+
+
+def fingerprints(model: nn.Module) -> dict[str, int]:
+    """Return a checksum of each parameter and buffer, by name."""
+    return checksums(values_of(model))
 
 
 class _Reads:
@@ -124,13 +139,3 @@ class _Reads:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _Reads, ()
-
-
-def values_of(model: nn.Module) -> dict[str, Tensor]:
-    """Return the model's parameters and buffers by name, detached."""
-    return {name: t.detach() for name, t in (*model.named_parameters(), *model.named_buffers())}
-
-
-def fingerprints(model: nn.Module) -> dict[str, int]:
-    """Return a checksum of each parameter and buffer, by name."""
-    return checksums(values_of(model))

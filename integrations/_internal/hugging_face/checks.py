@@ -14,6 +14,11 @@ from torch.utils.data import IterableDataset
 
 from decent_opt.errors import ConfigError
 
+if TYPE_CHECKING:
+    from transformers import Trainer
+
+_STEPS_IN_BACKWARD = "they step inside backward(), where no round can follow"
+
 
 def check_accelerator(accelerator: Accelerator) -> None:
     """Validate the settings of an Accelerator.
@@ -56,7 +61,8 @@ def check_sharded(accelerator: Accelerator) -> None:
     Raises:
         ConfigError: If a setting is not supported. The message names an alternative.
     """
-    plugin, parallel = accelerator.state.fsdp_plugin, accelerator.parallelism_config
+    plugin = accelerator.state.fsdp_plugin
+    parallel = accelerator.parallelism_config
     if plugin.fsdp_version != 2:
         raise ConfigError(f"fsdp_version: allowed is 2, got {plugin.fsdp_version}; use fsdp_version=2")
     if parallel is None or parallel.dp_replicate_size < 2 or parallel.dp_shard_size < 2:
@@ -67,12 +73,6 @@ def check_sharded(accelerator: Accelerator) -> None:
         )
     if accelerator.mixed_precision == "fp16":
         raise ConfigError('mixed_precision: allowed with FSDP are "no" and "bf16", got "fp16"; use "bf16"')
-
-
-if TYPE_CHECKING:
-    from transformers import Trainer
-
-_STEPS_IN_BACKWARD = "they step inside backward(), where no round can follow"
 
 
 def check_trainer(trainer: Trainer) -> None:

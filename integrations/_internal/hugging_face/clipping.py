@@ -26,14 +26,15 @@ class _Clip:
     """
 
     def __init__(self, accelerator: Accelerator) -> None:
-        self.accelerator, self.optimizers = accelerator, list[ref[Decentralized]]()
+        self.accelerator = accelerator
+        self.optimizers = list[ref[Decentralized]]()
 
     def __getstate__(self) -> dict[str, Any]:
         return {"accelerator": self.accelerator, "optimizers": []}
 
     def __call__(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
         parameters = listed(parameters)
-        for optimizer in (known() for known in self.optimizers):
+        for optimizer in (reference() for reference in self.optimizers):
             if optimizer is not None and norm_type == 2 and estimates_mean(optimizer.rounds, parameters):
                 self.accelerator.unscale_gradients()
                 return optimizer.clip_grad_norm_(parameters, max_norm, norm_type)

@@ -35,33 +35,35 @@ def take_last_changes(rounds: Worker, model: nn.Module, agreed: dict[str, int]) 
 
 
 def _make_equal(rounds: Worker, transport: Transport, model: nn.Module, agreed: dict[str, int]) -> None:
-    now, tensors = fingerprints(model), values_of(model)
+    now = fingerprints(model)
+    tensors = values_of(model)
     changed = {name: value for name, value in now.items() if value != agreed.get(name)}
-    answers = cast("list[tuple[dict[str, int], list[str]]]", transport.gather((changed, list(now))))
-    if any(names != list(now) for _, names in answers):
+    reports = cast("list[tuple[dict[str, int], list[str]]]", transport.gather((changed, list(now))))
+    if any(names != list(now) for _, names in reports):
         logger.warning("train: the workers end with models of different structure, and each keeps its own")
         return
-    taken = 0
+    num_synchronized = 0
     for name, tensor in tensors.items():
-        by_rank = {rank: theirs[name] for rank, (theirs, _) in enumerate(answers) if name in theirs}
-        everywhere = len(by_rank) == len(answers)
-        if not by_rank or (everywhere and len(set(by_rank.values())) == 1):
+        by_rank = {rank: theirs[name] for rank, (theirs, _) in enumerate(reports) if name in theirs}
+        changed_on_all = len(by_rank) == len(reports)
+        if not by_rank or (changed_on_all and len(set(by_rank.values())) == 1):
             continue
-        taken += 1
+        num_synchronized += 1
         # Communicate on the training device, because the model may have been moved since.
         value = tensor.to(rounds.replica.device, copy=True)
-        if everywhere and tensor.dtype in MIXABLE:
+        if changed_on_all and tensor.dtype in MIXABLE:
             average_(transport, [value], rounds.bucket_bytes)
         else:
-            _take(transport, value, min(by_rank))
+            _broadcast_(transport, value, min(by_rank))
         tensor.copy_(value)
-    if taken:
+    if num_synchronized:
         logger.warning(
-            "train: %d tensors of the model were changed at the end on some workers; now all are equal", taken
+            "train: %d tensors of the model were changed at the end on some workers; now all are equal",
+            num_synchronized,
         )
 
 
-def _take(transport: Transport, value: Tensor, source: int) -> None:
+def _broadcast_(transport: Transport, value: Tensor, source: int) -> None:
     """Broadcast `value` from rank `source` in place: x_k <- x_source."""
     flat = value.reshape(-1)
     transport.broadcast_([flat.view(torch.uint8)], source)  # Send bytes: backends do not support every dtype.

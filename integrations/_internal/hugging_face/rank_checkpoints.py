@@ -37,7 +37,8 @@ class OwnValues:
     """
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        self._model, self._optimizer = model, optimizer
+        self._model = model
+        self._optimizer = optimizer
 
     def named_parameters(self, **_: Any) -> Iterator[tuple[str, Tensor]]:
         """Yield each parameter that requires gradients or belongs to the optimizer, without duplicates."""
@@ -62,7 +63,8 @@ class OwnValues:
             ConfigError: If their names or shapes do not match the model.
         """
         own = self.state_dict()
-        saved, here = ({name: tuple(t.shape) for name, t in tensors.items()} for tensors in (state, own))
+        saved = {name: tuple(t.shape) for name, t in state.items()}
+        here = {name: tuple(t.shape) for name, t in own.items()}
         if saved != here:
             name = min(name for name in saved.keys() | here.keys() if saved.get(name) != here.get(name))
             raise ConfigError(
@@ -99,7 +101,10 @@ class RankParts:
     def __init__(
         self, model: nn.Module, optimizer: Decentralized, metrics: RoundMetrics, scaler: Any, name: str = "decent_opt"
     ) -> None:
-        self.optimizer, self.metrics, self.scaler, self.name = optimizer, metrics, scaler, name
+        self.optimizer = optimizer
+        self.metrics = metrics
+        self.scaler = scaler
+        self.name = name
         # `OwnValues` implements every method of a module that `checkpoint` uses.
         self.model = cast(nn.Module, OwnValues(model, optimizer))
 
@@ -132,7 +137,8 @@ class RankParts:
             "scaler": self.scaler and self.scaler.state_dict(),
             "in_files": in_files,
         }
-        model, optimizer = (None, None) if in_files else (self.model, self.optimizer)
+        model = None if in_files else self.model
+        optimizer = None if in_files else self.optimizer
         if not save_together(Path(folder, self.name), model, optimizer, extra, exact):
             raise OSError(errno.ENOSPC, "there was no room for this worker's part")
 

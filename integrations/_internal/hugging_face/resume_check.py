@@ -27,8 +27,9 @@ logger = logging.getLogger(__name__)
 PARTS = "decent_opt"
 """The subfolder of a checkpoint that holds the per-rank parts."""
 
-_LAST = "trainer_state.json"
-_LACKING = f"a folder without {_LAST}"
+_PREFIX = "checkpoint-"
+_STATE_FILE = "trainer_state.json"  # The Trainer writes this file last, so it marks a complete checkpoint.
+_INCOMPLETE = f"a folder without {_STATE_FILE}"
 
 
 def agree_on_resume(trainer: Trainer, asked: Any) -> Any:
@@ -42,52 +43,32 @@ def agree_on_resume(trainer: Trainer, asked: Any) -> Any:
         Disagreement: On every rank, if the checkpoints are from different steps or only some have per-rank parts.
     """
     asked = True if asked in ("true", "True") else asked
-    beside = Path(trainer.args.output_dir or ".") if asked is True else Path(asked).parent if asked else None
+    run_dir: Path | None = None
+    if asked is True:
+        run_dir = Path(trainer.args.output_dir or ".")
+    elif asked:
+        run_dir = Path(asked).parent
     transport = connect(None, trainer.args.ddp_timeout)
     try:
         found = Path(asked) if isinstance(asked, (str, os.PathLike)) and asked else None
-        everyone = all(transport.gather(beside is not None))
-        if beside and everyone and not any(transport.gather(found is not None and _is_complete(found))):
-            steps = [step for steps in transport.gather(_steps(beside)) for step in cast("list[int]", steps)]
+        all_resume = all(transport.gather(run_dir is not None))
+        if run_dir and all_resume and not any(transport.gather(found is not None and _is_complete(found))):
+            steps = [step for steps in transport.gather(_complete_steps(run_dir)) for step in cast("list[int]", steps)]
             if not steps:
-                return _nothing_complete(beside, asked)
-            found = beside / f"checkpoint-{max(steps)}"
+                return _nothing_complete(run_dir, asked)
+            found = run_dir / f"{_PREFIX}{max(steps)}"
             if asked is not True and transport.rank == 0:
                 logger.warning("%s was interrupted while it was saved; the run resumes from %s", asked, found)
-        descriptions = cast("list[str]", transport.gather(_checkpoint(found)))
+        descriptions = cast("list[str]", transport.gather(_describe_checkpoint(found)))
         with agreement(transport) as fingerprint:
-            known = [text for text in descriptions if text != _LACKING] if found is not None else []
+            known = [text for text in descriptions if text != _INCOMPLETE] if found is not None else []
             own = descriptions[transport.rank]
-            fingerprint["resume_from_checkpoint"] = known[0] if known and own == _LACKING else own
+            fingerprint["resume_from_checkpoint"] = known[0] if known and own == _INCOMPLETE else own
         if found is not None:
-            copy_files(found, _LAST, "rng_state", transport)
+            copy_files(found, _STATE_FILE, "rng_state", transport)
         return asked if found is None else str(found)
     finally:
         transport.close()
-
-
-def _nothing_complete(beside: Path, asked: Any) -> Any:
-    """Return the value of `resume_from_checkpoint` for a folder without a complete checkpoint.
-
-    If the run's first save was interrupted, return None to restart training. If there is no checkpoint at all, return
-    `asked` unchanged and let the Trainer report it.
-    """
-    interrupted = [path for path in beside.glob("checkpoint-*") if path.is_dir()] if beside.is_dir() else []
-    if not interrupted:
-        return asked
-    logger.warning("%s was interrupted while it was saved, and there is none before it: the run begins", interrupted[0])
-    return None
-
-
-def _steps(folder: Path) -> list[int]:
-    """Return the step numbers of the complete checkpoints in an output folder."""
-    found = folder.glob("checkpoint-*") if folder.is_dir() else ()
-    return [int(path.name[11:]) for path in found if path.name[11:].isdigit() and _is_complete(path)]
-
-
-def _is_complete(checkpoint: Path) -> bool:
-    """Return whether a checkpoint contains the file that the Trainer writes last."""
-    return (checkpoint / _LAST).is_file()
 
 
 def agree_before_loading(accelerator: Accelerator) -> None:
@@ -98,13 +79,45 @@ def agree_before_loading(accelerator: Accelerator) -> None:
     def load_state(input_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         if input_dir is not None:
             folder = Path(os.path.expanduser(input_dir))
-            _compare("input_dir", lambda: f"{'a' if folder.is_dir() else 'no'} folder{_with_parts(folder)}")
+            _check_same_on_all_ranks(
+                "input_dir", lambda: f"{'a' if folder.is_dir() else 'no'} folder{_describe_parts(folder)}"
+            )
         return load(input_dir, *args, **kwargs)
 
     accelerator.load_state = load_state
 
 
-def _compare(name: str, found: Callable[[], str], timeout: float | None = None) -> None:
+def _nothing_complete(run_dir: Path, asked: Any) -> Any:
+    """Return the value of `resume_from_checkpoint` for a folder without a complete checkpoint.
+
+    If the run's first save was interrupted, return None to restart training. If there is no checkpoint at all, return
+    `asked` unchanged and let the Trainer report it.
+    """
+    interrupted = [path for path in run_dir.glob(f"{_PREFIX}*") if path.is_dir()] if run_dir.is_dir() else []
+    if not interrupted:
+        return asked
+    logger.warning("%s was interrupted while it was saved, and there is none before it: the run begins", interrupted[0])
+    return None
+
+
+def _complete_steps(folder: Path) -> list[int]:
+    """Return the step numbers of the complete checkpoints in an output folder."""
+    if not folder.is_dir():
+        return []
+    steps = []
+    for path in folder.glob(f"{_PREFIX}*"):
+        step = path.name[len(_PREFIX) :]
+        if step.isdigit() and _is_complete(path):
+            steps.append(int(step))
+    return steps
+
+
+def _is_complete(checkpoint: Path) -> bool:
+    """Return whether a checkpoint contains the file that the Trainer writes last."""
+    return (checkpoint / _STATE_FILE).is_file()
+
+
+def _check_same_on_all_ranks(name: str, found: Callable[[], str], timeout: float | None = None) -> None:
     transport = connect(None, timeout)
     try:
         with agreement(transport) as fingerprint:
@@ -113,14 +126,14 @@ def _compare(name: str, found: Callable[[], str], timeout: float | None = None) 
         transport.close()
 
 
-def _checkpoint(folder: Path | None) -> str:
+def _describe_checkpoint(folder: Path | None) -> str:
     if folder is None:
         return "no checkpoint"
     if not _is_complete(folder):
-        return _LACKING
-    step = json.loads((folder / _LAST).read_text("utf-8"))["global_step"]
-    return f"a checkpoint of step {step}{_with_parts(folder)}"
+        return _INCOMPLETE
+    step = json.loads((folder / _STATE_FILE).read_text("utf-8"))["global_step"]
+    return f"a checkpoint of step {step}{_describe_parts(folder)}"
 
 
-def _with_parts(folder: Path) -> str:
+def _describe_parts(folder: Path) -> str:
     return " with the workers' parts" if (folder / PARTS).is_dir() else ""

@@ -22,7 +22,9 @@ class RoundMetrics:
     """
 
     def __init__(self) -> None:
-        self.bytes_sent = self.allreduce_bytes = self.step = 0
+        self.bytes_sent = 0
+        self.allreduce_bytes = 0
+        self.step = 0
         self._of_other_ranks = 0
         self._last: RoundRecord | None = None
 
@@ -63,5 +65,7 @@ class RoundMetrics:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the counters from a checkpoint."""
-        self.bytes_sent, self.allreduce_bytes = state["bytes_sent"], state["allreduce_bytes"]
-        self.step, self._last = state["step"], None
+        self.bytes_sent = state["bytes_sent"]
+        self.allreduce_bytes = state["allreduce_bytes"]
+        self.step = state["step"]
+        self._last = None

@@ -36,20 +36,23 @@ class Saving:
     """
 
     def __init__(self, rounds: Callable[[], Worker], wait: Callable[[], None]) -> None:
-        self._rounds, self._wait = rounds, wait
+        self._rounds = rounds
+        self._wait = wait
         self.folder: Path | None = None
 
     @contextmanager
     def checkpoint(self, folder: Path, discard: Callable[[Path], object]) -> Iterator[None]:
         """Guard a whole checkpoint. If a disk is full, discard the partial checkpoint and continue training."""
-        self.folder, full = folder, False
+        self.folder = folder
+        full = False
         try:
             with self.step():
                 yield
         except NoRoom:
             full = True
         finally:
-            folder, self.folder = self.folder, None
+            folder = self.folder
+            self.folder = None
         if full:
             discard(folder)
             if all(transport.rank == 0 for transport in self._rounds().transports):
@@ -85,8 +88,8 @@ def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable
     @wraps(save)
     def save_state(*args: Any, **kwargs: Any) -> Any:
         # If Accelerate chooses the folder itself, it passes it to a save hook, which updates `saving.folder`.
-        given = args[0] if args else kwargs.get("output_dir")
-        with own_is_wanted(), saving.checkpoint(Path(given or accelerator.project_dir or "."), discard):
+        requested_dir = args[0] if args else kwargs.get("output_dir")
+        with own_is_wanted(), saving.checkpoint(Path(requested_dir or accelerator.project_dir or "."), discard):
             return save(*args, **kwargs)
 
     return save_state

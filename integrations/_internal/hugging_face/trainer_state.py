@@ -55,10 +55,10 @@ class TrainerSide:
         self.config: Source = None
         self.metrics = RoundMetrics()
         self.resumed_from: str | None = None
-        self._made: Decentralized | None = None
+        self._optimizer: Decentralized | None = None
         self._workers: Workers | None = None
-        self._shown: AveragedView | None = None  # Set while the workers' parameters may differ.
-        self._agreed: dict[str, int] = {}
+        self._view: AveragedView | None = None  # Set while the workers' parameters may differ.
+        self._synchronized_checksums: dict[str, int] = {}
         self.saving = Saving(lambda: self.rounds, lambda: trainer.accelerator.wait_for_everyone())
         self._epochs_are_watched = False
 
@@ -73,20 +73,22 @@ class TrainerSide:
         handler.callbacks.insert(1, _BeginAndEnd(self))
         for name in LOOKS:
             if hasattr(trainer, name):
-                setattr(trainer, name, self._on_average(getattr(trainer, name)))
-        trainer._save_checkpoint = self._after_meeting(trainer._save_checkpoint)
-        handler.on_save = self._on_average(handler.on_save)
-        handler.on_epoch_end = self._on_average(handler.on_epoch_end, lambda: self._epochs_are_watched)
+                setattr(trainer, name, self._with_averaged_model(getattr(trainer, name)))
+        trainer._save_checkpoint = self._with_sync_before(trainer._save_checkpoint)
+        handler.on_save = self._with_averaged_model(handler.on_save)
+        handler.on_epoch_end = self._with_averaged_model(handler.on_epoch_end, lambda: self._epochs_are_watched)
 
-    def _on_average(self, look: Callable[..., Any], wanted: Callable[[], bool] = lambda: True) -> Callable[..., Any]:
-        @wraps(look)
+    def _with_averaged_model(
+        self, method: Callable[..., Any], wanted: Callable[[], bool] = lambda: True
+    ) -> Callable[..., Any]:
+        @wraps(method)
         def call(*args: Any, **kwargs: Any) -> Any:
             with self.average() if wanted() else nullcontext():
-                return look(*args, **kwargs)
+                return method(*args, **kwargs)
 
         return call
 
-    def _after_meeting(self, save: Callable[..., Any]) -> Callable[..., Any]:
+    def _with_sync_before(self, save: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(save)
         def call(*args: Any, **kwargs: Any) -> Any:
             self.meet()
@@ -98,15 +100,17 @@ class TrainerSide:
 
     def wrap(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         """Wrap an optimizer in `Decentralized`, unless it is already wrapped here or DeepSpeed is enabled."""
-        if self.trainer.is_deepspeed_enabled or self._made in (optimizer, getattr(optimizer, "optimizer", optimizer)):
+        inner = getattr(optimizer, "optimizer", optimizer)
+        if self.trainer.is_deepspeed_enabled or self._optimizer in (optimizer, inner):
             return optimizer
         refuse_to_meet("the Trainer")
         self._workers = Workers(self.model, optimizer, self.config)
-        self._made = self.trainer.optimizer = self._workers.optimizer
-        clip_for_mean(self.trainer.accelerator, self._made)
-        self._count(self._made.monitor)
-        self.metrics.count_host(self._made)
-        return self._made
+        self._optimizer = self._workers.optimizer
+        self.trainer.optimizer = self._optimizer
+        clip_for_mean(self.trainer.accelerator, self._optimizer)
+        self._attach_metrics(self._optimizer.monitor)
+        self.metrics.count_host(self._optimizer)
+        return self._optimizer
 
     def attach(self) -> None:
         """Attach decent-opt to the DeepSpeed engine, if DeepSpeed is enabled."""
@@ -116,9 +120,9 @@ class TrainerSide:
                     "deepspeed: allowed with a Trainer is a transformers that makes the engine before the scheduler, "
                     f"as 5.23 does, got {transformers.__version__}; upgrade it, or use a loop of your own"
                 )
-            self._count(attach_deepspeed(self.trainer.accelerator, self.config).decent.monitor)
+            self._attach_metrics(attach_deepspeed(self.trainer.accelerator, self.config).decent.monitor)
 
-    def _count(self, monitor: Any) -> None:
+    def _attach_metrics(self, monitor: Any) -> None:
         self.metrics = RoundMetrics()
         monitor.sinks.append(self.metrics)
 
@@ -161,44 +165,44 @@ class TrainerSide:
             if self.resumed_from is not None:
                 self._load_part(self.resumed_from)
         self.resumed_from = None
-        if self._shown is not None:  # Left over from an interrupted training run.
-            self._shown.close()
-            self._shown = None
+        if self._view is not None:  # Left over from an interrupted training run.
+            self._view.close()
+            self._view = None
         if not self.rounds.alone:
             watched = any(map(_watches_epochs, trainer.callback_handler.callbacks))
             self._epochs_are_watched = on_any_rank(self.rounds, watched)  # A callback may exist on one rank only.
-            self._shown = AveragedView(self.model, self.mixing.averaged, lambda: int(self.rounds.group[STEP]))
+            self._view = AveragedView(self.model, self.mixing.averaged, lambda: int(self.rounds.group[STEP]))
 
     @property
     def apart(self) -> bool:
         """Whether the workers' parameters may currently differ."""
-        return self._shown is not None
+        return self._view is not None
 
     def average(self) -> AbstractContextManager[None]:
         """Return a context that holds the averaged model during training and restores the local model on exit."""
-        return nullcontext() if self._shown is None else self._shown.average()
+        return nullcontext() if self._view is None else self._view.average()
 
     def meet(self) -> None:
         """Replace the replicas with their average before an exact checkpoint, so that it stores the model once."""
-        if self._shown is not None and self.saves_parts and self.exact:
-            self._shown.meet(lambda: meet(self.mixing))
+        if self._view is not None and self.saves_parts and self.exact:
+            self._view.meet(lambda: meet(self.mixing))
 
     def own(self) -> AbstractContextManager[None]:
         """Return a context that restores the local model inside an `average` context."""
-        return nullcontext() if self._shown is None else self._shown.own()
+        return nullcontext() if self._view is None else self._view.own()
 
     def agree(self) -> None:
         """Replace the replicas with their average, once, at the end of training. This is a collective call."""
-        if self._shown is not None:
-            self._shown.close()
-            self._shown = None
+        if self._view is not None:
+            self._view.close()
+            self._view = None
             self.mixing.consensus_()
-            self._agreed = fingerprints(self.model)
+            self._synchronized_checksums = fingerprints(self.model)
 
     def end(self) -> None:
         """Synchronize whatever was loaded or changed since `agree`, after all callbacks have run."""
         if not self.rounds.alone:
-            take_last_changes(self.rounds, self.model, self._agreed)
+            take_last_changes(self.rounds, self.model, self._synchronized_checksums)
 
     # -- Per-rank checkpoints ------------------------------------------------------------------------------------
 
@@ -230,7 +234,8 @@ class TrainerSide:
         """
         if not self.saves_parts:
             return nullcontext()
-        optimizer, writes = self.mixing, self.trainer.args.should_save
+        optimizer = self.mixing
+        writes = self.trainer.args.should_save
         return shown_as(optimizer, without_tensors(optimizer) if self.exact else averaged_state(optimizer, writes))
 
     def save_part(self, folder: str) -> None:
@@ -249,11 +254,11 @@ class TrainerSide:
         """Remove the checkpoints in `earlier` that the Trainer has deleted on rank 0. This is a collective call."""
         if not (self.saves_parts and self.trainer.args.save_total_limit):
             return
-        gone = [folder.name for folder in earlier if self.trainer.is_world_process_zero() and not folder.exists()]
+        deleted = [folder.name for folder in earlier if self.trainer.is_world_process_zero() and not folder.exists()]
         for transport in self.rounds.transports:
-            gone = [name for names in cast("list[list[str]]", transport.gather(gone)) for name in names]
+            deleted = [name for names in cast("list[list[str]]", transport.gather(deleted)) for name in names]
         for folder in earlier:
-            if folder.name in gone:
+            if folder.name in deleted:
                 self.discard(folder)
 
     def _load_part(self, checkpoint: str) -> None:

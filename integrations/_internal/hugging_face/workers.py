@@ -48,7 +48,8 @@ class Workers:
     def take(self, model: nn.Module) -> None:
         """Make DDP average gradients only within each host. This is a collective call."""
         assert self.hosts is not None
-        ddp, rounds = getattr(model, "_orig_mod", model), self.optimizer.rounds
+        ddp = getattr(model, "_orig_mod", model)
+        rounds = self.optimizer.rounds
         if not isinstance(ddp, DistributedDataParallel) or not ddp.require_backward_grad_sync or ddp._comm_hooks:
             refuse(rounds.config.host_size, "the model is under no DDP that averages its gradients without a hook")
         average_inside(ddp, self.hosts.intra_node)
