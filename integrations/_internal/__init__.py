@@ -1,1 +1,4 @@
-"""What the integrations are made of, a folder for each framework. Users import the modules above this folder."""
+"""Implementation of the integrations, with one folder per framework.
+
+Users import the public modules in `decent_opt.integrations` instead.
+"""

@@ -1,4 +1,4 @@
-"""How long to wait for a peer under a framework: as long as the framework itself would."""
+"""Use a framework's process group timeout when waiting for peers."""
 
 from __future__ import annotations
 
@@ -9,10 +9,15 @@ from decent_opt.worker.worker import Worker
 
 
 def wait_as_long_as(process_group: dist.ProcessGroup | None, rounds: Worker) -> None:
-    """Take over the time limit of a framework's process group (None: the world's), unless the user gave a `timeout`.
+    """Apply the timeout of a framework's process group to a worker, unless the user set `timeout`.
 
-    Trainer, Accelerate and DeepSpeed give that group what they were told: `ddp_timeout`, `InitProcessGroupKwargs`,
-    `DEEPSPEED_TIMEOUT`. With `on_peer_loss="continue"` ours stays: there it tells when the others go on without a peer.
+    The Trainer, Accelerate and DeepSpeed configure that group from `ddp_timeout`, `InitProcessGroupKwargs` and
+    `DEEPSPEED_TIMEOUT`. With `on_peer_loss="continue"` the worker keeps its own timeout, because it determines when
+    the remaining workers continue without a peer.
+
+    Args:
+        process_group: the framework's process group, or None for the default group.
+        rounds: the worker whose transports get the timeout.
     """
     config = rounds.config
     if "timeout" in config.model_fields_set or config.on_peer_loss == "continue":

@@ -1,1 +1,1 @@
-"""DeepSpeed: its engine with gossip, checkpoints, checks, and all that we use of its private names."""
+"""Internals of the DeepSpeed integration: the engine wrapper, checkpoints, validation and private API access."""

@@ -1,10 +1,10 @@
-"""m/n blocks of gradients under DeepSpeed's stage 0: a share tau of each worker's, in place of the all-reduce.
+"""m/n gradient blocks under ZeRO stage 0: each worker sends a fraction tau of its gradient instead of all-reducing.
 
     {"train_micro_batch_size_per_gpu": 8, ..., "decent_opt_blocks": {"tau": 0.25, "estimator": "error_feedback"}}
 
-At an accumulation boundary the vector of all gradients becomes the estimate of its mean that `BlockMean` makes
-(`sparsification/mean.py`). It is the same on all workers, so they stay equal, and DeepSpeed's checkpoints hold them;
-what an estimator remembers differs, and each rank saves its own beside them.
+At each accumulation boundary, the flattened gradient is replaced by the estimate of its mean from `BlockMean`
+(`sparsification/mean.py`). The estimate is the same on all workers, so the replicas stay identical and DeepSpeed's
+checkpoints cover them. The estimator state differs between ranks, so each rank saves its own next to DeepSpeed's files.
 """
 
 from __future__ import annotations
@@ -25,18 +25,20 @@ from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.sparsification import BlockMean
 
 OPTIONS = ("warmup_steps", *(n for n in inspect.signature(BlockMean).parameters if n not in ("numel", "transport")))
-"""Those of `BlockMean`, and `warmup_steps`: so many first steps all-reduce whole gradients."""
+"""The options of `BlockMean`, plus `warmup_steps`, the number of initial steps that all-reduce full gradients."""
 
 
 class BlockGradients:
-    """Stands in the place of an engine's `allreduce_gradients`; found at `engine.decent`. Construction is collective.
+    """Replace a DeepSpeed engine's `allreduce_gradients` with an exchange of gradient blocks.
+
+    The instance is available as `engine.decent`. Construction is collective.
 
     Attributes:
-        monitor: a record per step, of the kind "gradient".
-        warmup_steps: first steps, in which whole gradients are all-reduced.
+        monitor: receives one record of kind "gradient" per step.
+        warmup_steps: the number of initial steps that all-reduce full gradients.
 
     Raises:
-        ConfigError, Disagreement: on every rank.
+        ConfigError, Disagreement: on every rank, if the options are invalid or differ between ranks.
     """
 
     def __init__(self, engine: Any, options: dict[str, Any]) -> None:
@@ -61,7 +63,7 @@ class BlockGradients:
 
     @torch.no_grad()
     def allreduce_gradients(self, *args: Any, **kwargs: Any) -> None:
-        """g <- the estimate of the mean gradient, at an accumulation boundary; collective."""
+        """Replace the gradients with the estimate of their mean at an accumulation boundary. Collective."""
         if not self.engine.is_gradient_accumulation_boundary():
             return
         step = self.engine.global_steps + 1
@@ -85,7 +87,7 @@ class BlockGradients:
         return ring_all_reduce_bytes(sum(p.numel() for p in self._parameters) * dtype.itemsize, self.transport.size)
 
     def save_checkpoint(self, save_dir: Any, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """As DeepSpeed's, and what the estimator of each rank remembers."""
+        """Save a DeepSpeed checkpoint together with each rank's estimator state."""
         tag = f"global_step{self.engine.global_steps}" if tag is None else str(tag)
         part = self._part(save_dir, tag)
         part.parent.mkdir(parents=True, exist_ok=True)
@@ -94,7 +96,7 @@ class BlockGradients:
         return self._save(save_dir, tag, *args, **kwargs)
 
     def load_checkpoint(self, load_dir: Any, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """As DeepSpeed's; from a checkpoint without our parts estimators begin anew."""
+        """Load a DeepSpeed checkpoint and, if it has one, this rank's estimator state."""
         tag = tag_of(load_dir, tag)
         saved: dict[str, Any] | None = None
         with told_to_all() as fingerprint:
@@ -113,12 +115,12 @@ class BlockGradients:
         return Path(folder, tag, f"decent_blocks_rank_{self.engine.global_rank}.pt")
 
     def close(self) -> None:
-        """Release the process group; collective, optional, after the last step."""
+        """Release the process group after the last step. This call is optional and collective."""
         self.transport.close()
 
 
 def check_blocks(settings: dict[str, Any], options: Any, stage: int) -> None:
-    """Raise `ConfigError` for what is not allowed in `decent_opt_blocks`, as far as one rank can tell."""
+    """Raise `ConfigError` for errors in `decent_opt_blocks` that one rank can detect without communication."""
     if not isinstance(options, dict):
         raise ConfigError(f"decent_opt_blocks: allowed is a mapping of options, got {options!r}")
     for name, value in options.items():

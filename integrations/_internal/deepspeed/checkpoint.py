@@ -1,11 +1,11 @@
-"""DeepSpeed's checkpoints with every replica in them: parameters, moments, public copies, counters.
+"""DeepSpeed checkpoints that hold every replica's parameters, moments, public copies and counters.
 
-    folder/tag/...              replica 0, where DeepSpeed and its tools look for it
-    folder/replica-1/tag/...    replica 1, and so on: what DeepSpeed itself would have written for each
-    .../tag/decent_rank_3.pt    of each rank: what is ours
+    folder/tag/...              replica 0, where DeepSpeed and its tools expect it
+    folder/replica-1/tag/...    replica 1, and so on, each in DeepSpeed's own format
+    .../tag/decent_rank_3.pt    decent-opt's state, one file per rank
 
-DeepSpeed alone would write rank 0's parameters, and give them to all ranks on loading: they differ between rounds.
-With `exact_checkpoints=False` there is one replica, which is the workers' average.
+Plain DeepSpeed would save rank 0's parameters and load them on all ranks, but replicas differ between rounds.
+With `exact_checkpoints=False`, the checkpoint holds a single replica, the workers' average.
 """
 
 from __future__ import annotations
@@ -28,27 +28,30 @@ from decent_opt.state.param_groups import STEP
 
 
 class Checkpoints:
-    """Stands before the engine's `save_checkpoint`, `load_checkpoint` and `save_16bit_model`; all are collective."""
+    """Wrap the engine's `save_checkpoint`, `load_checkpoint` and `save_16bit_model`. All three are collective."""
 
     def __init__(self, decent: DecentEngine) -> None:
         self.decent, engine = decent, decent.engine
-        self._run = str(said_by_all(secrets.token_hex(4))[0])  # tells apart runs at the same step
+        self._run = str(said_by_all(secrets.token_hex(4))[0])  # distinguishes runs that saved at the same step
         self._save, self._load, self._save_model = (
             engine.save_checkpoint,
             engine.load_checkpoint,
             engine.save_16bit_model,
         )
         if not decent.masters.shares:
-            engine.save_non_zero_checkpoint = True  # every rank is a replica; else rank 0 alone would write
+            engine.save_non_zero_checkpoint = True  # every rank is a replica, but by default only rank 0 writes
         engine.save_checkpoint, engine.load_checkpoint = self.save_checkpoint, self.load_checkpoint
         engine.save_16bit_model = self.save_16bit_model
 
     def save_checkpoint(
         self, save_dir: Any, tag: Any = None, client_state: Any = None, save_latest: bool = True, **kwargs: Any
     ) -> bool:
-        """As DeepSpeed's; a round in flight is waited for, and its correction is saved. Client state is each rank's.
+        """Save a checkpoint, with the same arguments as DeepSpeed's `save_checkpoint`.
 
-        Where a disk is full a warning says so, the answer is False, and the checkpoints before this one stay.
+        Waits for a round in flight and saves its pending correction. `client_state` is per rank.
+
+        Returns:
+            True on success. If a disk is full, emits a warning, keeps the earlier checkpoints and returns False.
         """
         engine, rounds = self.decent.engine, self.decent.rounds
         tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
@@ -71,7 +74,7 @@ class Checkpoints:
             if engine.global_rank == 0:
                 say_not_saved(folder / tag)
             return False
-        if save_latest and self._shard == 0:  # now that all of it is there
+        if save_latest and self._shard == 0:  # update `latest` only once the checkpoint is complete
             whole = Path(save_dir, f"latest.{rounds.transport.rank}")
             whole.write_text(tag, "utf-8")
             os.replace(whole, Path(save_dir, "latest"))
@@ -87,19 +90,19 @@ class Checkpoints:
         load_module_only: bool = False,
         custom_load_fn: Any = None,
     ) -> Any:
-        """As DeepSpeed's: each rank gets its own back, and training goes on as if it had not been interrupted.
+        """Load each rank's own state from a checkpoint, so that training resumes as if it had not been interrupted.
 
-        With another number of replicas, or from a checkpoint of the average, all start from the average. Without
-        optimizer states, or from a checkpoint of plain DeepSpeed, they start from the model in `load_dir` itself, and
-        rounds begin from 0. Machines that share no folder may have copies at different paths.
+        The arguments are those of DeepSpeed's `load_checkpoint`. If the number of replicas has changed, or the
+        checkpoint holds only the average, all replicas start from the average. Without optimizer states, or from a
+        plain DeepSpeed checkpoint, they start from the model in `load_dir` itself and the round counter restarts at 0.
+        Machines without a shared file system may keep their copies at different paths.
 
         Raises:
-            ConfigError, Disagreement: on every rank, where there is no part for one of them, or where ranks have found
-                different checkpoints.
+            ConfigError, Disagreement: on every rank, if a rank's file is missing or ranks found different checkpoints.
         """
         tag = tag_of(load_dir, tag)
-        load_optimizer_states &= not load_module_only  # else ZeRO 3 silently loads no parameters
-        self.decent.rounds.flush_state()  # what the neighbours have sent has to be taken, if not used
+        load_optimizer_states &= not load_module_only  # otherwise ZeRO 3 silently loads no parameters
+        self.decent.rounds.flush_state()  # messages from neighbors must be received even if they are discarded
         saved: dict[str, Any] | None = None
         with told_to_all() as fingerprint:
             fingerprint["tag of the checkpoint"] = described(tag)
@@ -137,15 +140,15 @@ class Checkpoints:
         return answer
 
     def save_16bit_model(self, *args: Any, **kwargs: Any) -> Any:
-        """As DeepSpeed's, of the workers' average."""
+        """Call DeepSpeed's `save_16bit_model` on the workers' average."""
         with self.decent.averaged():
             return self._save_model(*args, **kwargs)
 
     def _read(self, folder: Any, tag: str) -> dict[str, Any] | None:
-        """What this rank is to take of ours; None: there is nothing."""
+        """Read the decent-opt state that this rank should load, or return None if there is none."""
         transport, whose = self.decent.rounds.transport, self._whose()
         own = _part(_folder(folder, transport.rank), tag, self.decent.engine.global_rank)
-        first = _part(Path(folder), tag, self._shard)  # of the first replica
+        first = _part(Path(folder), tag, self._shard)  # the same shard in replica 0
         saved = next((_loaded(part) for part in (own, first) if part.exists()), None)
         if saved is None:
             return None
@@ -166,13 +169,14 @@ class Checkpoints:
         return {**saved, "carrier": {**saved["carrier"], "state": []}}
 
     def _whose(self) -> dict[str, int]:
+        """Return the number of replicas, the number of ranks per replica and the ZeRO stage."""
         engine, replicas = self.decent.engine, self.decent.rounds.transport.size
         shards = engine.world_size // replicas
         return {"replicas": replicas, "shards": shards, "stage": int(engine.zero_optimization_stage())}
 
     @property
     def _shard(self) -> int:
-        """Which rank of its replica this one is."""
+        """The index of this rank within its replica."""
         return int(self.decent.engine.global_rank) % self._whose()["shards"]
 
 
@@ -190,7 +194,7 @@ def _loaded(part: Path) -> dict[str, Any]:
 
 
 def tag_of(folder: Any, tag: Any) -> str | None:
-    """The tag that is loaded: the given one, else what the file `latest` says; None if there is none."""
+    """Return the tag to load: `tag` if given, otherwise the contents of the `latest` file, otherwise None."""
     if tag is not None:
         return str(tag)
     file = Path(folder, "latest")
@@ -198,5 +202,5 @@ def tag_of(folder: Any, tag: Any) -> str | None:
 
 
 def described(tag: str | None) -> str:
-    """A tag, to be compared between ranks: their paths may differ, but not what they load."""
+    """Format a tag for comparison between ranks, which may use different paths but must load the same tag."""
     return "none, without a file 'latest'" if tag is None else repr(tag)

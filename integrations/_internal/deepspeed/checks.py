@@ -1,4 +1,7 @@
-"""What cannot work together with DeepSpeed, each refused in one sentence that says what to set instead."""
+"""Validation of DeepSpeed configurations.
+
+Each unsupported setting raises a one-sentence `ConfigError` that says what to set instead.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.topology import make_topology
 
-# A path in DeepSpeed's settings, what it may be, and what to set.
+# Each entry is a key path in the DeepSpeed config, its supported values, and the reason for the restriction.
 _SETTINGS: list[tuple[str, tuple[object, ...], str]] = [
     ("zero_optimization.offload_optimizer.device", (None, "none", "cpu"), "what is mixed has to be in memory"),
     ("zero_optimization.offload_optimizer.ratio", (None, 1), "a part of the masters would stay on the device"),
@@ -36,10 +39,10 @@ _SETTINGS: list[tuple[str, tuple[object, ...], str]] = [
 
 
 def stage_of(settings: dict[str, Any]) -> int:
-    """ZeRO's stage, 0 without ZeRO.
+    """Return the ZeRO stage of a DeepSpeed config, or 0 if ZeRO is disabled.
 
     Raises:
-        ConfigError: it is written as only old versions of DeepSpeed had it, or there is no such stage.
+        ConfigError: if `zero_optimization` uses the legacy non-dict format, or the stage does not exist.
     """
     zero = settings.get("zero_optimization", {})
     if not isinstance(zero, dict):
@@ -52,11 +55,17 @@ def stage_of(settings: dict[str, Any]) -> int:
 
 @contextmanager
 def told_to_all() -> Iterator[dict[str, str]]:
-    """An error inside the block, or a claim that differs, is raised on every rank, if they can be told yet."""
+    """Raise on every rank if the block fails on any rank or the fingerprints differ between ranks.
+
+    Before `torch.distributed` is initialized, errors are only raised locally.
+
+    Yields:
+        The fingerprint, a dict to fill with values that must be equal on all ranks.
+    """
     if not dist.is_initialized():
         yield {}
         return
-    transport = connect(None, time_limit())  # one may have been busy for as long as DeepSpeed allows
+    transport = connect(None, time_limit())  # a rank may be busy for up to DeepSpeed's timeout
     try:
         with agreement(transport) as fingerprint:
             yield fingerprint
@@ -65,7 +74,7 @@ def told_to_all() -> Iterator[dict[str, str]]:
 
 
 def said_by_all(item: object) -> list[object]:
-    """What each rank gives; collective."""
+    """All-gather one object from every rank. Collective."""
     transport = connect(None, time_limit())
     try:
         return transport.gather(item)
@@ -74,14 +83,14 @@ def said_by_all(item: object) -> list[object]:
 
 
 def check(settings: dict[str, Any], model: Any, optimizer: Any, config: DecentConfig) -> None:
-    """Raise `ConfigError` for the first thing that cannot work."""
+    """Validate the configuration and the world size, raising `ConfigError` for the first problem."""
     check_settings(settings, model, optimizer, config)
-    # The launchers say how many ranks there will be; started by MPI we hear of it when DeepSpeed has asked.
+    # Launchers set WORLD_SIZE. Under MPI, the world size is unknown until DeepSpeed has discovered it.
     check_world(config, dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", 0)))
 
 
 def check_settings(settings: dict[str, Any], model: Any, optimizer: Any, config: DecentConfig) -> None:
-    """The same, whatever the number of ranks."""
+    """Raise `ConfigError` for the first problem that does not depend on the world size."""
     for problem in _problems(settings, model, optimizer, config):
         raise ConfigError(problem)
     if config.algorithm == "cpd":
@@ -89,7 +98,7 @@ def check_settings(settings: dict[str, Any], model: Any, optimizer: Any, config:
 
 
 def check_world(config: DecentConfig, world: int) -> None:
-    """Raise `ConfigError` if so many ranks are no whole number of shard groups, or if the topology is not for them."""
+    """Raise `ConfigError` if the world size is not a multiple of the shard group size or does not fit the topology."""
     size = config.shard_group_size or 1
     if world % size:
         raise ConfigError(
@@ -101,6 +110,7 @@ def check_world(config: DecentConfig, world: int) -> None:
 
 
 def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: DecentConfig) -> Iterator[str]:
+    """Yield an error message for each unsupported setting."""
     from deepspeed.accelerator import get_accelerator
     from deepspeed.moe.layer import MoE
     from deepspeed.runtime.pipe.module import PipelineModule
@@ -147,6 +157,7 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
 
 
 def _at(settings: Any, path: str) -> Any:
+    """Return the value at a dotted key path in a nested dict, or None if it is missing."""
     for key in path.split("."):
         settings = settings.get(key) if isinstance(settings, dict) else None
     return settings

@@ -1,7 +1,8 @@
-"""Our block in DeepSpeed's settings must not stay unread: DeepSpeed itself passes over keys that it does not know.
+"""Detect a decent-opt block in the DeepSpeed config that was never applied.
 
-`deepspeed.initialize` makes an engine without us, from settings with our block. Accelerate and the Trainer do so, too,
-and hand the engine to `attach` before it takes a step. Where nobody has done that, the first step says so.
+DeepSpeed ignores unknown keys, so `deepspeed.initialize` builds a plain engine from a config that contains the block.
+Accelerate and the Trainer build their engines this way too, and pass them to `attach` before the first step. If
+`attach` was never called, the first step raises `ConfigError`.
 """
 
 from __future__ import annotations
@@ -18,11 +19,12 @@ from typing import Any
 from decent_opt.errors import ConfigError
 
 BLOCK = "decent_opt"
-"""The key of our block, at the top level of DeepSpeed's settings."""
+"""The top-level key of the decent-opt block in the DeepSpeed config."""
 
 BLOCKS = "decent_opt_blocks"
-"""The key of the other one, for m/n blocks of gradients: see `inside.deepspeed.blocks`."""
+"""The top-level key that configures m/n gradient blocks; see `blocks.py`."""
 
+# Maps each DeepSpeed module to the engine class and the step method to guard.
 _STEPS = {
     "deepspeed.runtime.engine": ("DeepSpeedEngine", "step"),
     "deepspeed.runtime.pipe.engine": ("PipelineEngine", "train_batch"),
@@ -30,10 +32,10 @@ _STEPS = {
 
 
 def has_block(settings: Mapping[str, Any]) -> bool:
-    """Is one of our blocks there?
+    """Return whether a DeepSpeed config contains a `decent_opt` or `decent_opt_blocks` block.
 
     Raises:
-        ConfigError: none is, and a key looks as if it were meant to be one.
+        ConfigError: if it contains neither, but has a key that looks like a misspelling of one.
     """
     if settings.keys() & {BLOCK, BLOCKS}:
         return True
@@ -44,7 +46,7 @@ def has_block(settings: Mapping[str, Any]) -> bool:
 
 
 def refuse_unread_blocks() -> None:
-    """From here on DeepSpeed's engines refuse a first step if their settings have a block that nobody has read."""
+    """Patch DeepSpeed's engines to raise on the first step if their config has a block that was never applied."""
     for name in _STEPS:
         if name in sys.modules:
             _watch(sys.modules[name])
@@ -53,7 +55,7 @@ def refuse_unread_blocks() -> None:
 
 
 class _Finder(MetaPathFinder):
-    """Finds DeepSpeed's modules as Python does, and has them watched as soon as they are imported."""
+    """Import hook that patches DeepSpeed's engine modules as soon as they are imported."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path, target) if name in _STEPS else None
@@ -70,6 +72,7 @@ class _Finder(MetaPathFinder):
 
 
 def _watch(module: ModuleType) -> None:
+    """Wrap the step method of a module's engine class with the check, unless it is already wrapped."""
     kind, method = _STEPS[module.__name__]
     engine = getattr(module, kind, None)
     step = getattr(engine, method, None)

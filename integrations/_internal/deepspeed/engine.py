@@ -1,10 +1,10 @@
-"""What a DeepSpeed engine gets from us: rounds after its steps, and the workers' average.
+"""Add communication rounds and parameter averaging to a DeepSpeed engine.
 
     engine.step()       DeepSpeed's own step, at an accumulation boundary
-                        every p-th: masters -> a round with the neighbours -> masters -> the 16-bit model follows
+                        every p-th step: a round mixes the master weights, then the 16-bit model is updated from them
 
-A step is one that `engine.global_steps` counts, whether or not it was applied: where one worker's gradients overflow it
-still takes part in the round.
+A step is anything that `engine.global_steps` counts, whether or not the update was applied. A worker whose gradients
+overflow therefore still takes part in the round.
 """
 
 from __future__ import annotations
@@ -31,20 +31,22 @@ from decent_opt.worker.worker import Worker
 
 
 class DecentEngine:
-    """Rounds of one worker around a DeepSpeed engine, which is found at `engine.decent`.
+    """Run one worker's communication rounds around a DeepSpeed engine.
 
-    Construction is collective over the workers that mix: all ranks, or with ZeRO those that hold the same shard.
+    The instance is available as `engine.decent`. Construction is collective over the workers that mix: all ranks or,
+    with ZeRO, the ranks that hold the same shard.
 
     Args:
-        engine: the DeepSpeed engine; its `step` is wrapped, and it gets `consensus_`, `averaged`, `consensus_distance`.
-        masters: what is mixed.
-        config: the options.
-        transport: to the workers that mix.
+        engine: the DeepSpeed engine. Its `step` is wrapped, and it gains the methods `consensus_`, `averaged` and
+            `consensus_distance`.
+        masters: the master weights to mix.
+        config: the decent-opt options.
+        transport: the transport between the workers that mix.
 
     Attributes:
-        rounds: the worker's side of the algorithm.
-        monitor: the records.
-        warmup_steps: first steps, in which gradients are all-reduced.
+        rounds: the `Worker` that runs the algorithm on this rank.
+        monitor: receives the communication records.
+        warmup_steps: the number of initial steps that all-reduce gradients.
     """
 
     def __init__(self, engine: Any, masters: Masters, config: DecentConfig, transport: Transport) -> None:
@@ -89,7 +91,7 @@ class DecentEngine:
     # -- training ------------------------------------------------------------------------------------------------
 
     def step(self, *args: Any, **kwargs: Any) -> Any:
-        """DeepSpeed's step; where it was an optimizer step, it is counted, and a round runs if one is due."""
+        """Run DeepSpeed's step. If it was an optimizer step, count it and run a round if one is due."""
         before = self.engine.global_steps
         self.rounds.before_step()
         self.carrier.follow_schedule()
@@ -112,7 +114,10 @@ class DecentEngine:
             self.enter_phase()
 
     def _before_update(self, base: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
-        """DeepSpeed's optimizer is about to step, with ZeRO once for each part of the masters."""
+        """Prepare the moment corrections before the optimizer steps.
+
+        With ZeRO, this hook runs once for each partition of the master weights.
+        """
         scaling = Scaling.of(base)
         was_scaled = scaling.grad_scale is not None
         self._corrects = not self.rounds.averages_gradients and self.rounds.local_step.prepare(base, scaling)
@@ -124,7 +129,7 @@ class DecentEngine:
             self.rounds.local_step.complete(base, Scaling.of(base).found_inf)
 
     def enter_phase(self) -> None:
-        """Stage 0: DeepSpeed's all-reduce of gradients in the warm-up, and none after it."""
+        """Enable DeepSpeed's gradient all-reduce during the warm-up and disable it afterward (stage 0 only)."""
         if self.rounds.alone or self.masters.shares:
             return
         if self.rounds.averages_gradients:
@@ -133,14 +138,14 @@ class DecentEngine:
             silence(self.engine)
 
     def _record_all_reduce(self) -> None:
-        """The warm-up's all-reduce is DeepSpeed's own: of every trainable parameter, in the type that it sends."""
+        """Record DeepSpeed's warm-up all-reduce, which sends all trainable gradients in its communication dtype."""
         numel = sum(p.numel() for p in self.engine.module.parameters() if p.requires_grad)
         dtype: torch.dtype = self.engine.communication_data_type
         sent = ring_all_reduce_bytes(numel * dtype.itemsize, self.rounds.transport.size)
         self.monitor.emit(RoundRecord("gradient", self.engine.global_steps, -1, {-1: sent}, {-1: sent}, sent))
 
     def _average_gradients(self) -> None:
-        """With ZeRO gradients are averaged inside a shard group only; in the warm-up across the groups, too."""
+        """Average gradients across shard groups during the warm-up. ZeRO only averages them within a group."""
         if self.rounds.averages_gradients:
             began, gradients = time.perf_counter(), self.masters.gradients()
             sent, _ = average_(self.rounds.transport, gradients, self.rounds.bucket_bytes)
@@ -156,13 +161,20 @@ class DecentEngine:
         *args: Any,
         **kwargs: Any,
     ) -> Any:
-        """As DeepSpeed's, each rank with data of its own; DeepSpeed would give every shard group the same."""
+        """Build a DeepSpeed data loader that gives each rank its own data.
+
+        DeepSpeed's default sampler would give every shard group the same data.
+        """
         if data_sampler is None:
             data_sampler = DistributedSampler(dataset, shuffle=route == "train")
         return self._loader(dataset, batch_size, route, pin_memory, data_sampler, *args, **kwargs)
 
     def enter_loaded(self, state_dict: dict[str, Any] | None) -> None:
-        """After DeepSpeed has loaded a checkpoint: our part of it, None where it has none."""
+        """Restore decent-opt's state after DeepSpeed has loaded a checkpoint.
+
+        Args:
+            state_dict: the saved state of the `Carrier`, or None if the checkpoint has none.
+        """
         self.carrier.load_state_dict(state_dict)
         self.rounds.enter_loaded()
         self.enter_phase()
@@ -170,13 +182,13 @@ class DecentEngine:
     # -- consensus -----------------------------------------------------------------------------------------------
 
     def consensus_(self) -> None:
-        """x_k <- (1/n) sum_j x_j on every rank; collective."""
+        """Replace each worker's parameters with the average, x_k <- (1/n) sum_j x_j. Collective."""
         self.rounds.consensus_()
         self.masters.refresh()
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Evaluate, or save, the workers' average; each worker's own parameters come back after it. Collective."""
+        """Temporarily replace the parameters with the workers' average, for evaluation or saving. Collective."""
         try:
             with self.rounds.averaged():
                 self.masters.refresh()
@@ -185,23 +197,23 @@ class DecentEngine:
             self.masters.refresh()
 
     def consensus_distance(self) -> float:
-        """Return sqrt((1/n) sum_k ||x_k - xbar||^2). Collective."""
+        """Return the consensus distance sqrt((1/n) sum_k ||x_k - xbar||^2). Collective."""
         distance = self.rounds.consensus_distance()
         if not self.masters.shares:
             return distance
-        square = torch.tensor([distance**2], device=self.engine.device)  # masters may be in host memory
+        square = torch.tensor([distance**2], device=self.engine.device)  # master weights may be in host memory
         dist.all_reduce(square, group=self.engine.mpu.intra_node)
         return float(square.sqrt())
 
     def close(self) -> None:
-        """Complete a round in flight and release the process group; collective, optional, after the last step."""
+        """Finish a round in flight and release the process group after the last step. Optional and collective."""
         self.rounds.close()
         self.masters.refresh()
 
     # -- records -------------------------------------------------------------------------------------------------
 
     def _write(self, record: RoundRecord) -> None:
-        """Pass a record on to DeepSpeed's own monitor, which writes on rank 0."""
+        """Forward a record to DeepSpeed's monitor, which writes on rank 0."""
         monitor = self.engine.monitor
         if monitor.enabled and self.engine.global_rank == 0:
             monitor.write_events(

@@ -1,4 +1,4 @@
-"""The start of DeepSpeed: without a wait of minutes on CPUs, and in shard groups."""
+"""Distributed initialization for DeepSpeed: fast startup on CPUs, and ZeRO shard groups."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from decent_opt.integrations._internal.deepspeed.private_api import without_comp
 
 
 def init_distributed(*args: Any, **kwargs: Any) -> None:
-    """`deepspeed.init_distributed`, and on CPUs no compilation of its all-reduce through shared memory.
+    """Call `deepspeed.init_distributed` without compiling its shared-memory all-reduce on CPUs.
 
-    That all-reduce is for inference with tensor parallelism. To build it takes a compiler and some 4 minutes, in which
-    nothing is printed. `initialize` calls this by itself where there is a block of ours; engines that others make find
-    DeepSpeed started when it was called before. Where DeepSpeed has been started already nothing happens.
+    That all-reduce is meant for tensor-parallel inference. Building it requires a compiler and takes about 4 minutes,
+    during which nothing is printed. `initialize` calls this function if the config has a decent-opt block. If another
+    library builds the engine, call it beforehand. It does nothing if DeepSpeed is already initialized.
 
     Args:
-        args, kwargs: as of `deepspeed.init_distributed`; the backend is by default that of the accelerator.
+        args, kwargs: passed to `deepspeed.init_distributed`. The backend defaults to that of the accelerator.
     """
     import deepspeed
     from deepspeed.accelerator import get_accelerator
@@ -33,16 +33,18 @@ def init_distributed(*args: Any, **kwargs: Any) -> None:
 
 
 class ShardGroups:
-    """DeepSpeed's `mpu` for ZeRO inside groups of consecutive ranks: parameters and optimizer are shared there only.
+    """A DeepSpeed `mpu` that restricts ZeRO to groups of consecutive ranks.
+
+    Parameters and optimizer state are sharded only within a group.
 
     Attributes:
-        inside: the ranks of this rank's group, which hold one replica together.
-        across: the ranks that hold the same shard, one in each group.
+        intra_node: the process group of the ranks that together hold this rank's replica.
+        inter_node: the process group of the ranks that hold the same shard, one from each shard group.
     """
 
     def __init__(self, hosts: Hosts) -> None:
         self.intra_node, self.inter_node = hosts.intra_node, hosts.inter_node
-        # Every rank is a model-parallel group by itself.
+        # Each rank forms its own model-parallel group.
         self._alone = dist.new_group([dist.get_rank()], use_local_synchronization=True)
 
     def get_data_parallel_group(self) -> dist.ProcessGroup:

@@ -1,6 +1,7 @@
-"""An engine whose ranks are one island: DeepSpeed averages their gradients as ever, and its optimizer meets the others.
+"""Run the ranks of a DeepSpeed engine as one island in elastic training.
 
-Only in ZeRO stage 0 and float32, where DeepSpeed steps the optimizer that it was given, on the model's own parameters.
+DeepSpeed averages gradients within the island as usual, and the optimizer communicates with the other islands. This
+requires ZeRO stage 0 and float32, where DeepSpeed steps the given optimizer directly on the model's parameters.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from decent_opt.optim import Decentralized
 
 
 def initialize(given: dict[str, Any], settings: dict[str, Any], config: DecentConfig, address: str) -> tuple[Any, ...]:
-    """`deepspeed.initialize` with the arguments given, and a run joined or begun at an address.
+    """Call `deepspeed.initialize` with the arguments in `given`, then join or start the run at `address`.
 
     Raises:
-        ConfigError: something does not work in an island, or the run does not take this one in; on every rank.
+        ConfigError: on every rank, if a setting is not supported in an island or the run rejects this island.
     """
     import deepspeed
 

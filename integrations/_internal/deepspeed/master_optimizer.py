@@ -1,7 +1,7 @@
-"""DeepSpeed's masters in the shape of an optimizer, which is what rounds work on.
+"""Expose DeepSpeed's master weights through the optimizer interface that `Worker` expects.
 
-DeepSpeed's own optimizer will not do: ZeRO 3 leaves its groups empty between steps, and ZeRO cuts and pads whatever it
-finds in the state.
+DeepSpeed's own optimizer cannot be used for this: ZeRO 3 leaves its parameter groups empty between steps, and ZeRO
+partitions and pads everything it finds in the optimizer state.
 """
 
 from __future__ import annotations
@@ -15,18 +15,19 @@ from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.state.param_groups import OURS
 from decent_opt.state.replica import OWN_PREFIX
 
+# Hyperparameters that are copied from DeepSpeed's optimizer before each step.
 _FOLLOWED = ("lr", "betas")
 _ADAMS = {"FusedAdam", "DeepSpeedCPUAdam"}
 
 
 class Carrier:
-    """The masters as an optimizer's groups, for `Rounds`; the state is ours alone, and DeepSpeed never sees it.
+    """Present the master weights to `Worker` as an optimizer, with a separate state that DeepSpeed never sees.
 
     Attributes:
-        stands_for: DeepSpeed's optimizer.
-        steps_as_adam: is that one of DeepSpeed's own whose steps are those of torch's Adam?
-        param_groups: the masters, with our hyperparameters and counters.
-        state: our entries, and references to the moments of DeepSpeed's optimizer.
+        stands_for: DeepSpeed's underlying optimizer.
+        steps_as_adam: whether that optimizer is a DeepSpeed implementation with the same update as torch's Adam.
+        param_groups: the master weights, with decent-opt's hyperparameters and counters.
+        state: decent-opt's entries, plus references to the moments of DeepSpeed's optimizer.
     """
 
     def __init__(self, masters: Masters) -> None:
@@ -42,23 +43,27 @@ class Carrier:
         self.follow_moments()
 
     def follow_schedule(self) -> None:
-        """Call it before a step: the round needs that step's learning rates, and DeepSpeed ends it with the next."""
+        """Copy the learning rates and betas from DeepSpeed's optimizer.
+
+        Call this before a step. The round needs that step's learning rates, and DeepSpeed advances the schedule at the
+        end of the step.
+        """
         for group, of_base in zip(self.param_groups, self.stands_for.param_groups, strict=True):
             group.update({name: of_base[name] for name in _FOLLOWED if name in of_base})
 
     def follow_moments(self) -> None:
-        """Call it after a step, and after loading."""
+        """Update the references to the moments of DeepSpeed's optimizer. Call this after a step and after loading."""
         for group in self.param_groups:
             found = {master: moments for master in group["params"] if (moments := self.stands_for.state.get(master))}
             for master, moments in found.items():
                 self.state[master].update(moments)
-            if type(self.stands_for).__name__ == "FusedAdam":  # it counts steps for the last parameter of a group only
+            if type(self.stands_for).__name__ == "FusedAdam":  # it only counts steps for a group's last parameter
                 count = max((moments["step"] for moments in found.values()), default=0)
                 for master in found:
                     self.state[master]["step"] = count
 
     def state_dict(self) -> dict[str, Any]:
-        """Our entries and counters: numbers, strings, None and tensors."""
+        """Return decent-opt's entries and counters, which contain only numbers, strings, None and tensors."""
         not_ours = ("params", "param_names", *_FOLLOWED)
         groups = [{k: v for k, v in g.items() if k not in not_ours} for g in self.param_groups]
         own = [
@@ -69,7 +74,7 @@ class Carrier:
         return {"groups": groups, "state": own}
 
     def load_state_dict(self, state_dict: dict[str, Any] | None) -> None:
-        """Take over what `state_dict` of the same rank said; with None begin from 0."""
+        """Load a `state_dict()` saved by the same rank, or reset the state and counters if it is None."""
         self.state.clear()
         for group in self.param_groups:
             for name in OURS:
@@ -78,7 +83,7 @@ class Carrier:
             for group, saved in zip(self.param_groups, state_dict["groups"], strict=True):
                 group.update(saved)
             masters = [master for group in self.param_groups for master in group["params"]]
-            states = state_dict["state"] or [{} for _ in masters]  # of an average nothing is a worker's own
+            states = state_dict["state"] or [{} for _ in masters]  # an average has no per-worker state
             for master, entries in zip(masters, states, strict=True):
                 if entries:
                     self.state[master] = {k: v.to(master.device, copy=True) for k, v in entries.items()}

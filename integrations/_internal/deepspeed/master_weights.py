@@ -1,4 +1,7 @@
-"""DeepSpeed's masters, the tensors that its optimizer steps: where each stage has them, and how the model follows."""
+"""Access to DeepSpeed's master weights, the tensors that its optimizer updates.
+
+There is one class per layout. Each locates the master weights and updates the model from them.
+"""
 
 from __future__ import annotations
 
@@ -12,22 +15,24 @@ from torch import Tensor
 from decent_opt.errors import ConfigError
 
 TESTED = ("0.19.8", "0.20.3")
-"""Versions of DeepSpeed that the tests of this package were run with."""
+"""The DeepSpeed versions that this package is tested with."""
 
 
 class Masters:
-    """Stage 0 in float32: the model's own parameters, which nothing has to follow.
+    """Master weights for stage 0 in float32, and the base class for the other layouts.
+
+    In this layout the master weights are the model's own parameters, so the model needs no refresh.
 
     Attributes:
         engine: the DeepSpeed engine.
-        groups: for each group of the optimizer, name -> the tensor that it steps.
+        groups: for each parameter group, a mapping from names to the tensors that the optimizer updates.
     """
 
     shares = False
-    """Do the ranks of a shard group hold one replica together?"""
+    """Whether a replica is sharded across the ranks of a shard group."""
 
     needs: tuple[str, ...] = ()
-    """Names without which this class cannot work; looked up in `engine.optimizer`."""
+    """The attributes of `engine.optimizer` that this class requires."""
 
     def __init__(self, engine: Any) -> None:
         self.engine = engine
@@ -35,26 +40,29 @@ class Masters:
         self.groups: list[dict[str, Tensor]] = self.find()
 
     def find(self) -> list[dict[str, Tensor]]:
-        """The groups."""
+        """Return the named master weights of each parameter group."""
         groups = self.engine.optimizer.param_groups
         return [self._named(group["params"], group["params"]) for group in groups]
 
     def frozen(self) -> list[Tensor]:
-        """What DeepSpeed has made equal inside a shard group only, besides masters and buffers."""
+        """Return the frozen parameters, which DeepSpeed has synchronized only within a shard group."""
         return []
 
     def clean(self) -> None:
-        """Zero what is in the masters and their moments, and belongs to no parameter."""
+        """Zero the elements of the master weights and their moments that belong to no parameter."""
 
     def padding(self) -> list[Tensor]:
-        """Views of the masters that DeepSpeed does not save. Signs move them, and they count in the signs' scales."""
+        """Return views of the padding in the master weights, which DeepSpeed does not save.
+
+        Sign compression changes these elements, and they contribute to its scales.
+        """
         return []
 
     def refresh(self) -> None:
-        """Make the model follow its masters, after they were mixed; collective inside a shard group."""
+        """Update the model from the master weights after mixing. Collective within a shard group."""
 
     def gradients(self) -> list[Tensor]:
-        """With ZeRO: this rank's share of the gradient of a step that is about to be taken."""
+        """Return this rank's ZeRO shard of the gradients for the upcoming step."""
         return []
 
     def _named(self, parameters: Sequence[Tensor], masters: Sequence[Tensor]) -> dict[str, Tensor]:
@@ -63,7 +71,7 @@ class Masters:
 
 
 class Unfused(Masters):
-    """Stage 0 in 16 bits: a float32 copy of each parameter."""
+    """Master weights for stage 0 in 16-bit precision: a float32 copy of each parameter."""
 
     needs = ("fp16_groups", "fp32_groups", "overflow_checker")
 
@@ -79,7 +87,7 @@ class Unfused(Masters):
 
 
 class Fused(Masters):
-    """Stage 0 in 16 bits with one of DeepSpeed's fused optimizers: one flat float32 copy of each group."""
+    """Master weights for stage 0 in 16-bit precision with a fused optimizer: one flat float32 copy per group."""
 
     needs = ("fp16_groups", "fp32_groups_flat", "overflow_checker")
 
@@ -95,7 +103,7 @@ class Fused(Masters):
 
 
 class Partitions(Masters):
-    """ZeRO stages 1 and 2: of each group this rank's part of one flat float32 copy."""
+    """Master weights for ZeRO stages 1 and 2: this rank's partition of one flat float32 copy per group."""
 
     shares = True
     needs = (
@@ -119,17 +127,17 @@ class Partitions(Masters):
         return [flat.detach()[len(flat) - count :] for flat, count in pairs]
 
     def refresh(self) -> None:
-        self.engine.optimizer.update_lp_params()  # own part to 16 bits, then all parts to everybody in the group
+        self.engine.optimizer.update_lp_params()  # casts this partition to 16 bits, then all-gathers in the group
 
     def gradients(self) -> list[Tensor]:
-        if self.engine.optimizer.cpu_offload:  # they are with their masters already
+        if self.engine.optimizer.cpu_offload:  # the gradients are already attached to the master weights
             return _gradients_of(self.groups)
         averaged: Mapping[int, Sequence[Tensor | None] | None] = self.engine.optimizer.averaged_gradients
         return [g for index in sorted(averaged) for g in averaged[index] or () if g is not None]
 
 
 class Weights(Masters):
-    """ZeRO stage 3: this rank's part of each sub-group of parameters, a group in several flat pieces."""
+    """Master weights for ZeRO stage 3: this rank's flat partition of each sub-group of a parameter group."""
 
     shares = True
     needs = (
@@ -152,7 +160,7 @@ class Weights(Masters):
 
     @torch.no_grad()
     def clean(self) -> None:
-        # Shards of parameters that cannot be divided by the ranks are filled up with what is never initialised.
+        # If a parameter does not divide evenly among the ranks, its shards are padded with uninitialized memory.
         optimizer, rank = self.engine.optimizer, dist.get_rank(self.engine.mpu.intra_node)
         for parameters, flat in zip(optimizer.fp16_groups, optimizer.fp32_partitioned_groups_flat, strict=True):
             sizes = [p.partition_numel() for p in parameters]
@@ -169,7 +177,7 @@ class Weights(Masters):
     @torch.no_grad()
     def refresh(self) -> None:
         optimizer = self.engine.optimizer
-        # Small parameters stay whole on every rank. Given up first and gathered last, they do not keep old values.
+        # Small parameters stay unsharded on every rank. Release them first and gather them last to avoid stale values.
         optimizer.checkpoint_event_prologue()
         for index in range(len(optimizer.fp32_partitioned_groups_flat)):
             optimizer._reassign_or_swap_out_partitioned_parameters(index)
@@ -187,7 +195,7 @@ def _gradients_of(groups: list[dict[str, Tensor]]) -> list[Tensor]:
 
 
 def look_for(owner: str, place: Any, names: Sequence[str]) -> None:
-    """Raise `ConfigError` if this version of DeepSpeed lacks one of the names."""
+    """Raise `ConfigError` if a DeepSpeed object lacks one of the named attributes in the installed version."""
     import deepspeed
 
     missing = [name for name in names if not hasattr(place, name)]

@@ -1,6 +1,6 @@
-"""What we need of DeepSpeed's engine beyond its public interface.
+"""Access to the private parts of DeepSpeed's engine.
 
-What has no public name stands in this file and in `masters.py` only, and is looked for before it is used.
+Private DeepSpeed names appear only in this file and in `master_weights.py`, and are checked before they are used.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ _KINDS: dict[str, type[Masters]] = {
 
 
 def masters_of(engine: Any) -> Masters:
-    """The masters of an engine.
+    """Return the `Masters` that match an engine's optimizer.
 
     Raises:
-        ConfigError: the engine's optimizer is none that is known here, or has not the names that it is known by.
+        ConfigError: if the optimizer class is not supported or lacks a required attribute.
     """
     check_engine(engine)
     kind = type(engine.optimizer).__name__
@@ -64,7 +64,7 @@ _OF_THE_ENGINE = (
 
 
 def check_engine(engine: Any) -> None:
-    """Raise `ConfigError` if the engine has not what we need; say so, once, if the tests never saw its version."""
+    """Raise `ConfigError` if the engine lacks a required attribute, and warn once about an untested version."""
     import deepspeed
 
     look_for("DeepSpeedEngine", engine, _OF_THE_ENGINE)
@@ -77,7 +77,7 @@ _warned: set[str] = set()
 
 
 def settings_of(config: Any, args: Any = None) -> dict[str, Any] | None:
-    """What DeepSpeed would read its settings from, as a dict; None if that is nothing."""
+    """Return the config that DeepSpeed would read as a dict, or None if there is none."""
     from deepspeed.runtime.tensor_parallel.init_utils import load_ds_config
 
     source = config if config is not None else getattr(args, "deepspeed_config", None)
@@ -88,14 +88,15 @@ def settings_of(config: Any, args: Any = None) -> dict[str, Any] | None:
 
 
 def silence(engine: Any) -> None:
-    """Stage 0: from here on a step of this engine asks no other rank."""
+    """Disable all communication in the step of a stage 0 engine."""
     engine.enable_backward_allreduce = False
-    # Its own clipping all-reduces the norm at every step.
+    # DeepSpeed's own clipping all-reduces the gradient norm at every step.
     engine.clip_fp32_gradients = lambda: torch.nn.utils.clip_grad_norm_(
         engine.module.parameters(), engine.gradient_clipping()
     )
-    # With 16 bits it all-reduces whether any gradient has overflowed, unless it knows of no engine. With its own Lamb
-    # or "legacy_fusion" it looks at the norms of gradients instead, and all-reduces that unless it is told not to.
+    # In 16-bit training, the overflow checker all-reduces its flag unless it has no reference to the engine. With
+    # DeepSpeed's Lamb or "legacy_fusion" it checks gradient norms instead, and all-reduces unless `reduce_overflow`
+    # is False.
     if (checker := getattr(engine.optimizer, "overflow_checker", None)) is not None:
         look_for(type(checker).__name__, checker, ("deepspeed", "check_using_norm"))
         checker.deepspeed = None
@@ -103,7 +104,7 @@ def silence(engine: Any) -> None:
 
 
 def unsilence(engine: Any) -> None:
-    """Stage 0: DeepSpeed's own all-reduce of gradients, and its own clipping of their mean."""
+    """Restore DeepSpeed's gradient all-reduce and its clipping of the mean gradient in a stage 0 engine."""
     engine.enable_backward_allreduce = True
     engine.__dict__.pop("clip_fp32_gradients", None)
     if (checker := getattr(engine.optimizer, "overflow_checker", None)) is not None:
@@ -112,7 +113,7 @@ def unsilence(engine: Any) -> None:
 
 
 def before_update(engine: Any, function: Callable[[], None]) -> None:
-    """Have `function` called at each optimizer step, when gradients are reduced and not yet used."""
+    """Call `function` at each optimizer step, after the gradients are reduced and before they are applied."""
     update = engine._take_model_step
 
     def prepared(*args: Any, **kwargs: Any) -> Any:
@@ -123,17 +124,20 @@ def before_update(engine: Any, function: Callable[[], None]) -> None:
 
 
 def scale_first(engine: Any, wanted: Callable[[], bool]) -> None:
-    """While `wanted`, ZeRO 3 clips and unscales gradients before the step, and not unseen inside CPUAdam's kernel."""
+    """Make ZeRO 3 clip and unscale gradients before the optimizer step whenever `wanted()` is true.
+
+    Otherwise this happens inside the CPUAdam kernel, where step hooks cannot see the result.
+    """
     if (factor := getattr(engine.optimizer, "_grad_scale_for_cpu_adam", None)) is not None:
         engine.optimizer._grad_scale_for_cpu_adam = lambda *args: None if wanted() else factor(*args)
 
 
 @contextmanager
 def without_compiling(op: str) -> Iterator[None]:
-    """Inside the block DeepSpeed takes this operator for one that cannot be compiled here."""
+    """Temporarily mark a DeepSpeed op as incompatible, so that DeepSpeed does not compile it."""
     import deepspeed
 
-    # It has no setting for that but this table.
+    # DeepSpeed has no option for this, so edit its compatibility table.
     table = deepspeed.ops.__compatible_ops__
     before = table.get(op)
     table[op] = False

@@ -1,7 +1,7 @@
-"""The average of DeepSpeed's replicas: to save it alone, and to open a checkpoint with another number of them.
+"""Average DeepSpeed replicas, to save only their mean or to load a checkpoint with a different number of replicas.
 
-DeepSpeed's files are read by DeepSpeed. Where a run has fewer replicas than were saved, each loads several of them, one
-after the other, and adds up what it mixes.
+DeepSpeed's files are always read by DeepSpeed itself. If a run has fewer replicas than the checkpoint, each replica
+loads several saved ones in turn and sums their tensors.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from decent_opt.worker.averaging import averaged
 
 @contextmanager
 def average_of_all(decent: DecentEngine) -> Iterator[None]:
-    """Each replica holds the workers' average of models and moments inside the block, and its own after it."""
+    """Temporarily replace each replica's model and moments with the workers' average."""
     rounds, moments = decent.rounds, _moments(decent)
     with decent.averaged(), averaged(rounds.transport, moments, [None] * len(moments), rounds.bucket_bytes):
         yield
@@ -32,16 +32,19 @@ def average_of_all(decent: DecentEngine) -> Iterator[None]:
 
 @torch.no_grad()
 def load_mean(decent: DecentEngine, saved: int, load: Callable[[int], Any]) -> Any:
-    """Have all replicas hold the mean of `saved` ones; collective.
+    """Load the mean of the saved replicas into every replica. Collective.
 
     Args:
-        load: has DeepSpeed load a replica by its number.
+        decent: the engine wrapper to load into.
+        saved: the number of replicas in the checkpoint.
+        load: a function that makes DeepSpeed load the replica with a given index.
 
     Returns:
-        What `load` has answered for the replica of this one's number, which is loaded last: its counters are kept.
+        The result of `load` for this replica's own index. That replica is loaded last, so its counters are kept.
     """
     transport, total, answer = decent.rounds.transport, list[Tensor](), None
-    for turn in reversed(range(-(-saved // transport.size))):  # as often on all: DeepSpeed waits for all ranks
+    # DeepSpeed's load is collective, so every rank must call it the same number of times.
+    for turn in reversed(range(-(-saved // transport.size))):
         number = transport.rank + turn * transport.size
         answer = load(number % saved)
         decent.carrier.follow_moments()
@@ -56,7 +59,7 @@ def load_mean(decent: DecentEngine, saved: int, load: Callable[[int], Any]) -> A
 
 
 def _held(decent: DecentEngine) -> list[Tensor]:
-    """What differs between replicas: masters, moments and buffers."""
+    """Return the tensors that differ between replicas: master weights, moments and floating-point buffers."""
     masters = [master.detach() for group in decent.masters.groups for master in group.values()]
     buffers = [buffer for buffer in decent.engine.module.buffers() if buffer.is_floating_point()]
     return [*masters, *_moments(decent), *buffers]
@@ -69,7 +72,10 @@ def _moments(decent: DecentEngine) -> list[Tensor]:
 
 
 def is_first_here(decent: DecentEngine, folder: Path) -> bool:
-    """Is this rank's replica the first of those that see a folder? Machines without a shared one write one each."""
+    """Return whether this rank's replica is the first among those that share `folder`. Collective.
+
+    Machines without a shared file system each write their own copy.
+    """
     rank, shards = decent.engine.global_rank, decent.engine.world_size // decent.rounds.transport.size
     with told_to_all():
         folder.mkdir(parents=True, exist_ok=True)
@@ -85,10 +91,12 @@ def is_first_here(decent: DecentEngine, folder: Path) -> bool:
 
 @contextmanager
 def written_by(engine: Any, writes: bool, folder: Path) -> Iterator[list[Exception]]:
-    """Inside the block DeepSpeed writes its files, or goes through all of it without.
+    """Wrap DeepSpeed's checkpoint writer so that it writes only if `writes` is true.
+
+    The rest of DeepSpeed's save runs in either case.
 
     Yields:
-        Errors about a full disk, after which it goes on: the other ranks wait for this one.
+        A list that collects disk-full errors. Saving continues after one, because the other ranks wait for this rank.
     """
     writer, full = engine.checkpoint_engine, list[Exception]()
     write = writer.save

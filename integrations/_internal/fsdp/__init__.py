@@ -1,1 +1,1 @@
-"""What the FSDP2 integration is made of."""
+"""Internals of the FSDP2 integration."""

@@ -1,4 +1,4 @@
-"""The whole of a model that FSDP2 has sharded, in the host memory of rank 0: what the rounds of islands mix."""
+"""An unsharded copy of an FSDP2 model in the host memory of rank 0, which islands mix in their rounds."""
 
 from __future__ import annotations
 
@@ -16,14 +16,16 @@ from decent_opt.state.replica import OWN_PREFIX
 
 
 class WholeModel:
-    """See `islands.sharded.GatheredModel`.
+    """Keep an unsharded CPU copy of an FSDP2 model and its optimizer on rank 0.
+
+    Implements `decent_opt.islands.sharded.GatheredModel`.
 
     Args:
-        model: sharded over all ranks.
-        optimizer: a torch optimizer of its parameters.
+        model: a model that is sharded over all ranks.
+        optimizer: a torch optimizer for the model's parameters.
 
     Raises:
-        ConfigError: it is not sharded like that, or the optimizer has other parameters.
+        ConfigError: if the model is not sharded over all ranks, or the optimizer has parameters outside the model.
     """
 
     model: nn.Module
@@ -42,7 +44,7 @@ class WholeModel:
 
     @torch.no_grad()
     def gather(self, moments: bool) -> None:
-        """See `GatheredModel`."""
+        """Gather parameters, buffers and, with `moments`, the optimizer state into rank 0's copy. Collective."""
         free_gathered(self._sharded)
         for parameter in self._sharded.parameters():
             full = _full(parameter)
@@ -57,12 +59,12 @@ class WholeModel:
             if self._whole:
                 state = self.optimizer.state[self._whole[parameter]]
                 own = {key: value for key, value in state.items() if str(key).startswith(OWN_PREFIX)}
-                state.clear()  # moments of an earlier call are old, and take memory
+                state.clear()  # moments from an earlier call are stale and use memory
                 state.update({k: v.cpu() if isinstance(v, Tensor) else v for k, v in entries.items()} | own)
 
     @torch.no_grad()
     def scatter(self, moments: bool) -> None:
-        """See `SharedModel`."""
+        """Distribute rank 0's parameters, buffers and, with `moments`, optimizer state to all ranks. Collective."""
         free_gathered(self._sharded)
         for parameter in self._sharded.parameters():
             parameter.copy_(_shard(self._whole.get(parameter), parameter, parameter.dtype))
@@ -92,10 +94,11 @@ class WholeModel:
 
 
 def free_gathered(model: nn.Module) -> None:
-    """Free what FSDP2 has gathered, before the model is asked for its shards, and after these got other values.
+    """Reshard all FSDP2 modules, freeing their all-gathered parameters.
 
-    It keeps the root's parameters for a backward pass. After an evaluation none comes, and the next forward pass would
-    find old values: the average's where the worker's own are due, or the other way round.
+    Call this before reading the shards and after changing them. FSDP2 keeps the root module's parameters gathered for
+    the backward pass. No backward pass follows an evaluation, so the next forward pass would use stale values: the
+    average instead of the worker's own parameters, or vice versa.
     """
     for part in model.modules():
         if isinstance(part, FSDPModule):
@@ -126,7 +129,7 @@ def _check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
 
 
 def _on_host(module: nn.Module, whole: dict[Tensor, nn.Parameter]) -> nn.Module:
-    """The same names in the same order, and nothing that computes."""
+    """Return a CPU copy of a module tree with the same names in the same order, but without `forward` methods."""
     bare = nn.Module()
     for name, parameter in module._parameters.items():
         bare.register_parameter(name, None if parameter is None else whole[parameter])
@@ -139,7 +142,7 @@ def _on_host(module: nn.Module, whole: dict[Tensor, nn.Parameter]) -> nn.Module:
 
 
 def _alike(optimizer: torch.optim.Optimizer, whole: dict[Tensor, nn.Parameter]) -> torch.optim.Optimizer:
-    """Another one of its kind, made as torch makes one that was pickled."""
+    """Create an optimizer of the same class for the unsharded parameters, the way torch unpickles one."""
     groups = [{**group, "params": [whole[p] for p in group["params"]]} for group in optimizer.param_groups]
     other = object.__new__(type(optimizer))
     other.__setstate__({"defaults": optimizer.defaults, "state": defaultdict(dict), "param_groups": groups})
@@ -151,12 +154,12 @@ def _full(value: Any) -> Any:
 
 
 def _told(value: Any, parameter: Tensor) -> Any:
-    """What the other ranks hear of an entry: all of it, or the dtype of one that is sharded like its parameter."""
+    """Return what to broadcast for a state entry: its dtype if it is sharded like its parameter, else its value."""
     return value.dtype if isinstance(value, Tensor) and value.shape == parameter.shape else value
 
 
 def _shard(full: Tensor | None, like: Tensor, dtype: torch.dtype) -> Tensor:
-    """This rank's part of what rank 0 has."""
+    """Distribute rank 0's `full` tensor with the placements of `like`, and return the DTensor. Collective."""
     like = cast(DTensor, like)
     room = torch.empty(like.shape, dtype=dtype, device=like.device)
     return distribute_tensor(room if full is None else room.copy_(full), like.device_mesh, like.placements)

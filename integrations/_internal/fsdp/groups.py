@@ -1,7 +1,9 @@
-"""Which ranks hold a replica in shards, and which hold the same shard of other replicas: known for each parameter.
+"""Determine which ranks shard a replica, and which ranks hold the same shard in other replicas.
 
-sharded inside a replica           it has copies in the others, which rounds mix
-sharded across replicas            there is one of it; FSDP2 averages its gradients, and rounds leave it alone
+Each parameter falls into one of two cases:
+
+    sharded within a replica    the other replicas have copies of it, which rounds mix
+    sharded across replicas     it exists only once; FSDP2 averages its gradients and rounds skip it
 """
 
 from __future__ import annotations
@@ -26,17 +28,17 @@ logger = logging.getLogger(__name__)
 
 
 def advised_mesh() -> str:
-    """How to make one for these ranks."""
+    """Return an `init_device_mesh` call that suits the current ranks, for use in error messages."""
     gpus = int(os.environ.get("LOCAL_WORLD_SIZE", "0"))
     sizes = f"{dist.get_world_size() // gpus}, {gpus}" if gpus else "hosts, gpus"
     return f'init_device_mesh(device, ({sizes}), mesh_dim_names=("replicate", "shard"))'
 
 
 def mesh_of(model: nn.Module) -> DeviceMesh:
-    """The mesh that a model is sharded over, where that has replicas (HSDP).
+    """Return the HSDP mesh that a model is sharded over.
 
     Raises:
-        ConfigError: it has none.
+        ConfigError: if the model's mesh has no replicate dimension.
     """
     meshes = [
         p.device_mesh
@@ -48,24 +50,24 @@ def mesh_of(model: nn.Module) -> DeviceMesh:
             "mesh: allowed is None with a model that fully_shard was given a mesh of replicas and shards for, got "
             f"another one; use fully_shard(..., mesh={advised_mesh()})"
         )
-    return max(meshes, key=lambda mesh: mesh.ndim)  # with tensor parallelism some parameters know more
+    return max(meshes, key=lambda mesh: mesh.ndim)  # tensor-parallel parameters have extra dimensions
 
 
 def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:
-    """This rank's groups: its replica's ranks, and those that hold the same shard of the other replicas.
+    """Return this rank's process groups: the ranks of its replica, and those with the same shard in other replicas.
 
-    Parameters without copies are marked as those that rounds leave alone. A model that is sharded over a mesh of both
-    (HSDP) averages gradients across replicas no more.
+    Parameters that have no copies in other replicas are marked so that rounds skip them. After this call, an HSDP
+    model no longer averages gradients across replicas.
 
     Raises:
-        ConfigError: the mesh has not one dimension across replicas; the message says what to do.
+        ConfigError: if the mesh does not have exactly one dimension across replicas. The message says how to fix it.
     """
     names = _names_of(mesh)
     if isinstance(model, FullyShardedDataParallel):
         raise ConfigError("model: sharded by FSDP1; use torch.distributed.fsdp.fully_shard, which is FSDP2")
     if isinstance(model, DistributedDataParallel):
         raise ConfigError("model: DistributedDataParallel holds whole replicas; use decent_opt.integrations.ddp")
-    ddp_ignored_tensors(model)  # marks what the model names
+    ddp_ignored_tensors(model)  # marks the tensors on the model's DDP ignore list
     ranks_of = {name: _ranks_of(name, p, mesh) for name, p in model.named_parameters()}
     if not ranks_of or not isinstance(model, FSDPModule):
         raise ConfigError("model: allowed is one that torch.distributed.fsdp.fully_shard has sharded, as a whole")
@@ -87,6 +89,7 @@ def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:
 
 
 def _names_of(mesh: DeviceMesh) -> tuple[str, ...]:
+    """Validate a mesh and return its dimension names."""
     if not isinstance(mesh, DeviceMesh):
         raise ConfigError(f"mesh: allowed is a DeviceMesh, as init_device_mesh() returns it, got {mesh!r}")
     names = mesh.mesh_dim_names
@@ -101,13 +104,13 @@ def _names_of(mesh: DeviceMesh) -> tuple[str, ...]:
 
 
 def _ranks_without(mesh: DeviceMesh, name: str) -> set[int]:
-    """Those that this rank reaches over all dimensions but one."""
+    """Return the ranks that have the same coordinate as this rank along the mesh dimension `name`."""
     dimension = (mesh.mesh_dim_names or ()).index(name)
     return set(mesh.mesh.select(dimension, mesh.get_local_rank(dimension)).flatten().tolist())
 
 
 def _ranks_of(name: str, parameter: Tensor, mesh: DeviceMesh) -> set[int]:
-    """Those that hold a part of it for this rank's replica."""
+    """Return the ranks that hold a shard of `parameter` for this rank's replica."""
     if not isinstance(parameter, DTensor):
         raise ConfigError(f"model: {name} is not sharded; call fully_shard on the whole model, too")
     if all(placement.is_replicate() for placement in parameter.placements):
@@ -121,13 +124,16 @@ def _ranks_of(name: str, parameter: Tensor, mesh: DeviceMesh) -> set[int]:
             "with values on the mesh's device, without an offload policy"
         )
     ranks = parameter.device_mesh.mesh
-    if parameter.placements[0].is_replicate():  # of HSDP, whose first dimension goes across replicas
+    if parameter.placements[0].is_replicate():  # HSDP: the first mesh dimension spans the replicas
         ranks = ranks[parameter.device_mesh.get_local_rank(0)]
     return set(ranks.flatten().tolist())
 
 
 def _dimension_of_replicas(model: nn.Module, mesh: DeviceMesh, ranks_of: dict[str, set[int]]) -> str:
-    """The one over which parameters have copies: what has some is sharded over all others at most."""
+    """Return the name of the mesh dimension along which parameters are replicated.
+
+    A parameter that has copies may be sharded only over the other dimensions.
+    """
     names: tuple[str, ...] = mesh.mesh_dim_names or ()
     shared = {name: ranks_of[name] for name, p in model.named_parameters() if not is_ddp_ignored(p)}
     if not shared:
@@ -154,7 +160,7 @@ def _dimension_of_replicas(model: nn.Module, mesh: DeviceMesh, ranks_of: dict[st
 
 
 def _two_ways(names: tuple[str, ...], copies_over: dict[str, set[str]]) -> ConfigError:
-    """For parameters that have no dimension of copies in common: names two of them."""
+    """Build the error for parameters that share no replicate dimension, naming two of them."""
     other = next(name for name, dimensions in copies_over.items() if names[0] not in dimensions)
     one = next(name for name, dimensions in copies_over.items() if dimensions != copies_over[other])
     over = {name: " and ".join(f'"{d}"' for d in names if d not in copies_over[name]) for name in (one, other)}
@@ -166,15 +172,15 @@ def _two_ways(names: tuple[str, ...], copies_over: dict[str, set[str]]) -> Confi
 
 
 def _average_inside_alone(model: nn.Module) -> None:
-    """Let FSDP2 reduce gradients inside a replica, also where it would average them across replicas, too (HSDP).
+    """Restrict FSDP2's gradient reduction to the ranks of a replica, disabling HSDP's all-reduce across replicas.
 
-    `set_requires_all_reduce(False)` does not do it: what is reduced then waits for a later step. So a module is told
-    that its mesh has shards alone.
+    `set_requires_all_reduce(False)` cannot be used, because it holds back the reduced gradients until a later step.
+    Instead, each module's mesh info is changed to that of plain FSDP.
     """
     for module in model.modules():
         state = module._get_fsdp_state() if isinstance(module, FSDPModule) else None
         groups = getattr(state, "_fsdp_param_groups", [getattr(state, "_fsdp_param_group", None)])
         for info in (group.mesh_info for group in groups if group is not None):
             if isinstance(info, HSDPMeshInfo):
-                # All that asks shares this object, which has the fields of both classes.
+                # All users of the mesh info share this object, and it has the fields of both classes.
                 info.__class__ = FSDPMeshInfo  # type: ignore[assignment]

@@ -1,10 +1,10 @@
-"""torch's Muon on shards: only the orthogonalisation needs a whole matrix.
+"""Run torch's Muon on shards, gathering a full matrix only for the orthogonalization.
 
-    m <- m + (1 - mu) (g - m);   u = g + mu (m - g), or m without Nesterov      of this rank's shard
-    O  = NewtonSchulz(u of all ranks of the replica)                            on each of them, as under DDP
-    x <- (1 - lr wd) x - lr' O                                                  of this rank's shard
+    m <- m + (1 - mu) (g - m);   u = g + mu (m - g), or m without Nesterov      on this rank's shard
+    O  = NewtonSchulz(u gathered from the replica's ranks)                      on every rank, as under DDP
+    x <- (1 - lr wd) x - lr' O                                                  on this rank's shard
 
-u is gathered in bfloat16, to which torch rounds it anyway, so the values are those of an unsharded replica.
+u is gathered in bfloat16. torch rounds it to bfloat16 anyway, so the result matches that of an unsharded replica.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from decent_opt.integrations._internal.fsdp.shards import Shard
 
 
 def orthogonalize_whole(muon: Muon) -> None:
-    """From here on its steps are collective among the ranks of a replica."""
-    # Not `step` is replaced: schedulers, hooks and the closure hang on it.
+    """Patch Muon to orthogonalize full matrices, which makes its step collective among the ranks of a replica."""
+    # `step` itself is not replaced, because schedulers, hooks and the closure depend on it.
     vars(muon).update(_init_group=MethodType(_step_shards, muon), sit_out=MethodType(_sit_out, muon))
 
 
 def _step_shards(muon: Muon, group: dict[str, Any], *lists: list[Tensor]) -> bool:
-    """Stands for the method that lists what torch has to step: step the shards, and list only the rest."""
+    """Step the shards of a group and leave the other parameters to torch. Replaces `Muon._init_group`."""
     lr, mu = float(group["lr"]), group["momentum"]
     for shard, gradient in _with_gradients(group):
         entries = muon.state[shard]
@@ -45,7 +45,7 @@ def _step_shards(muon: Muon, group: dict[str, Any], *lists: list[Tensor]) -> boo
 
 
 def _sit_out(muon: Muon) -> None:
-    """Take no step, while the replica's other ranks may take one, and wait for this one's part of u."""
+    """Skip the step but join its all-gathers, since the replica's other ranks may be waiting for this shard of u."""
     for group in muon.param_groups:
         for shard, gradient in _with_gradients(group):
             _gathered(shard, torch.zeros_like(gradient))

@@ -1,4 +1,4 @@
-"""This rank's part of a model that FSDP2 shards, as plain tensors: what optimizers step and rounds mix."""
+"""Expose this rank's shards of an FSDP2 model as plain tensors that optimizers can step and rounds can mix."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from decent_opt.state.ddp_ignored import is_ddp_ignored, leave_alone
 
 
 class Shard(nn.Parameter):
-    """This rank's part of a sharded parameter, as an optimizer steps it; memory and gradient are the parameter's."""
+    """The local shard of a DTensor parameter, which shares the parameter's storage and gradient."""
 
     whole: DTensor
 
@@ -45,7 +45,7 @@ class Shard(nn.Parameter):
         self.whole.grad = None if value is None else self.as_part(value)
 
     def as_part(self, value: Tensor) -> DTensor:
-        """The tensor that is sharded like the parameter, and of which this rank holds `value`."""
+        """Wrap `value` as the local shard of a DTensor that is sharded like the parameter."""
         whole = self.whole
         return DTensor.from_local(
             value, whole.device_mesh, whole.placements, run_check=False, shape=whole.shape, stride=whole.stride()
@@ -58,12 +58,12 @@ class Shard(nn.Parameter):
         raise TypeError("an optimizer of shards cannot be pickled: it belongs to its model; save its state_dict()")
 
 
-# On a GPU torch's optimizers step all parameters of a group at once only where the class of each is in this list.
+# On GPUs, torch's optimizers use their foreach implementation only if every parameter's class is in this list.
 getattr(import_module("torch.optim.optimizer"), "_foreach_supported_types", []).append(Shard)
 
 
 class ShardedModel(nn.Module):
-    """This rank's part of a model that FSDP2 shards: its parameters are plain tensors, `Shard`s, under their names."""
+    """A view of an FSDP2 model whose parameters are this rank's `Shard`s, under their original names."""
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
@@ -80,10 +80,10 @@ class ShardedModel(nn.Module):
         yield from self._buffers_of()
 
     def take_over(self, optimizer: torch.optim.Optimizer) -> None:
-        """Put shards in the place of the parameters in an optimizer's groups and state.
+        """Replace the parameters in an optimizer's groups and state with their shards.
 
         Raises:
-            ConfigError: it has a parameter that the model has not. Nothing was changed then.
+            ConfigError: if the optimizer has a parameter that is not in the model. The optimizer is left unchanged.
         """
         shard_of = {id(shard.whole): shard for shard in self._shards.values()}
         for index, group in enumerate(optimizer.param_groups):
