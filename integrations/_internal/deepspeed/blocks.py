@@ -42,24 +42,24 @@ class BlockGradients:
     """
 
     def __init__(self, engine: Any, options: dict[str, Any]) -> None:
-        self.engine, self.config = engine, dict(options)
+        self.engine = engine
+        self.config = dict(options)
         self.monitor = Monitor()
         self._parameters = [p for p in engine.module.parameters() if p.requires_grad]
         self.warmup_steps = options.get("warmup_steps", 0)
         self.transport = connect()
-        self._all_reduce, self._save, self._load = (
-            engine.allreduce_gradients,
-            engine.save_checkpoint,
-            engine.load_checkpoint,
-        )
+        self._all_reduce = engine.allreduce_gradients
+        self._save = engine.save_checkpoint
+        self._load = engine.load_checkpoint
         engine.decent = self
         if self.transport.size == 1:
             return
         numel = sum(p.numel() for p in self._parameters)
-        others = {name: value for name, value in options.items() if name != "warmup_steps"}
-        self.mean = BlockMean(numel, transport=self.transport, **others)
+        mean_options = {name: value for name, value in options.items() if name != "warmup_steps"}
+        self.mean = BlockMean(numel, transport=self.transport, **mean_options)
         engine.allreduce_gradients = self.allreduce_gradients
-        engine.save_checkpoint, engine.load_checkpoint = self.save_checkpoint, self.load_checkpoint
+        engine.save_checkpoint = self.save_checkpoint
+        engine.load_checkpoint = self.load_checkpoint
 
     @torch.no_grad()
     def allreduce_gradients(self, *args: Any, **kwargs: Any) -> None:
@@ -67,10 +67,10 @@ class BlockGradients:
         if not self.engine.is_gradient_accumulation_boundary():
             return
         step = self.engine.global_steps + 1
-        whole = self._all_reduce_bytes()
+        dense_bytes = self._all_reduce_bytes()
         if step <= self.warmup_steps:
             self._all_reduce(*args, **kwargs)
-            self.monitor.emit(RoundRecord("gradient", step, -1, {-1: whole}, {-1: whole}, whole))
+            self.monitor.emit(RoundRecord("gradient", step, -1, {-1: dense_bytes}, {-1: dense_bytes}, dense_bytes))
             return
         gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in self._parameters]
         flat = torch.cat([g.reshape(-1).to(torch.promote_types(g.dtype, torch.float32)) for g in gradients])
@@ -78,7 +78,7 @@ class BlockGradients:
         for parameter, gradient, part in zip(self._parameters, gradients, parts, strict=True):
             parameter.grad = gradient.copy_(part.view_as(gradient))
         traffic = self.mean.traffic
-        record = RoundRecord("gradient", step, -1, dict(traffic.sent), dict(traffic.received), whole)
+        record = RoundRecord("gradient", step, -1, dict(traffic.sent), dict(traffic.received), dense_bytes)
         record.wait_seconds.update(traffic.wait_seconds)
         self.monitor.emit(record)
 
@@ -105,11 +105,11 @@ class BlockGradients:
             if tag is not None and (part := self._part(load_dir, tag)).exists():
                 saved = torch.load(part, map_location="cpu", weights_only=True)
             fingerprint["part of a checkpoint"] = "none" if saved is None else f"one of step {saved['steps']}"
-        answer = self._load(load_dir, tag, *args, **kwargs)
-        if answer[0] is not None and saved is not None:
+        result = self._load(load_dir, tag, *args, **kwargs)
+        if result[0] is not None and saved is not None:
             with told_to_all():
                 self.mean.load_state_dict(saved)
-        return answer
+        return result
 
     def _part(self, folder: Any, tag: str) -> Path:
         return Path(folder, tag, f"decent_blocks_rank_{self.engine.global_rank}.pt")

@@ -31,16 +31,16 @@ class Checkpoints:
     """Wrap the engine's `save_checkpoint`, `load_checkpoint` and `save_16bit_model`. All three are collective."""
 
     def __init__(self, decent: DecentEngine) -> None:
-        self.decent, engine = decent, decent.engine
+        self.decent = decent
+        engine = decent.engine
         self._run = str(said_by_all(secrets.token_hex(4))[0])  # distinguishes runs that saved at the same step
-        self._save, self._load, self._save_model = (
-            engine.save_checkpoint,
-            engine.load_checkpoint,
-            engine.save_16bit_model,
-        )
+        self._save = engine.save_checkpoint
+        self._load = engine.load_checkpoint
+        self._save_model = engine.save_16bit_model
         if not decent.masters.shares:
             engine.save_non_zero_checkpoint = True  # every rank is a replica, but by default only rank 0 writes
-        engine.save_checkpoint, engine.load_checkpoint = self.save_checkpoint, self.load_checkpoint
+        engine.save_checkpoint = self.save_checkpoint
+        engine.load_checkpoint = self.load_checkpoint
         engine.save_16bit_model = self.save_16bit_model
 
     def save_checkpoint(
@@ -53,7 +53,8 @@ class Checkpoints:
         Returns:
             True on success. If a disk is full, emits a warning, keeps the earlier checkpoints and returns False.
         """
-        engine, rounds = self.decent.engine, self.decent.rounds
+        engine = self.decent.engine
+        rounds = self.decent.rounds
         tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
         rounds.flush_state()
         exact = self.decent.config.exact_checkpoints and not rounds.alone
@@ -62,22 +63,23 @@ class Checkpoints:
         carrier = self.decent.carrier.state_dict()
         if not exact:
             carrier["state"] = []
-        part = {**self._whose(), "run": self._run, "exact": exact, "carrier": carrier}
+        part = {**self._layout(), "run": self._run, "exact": exact, "carrier": carrier}
         part["padding"] = [padding.clone() for padding in self.decent.masters.padding()]
-        with nullcontext() if exact else average_of_all(self.decent), written_by(engine, writes, folder) as full:
-            path = _part(folder, tag, engine.global_rank if exact else self._shard)
+        averaging = nullcontext() if exact else average_of_all(self.decent)
+        with averaging, written_by(engine, writes, folder) as disk_full_errors:
+            path = _part_path(folder, tag, engine.global_rank if exact else self._shard)
             path.parent.mkdir(parents=True, exist_ok=True)
             engine.checkpoint_engine.save(part, str(path))
             self._save(str(folder), tag, client_state or {}, False, **kwargs)
-        if any(said_by_all(bool(full))):
+        if any(said_by_all(bool(disk_full_errors))):
             shutil.rmtree(folder / tag, ignore_errors=True)
             if engine.global_rank == 0:
                 say_not_saved(folder / tag)
             return False
         if save_latest and self._shard == 0:  # update `latest` only once the checkpoint is complete
-            whole = Path(save_dir, f"latest.{rounds.transport.rank}")
-            whole.write_text(tag, "utf-8")
-            os.replace(whole, Path(save_dir, "latest"))
+            temporary = Path(save_dir, f"latest.{rounds.transport.rank}")
+            temporary.write_text(tag, "utf-8")
+            os.replace(temporary, Path(save_dir, "latest"))
         return True
 
     def load_checkpoint(
@@ -112,7 +114,8 @@ class Checkpoints:
             if saved is None:
                 fingerprint["folder of the checkpoint"] = "one" if Path(load_dir, tag or "").is_dir() else "none"
             else:
-                step, run = saved["carrier"]["groups"][0].get(STEP), saved.get("run", "one without a name")
+                step = saved["carrier"]["groups"][0].get(STEP)
+                run = saved.get("run", "one without a name")
                 fingerprint.update({"step of the checkpoint": str(step), "run of the checkpoint": run})
 
         def load(replica: int) -> Any:
@@ -128,16 +131,16 @@ class Checkpoints:
 
         transport = self.decent.rounds.transport
         if saved is None or not saved.get("exact", True):
-            answer = load(0)
+            result = load(0)
         elif saved["replicas"] == transport.size:
-            answer = load(transport.rank)
+            result = load(transport.rank)
             for padding, values in zip(self.decent.masters.padding(), saved.get("padding", ()), strict=False):
                 padding.copy_(values)
         else:
-            answer = load_mean(self.decent, saved["replicas"], load)
-        if answer[0] is not None:
+            result = load_mean(self.decent, saved["replicas"], load)
+        if result[0] is not None:
             self.decent.enter_loaded(None if saved is None else saved["carrier"])
-        return answer
+        return result
 
     def save_16bit_model(self, *args: Any, **kwargs: Any) -> Any:
         """Call DeepSpeed's `save_16bit_model` on the workers' average."""
@@ -146,16 +149,17 @@ class Checkpoints:
 
     def _read(self, folder: Any, tag: str) -> dict[str, Any] | None:
         """Read the decent-opt state that this rank should load, or return None if there is none."""
-        transport, whose = self.decent.rounds.transport, self._whose()
-        own = _part(_folder(folder, transport.rank), tag, self.decent.engine.global_rank)
-        first = _part(Path(folder), tag, self._shard)  # the same shard in replica 0
-        saved = next((_loaded(part) for part in (own, first) if part.exists()), None)
+        transport = self.decent.rounds.transport
+        layout = self._layout()
+        own = _part_path(_folder(folder, transport.rank), tag, self.decent.engine.global_rank)
+        first = _part_path(Path(folder), tag, self._shard)  # the same shard in replica 0
+        saved = next((_load_part(part) for part in (own, first) if part.exists()), None)
         if saved is None:
             return None
-        if any(saved[name] != whose[name] for name in ("shards", "stage")):
+        if any(saved[name] != layout[name] for name in ("shards", "stage")):
             raise ConfigError(
                 f"load_checkpoint: {os.fspath(folder)!r} was saved by {saved['replicas']} replicas of "
-                f"{saved['shards']} ranks in ZeRO stage {saved['stage']}, got {whose}; with load_module_only=True all "
+                f"{saved['shards']} ranks in ZeRO stage {saved['stage']}, got {layout}; with load_module_only=True all "
                 "start from its first replica"
             )
         if not saved.get("exact", True):
@@ -163,34 +167,22 @@ class Checkpoints:
         if saved["replicas"] == transport.size:
             return saved if own.exists() else None
         for replica in range(transport.rank, saved["replicas"], transport.size):
-            part = _part(_folder(folder, replica), tag, replica * saved["shards"] + self._shard)
+            part = _part_path(_folder(folder, replica), tag, replica * saved["shards"] + self._shard)
             if not part.exists():
                 raise ConfigError(f"load_checkpoint: {os.fspath(part)!r} is missing; the mean is of all replicas")
         return {**saved, "carrier": {**saved["carrier"], "state": []}}
 
-    def _whose(self) -> dict[str, int]:
+    def _layout(self) -> dict[str, int]:
         """Return the number of replicas, the number of ranks per replica and the ZeRO stage."""
-        engine, replicas = self.decent.engine, self.decent.rounds.transport.size
+        engine = self.decent.engine
+        replicas = self.decent.rounds.transport.size
         shards = engine.world_size // replicas
         return {"replicas": replicas, "shards": shards, "stage": int(engine.zero_optimization_stage())}
 
     @property
     def _shard(self) -> int:
         """The index of this rank within its replica."""
-        return int(self.decent.engine.global_rank) % self._whose()["shards"]
-
-
-def _folder(folder: Any, replica: int) -> Path:
-    return Path(folder, f"replica-{replica}") if replica else Path(folder)
-
-
-def _part(folder: Path, tag: str, rank: int) -> Path:
-    return folder / tag / f"decent_rank_{rank}.pt"
-
-
-def _loaded(part: Path) -> dict[str, Any]:
-    saved: dict[str, Any] = torch.load(part, map_location="cpu", weights_only=True)
-    return saved
+        return int(self.decent.engine.global_rank) % self._layout()["shards"]
 
 
 def tag_of(folder: Any, tag: Any) -> str | None:
@@ -204,3 +196,16 @@ def tag_of(folder: Any, tag: Any) -> str | None:
 def described(tag: str | None) -> str:
     """Format a tag for comparison between ranks, which may use different paths but must load the same tag."""
     return "none, without a file 'latest'" if tag is None else repr(tag)
+
+
+def _folder(folder: Any, replica: int) -> Path:
+    return Path(folder, f"replica-{replica}") if replica else Path(folder)
+
+
+def _part_path(folder: Path, tag: str, rank: int) -> Path:
+    return folder / tag / f"decent_rank_{rank}.pt"
+
+
+def _load_part(part: Path) -> dict[str, Any]:
+    saved: dict[str, Any] = torch.load(part, map_location="cpu", weights_only=True)
+    return saved

@@ -115,7 +115,8 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
     from deepspeed.moe.layer import MoE
     from deepspeed.runtime.pipe.module import PipelineModule
 
-    stage, size = stage_of(settings), config.shard_group_size
+    stage = stage_of(settings)
+    size = config.shard_group_size
     if stage and size is None:
         yield (
             f"shard_group_size: allowed is an integer from 1 on with ZeRO stage {stage}, got None; set it in the "
@@ -128,12 +129,12 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
             "model: allowed is a module that is whole on each rank or sharded by ZeRO, got a PipelineModule; use ZeRO "
             "stage 3 with shard_group_size for a model that one rank cannot hold"
         )
-    for path, allowed, why in _SETTINGS:
-        value = _at(settings, path)
+    for path, allowed, reason in _SETTINGS:
+        value = _lookup(settings, path)
         if value not in allowed:
-            shown = " or ".join("nothing" if v is None else repr(v) for v in allowed)
-            yield f"{path}: allowed is {shown} with decent_opt, because {why}; got {value!r}"
-    if _at(settings, "fp16.enabled") is True:
+            choices = " or ".join("nothing" if v is None else repr(v) for v in allowed)
+            yield f"{path}: allowed is {choices} with decent_opt, because {reason}; got {value!r}"
+    if _lookup(settings, "fp16.enabled") is True:
         if not stage:
             yield (
                 "fp16: allowed is false with ZeRO stage 0, where DeepSpeed divides gradients by a loss scale that the "
@@ -148,7 +149,7 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
             f"optimizer: allowed is a bare one, such as torch.optim.AdamW, got {type(optimizer).__name__}; the block "
             "decent_opt does the rest"
         )
-    if optimizer is None and _at(settings, "optimizer.type") is None:
+    if optimizer is None and _lookup(settings, "optimizer.type") is None:
         yield "optimizer: allowed is one in DeepSpeed's settings or the argument, got none, and nothing would be mixed"
     if config.on_peer_loss != "raise":
         yield f'on_peer_loss: allowed is "raise" with DeepSpeed, got {config.on_peer_loss!r}'
@@ -156,7 +157,7 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
         yield f"dense: allowed is nothing with ZeRO stage {stage}, whose shards have no names; got {config.dense!r}"
 
 
-def _at(settings: Any, path: str) -> Any:
+def _lookup(settings: Any, path: str) -> Any:
     """Return the value at a dotted key path in a nested dict, or None if it is missing."""
     for key in path.split("."):
         settings = settings.get(key) if isinstance(settings, dict) else None

@@ -24,8 +24,11 @@ BLOCK = "decent_opt"
 BLOCKS = "decent_opt_blocks"
 """The top-level key that configures m/n gradient blocks; see `blocks.py`."""
 
+# A key at least this similar to a block's name (difflib ratio) is treated as a misspelling of it.
+_TYPO_SIMILARITY = 0.85
+
 # Maps each DeepSpeed module to the engine class and the step method to guard.
-_STEPS = {
+_STEP_METHODS = {
     "deepspeed.runtime.engine": ("DeepSpeedEngine", "step"),
     "deepspeed.runtime.pipe.engine": ("PipelineEngine", "train_batch"),
 }
@@ -40,16 +43,16 @@ def has_block(settings: Mapping[str, Any]) -> bool:
     if settings.keys() & {BLOCK, BLOCKS}:
         return True
     for key in settings:
-        if difflib.get_close_matches(str(key).lower(), [BLOCK, BLOCKS], 1, cutoff=0.85):
+        if difflib.get_close_matches(str(key).lower(), [BLOCK, BLOCKS], 1, cutoff=_TYPO_SIMILARITY):
             raise ConfigError(f'{key}: allowed are the keys "{BLOCK}" and "{BLOCKS}", got {key!r}, which nobody reads')
     return False
 
 
 def refuse_unread_blocks() -> None:
     """Patch DeepSpeed's engines to raise on the first step if their config has a block that was never applied."""
-    for name in _STEPS:
+    for name in _STEP_METHODS:
         if name in sys.modules:
-            _watch(sys.modules[name])
+            _guard_step(sys.modules[name])
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _Finder())
 
@@ -58,23 +61,23 @@ class _Finder(MetaPathFinder):
     """Import hook that patches DeepSpeed's engine modules as soon as they are imported."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path, target) if name in _STEPS else None
+        spec = PathFinder.find_spec(name, path, target) if name in _STEP_METHODS else None
         if spec is None or spec.loader is None:
             return None
-        run = spec.loader.exec_module
+        exec_module = spec.loader.exec_module
 
-        def run_and_watch(module: ModuleType) -> None:
-            run(module)
-            _watch(module)
+        def exec_and_guard(module: ModuleType) -> None:
+            exec_module(module)
+            _guard_step(module)
 
-        spec.loader.exec_module = run_and_watch  # type: ignore[method-assign]
+        spec.loader.exec_module = exec_and_guard  # type: ignore[method-assign]
         return spec
 
 
-def _watch(module: ModuleType) -> None:
+def _guard_step(module: ModuleType) -> None:
     """Wrap the step method of a module's engine class with the check, unless it is already wrapped."""
-    kind, method = _STEPS[module.__name__]
-    engine = getattr(module, kind, None)
+    class_name, method = _STEP_METHODS[module.__name__]
+    engine = getattr(module, class_name, None)
     step = getattr(engine, method, None)
     if engine is None or step is None or hasattr(step, "refuses_unread_blocks"):
         return

@@ -50,8 +50,11 @@ class DecentEngine:
     """
 
     def __init__(self, engine: Any, masters: Masters, config: DecentConfig, transport: Transport) -> None:
-        self.engine, self.masters, self.config = engine, masters, config
-        self.monitor, self.warmup_steps = Monitor([self._write]), config.warmup_steps
+        self.engine = engine
+        self.masters = masters
+        self.config = config
+        self.monitor = Monitor([self._write])
+        self.warmup_steps = config.warmup_steps
         self.carrier = Carrier(masters)
         with agreement(transport) as fingerprint:
             fingerprint.update(
@@ -72,7 +75,8 @@ class DecentEngine:
         if config.sync_init and not self.rounds.alone:
             broadcast_(transport, list(masters.frozen()), self.rounds.bucket_bytes)
             masters.refresh()
-        self._step, engine.step = engine.step, self.step
+        self._step = engine.step
+        engine.step = self.step
         self._corrects = False
         if isinstance(base := engine.basic_optimizer, torch.optim.Optimizer):
             base.register_step_pre_hook(self._before_update)
@@ -80,7 +84,8 @@ class DecentEngine:
             scale_first(engine, lambda: self.rounds.config.averaged_moment)
         if masters.shares:
             before_update(engine, self._average_gradients)
-            self._loader, engine.deepspeed_io = engine.deepspeed_io, self.deepspeed_io
+            self._loader = engine.deepspeed_io
+            engine.deepspeed_io = self.deepspeed_io
             if engine.training_dataloader is not None:
                 engine.training_dataloader = self.deepspeed_io(engine.training_data)
         for name in ("consensus_", "averaged", "consensus_distance"):
@@ -101,16 +106,17 @@ class DecentEngine:
         return result
 
     def _after_step(self) -> None:
-        rounds, group = self.rounds, self.rounds.group
+        rounds = self.rounds
+        group = rounds.group
         self.carrier.follow_moments()
-        warming = rounds.averages_gradients
-        if warming and not self.masters.shares:
+        in_warmup = rounds.averages_gradients
+        if in_warmup and not self.masters.shares:
             self._record_all_reduce()
-        exchanged = group[ROUND], group[DUE]
+        counters_before = group[ROUND], group[DUE]
         rounds.after_step()
-        if (group[ROUND], group[DUE]) != exchanged:
+        if (group[ROUND], group[DUE]) != counters_before:
             self.masters.refresh()
-        if warming:
+        if in_warmup:
             self.enter_phase()
 
     def _before_update(self, base: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
@@ -147,9 +153,10 @@ class DecentEngine:
     def _average_gradients(self) -> None:
         """Average gradients across shard groups during the warm-up. ZeRO only averages them within a group."""
         if self.rounds.averages_gradients:
-            began, gradients = time.perf_counter(), self.masters.gradients()
+            start_time = time.perf_counter()
+            gradients = self.masters.gradients()
             sent, _ = average_(self.rounds.transport, gradients, self.rounds.bucket_bytes)
-            self.rounds.record_gradient_average(sent, began, gradients)
+            self.rounds.record_gradient_average(sent, start_time, gradients)
 
     def deepspeed_io(
         self,

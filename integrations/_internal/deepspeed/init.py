@@ -43,9 +43,10 @@ class ShardGroups:
     """
 
     def __init__(self, hosts: Hosts) -> None:
-        self.intra_node, self.inter_node = hosts.intra_node, hosts.inter_node
+        self.intra_node = hosts.intra_node
+        self.inter_node = hosts.inter_node
         # Each rank forms its own model-parallel group.
-        self._alone = dist.new_group([dist.get_rank()], use_local_synchronization=True)
+        self._model_parallel_group = dist.new_group([dist.get_rank()], use_local_synchronization=True)
 
     def get_data_parallel_group(self) -> dist.ProcessGroup:
         return self.intra_node
@@ -57,7 +58,7 @@ class ShardGroups:
         return dist.get_world_size(self.intra_node)
 
     def get_model_parallel_group(self) -> dist.ProcessGroup:
-        return self._alone
+        return self._model_parallel_group
 
     def get_model_parallel_rank(self) -> int:
         return 0

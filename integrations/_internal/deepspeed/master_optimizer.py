@@ -16,8 +16,8 @@ from decent_opt.state.param_groups import OURS
 from decent_opt.state.replica import OWN_PREFIX
 
 # Hyperparameters that are copied from DeepSpeed's optimizer before each step.
-_FOLLOWED = ("lr", "betas")
-_ADAMS = {"FusedAdam", "DeepSpeedCPUAdam"}
+_COPIED_HYPERPARAMETERS = ("lr", "betas")
+_DEEPSPEED_ADAMS = {"FusedAdam", "DeepSpeedCPUAdam"}
 
 
 class Carrier:
@@ -32,7 +32,7 @@ class Carrier:
 
     def __init__(self, masters: Masters) -> None:
         self.stands_for: Any = masters.engine.basic_optimizer
-        self.steps_as_adam = type(self.stands_for).__name__ in _ADAMS and all(
+        self.steps_as_adam = type(self.stands_for).__name__ in _DEEPSPEED_ADAMS and all(
             group.get("bias_correction") for group in self.stands_for.param_groups
         )
         self.param_groups: list[dict[str, Any]] = [
@@ -48,8 +48,8 @@ class Carrier:
         Call this before a step. The round needs that step's learning rates, and DeepSpeed advances the schedule at the
         end of the step.
         """
-        for group, of_base in zip(self.param_groups, self.stands_for.param_groups, strict=True):
-            group.update({name: of_base[name] for name in _FOLLOWED if name in of_base})
+        for group, base_group in zip(self.param_groups, self.stands_for.param_groups, strict=True):
+            group.update({name: base_group[name] for name in _COPIED_HYPERPARAMETERS if name in base_group})
 
     def follow_moments(self) -> None:
         """Update the references to the moments of DeepSpeed's optimizer. Call this after a step and after loading."""
@@ -64,8 +64,8 @@ class Carrier:
 
     def state_dict(self) -> dict[str, Any]:
         """Return decent-opt's entries and counters, which contain only numbers, strings, None and tensors."""
-        not_ours = ("params", "param_names", *_FOLLOWED)
-        groups = [{k: v for k, v in g.items() if k not in not_ours} for g in self.param_groups]
+        excluded = ("params", "param_names", *_COPIED_HYPERPARAMETERS)
+        groups = [{k: v for k, v in g.items() if k not in excluded} for g in self.param_groups]
         own = [
             {k: v for k, v in self.state.get(master, {}).items() if k.startswith(OWN_PREFIX)}
             for group in self.param_groups

@@ -82,8 +82,8 @@ class Unfused(Masters):
     @torch.no_grad()
     def refresh(self) -> None:
         optimizer = self.engine.optimizer
-        for narrow, wide in zip(optimizer.fp16_groups, optimizer.fp32_groups, strict=True):
-            torch._foreach_copy_(list(narrow), list(wide))
+        for parameters, masters in zip(optimizer.fp16_groups, optimizer.fp32_groups, strict=True):
+            torch._foreach_copy_(list(parameters), list(masters))
 
 
 class Fused(Masters):
@@ -97,9 +97,9 @@ class Fused(Masters):
     @torch.no_grad()
     def refresh(self) -> None:
         optimizer = self.engine.optimizer
-        for narrow, flat in zip(optimizer.fp16_groups, optimizer.fp32_groups_flat, strict=True):
-            parts = flat.split([p.numel() for p in narrow])
-            torch._foreach_copy_(list(narrow), [part.view_as(p) for part, p in zip(parts, narrow, strict=True)])
+        for parameters, flat in zip(optimizer.fp16_groups, optimizer.fp32_groups_flat, strict=True):
+            parts = flat.split([p.numel() for p in parameters])
+            torch._foreach_copy_(list(parameters), [part.view_as(p) for part, p in zip(parts, parameters, strict=True)])
 
 
 class Partitions(Masters):
@@ -161,7 +161,8 @@ class Weights(Masters):
     @torch.no_grad()
     def clean(self) -> None:
         # If a parameter does not divide evenly among the ranks, its shards are padded with uninitialized memory.
-        optimizer, rank = self.engine.optimizer, dist.get_rank(self.engine.mpu.intra_node)
+        optimizer = self.engine.optimizer
+        rank = dist.get_rank(self.engine.mpu.intra_node)
         for parameters, flat in zip(optimizer.fp16_groups, optimizer.fp32_partitioned_groups_flat, strict=True):
             sizes = [p.partition_numel() for p in parameters]
             if sum(sizes) != flat.numel():
@@ -190,10 +191,6 @@ class Weights(Masters):
         return [g for index in sorted(averaged) for g in averaged[index]]
 
 
-def _gradients_of(groups: list[dict[str, Tensor]]) -> list[Tensor]:
-    return [master.grad for group in groups for master in group.values() if master.grad is not None]
-
-
 def look_for(owner: str, place: Any, names: Sequence[str]) -> None:
     """Raise `ConfigError` if a DeepSpeed object lacks one of the named attributes in the installed version."""
     import deepspeed
@@ -204,3 +201,7 @@ def look_for(owner: str, place: Any, names: Sequence[str]) -> None:
             f"deepspeed: allowed are {', '.join(TESTED)} and versions like them, got {deepspeed.__version__}, whose "
             f"{owner} has no {missing[0]}"
         )
+
+
+def _gradients_of(groups: list[dict[str, Tensor]]) -> list[Tensor]:
+    return [master.grad for group in groups for master in group.values() if master.grad is not None]

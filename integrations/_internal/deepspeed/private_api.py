@@ -26,12 +26,24 @@ from decent_opt.integrations._internal.deepspeed.master_weights import (
 
 logger = logging.getLogger(__name__)
 
-_KINDS: dict[str, type[Masters]] = {
+_MASTERS_BY_OPTIMIZER: dict[str, type[Masters]] = {
     "FP16_UnfusedOptimizer": Unfused,
     "FP16_Optimizer": Fused,
     "DeepSpeedZeroOptimizer": Partitions,
     "DeepSpeedZeroOptimizer_Stage3": Weights,
 }
+
+_OF_THE_ENGINE = (
+    "basic_optimizer",
+    "param_names",
+    "enable_backward_allreduce",
+    "clip_fp32_gradients",
+    "allreduce_gradients",
+    "_take_model_step",
+    "save_non_zero_checkpoint",
+)
+
+_warned: set[str] = set()
 
 
 def masters_of(engine: Any) -> Masters:
@@ -44,23 +56,12 @@ def masters_of(engine: Any) -> Masters:
     kind = type(engine.optimizer).__name__
     if engine.optimizer is engine.basic_optimizer:
         return Masters(engine)
-    if kind not in _KINDS:
+    if kind not in _MASTERS_BY_OPTIMIZER:
         raise ConfigError(
-            f"decent_opt: allowed is DeepSpeed with one of its optimizers {', '.join(_KINDS)}, got {kind}, which is "
-            "what data_types.grad_accum_dtype makes of bf16 in stage 1; leave that out"
+            f"decent_opt: allowed is DeepSpeed with one of its optimizers {', '.join(_MASTERS_BY_OPTIMIZER)}, "
+            f"got {kind}, which is what data_types.grad_accum_dtype makes of bf16 in stage 1; leave that out"
         )
-    return _KINDS[kind](engine)
-
-
-_OF_THE_ENGINE = (
-    "basic_optimizer",
-    "param_names",
-    "enable_backward_allreduce",
-    "clip_fp32_gradients",
-    "allreduce_gradients",
-    "_take_model_step",
-    "save_non_zero_checkpoint",
-)
+    return _MASTERS_BY_OPTIMIZER[kind](engine)
 
 
 def check_engine(engine: Any) -> None:
@@ -71,9 +72,6 @@ def check_engine(engine: Any) -> None:
     if deepspeed.__version__ not in TESTED and deepspeed.__version__ not in _warned:
         _warned.add(deepspeed.__version__)
         logger.warning("deepspeed %s: tested are %s", deepspeed.__version__, ", ".join(TESTED))
-
-
-_warned: set[str] = set()
 
 
 def settings_of(config: Any, args: Any = None) -> dict[str, Any] | None:

@@ -25,7 +25,8 @@ from decent_opt.worker.averaging import averaged
 @contextmanager
 def average_of_all(decent: DecentEngine) -> Iterator[None]:
     """Temporarily replace each replica's model and moments with the workers' average."""
-    rounds, moments = decent.rounds, _moments(decent)
+    rounds = decent.rounds
+    moments = _moments(decent)
     with decent.averaged(), averaged(rounds.transport, moments, [None] * len(moments), rounds.bucket_bytes):
         yield
 
@@ -42,33 +43,23 @@ def load_mean(decent: DecentEngine, saved: int, load: Callable[[int], Any]) -> A
     Returns:
         The result of `load` for this replica's own index. That replica is loaded last, so its counters are kept.
     """
-    transport, total, answer = decent.rounds.transport, list[Tensor](), None
+    transport = decent.rounds.transport
+    total: list[Tensor] = []
+    result = None
     # DeepSpeed's load is collective, so every rank must call it the same number of times.
-    for turn in reversed(range(-(-saved // transport.size))):
-        number = transport.rank + turn * transport.size
-        answer = load(number % saved)
+    num_loads = -(-saved // transport.size)
+    for turn in reversed(range(num_loads)):
+        replica = transport.rank + turn * transport.size
+        result = load(replica % saved)
         decent.carrier.follow_moments()
-        weight = 1.0 if number < saved else 0.0
-        values = [tensor.float() * weight for tensor in _held(decent)]
+        weight = 1.0 if replica < saved else 0.0
+        values = [tensor.float() * weight for tensor in _replica_tensors(decent)]
         total = [one + other for one, other in zip(total, values, strict=True)] if total else values
-    for tensor, value in zip(_held(decent), total, strict=True):
+    for tensor, value in zip(_replica_tensors(decent), total, strict=True):
         transport.average_([value])
         tensor.copy_(value * (transport.size / saved))
     decent.masters.refresh()
-    return answer
-
-
-def _held(decent: DecentEngine) -> list[Tensor]:
-    """Return the tensors that differ between replicas: master weights, moments and floating-point buffers."""
-    masters = [master.detach() for group in decent.masters.groups for master in group.values()]
-    buffers = [buffer for buffer in decent.engine.module.buffers() if buffer.is_floating_point()]
-    return [*masters, *_moments(decent), *buffers]
-
-
-def _moments(decent: DecentEngine) -> list[Tensor]:
-    state = decent.engine.basic_optimizer.state
-    entries = [state.get(master, {}) for group in decent.masters.groups for master in group.values()]
-    return [v for own in entries for _, v in sorted(own.items()) if torch.is_tensor(v) and v.is_floating_point()]
+    return result
 
 
 def is_first_here(decent: DecentEngine, folder: Path) -> bool:
@@ -76,17 +67,18 @@ def is_first_here(decent: DecentEngine, folder: Path) -> bool:
 
     Machines without a shared file system each write their own copy.
     """
-    rank, shards = decent.engine.global_rank, decent.engine.world_size // decent.rounds.transport.size
+    rank = decent.engine.global_rank
+    shards = decent.engine.world_size // decent.rounds.transport.size
     with told_to_all():
         folder.mkdir(parents=True, exist_ok=True)
     transport = connect(None, time_limit())
     try:
-        sees = who_sees(folder, rank, transport)
+        sharing_ranks = who_sees(folder, rank, transport)
         transport.gather("has looked")
     finally:
         transport.close()
     stop_marking(folder, rank)
-    return min(sees) // shards == rank // shards
+    return min(sharing_ranks) // shards == rank // shards
 
 
 @contextmanager
@@ -98,19 +90,33 @@ def written_by(engine: Any, writes: bool, folder: Path) -> Iterator[list[Excepti
     Yields:
         A list that collects disk-full errors. Saving continues after one, because the other ranks wait for this rank.
     """
-    writer, full = engine.checkpoint_engine, list[Exception]()
+    writer = engine.checkpoint_engine
+    disk_full_errors: list[Exception] = []
     write = writer.save
 
     def save(*args: Any, **kwargs: Any) -> Any:
         try:
-            return write(*args, **kwargs) if writes and not full else None
+            return write(*args, **kwargs) if writes and not disk_full_errors else None
         except Exception as error:
             if not is_full(error, folder):
                 raise
-            full.append(error)
+            disk_full_errors.append(error)
 
     writer.save = save
     try:
-        yield full
+        yield disk_full_errors
     finally:
         writer.save = write
+
+
+def _replica_tensors(decent: DecentEngine) -> list[Tensor]:
+    """Return the tensors that differ between replicas: master weights, moments and floating-point buffers."""
+    masters = [master.detach() for group in decent.masters.groups for master in group.values()]
+    buffers = [buffer for buffer in decent.engine.module.buffers() if buffer.is_floating_point()]
+    return [*masters, *_moments(decent), *buffers]
+
+
+def _moments(decent: DecentEngine) -> list[Tensor]:
+    state = decent.engine.basic_optimizer.state
+    entries = [state.get(master, {}) for group in decent.masters.groups for master in group.values()]
+    return [v for own in entries for _, v in sorted(own.items()) if torch.is_tensor(v) and v.is_floating_point()]

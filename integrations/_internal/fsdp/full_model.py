@@ -32,15 +32,17 @@ class WholeModel:
     optimizer: torch.optim.Optimizer
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        self._sharded, self._steps = model, optimizer
+        self._sharded = model
+        self._steps = optimizer
         free_gathered(model)
         _check(model, optimizer)
         self._whole: dict[Tensor, nn.Parameter] = {}  # empty on the other ranks
         if dist.get_rank() == 0:
             for parameter in model.parameters():
-                room = torch.empty(parameter.shape, dtype=parameter.dtype)
-                self._whole[parameter] = nn.Parameter(room, parameter.requires_grad)
-            self.model, self.optimizer = _on_host(model, self._whole), _alike(optimizer, self._whole)
+                storage = torch.empty(parameter.shape, dtype=parameter.dtype)
+                self._whole[parameter] = nn.Parameter(storage, parameter.requires_grad)
+            self.model = _host_copy(model, self._whole)
+            self.optimizer = _clone_optimizer(optimizer, self._whole)
 
     @torch.no_grad()
     def gather(self, moments: bool) -> None:
@@ -52,9 +54,9 @@ class WholeModel:
                 self._whole[parameter].copy_(full)
                 self._whole[parameter].requires_grad = parameter.requires_grad
         if self._whole:
-            for mine, buffer in zip(self.model.buffers(), self._sharded.buffers(), strict=True):
-                mine.copy_(buffer)
-        for parameter in self._stepped():
+            for host_buffer, buffer in zip(self.model.buffers(), self._sharded.buffers(), strict=True):
+                host_buffer.copy_(buffer)
+        for parameter in self._optimized_parameters():
             entries = {key: _full(value) for key, value in self._steps.state[parameter].items()} if moments else {}
             if self._whole:
                 state = self.optimizer.state[self._whole[parameter]]
@@ -68,28 +70,28 @@ class WholeModel:
         free_gathered(self._sharded)
         for parameter in self._sharded.parameters():
             parameter.copy_(_shard(self._whole.get(parameter), parameter, parameter.dtype))
-        for place, buffer in enumerate(self._sharded.buffers()):
+        for index, buffer in enumerate(self._sharded.buffers()):
             if self._whole:
-                buffer.copy_(list(self.model.buffers())[place])
+                buffer.copy_(list(self.model.buffers())[index])
             dist.broadcast(buffer, 0)
         if moments:
             self._scatter_moments()
 
     def _scatter_moments(self) -> None:
         state: dict[int, dict[str, Any]] = {}
-        for place, parameter in enumerate(self._stepped()):
+        for index, parameter in enumerate(self._optimized_parameters()):
             own = self.optimizer.state[self._whole[parameter]] if self._whole else {}
             entries = {key: value for key, value in own.items() if not str(key).startswith(OWN_PREFIX)}
-            told = [{key: _told(value, parameter) for key, value in entries.items()}]
-            dist.broadcast_object_list(told, 0)
-            state[place] = {
+            received = [{key: _broadcast_value(value, parameter) for key, value in entries.items()}]
+            dist.broadcast_object_list(received, 0)
+            state[index] = {
                 key: _shard(entries.get(key), parameter, value) if isinstance(value, torch.dtype) else value
-                for key, value in told[0].items()
+                for key, value in received[0].items()
             }
-        state = {place: entries for place, entries in state.items() if entries}
+        state = {index: entries for index, entries in state.items() if entries}
         self._steps.load_state_dict({**self._steps.state_dict(), "state": state})
 
-    def _stepped(self) -> list[nn.Parameter]:
+    def _optimized_parameters(self) -> list[nn.Parameter]:
         return [parameter for group in self._steps.param_groups for parameter in group["params"]]
 
 
@@ -128,7 +130,7 @@ def _check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         raise ConfigError("optimizer: allowed is one of model.parameters(), made after fully_shard; got others")
 
 
-def _on_host(module: nn.Module, whole: dict[Tensor, nn.Parameter]) -> nn.Module:
+def _host_copy(module: nn.Module, whole: dict[Tensor, nn.Parameter]) -> nn.Module:
     """Return a CPU copy of a module tree with the same names in the same order, but without `forward` methods."""
     bare = nn.Module()
     for name, parameter in module._parameters.items():
@@ -137,11 +139,11 @@ def _on_host(module: nn.Module, whole: dict[Tensor, nn.Parameter]) -> nn.Module:
         copy = None if buffer is None else buffer.detach().to("cpu", copy=True)
         bare.register_buffer(name, copy, name not in module._non_persistent_buffers_set)
     for name, part in module._modules.items():
-        bare.add_module(name, None if part is None else _on_host(part, whole))
+        bare.add_module(name, None if part is None else _host_copy(part, whole))
     return bare
 
 
-def _alike(optimizer: torch.optim.Optimizer, whole: dict[Tensor, nn.Parameter]) -> torch.optim.Optimizer:
+def _clone_optimizer(optimizer: torch.optim.Optimizer, whole: dict[Tensor, nn.Parameter]) -> torch.optim.Optimizer:
     """Create an optimizer of the same class for the unsharded parameters, the way torch unpickles one."""
     groups = [{**group, "params": [whole[p] for p in group["params"]]} for group in optimizer.param_groups]
     other = object.__new__(type(optimizer))
@@ -153,7 +155,7 @@ def _full(value: Any) -> Any:
     return value.full_tensor() if isinstance(value, DTensor) else value
 
 
-def _told(value: Any, parameter: Tensor) -> Any:
+def _broadcast_value(value: Any, parameter: Tensor) -> Any:
     """Return what to broadcast for a state entry: its dtype if it is sharded like its parameter, else its value."""
     return value.dtype if isinstance(value, Tensor) and value.shape == parameter.shape else value
 
@@ -161,5 +163,5 @@ def _told(value: Any, parameter: Tensor) -> Any:
 def _shard(full: Tensor | None, like: Tensor, dtype: torch.dtype) -> Tensor:
     """Distribute rank 0's `full` tensor with the placements of `like`, and return the DTensor. Collective."""
     like = cast(DTensor, like)
-    room = torch.empty(like.shape, dtype=dtype, device=like.device)
-    return distribute_tensor(room if full is None else room.copy_(full), like.device_mesh, like.placements)
+    storage = torch.empty(like.shape, dtype=dtype, device=like.device)
+    return distribute_tensor(storage if full is None else storage.copy_(full), like.device_mesh, like.placements)

@@ -72,18 +72,21 @@ def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:
     if not ranks_of or not isinstance(model, FSDPModule):
         raise ConfigError("model: allowed is one that torch.distributed.fsdp.fully_shard has sharded, as a whole")
     inter_node = _dimension_of_replicas(model, mesh, ranks_of)
-    replica = _ranks_without(mesh, inter_node)
-    apart = [name for name, p in model.named_parameters() if not is_ddp_ignored(p) and not ranks_of[name] <= replica]
-    for name in apart:
+    replica = _ranks_at_same_coordinate(mesh, inter_node)
+    unreplicated = [
+        name for name, p in model.named_parameters() if not is_ddp_ignored(p) and not ranks_of[name] <= replica
+    ]
+    for name in unreplicated:
         leave_alone(model.get_parameter(name))
     intra_node = [name for name in names if name != inter_node]
-    if apart and dist.get_rank() == 0:
+    if unreplicated and dist.get_rank() == 0:
         logger.warning(
             "%s: sharded over other ranks than those of one replica, so FSDP2 averages gradients there at every step, "
             'and rounds leave them alone; what is to be mixed needs fully_shard(..., mesh=mesh["%s"])',
-            *(short_repr(apart), intra_node[0]),
+            short_repr(unreplicated),
+            intra_node[0],
         )
-    _average_inside_alone(model)
+    _disable_hsdp_all_reduce(model)
     group = mesh.get_group(intra_node[0]) if len(intra_node) == 1 else mesh[tuple(intra_node)]._flatten().get_group()
     return ShardedHosts(group, mesh.get_group(inter_node))
 
@@ -103,7 +106,7 @@ def _names_of(mesh: DeviceMesh) -> tuple[str, ...]:
     return names
 
 
-def _ranks_without(mesh: DeviceMesh, name: str) -> set[int]:
+def _ranks_at_same_coordinate(mesh: DeviceMesh, name: str) -> set[int]:
     """Return the ranks that have the same coordinate as this rank along the mesh dimension `name`."""
     dimension = (mesh.mesh_dim_names or ()).index(name)
     return set(mesh.mesh.select(dimension, mesh.get_local_rank(dimension)).flatten().tolist())
@@ -138,7 +141,7 @@ def _dimension_of_replicas(model: nn.Module, mesh: DeviceMesh, ranks_of: dict[st
     shared = {name: ranks_of[name] for name, p in model.named_parameters() if not is_ddp_ignored(p)}
     if not shared:
         raise ConfigError("model: allowed is one of which replicas have copies, got one that DDP is to ignore")
-    without = {dimension: _ranks_without(mesh, dimension) for dimension in names}
+    without = {dimension: _ranks_at_same_coordinate(mesh, dimension) for dimension in names}
     over = {name: {d for d in names if ranks <= without[d]} for name, ranks in shared.items()}
     copies_over = {name: dimensions for name, dimensions in over.items() if dimensions}
     if not copies_over:
@@ -149,17 +152,17 @@ def _dimension_of_replicas(model: nn.Module, mesh: DeviceMesh, ranks_of: dict[st
         )
     possible = set(names).intersection(*copies_over.values())
     if not possible:
-        raise _two_ways(names, copies_over)
-    longer = [name for name in names if name in possible and mesh.size(names.index(name)) > 1]
-    if len(longer) > 1:
+        raise _no_common_dimension_error(names, copies_over)
+    nontrivial = [name for name in names if name in possible and mesh.size(names.index(name)) > 1]
+    if len(nontrivial) > 1:
         raise ConfigError(
-            f"mesh: allowed is one over all of whose dimensions but one the model is sharded, got {longer} over which "
-            "it is not; stages of a pipeline are mixed by decent_opt.integrations.ddp"
+            f"mesh: allowed is one over all of whose dimensions but one the model is sharded, got {nontrivial} over "
+            "which it is not; stages of a pipeline are mixed by decent_opt.integrations.ddp"
         )
-    return longer[0] if longer else next(name for name in names if name in possible)
+    return nontrivial[0] if nontrivial else next(name for name in names if name in possible)
 
 
-def _two_ways(names: tuple[str, ...], copies_over: dict[str, set[str]]) -> ConfigError:
+def _no_common_dimension_error(names: tuple[str, ...], copies_over: dict[str, set[str]]) -> ConfigError:
     """Build the error for parameters that share no replicate dimension, naming two of them."""
     other = next(name for name, dimensions in copies_over.items() if names[0] not in dimensions)
     one = next(name for name, dimensions in copies_over.items() if dimensions != copies_over[other])
@@ -171,7 +174,7 @@ def _two_ways(names: tuple[str, ...], copies_over: dict[str, set[str]]) -> Confi
     )
 
 
-def _average_inside_alone(model: nn.Module) -> None:
+def _disable_hsdp_all_reduce(model: nn.Module) -> None:
     """Restrict FSDP2's gradient reduction to the ranks of a replica, disabling HSDP's all-reduce across replicas.
 
     `set_requires_all_reduce(False)` cannot be used, because it holds back the reduced gradients until a later step.

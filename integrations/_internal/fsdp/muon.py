@@ -29,7 +29,8 @@ def orthogonalize_whole(muon: Muon) -> None:
 
 def _step_shards(muon: Muon, group: dict[str, Any], *lists: list[Tensor]) -> bool:
     """Step the shards of a group and leave the other parameters to torch. Replaces `Muon._init_group`."""
-    lr, mu = float(group["lr"]), group["momentum"]
+    lr = float(group["lr"])
+    mu = group["momentum"]
     for shard, gradient in _with_gradients(group):
         entries = muon.state[shard]
         if "momentum_buffer" not in entries:

@@ -87,10 +87,10 @@ class ShardedModel(nn.Module):
         """
         shard_of = {id(shard.whole): shard for shard in self._shards.values()}
         for index, group in enumerate(optimizer.param_groups):
-            for place, parameter in enumerate(group["params"]):
+            for position, parameter in enumerate(group["params"]):
                 if id(parameter) not in shard_of:
                     raise ConfigError(
-                        f"optimizer: parameter {place} of group {index} is none of the model's; make the optimizer "
+                        f"optimizer: parameter {position} of group {index} is none of the model's; make the optimizer "
                         "after fully_shard, from model.parameters()"
                     )
         for parameter in list(optimizer.state):
