@@ -18,17 +18,16 @@ while n times the bits per element stays below about 64. To send less at any n, 
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from decent_opt.compression import MT19937, PHILOX, Compressor, CompressorSpec, Key, Layout, make_compressor
+from decent_opt.algorithms.gradient_allreduce.all_gather import ErrorFeedbackCodec, Piece
+from decent_opt.compression import MT19937, PHILOX, Compressor, CompressorSpec, Layout, make_compressor
 from decent_opt.compression.base import wide
-from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.ddp.block_routes import use_stream
 from decent_opt.integrations._internal.ddp.hook_state import GradientHookState, all_gather, check_bucket, flat
 from decent_opt.monitoring import RoundRecord
@@ -37,23 +36,7 @@ from decent_opt.monitoring.ranges import phase
 __all__ = ["CompressedState", "compressed_hook"]
 
 logger = logging.getLogger(__name__)
-_HEADER = 8  # bytes: a float32, 0 or NaN, that says whether the sender's values are finite; the step as int32
 _TYPICAL = Layout(((1 << 16, 1),))
-
-
-@dataclass(frozen=True)
-class _Piece:
-    """What is compressed in one call: one parameter, or all of a bucket where that makes no difference."""
-
-    layout: Layout
-    index: int  # of its first parameter, the same on all ranks
-    nbytes: int  # of its part of a message
-    scale: float  # of Q
-
-    @property
-    def room(self) -> int:
-        """Its bytes, rounded up to a multiple of 8."""
-        return -(-self.nbytes // 8) * 8
 
 
 class CompressedState(GradientHookState):
@@ -127,7 +110,7 @@ class CompressedState(GradientHookState):
         super().load_state_dict(state_dict)
         self.draws = state_dict.get("draws", MT19937)
 
-    def pieces(self, parameters: Sequence[Tensor]) -> list[_Piece]:
+    def pieces(self, parameters: Sequence[Tensor]) -> list[Piece]:
         """A bucket's. DDP makes new buckets after the first step, so no result may depend on them."""
         indices = tuple(self.index_of(parameter) for parameter in parameters)
         if indices not in self._pieces:
@@ -136,7 +119,7 @@ class CompressedState(GradientHookState):
                 layouts = [Layout(tuple(run for layout in layouts for run in layout.runs))]
             dtype = wide(parameters[0].dtype)
             self._pieces[indices] = [
-                _Piece(layout, index, self.compressor.nbytes(layout, dtype), self._scale(layout))
+                Piece(layout, index, self.compressor.nbytes(layout, dtype), self._scale(layout))
                 for index, layout in zip(indices, layouts, strict=False)
             ]
         return self._pieces[indices]
@@ -148,7 +131,7 @@ class CompressedState(GradientHookState):
 
     def _adopt(self, model: nn.Module | None, process_group: dist.ProcessGroup | None) -> None:
         super()._adopt(model, process_group)
-        self._pieces: dict[tuple[int, ...], list[_Piece]] = {}
+        self._pieces: dict[tuple[int, ...], list[Piece]] = {}
 
 
 def compressed_hook(state: CompressedState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
@@ -179,67 +162,33 @@ def compressed_hook(state: CompressedState, bucket: dist.GradBucket) -> torch.fu
 
 
 class _Exchange:
-    """One bucket on its way."""
+    """The exchange of one DDP bucket, which applies `ErrorFeedbackCodec` in the bucket's own memory."""
 
     def __init__(self, state: CompressedState, bucket: dist.GradBucket) -> None:
-        self.state, self.step, self.buffer = state, state.step, bucket.buffer()
+        self.buffer = bucket.buffer()
         check_bucket(state.hook, self.buffer)
         parameters = bucket.parameters()
-        self.pieces = state.pieces(parameters)
-        # p stands in the bucket itself, unless that is too narrow to compute in.
+        pieces = state.pieces(parameters)
+        self.codec = ErrorFeedbackCodec(state.compressor, pieces, state.seed, state.step, state.rank, state.draws)
+        # p is the bucket itself, unless the bucket's dtype is narrower than float32.
         self.p = self.buffer.to(wide(self.buffer.dtype))
-        self.vectors = self.p.split([piece.layout.numel for piece in self.pieces])
         self.residuals = [flat(e) for parameter in parameters for e in state.memory_of(parameter).values()]
 
     def encode(self) -> Tensor:
-        """p <- g + e, and the message with Q(p)."""
-        state = self.state
+        """Add the residuals to the gradients and return the compressed message."""
         if self.residuals:
-            torch._foreach_add_(list(self.p.split([len(e) for e in self.residuals])), self.residuals)
-        message = self.p.new_zeros(_HEADER + sum(piece.room for piece in self.pieces), dtype=torch.uint8)
-        least, most = torch.aminmax(self.p)
-        message[:4].view(torch.float32).copy_(least * 0 + most * 0)  # NaN where anything is infinite or NaN
-        message[4:8].view(torch.int32).fill_(self.step)
-        self.p.nan_to_num_(0.0, 0.0, 0.0)
-        for piece, vector, part in self._parts(message):
-            state.compressor.encode(vector, piece.layout, part, self._key(piece, state.rank))
-        return message
+            self.codec.add_residual_(self.p, self.residuals)
+        return self.codec.encode_(self.p)
 
     def decode(self, messages: Tensor) -> Tensor:
-        """e <- p - q, and the mean of all q in the bucket; if any worker's p was not finite, no e and a NaN mean."""
-        state = self.state
+        """Update the residuals and return the bucket, filled with the mean of the decoded messages.
+
+        If any worker's gradient was not finite, the residuals are unchanged and the mean is NaN.
+        """
         use_stream(self.p, messages)
-        flag = self._flag(messages)
+        flag = self.codec.check_headers(messages, check_on_device=True)
         if self.residuals:
-            self._add(messages[state.rank], -1.0, state.rank)
-            e = torch.where(flag.isnan(), torch.cat(self.residuals), self.p)
-            torch._foreach_copy_(self.residuals, list(e.split([len(e) for e in self.residuals])))
-        self.p.copy_(flag)
-        for rank, message in enumerate(messages):
-            self._add(message, 1.0 / state.size, rank)
+            self.codec.update_residual_(self.residuals, self.p, messages, flag)
+        self.p.copy_(flag)  # The sum starts from 0, or from NaN.
+        self.codec.accumulate_(self.p, messages, 1.0 / len(messages))
         return self.p if self.p is self.buffer else self.buffer.copy_(self.p)
-
-    def _flag(self, messages: Tensor) -> Tensor:
-        """0, or NaN where a worker's values are not finite or belong to another step; the host does not wait."""
-        steps = messages.view(torch.int32)[:, 1]
-        if messages.device.type == "cpu" and (wrong := {s for s in steps.tolist() if s != self.step}):
-            raise Disagreement(
-                f"step: rank {self.state.rank} is at {self.step}, others at {sorted(wrong)}; "
-                "every rank has to load the state that it saved, of the same step"
-            )
-        flag = messages.view(torch.float32)[:, 0].sum()
-        return torch.where((steps == self.step).all(), flag, torch.nan)
-
-    def _add(self, message: Tensor, weight: float, rank: int) -> None:
-        """p <- p + weight q of the worker that sent the message."""
-        decode_add_ = self.state.compressor.decode_add_
-        for piece, vector, part in self._parts(message):
-            decode_add_(vector, piece.layout, part, weight * piece.scale, self._key(piece, rank))
-
-    def _parts(self, message: Tensor) -> Iterator[tuple[_Piece, Tensor, Tensor]]:
-        parts = message[_HEADER:].split([piece.room for piece in self.pieces])
-        for piece, vector, part in zip(self.pieces, self.vectors, parts, strict=True):
-            yield piece, vector, part[: piece.nbytes]
-
-    def _key(self, piece: _Piece, rank: int) -> Key:
-        return Key(self.state.seed, self.step, rank, piece.index, self.state.draws)

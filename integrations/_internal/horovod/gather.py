@@ -23,13 +23,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt.algorithms.gradient_allreduce.all_gather import ErrorFeedbackCodec, Piece
 from decent_opt.compression import CompressorSpec, Key
 from decent_opt.compression.base import wide
-from decent_opt.errors import ConfigError, Disagreement
+from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.compression import GradientCompression, Sent, Slot
 from decent_opt.integrations._internal.horovod.transport import hvd
-
-_HEADER = 8  # bytes: a float32, 0 or NaN, that says whether the sender's values are finite; the step as int32
 
 
 def gather_compressed(
@@ -104,16 +103,11 @@ class GatheredCompression(GradientCompression):
         slot.step += 1
         sent = Sent(slot, Key(self.seed, slot.step, self.rank, slot.index))
         vector = gradient.reshape(-1).to(wide(gradient.dtype), copy=True)
+        codec = self._codec(slot, vector.dtype)
         if slot.residual is not None:
-            vector.add_(slot.residual)
+            codec.add_residual_(vector, slot.residual)
             sent.vector = vector
-        message = vector.new_zeros(self._rooms(slot, vector.dtype)[1], dtype=torch.uint8)
-        message[4:_HEADER].view(torch.int32).fill_(slot.step)
-        if len(vector):
-            least, most = torch.aminmax(vector)
-            message[:4].view(torch.float32).copy_(least * 0 + most * 0)
-            vector.nan_to_num_(0.0, 0.0, 0.0)
-            self.compressor.encode(vector, slot.layout, self._body(message, slot, vector.dtype), sent.key)
+        message = codec.encode_(vector, allow_empty=True)
         self.bytes_sent += message.nbytes
         return message, sent
 
@@ -122,31 +116,18 @@ class GatheredCompression(GradientCompression):
         """The gradient, from all workers' messages; NaN, and no residual moves, where one of them was not finite."""
         if sent is None:
             return gathered
-        slot, messages = sent.slot, gathered.view(self.size, -1)
-        steps = messages.view(torch.int32)[:, 1]
-        if steps.device.type == "cpu" and (wrong := {s for s in steps.tolist() if s != slot.step}):
-            raise Disagreement(
-                f"step: rank {self.rank} is at {slot.step} with {slot.name}, others at {sorted(wrong)}; every rank has "
-                "to load the state that it saved, of the same step"
-            )
-        flag = messages.view(torch.float32)[:, 0].sum()
-        gradient = torch.zeros(slot.layout.numel, dtype=wide(slot.parameter.dtype), device=gathered.device)
-        for rank, message in enumerate(messages):
-            self._add(gradient, slot, message, self._weight * slot.scale, rank)
+        slot = sent.slot
+        messages = gathered.view(self.size, -1)
+        dtype = wide(slot.parameter.dtype)
+        codec = self._codec(slot, dtype)
+        flag = codec.check_headers(messages, check_on_device=False, name=slot.name)
         if slot.residual is not None and sent.vector is not None:
-            self._add(sent.vector, slot, messages[self.rank], -slot.scale, self.rank)
-            torch.where(flag.isnan(), slot.residual, sent.vector, out=slot.residual)
+            codec.update_residual_(slot.residual, sent.vector, messages, flag)
+        gradient = torch.zeros(slot.layout.numel, dtype=dtype, device=gathered.device)
+        codec.accumulate_(gradient, messages, self._weight)
         return gradient.add_(flag).view(slot.parameter.shape).to(slot.parameter.dtype)
 
-    def _add(self, vector: Tensor, slot: Slot, message: Tensor, weight: float, rank: int) -> None:
-        """vector <- vector + weight q of the worker that sent the message."""
-        key = Key(self.seed, slot.step, rank, slot.index)
-        self.compressor.decode_add_(vector, slot.layout, self._body(message, slot, vector.dtype), weight, key)
-
-    def _rooms(self, slot: Slot, dtype: torch.dtype) -> tuple[int, int]:
-        """Bytes of Q(p), and of the whole message."""
-        nbytes = self.compressor.nbytes(slot.layout, dtype)
-        return nbytes, _HEADER + -(-nbytes // 8) * 8
-
-    def _body(self, message: Tensor, slot: Slot, dtype: torch.dtype) -> Tensor:
-        return message[_HEADER : _HEADER + self._rooms(slot, dtype)[0]]
+    def _codec(self, slot: Slot, dtype: torch.dtype) -> ErrorFeedbackCodec:
+        """Return the codec for a parameter's current step. The whole gradient is one piece."""
+        piece = Piece(slot.layout, slot.index, self.compressor.nbytes(slot.layout, dtype), slot.scale)
+        return ErrorFeedbackCodec(self.compressor, [piece], self.seed, slot.step, self.rank)
