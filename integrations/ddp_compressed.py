@@ -1,21 +1,23 @@
-"""Compressed gradients for DistributedDataParallel, with error feedback: a communication hook.
+"""A DistributedDataParallel communication hook that compresses gradients, with error feedback.
 
     state = CompressedState("sign", model=ddp_model)
     ddp_model.register_comm_hook(state, compressed_hook)
 
-Of worker i, for each parameter, with gradient g_i, residual e_i (zero at first) and operator Q:
+For each parameter, worker i has a gradient g_i, an error-feedback residual e_i (initially zero) and a compressor Q:
 
     p_i = g_i + e_i        q_i = Q(p_i)        e_i <- p_i - q_i        gradient <- (1/n) sum_j q_j
 
-An unbiased Q is scaled by 1 / (1 + omega) first, so that it contracts. With `error_feedback=False` it is
-q_i = Q(g_i), unscaled. Sources: Seide et al. 2014 (1-bit SGD), Karimireddy et al. 2019 (EF-SGD). Unlike there, the
-residual is one of gradients, not of updates: what is held back is applied with a later learning rate.
+An unbiased Q is first scaled by 1 / (1 + omega) to make it contractive. With `error_feedback=False`, q_i = Q(g_i)
+without scaling. See Seide et al. 2014 (1-bit SGD) and Karimireddy et al. 2019 (EF-SGD). Unlike in those papers, the
+residual holds gradients rather than updates, so the part that is held back is applied with a later learning rate.
+The codec is in `decent_opt/algorithms/gradient_allreduce/all_gather.py`.
 
-The messages of all workers go to all: an all-gather, n - 1 messages each. It sends less than DDP's all-reduce only
-while n times the bits per element stays below about 64. To send less at any n, mix parameters (`decentralize`).
+Messages are exchanged by all-gather, so each worker sends n - 1 of them. This is less traffic than DDP's all-reduce
+only while n times the bits per element is below about 64. To reduce traffic at any n, exchange parameters instead
+(`decentralize`).
 """
 
-# No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
+# Do not add `from __future__ import annotations`: register_comm_hook compares the hook's annotations with classes.
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -36,32 +38,37 @@ from decent_opt.monitoring.ranges import phase
 __all__ = ["CompressedState", "compressed_hook"]
 
 logger = logging.getLogger(__name__)
-_TYPICAL = Layout(((1 << 16, 1),))
+_TYPICAL = Layout(((1 << 16, 1),))  # A representative gradient, to estimate how much a compressor drops.
 
 
 class CompressedState(GradientHookState):
-    """State of `compressed_hook`. Construction is collective: ranks that differ in it raise, all of them.
+    """State of `compressed_hook`.
+
+    Construction is collective. If the ranks are configured differently, all of them raise an error.
 
     Args:
-        compressor: a name with options, or a `Compressor`.
-        error_feedback: add what a message lacked to the next one. Costs one float32 copy of the parameters.
-        model: the DDP model that the hook is registered on. It names the residuals in `state_dict`, which needs it,
-            and says which process group to use.
-        seed: of random compressors.
-        sinks: called with a record per backward pass, of the kind "gradient".
-        process_group: the DDP model's, where `model` is not given and it is not the default one.
+        compressor: A compressor name with options, or a `Compressor`.
+        error_feedback: Whether to add the compression error to the next gradient. This costs one float32 copy of the
+            parameters.
+        model: The DDP model that the hook is registered on. It provides the process group and the parameter names,
+            which `state_dict` needs to save the residuals.
+        seed: The seed for random compressors.
+        sinks: Callables that receive one record of kind "gradient" per backward pass.
+        process_group: The DDP model's process group. Needed only if `model` is not given and the group is not the
+            default one.
 
     Attributes:
-        step: backward passes that were exchanged.
-        monitor: the records.
-        draws: how random compressors draw, see `compression.Key`. A saved state keeps its own.
+        step: The number of backward passes whose gradients were exchanged.
+        monitor: The `Monitor` that receives the records.
+        draws: The random number generator of random compressors; see `compression.Key`. Loading a state restores the
+            generator that it was saved with.
 
     Raises:
-        ConfigError, Disagreement: on every rank.
+        ConfigError, Disagreement: On every rank, if the configuration is invalid or differs between ranks.
     """
 
     hook = "compressed_hook"
-    draws = MT19937  # of copies that were pickled when all drew so
+    draws = MT19937  # The default for old pickles, which lack this attribute and always used MT19937.
 
     def __init__(
         self,
@@ -94,28 +101,32 @@ class CompressedState(GradientHookState):
             )
 
     def describe(self) -> str:
-        """The compressor, as text."""
+        """Return a description of the compressor for log messages."""
         return repr(self.compressor)
 
     def identity(self) -> dict[str, Any]:
-        """What a saved state has to have in common with this one."""
+        """Return the settings that a saved state must share with this one."""
         return {"compressor": repr(self._given), "error_feedback": self.error_feedback, "seed": self.seed}
 
     def state_dict(self) -> dict[str, Any]:
-        """This worker's residuals, counters and way to draw. Workers differ: save one file per rank."""
+        """Return this worker's residuals, step count and generator name. Save one file per rank."""
         return {**super().state_dict(), "draws": self.draws}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """As `GradientHookState.load_state_dict`."""
+        """Load this rank's saved state; see `GradientHookState.load_state_dict`."""
         super().load_state_dict(state_dict)
         self.draws = state_dict.get("draws", MT19937)
 
     def pieces(self, parameters: Sequence[Tensor]) -> list[Piece]:
-        """A bucket's. DDP makes new buckets after the first step, so no result may depend on them."""
+        """Return the slices of a bucket that are each compressed in one call.
+
+        A piece is one parameter, or the whole bucket if that gives the same result. DDP rebuilds its buckets after the
+        first step, so results must not depend on how parameters are grouped.
+        """
         indices = tuple(self.index_of(parameter) for parameter in parameters)
         if indices not in self._pieces:
             layouts = [Layout.of(parameter.shape) for parameter in parameters]
-            if self.compressor.by_run:  # a few kernels for a bucket, where each parameter would need as many
+            if self.compressor.by_run:  # Launch a few kernels per bucket instead of a few per parameter.
                 layouts = [Layout(tuple(run for layout in layouts for run in layout.runs))]
             dtype = wide(parameters[0].dtype)
             self._pieces[indices] = [
@@ -135,7 +146,7 @@ class CompressedState(GradientHookState):
 
 
 def compressed_hook(state: CompressedState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-    """DDP communication hook: the mean of the workers' compressed gradients."""
+    """Average the workers' compressed gradients of one bucket, as a DDP communication hook."""
     if state.size == 1:
         nothing: torch.futures.Future[Tensor] = torch.futures.Future()
         nothing.set_result(bucket.buffer())
@@ -153,11 +164,11 @@ def compressed_hook(state: CompressedState, bucket: dist.GradBucket) -> torch.fu
     work = all_gather(gathered, message, group=state.group, async_op=True)
 
     def finish(future: torch.futures.Future[Any]) -> Tensor:
-        future.wait()  # it is done; this raises what went wrong. Its value is laid out differently by each backend.
+        future.wait()  # Already complete; this only raises errors. The value's layout depends on the backend.
         with phase("decode"), torch.no_grad():
             return exchange.decode(gathered.view(state.size, -1))
 
-    # `finish` waits for no other collective: gloo has two threads for such callbacks, and they would wait for ever.
+    # `finish` must not wait for another collective: gloo runs callbacks on two threads, which would deadlock.
     return work.get_future().then(finish)
 
 

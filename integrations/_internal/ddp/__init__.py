@@ -1,1 +1,1 @@
-"""DDP: the buckets of its gradients, and the ways to exchange blocks of them."""
+"""DDP internals: communication hook state, bucket layouts, block exchanges and per-host gradient averaging."""

@@ -1,7 +1,7 @@
-"""The two ways of block-sparse gradients: everybody's chosen values to all, or to a server that sends their sum back.
+"""The two routes for block-sparse gradients: an all-gather, or a server that broadcasts the sum.
 
-Both are asynchronous, and nothing waits for a collective inside a callback: gloo has two threads for these, and they
-would wait for each other.
+Each worker contributes the values of its selected blocks, and S is their sum. Both routes are asynchronous. No callback
+waits for a collective, because gloo runs callbacks on two threads, which would deadlock.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from decent_opt.integrations._internal.ddp.bucket_layout import unwrap
 from decent_opt.integrations._internal.ddp.hook_state import all_gather
 from decent_opt.monitoring.ranges import phase
 
-HEADER = 8  # bytes before the values, up and down: the step as int64
-OUT_OF_STEP = -1
+HEADER = 8  # Bytes before the values, in both directions: the step as int64.
+OUT_OF_STEP = -1  # Sent in place of the step when the server could not sum the messages.
 Gradient = torch.futures.Future[Tensor]
 
 
 class Exchange(Protocol):
-    """One bucket on its way."""
+    """The exchange of one bucket, as a route sees it."""
 
     rank: int
     size: int
@@ -34,39 +34,39 @@ class Exchange(Protocol):
     v: Tensor
 
     def sum(self, messages: Tensor) -> Tensor:
-        """S, (numel,), of the messages of all workers, (n, length)."""
+        """Return the sum S, of shape (numel,), of all workers' messages, of shape (n, length)."""
         ...
 
     def gradient(self, total: Tensor) -> Tensor:
-        """The bucket with the gradient that is made of S."""
+        """Return the bucket, filled with the gradient that is computed from the sum S."""
         ...
 
     def check_steps(self, steps: Tensor) -> None:
-        """Raise unless all messages belong to this step."""
+        """Raise an error unless all messages belong to this step."""
         ...
 
 
 class Route(Protocol):
-    """A way."""
+    """A communication pattern that turns the workers' messages into a gradient."""
 
     def start(self, exchange: Exchange, message: Tensor) -> tuple[Gradient, int, int]:
-        """The gradient to come, and the bytes that this worker sends and receives for it."""
+        """Start an exchange and return the gradient's future, the bytes sent and the bytes received."""
         ...
 
 
 class ThroughAll:
-    """All-gather: (n - 1) messages out, as many in."""
+    """All-gather route, in which each worker sends and receives n - 1 messages."""
 
     def __init__(self, group: dist.ProcessGroup | None) -> None:
         self.group = group
 
     def start(self, exchange: Exchange, message: Tensor) -> tuple[Gradient, int, int]:
-        """See `Route`."""
+        """Start the all-gather; see `Route.start`."""
         gathered = message.new_empty(exchange.size * message.numel())
         work = all_gather(gathered, message, group=self.group, async_op=True)
 
         def finish(future: torch.futures.Future[Any]) -> Tensor:
-            future.wait()  # it is done; this raises what went wrong
+            future.wait()  # Already complete; this only raises errors.
             with phase("decode"), torch.no_grad():
                 return exchange.gradient(exchange.sum(gathered.view(exchange.size, -1)))
 
@@ -75,19 +75,20 @@ class ThroughAll:
 
 
 class ThroughServer:
-    """Gather to rank 0, broadcast back: one message out, S in. Rank 0 sends S to all others.
+    """Server route, in which rank 0 gathers the messages and broadcasts their sum S.
 
-    Each direction has a group of its own: what belongs together is found by the order of calls on a group, and the
-    server calls its broadcasts later, between gathers, than the others do.
+    Every other worker sends one message and receives S. Each direction has its own process group, because collectives
+    are matched by their order on a group, and the server issues its broadcasts later than the other ranks do,
+    interleaved with the gathers.
     """
 
     def __init__(self, group: dist.ProcessGroup | None) -> None:
-        timeout = time_limit(group) or PATIENCE  # what DDP itself would wait
+        timeout = time_limit(group) or PATIENCE  # Use the same timeout as DDP.
         self.up, self.down = new_group(group, timeout), new_group(group, timeout)
         self._line = _Line()
 
     def start(self, exchange: Exchange, message: Tensor) -> tuple[Gradient, int, int]:
-        """See `Route`."""
+        """Start the gather and the broadcast; see `Route.start`."""
         answer = message.new_zeros(HEADER + exchange.v.nbytes)
         others = exchange.size - 1
         if exchange.rank == 0:
@@ -96,7 +97,7 @@ class ThroughServer:
         return self._receive(exchange, answer, sending), message.nbytes, answer.nbytes
 
     def _receive(self, exchange: Exchange, answer: Tensor, *alive: object) -> Gradient:
-        """Post the broadcast of S; its end makes the gradient."""
+        """Start the broadcast of S and return the future of the gradient that is computed from it."""
         work = dist.broadcast(answer, group=self.down, group_src=0, async_op=True)
 
         def finish(future: torch.futures.Future[Any], alive: object = (work, *alive)) -> Tensor:
@@ -110,6 +111,7 @@ class ThroughServer:
         return gradient
 
     def _serve(self, exchange: Exchange, message: Tensor, answer: Tensor) -> Gradient:
+        """Gather the messages on rank 0, then sum them and broadcast S in bucket order."""
         gathered = message.new_empty(exchange.size * message.numel())
         rows = list(gathered.view(exchange.size, -1).unbind())
         work = dist.gather(message, rows, group=self.up, group_dst=0, async_op=True)
@@ -127,7 +129,7 @@ class ThroughServer:
             try:
                 future.wait()
                 use_stream(answer)
-                answer[:HEADER].view(torch.int64).fill_(OUT_OF_STEP)  # what the others see if the next line raises
+                answer[:HEADER].view(torch.int64).fill_(OUT_OF_STEP)  # The other ranks see this if the sum raises.
                 with phase("decode"), torch.no_grad():
                     answer[HEADER:].view(exchange.v.dtype).copy_(exchange.sum(gathered.view(exchange.size, -1)))
                 answer[:HEADER].view(torch.int64).fill_(exchange.step)
@@ -140,7 +142,7 @@ class ThroughServer:
 
 
 def _settle(outcome: torch.futures.Future[Tensor | Exception], value: Exception | Callable[[], Tensor]) -> None:
-    """Give a future an error, or what `value` returns or raises; the first time counts."""
+    """Complete a future with an error, or with what `value` returns or raises, unless it is already done."""
     if outcome.done():
         return
     try:
@@ -150,9 +152,9 @@ def _settle(outcome: torch.futures.Future[Tensor | Exception], value: Exception 
 
 
 class _Line:
-    """Runs actions in the order of their numbers, each as soon as it and those before it are ready; nobody waits.
+    """Runs actions in numbered order without blocking, each as soon as it and all earlier ones are ready.
 
-    The server may have a later bucket's blocks together first; the others expect the sums in the order of the buckets.
+    The server may finish gathering a later bucket first, but the other ranks expect the sums in bucket order.
     """
 
     def __init__(self) -> None:
@@ -161,12 +163,12 @@ class _Line:
         self._numbers = self._next = 0
 
     def number(self) -> int:
-        """The next number."""
+        """Reserve and return the next sequence number."""
         self._numbers += 1
         return self._numbers - 1
 
     def put(self, number: int, action: Callable[[], object]) -> None:
-        """This one is ready."""
+        """Mark an action as ready, and run all ready actions that are next in order."""
         with self._lock:
             self._ready[number] = action
             while self._next in self._ready:
@@ -175,7 +177,10 @@ class _Line:
 
 
 def use_stream(*tensors: Tensor) -> None:
-    """Callbacks run on another stream than the one on which these were allocated."""
+    """Record that the current CUDA stream uses the tensors.
+
+    Callbacks run on a different stream from the one that allocated the tensors.
+    """
     for tensor in tensors:
         if tensor.is_cuda:
             tensor.record_stream(torch.cuda.current_stream(tensor.device))

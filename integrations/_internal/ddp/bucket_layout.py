@@ -1,12 +1,12 @@
-"""The buckets of an interrupted run, for the first backward pass after it.
+"""Replay of a saved run's bucket layout in the first backward pass after resuming.
 
-Blocks are drawn over a bucket. DDP makes new buckets after its first backward pass, from the order in which gradients
-were ready, so a resumed run would go through one pass with other buckets than the run that was never stopped, and draw
-other blocks. In that pass buckets that differ are held until the last of them has come, and what they hold is exchanged
-as if it had come in the old ones.
+Blocks are sampled per bucket. DDP rebuilds its buckets after the first backward pass, in the order in which gradients
+became ready. A resumed run would therefore use different buckets than an uninterrupted run for one pass, and sample
+different blocks. In that pass, buckets that differ from the saved layout are held until the last one arrives. Their
+gradients are then regrouped and exchanged in the saved layout.
 """
 
-# No `from __future__ import annotations` here: it is imported by modules of hooks.
+# This module omits `from __future__ import annotations`, like the hook modules that import it.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -21,7 +21,7 @@ Start = Callable[["Bucket"], Gradient]
 
 
 class Bucket(Protocol):
-    """What a hook asks of DDP's buckets."""
+    """The part of DDP's `GradBucket` interface that the hooks use."""
 
     def index(self) -> int: ...
     def is_last(self) -> bool: ...
@@ -31,7 +31,7 @@ class Bucket(Protocol):
 
 @dataclass
 class BucketAsSaved:
-    """A bucket of the old run, filled from those of this one."""
+    """A bucket in the saved layout, filled with gradients from the current buckets."""
 
     place: int
     last: bool
@@ -53,11 +53,12 @@ class BucketAsSaved:
 
 @dataclass
 class BucketLayout:
-    """Which parameters stand in which bucket.
+    """The assignment of parameters to buckets.
 
     Attributes:
-        now: of this backward pass, or of the last one: a list of parameter numbers per bucket. It is what to save.
-        saved: of the run that was interrupted, until the first backward pass is over; else None.
+        now: The parameter indices of each bucket in the current or most recent backward pass. This is the layout to
+            save.
+        saved: The layout of the run that is being resumed, or None once the first backward pass is over.
     """
 
     now: list[list[int]] = field(default_factory=list)
@@ -65,12 +66,12 @@ class BucketLayout:
     _held: list[tuple[Bucket, "torch.futures.Future[Tensor | Exception]"]] = field(default_factory=list)
 
     def start(self, bucket: Bucket, numbers: Sequence[int], start: Start) -> Gradient:
-        """`start(bucket)`, or a future of the same bucket if it has to be held.
+        """Start the exchange of a bucket, or hold it for regrouping, and return its gradient's future.
 
         Args:
-            bucket: of this backward pass.
-            numbers: of its parameters, in its order.
-            start: begins the exchange of a bucket.
+            bucket: A bucket of the current backward pass.
+            numbers: The indices of the bucket's parameters, in bucket order.
+            start: A function that starts the exchange of a bucket.
         """
         if bucket.index() == 0:
             self.now, self._held = [], []
@@ -90,7 +91,7 @@ class BucketLayout:
         return outcome.then(unwrap)
 
     def _exchange(self, start: Start) -> None:
-        """Exchange what is held in the old buckets; fulfil the futures of the new ones when all are done."""
+        """Exchange the held gradients in the saved layout, then complete the futures of the held buckets."""
         held, saved = self._held, self.saved
         assert saved is not None
         self._held, self.saved = [], None
@@ -113,9 +114,9 @@ class BucketLayout:
 
         def finish(done: Any) -> None:
             try:
-                done.wait()  # raises what went wrong
+                done.wait()  # Raises if any exchange failed.
                 for (parts, _), future in zip(filled, futures, strict=True):
-                    values = future.wait()  # they are done; this orders the streams
+                    values = future.wait()  # Already complete; this only synchronizes the streams.
                     for part, value in zip(parts, values.split([part.numel() for part in parts]), strict=True):
                         part.copy_(value)
                 for bucket, outcome in held:
@@ -129,7 +130,10 @@ class BucketLayout:
 
 
 def unwrap(outcome: "torch.futures.Future[Tensor | Exception]") -> Tensor:
-    """The value of a future, or the error that it holds, raised: `Future.set_exception` is known to Python alone."""
+    """Return a future's value, or raise it if it is an exception.
+
+    Errors are passed as values because `Future.set_exception` is visible only to Python code.
+    """
     value = outcome.value()
     if isinstance(value, Exception):
         raise value

@@ -1,6 +1,7 @@
-"""What the states of our DDP communication hooks have in common: parameters by name, memories, records, saving.
+"""Shared state of the DDP communication hooks: parameter names, per-parameter tensors, records and checkpoints.
 
-DDP rebuilds its buckets after the first step, so nothing is kept by bucket: memories belong to parameters.
+DDP rebuilds its buckets after the first step, so state is stored per parameter and never per bucket. The per-parameter
+tensors, such as error-feedback residuals, are called memories.
 """
 
 from __future__ import annotations
@@ -24,31 +25,34 @@ from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.state.replica import describe
 
 logger = logging.getLogger(__name__)
-# The newer name of the same call; the older one warns where both exist.
+# Prefer the newer name of this collective, because the older one warns in versions that have both.
 all_gather = dist.all_gather_single if hasattr(dist, "all_gather_single") else dist.all_gather_into_tensor
 
 
 class GradientHookState:
-    """Base of the states. Subclasses open `_agreed` in their constructor and say what identifies them.
+    """Base class of the hook states.
+
+    Subclasses enter `_agreed` in their constructor and implement `identity` and `describe`.
 
     Attributes:
-        step: backward passes that were exchanged.
-        monitor: the records, of the kind "gradient".
-        rank, size: of this worker, and of the workers.
-        group: the process group; None for the default one.
+        step: The number of backward passes whose gradients were exchanged.
+        monitor: The `Monitor` that receives the records, which are of kind "gradient".
+        rank: This worker's rank.
+        size: The number of workers.
+        group: The process group, or None for the default group.
     """
 
     hook = "hook"
-    """Name of the hook function, for messages."""
+    """The name of the hook function, for error and log messages."""
 
     warmup_steps: int = 0
-    """First backward passes, in which gradients are all-reduced."""
+    """The number of initial backward passes that use a plain all-reduce."""
 
     memories: tuple[str, ...] = ()
-    """What is kept of every parameter: tensors of its shape, float32 at least, zero at first."""
+    """The names of the tensors kept per parameter. Each has its shape, is at least float32 and starts at zero."""
 
     _judge: int = 0
-    """The rank that warns if it sends no less than an all-reduce would."""
+    """The rank that logs a warning if it sends at least as many bytes as an all-reduce would."""
 
     def __init__(
         self,
@@ -64,6 +68,7 @@ class GradientHookState:
         self._adopt(model, process_group)
 
     def _adopt(self, model: nn.Module | None, process_group: dist.ProcessGroup | None) -> None:
+        """Attach the model and process group, and reset the memories and traffic counters."""
         model = getattr(model, "_orig_mod", model)
         if isinstance(model, DistributedDataParallel):
             group, model = model.process_group, model.module
@@ -79,7 +84,7 @@ class GradientHookState:
 
     @contextmanager
     def _agreed(self) -> Iterator[dict[str, str]]:
-        """Claims that all workers have to share, compared at the end of the block; collective."""
+        """Yield a fingerprint that is compared across all workers when the block ends. This is a collective."""
         transport = DistributedTransport(self.group)
         self.rank, self.size = transport.rank, transport.size
         try:
@@ -92,7 +97,10 @@ class GradientHookState:
     # -- parameters --------------------------------------------------------------------------------------------
 
     def index_of(self, parameter: Tensor) -> int:
-        """A number that all workers give this parameter: its place in the model, or the order in which DDP shows it."""
+        """Return a parameter's index, which is the same on all workers.
+
+        The index is the position in the model or, without a model, the order in which DDP first passes the parameters.
+        """
         if self._named is not None and parameter not in self._index:
             raise ConfigError(
                 f"model: it has no such parameter as the hook was called with, of shape {tuple(parameter.shape)}; "
@@ -101,7 +109,7 @@ class GradientHookState:
         return self._index.setdefault(parameter, len(self._index))
 
     def memory_of(self, parameter: Tensor) -> dict[str, Tensor]:
-        """This worker's memories of a parameter, by name, in the parameter's shape and order in memory."""
+        """Return this worker's memories of a parameter by name, in the parameter's shape and memory format."""
         if parameter not in self._memory:
             self.index_of(parameter)
             dtype = wide(parameter.dtype)
@@ -113,7 +121,7 @@ class GradientHookState:
     # -- records -----------------------------------------------------------------------------------------------
 
     def account(self, bucket: Bucket, sent: int, received: int, seconds: float) -> None:
-        """Count a bucket's bytes; after the last of a backward pass, emit the record."""
+        """Count a bucket's traffic, and emit a record after the last bucket of a backward pass."""
         self._sent += sent
         self._received += received
         self._allreduce_bytes += ring_all_reduce_bytes(bucket.buffer().nbytes, self.size)
@@ -135,24 +143,25 @@ class GradientHookState:
         self.monitor.emit(record)
 
     def describe(self) -> str:
-        """What is sent, for messages."""
+        """Return a description of what the hook sends, for log messages."""
         raise NotImplementedError
 
     # -- saving ------------------------------------------------------------------------------------------------
 
     def identity(self) -> dict[str, Any]:
-        """What a saved state has to have in common with this one: numbers and strings."""
+        """Return the settings, as numbers and strings, that a saved state must share with this one."""
         raise NotImplementedError
 
     def state_dict(self) -> dict[str, Any]:
-        """This worker's memories and counters. Workers differ: save one file per rank."""
+        """Return this worker's memories and counters. They differ between workers, so save one file per rank."""
         return {**self._whole_identity(), "step": self.step, **self._by_name()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take over what `state_dict` of the same rank said; every rank has to load its own.
+        """Load a state that `state_dict` returned on the same rank. Every rank must load its own.
 
         Raises:
-            ConfigError: of another configuration, rank, number of workers or model. Nothing was changed then.
+            ConfigError: If the state has a different configuration, rank, world size or model. Nothing is modified in
+                that case.
         """
         for field, value in self._whole_identity().items():
             if state_dict.get(field) != value:
@@ -176,7 +185,7 @@ class GradientHookState:
         return {**self.identity(), "workers": self.size, "rank": self.rank}
 
     def _by_name(self) -> dict[str, dict[str, Tensor]]:
-        """Kind of memory -> parameter name -> tensor."""
+        """Return the memories, keyed by kind and then by parameter name."""
         if not self.memories or self.size == 1:
             return {kind: {} for kind in self.memories}
         if self._named is None:
@@ -188,10 +197,11 @@ class GradientHookState:
 
     # -- copying -----------------------------------------------------------------------------------------------
 
+    # Attributes that belong to this process and are not pickled.
     _OF_THE_PROCESS: tuple[str, ...] = ("group", "monitor", "_named", "_index", "_memory")
 
     def __getstate__(self) -> dict[str, Any]:
-        """Without process group, sinks and model: a copy is bound to its own by `bind`."""
+        """Return the state to pickle, without the process group, sinks and model, which `bind` attaches later."""
         kept = {name: value for name, value in self.__dict__.items() if name not in self._OF_THE_PROCESS}
         return {**kept, "_unbound": self.state_dict()}
 
@@ -201,7 +211,10 @@ class GradientHookState:
         self.monitor = Monitor(())
 
     def bind(self, model: nn.Module, sinks: Iterable[Callable[[RoundRecord], object]] = ()) -> None:
-        """Connect a copy, made by pickling or deepcopy, to the DDP model that its hook is registered on; collective."""
+        """Attach a pickled or deep-copied state to the DDP model that its hook is registered on.
+
+        This is a collective.
+        """
         self._adopt(model, None)
         self.monitor = Monitor(sinks)
         with self._agreed() as fingerprint:
@@ -209,25 +222,25 @@ class GradientHookState:
             self.load_state_dict(self.__dict__.pop("_unbound"))
 
     def check_bound(self) -> None:
-        """Raise a ConfigError where the hook is called with a copy that has no model yet."""
+        """Raise a `ConfigError` if this state is a copy that has not been bound to a model."""
         if "_unbound" in self.__dict__:
             raise ConfigError(f"{type(self).__name__}: this is a copy; call bind(ddp_model) before it is used")
 
 
 def all_reduced(buffer: Tensor, group: dist.ProcessGroup | None, size: int) -> torch.futures.Future[Tensor]:
-    """The mean of a bucket over the workers, as DDP itself makes it."""
+    """Average a bucket over the workers in the same way as DDP, and return the result's future."""
     work = dist.all_reduce(buffer.div_(size), group=group, async_op=True)
     assert work is not None
     return work.get_future().then(lambda future: future.value()[0])
 
 
 def flat(tensor: Tensor) -> Tensor:
-    """A flat view in the order in memory, which is also the order in a bucket."""
+    """Return a flat view of a tensor in memory order, which is also its order in a bucket."""
     return tensor.as_strided((tensor.numel(),), (1,))
 
 
 def check_bucket(hook: str, buffer: Tensor) -> None:
-    """Raise a ConfigError for gradients that are not dense and floating-point."""
+    """Raise a `ConfigError` unless the bucket's gradients are dense and floating-point."""
     if buffer.layout != torch.strided or not buffer.is_floating_point():
         raise ConfigError(
             f"gradients: {hook} sends dense floating-point ones, got {buffer.layout} of {buffer.dtype}; "

@@ -1,6 +1,7 @@
-"""The hosts that `host_size` asks for, where a framework or an unchanged script makes the DDP model.
+"""Support for `host_size` when a framework or an unmodified script creates the DDP model.
 
-A DistributedDataParallel that was made for all ranks averages gradients inside a host only.
+The ranks are grouped into hosts, and each host acts as one worker. A DistributedDataParallel model that was created for
+all ranks is changed to average gradients only within its host.
 """
 
 from __future__ import annotations
@@ -36,20 +37,25 @@ logger = logging.getLogger(__name__)
 
 JOIN = "join() lets ranks take different numbers of steps"
 
-# By world: folds and trials make many trainers, and each group has threads and open files.
+# Host groups are cached per world group. Cross-validation and hyperparameter searches create many trainers, and each
+# process group holds threads and file descriptors.
 _groups: WeakKeyDictionary[Any, dict[str, Hosts]] = WeakKeyDictionary()
 
 
 def choose_hosts(model: nn.Module, optimizer: Optimizer, size: int | str | None) -> tuple[Hosts | None, dict[str, Any]]:
-    """The hosts, or None where each rank is a worker, and options for the rounds; collective if hosts are asked for.
+    """Group the ranks into hosts of the requested size. This is a collective if hosts are requested.
+
+    Returns:
+        The hosts, or None if each rank is its own worker, and additional options for the `Worker`.
 
     Raises:
-        ConfigError, Disagreement: on every rank: this `host_size` cannot be had, or is not the same on all.
+        ConfigError, Disagreement: On every rank, if this `host_size` is not supported or differs between ranks.
     """
     if size in (None, 1) or not dist.is_initialized():
         return None, {}
     with closing(to_all(None)) as world:
-        with agreement(world) as fingerprint:  # a rank without the option answers from the agreement of its rounds
+        # A rank that did not set the option answers this from its worker's configuration handshake.
+        with agreement(world) as fingerprint:
             fingerprint["host_size"] = repr(size)
         hosts, obstacle = _survey(world, model, optimizer, size)
     if len(hosts) == dist.get_world_size():
@@ -63,7 +69,7 @@ def choose_hosts(model: nn.Module, optimizer: Optimizer, size: int | str | None)
 
 
 def suggest_hosts(model: nn.Module, rounds: Worker) -> None:
-    """Without `host_size`: rank 0 says what "auto" would save, if it could be had; collective."""
+    """Log on rank 0 what `host_size="auto"` would save, if it is unset and usable. This is a collective."""
     config, transport = rounds.config, rounds.transport
     needs_ranks = config.overlap_steps or config.on_peer_loss == "continue" or config.message_path == "device"
     if config.host_size is None and not needs_ranks and dist.is_initialized():
@@ -73,18 +79,18 @@ def suggest_hosts(model: nn.Module, rounds: Worker) -> None:
 
 
 def refuse(size: object, obstacle: str) -> NoReturn:
-    """Raise the `ConfigError` that says why hosts cannot be the workers."""
+    """Raise a `ConfigError` that explains why hosts cannot act as workers."""
     raise ConfigError(f"host_size: allowed is None or 1 where {obstacle}, got {size!r}")
 
 
-@cache  # once, however many optimizers a script makes
+@cache  # Log only once, even if a script creates many optimizers.
 def _suggest(ranks: int) -> None:
     logger.warning('host_size: "auto" sends %d times fewer bytes over each host\'s link; 1 silences this line', ranks)
 
 
 def _survey(world: Transport, model: nn.Module, base: Optimizer, size: object) -> tuple[list[list[int]], str | None]:
-    """The ranks of each host, and what any rank knows against them as workers."""
-    name = f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}"  # containers of two nodes may have one name
+    """Return the ranks of each host, and any rank's reason why hosts cannot act as workers, or None."""
+    name = f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}"  # Containers on two nodes may share a hostname.
     names, obstacles = zip(*cast("list[Any]", world.gather((name, _obstacle(model, base)))), strict=True)
     hosts = consecutive_ranks(size) if isinstance(size, int) else list(ranks_by_name(names).values())
     if len(hosts) == 1:
@@ -95,6 +101,7 @@ def _survey(world: Transport, model: nn.Module, base: Optimizer, size: object) -
 
 
 def _obstacle(model: nn.Module, optimizer: Optimizer) -> str | None:
+    """Return the reason why this rank's model or optimizer does not support hosts, or None."""
     if isinstance(ddp := getattr(model, "_orig_mod", model), DistributedDataParallel):
         if ddp.process_group.size() != dist.get_world_size():
             return "DDP has a process group of its own"
@@ -109,24 +116,27 @@ def _obstacle(model: nn.Module, optimizer: Optimizer) -> str | None:
     return None
 
 
-FIRST_STEPS, EVERY = 3, 100  # more than one at first: a run often begins with a learning rate of 0
+FIRST_STEPS, EVERY = 3, 100  # Check several initial steps, because runs often start with a learning rate of 0.
 
 
 def average_inside(ddp: DistributedDataParallel, intra_node: dist.ProcessGroup) -> None:
-    """Call it between two steps. Buffers are left to the rounds, so one rank may still evaluate alone."""
-    # The reducer's group alone: a DDP whose own is not the world cannot be copied.
+    """Make DDP average gradients only within the host. Call this between two steps.
+
+    Buffers are synchronized in the rounds instead of by DDP, so a single rank can still run evaluation alone.
+    """
+    # Change only the group of DDP's `Reducer`: a DDP model with a non-default process group cannot be copied.
     ddp.reducer._update_process_group(intra_node)
     ddp.broadcast_buffers = False
 
 
 def settle_buckets(ddp: Any) -> None:
-    """Have DDP cut its buckets now, by a backward pass of zeros; collective inside the host.
+    """Make DDP rebuild its buckets now, with a backward pass of zeros. This is a collective within the host.
 
-    It would do so after its first step. The first step of a resumed run would then add up three or more gradients in
-    another order than the run that went on.
+    DDP would otherwise rebuild them after its first step. The first step of a resumed run would then sum three or more
+    gradients in a different order than an uninterrupted run.
     """
     if ddp.find_unused_parameters or ddp.static_graph:
-        return  # the first keeps its buckets, and the second would take this pass for the graph
+        return  # The former never rebuilds its buckets, and the latter would record this pass as the graph.
     parameters = [p for p in ddp.parameters() if p.requires_grad]
     gradients = [p.grad for p in parameters]
     ddp.reducer.prepare_for_backward([])
@@ -139,10 +149,11 @@ def settle_buckets(ddp: Any) -> None:
 
 
 class DriftGuard:
-    """Raises on every rank if the ranks of any host differ in parameters or gradients, and refuses DDP's `join`.
+    """Raises an error on every rank if parameters or gradients differ within any host. It also rejects DDP's `join`.
 
-    They compare checksums before the first steps, again when a parameter is trained for the first time (DDP averages
-    only those that were trained when it was made), and then seldom, since it waits for the accelerator and all hosts.
+    The ranks compare checksums before each of the first few steps, and again whenever a parameter becomes trainable,
+    because DDP averages only the parameters that were trainable when it was created. Later checks are infrequent, since
+    each one waits for the accelerator and for all hosts.
     """
 
     def __init__(self, ddp: DistributedDataParallel, rounds: Worker) -> None:
@@ -152,7 +163,10 @@ class DriftGuard:
 
     @untraced
     def before_step(self) -> None:
-        """Collective, but for a step that only makes state."""
+        """Compare checksums within each host if a check is due.
+
+        This is a collective, except in a step that only initializes the optimizer's state.
+        """
         if is_state_probe(self._rounds.optimizer, None):
             return
         trained = {name: p for name, p in self._ddp.module.named_parameters() if p.requires_grad}
@@ -160,7 +174,7 @@ class DriftGuard:
         self._seen.update(map(id, trained.values()))
         if self._steps >= FIRST_STEPS and self._steps % EVERY:
             return
-        self._ddp.reducer._check_reducer_finalized()  # DDP's own error about unused parameters says more than ours
+        self._ddp.reducer._check_reducer_finalized()  # DDP's own error about unused parameters is more informative.
         trained |= {f"the gradient of {name}": p.grad for name, p in trained.items() if p.grad is not None}
         own = checksums({name: tensor.detach() for name, tensor in trained.items()})
         inter_node, intra_node = self._rounds.transports

@@ -1,1 +1,1 @@
-"""Horovod: a transport over it, and compressed exchanges of gradients."""
+"""Horovod internals: a transport and compressed gradient exchanges."""

@@ -1,17 +1,17 @@
-"""Compressed gradients for `hvd.DistributedOptimizer(compression=...)`: all workers send the same elements.
+"""Compressed gradients for `hvd.DistributedOptimizer(compression=...)`, where all workers send the same elements.
 
     compression = SharedCompression(model.named_parameters(), "random-blocks:share=0.125,unbiased=yes")
     optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), compression=compression)
 
-Of worker i, for each parameter, with gradient g_i and a choice U of its elements, drawn anew at every step from the
-seed, the parameter and the number of the step:
+For each parameter, worker i has a gradient g_i with d elements. In every step, a subset U of the elements is sampled
+from the seed, the parameter index and the step number:
 
-    q_i = (g_i)_U is all-reduced, a smaller dense tensor        gradient = (d / |U|) mean of the q_i
+    q_i = (g_i)_U is all-reduced as a smaller dense tensor        gradient = (d / |U|) mean of the q_i
 
-With error feedback p_i = g_i + e_i stands for g_i, gradient = mean of the q_i, and e_i <- p_i - q_i (Seide et al. 2014,
-Karimireddy et al. 2019). Nobody sends an index, since everybody knows U. But one choice for all costs noise that
-independent choices would average away (arXiv 1901.09437); an all-reduce cannot add up unlike choices, so these, and all
-other compressors, go through `gather`.
+With error feedback, p_i = g_i + e_i replaces g_i, gradient = mean of the q_i, and e_i <- p_i - q_i (Seide et al. 2014,
+Karimireddy et al. 2019). No indices are sent, because every worker knows U. However, a shared subset adds noise that
+independent subsets would average out (arXiv 1901.09437). An all-reduce cannot sum different subsets, so independent
+subsets and all other compressors use the all-gather in `gather.py`.
 """
 
 from __future__ import annotations
@@ -32,20 +32,21 @@ from decent_opt.integrations._internal.horovod.transport import REDUCIBLE, Horov
 from decent_opt.state.replica import describe
 
 logger = logging.getLogger(__name__)
-_COMMON = -1  # the rank in the key of what all workers draw together
+_COMMON = -1  # The rank in the key of random draws that all workers share.
 
 
 class Slot:
-    """What is kept of one parameter.
+    """The compression state of one parameter.
 
     Attributes:
-        name, parameter: of the model.
-        index: its place in the model, the same on all workers.
-        layout: of its gradient.
-        scale: the factor on what a message says.
-        residual: e, (numel,), float32 at least; None without error feedback.
-        step: exchanges of its gradient so far. Horovod compresses each gradient once per step, also one that is
-            missing, so this is the same number on all workers, whatever order gradients are ready in.
+        name: The parameter's name in the model.
+        parameter: The parameter.
+        index: Its position in the model, which is the same on all workers.
+        layout: The layout of its gradient.
+        scale: The factor that is applied to a decoded message.
+        residual: The error-feedback residual e, of shape (numel,) and at least float32, or None without error feedback.
+        step: The number of exchanges of its gradient so far. Horovod compresses each gradient once per step, even a
+            missing one, so this is the same on all workers regardless of the order in which gradients become ready.
     """
 
     def __init__(self, index: int, name: str, parameter: Tensor, compressor: Compressor, error_feedback: bool) -> None:
@@ -59,13 +60,13 @@ class Slot:
 
 @dataclass
 class Sent:
-    """A gradient on its way: what `decompress` needs.
+    """The context that `compress` passes to `decompress` for a gradient in flight.
 
     Attributes:
-        slot: of its parameter.
-        key: of this worker's message.
-        vector: p, or what is left of it, (numel,); None without error feedback.
-        whole: the gradient was sent as it is.
+        slot: The state of the gradient's parameter.
+        key: The random key of this worker's message.
+        vector: p, or p - q once q is subtracted, of shape (numel,). None without error feedback.
+        whole: Whether the gradient was sent uncompressed.
     """
 
     slot: Slot
@@ -75,20 +76,23 @@ class Sent:
 
 
 class GradientCompression:
-    """What both ways have in common: parameters found by their gradients, residuals, saving. Making one is collective.
+    """Base class of the all-reduce and all-gather compressions.
+
+    It maps gradients to their parameters, holds the residuals, and saves and loads them. Construction is collective.
 
     Args:
-        named_parameters: as `hvd.DistributedOptimizer` takes them.
-        compressor: a name with options, or a `Compressor`; None: m/n blocks with a share of 1 / n.
-        error_feedback: add what was not sent to the next gradient. Costs one float32 copy of the parameters.
-        seed: of random choices.
-        process_set: the one of the optimizer.
+        named_parameters: The named parameters, as passed to `hvd.DistributedOptimizer`.
+        compressor: A compressor name with options, or a `Compressor`. None selects m/n blocks with a share of 1 / n.
+        error_feedback: Whether to add the compression error to the next gradient. This costs one float32 copy of the
+            parameters.
+        seed: The seed for random compressors.
+        process_set: The optimizer's process set.
 
     Attributes:
-        bytes_sent: bytes that were handed to Horovod so far.
+        bytes_sent: The number of bytes passed to Horovod so far.
 
     Raises:
-        ConfigError, Disagreement: on every rank.
+        ConfigError, Disagreement: On every rank, if the configuration is invalid or differs between ranks.
     """
 
     def __init__(
@@ -121,15 +125,15 @@ class GradientCompression:
             )
 
     def _check(self) -> None:
-        """Raise a ConfigError for a compressor that cannot be used."""
+        """Raise a `ConfigError` if the compressor is not supported."""
 
     def _identity(self) -> dict[str, Any]:
-        """What workers and saved states have to have in common."""
+        """Return the settings that all workers and saved states must share."""
         return {"compressor": repr(self._given), "error_feedback": self.error_feedback, "seed": self.seed}
 
     def _slot_of(self, gradient: Tensor | None) -> Slot:
-        """The parameter that this is the gradient of. Horovod does not say, but hands over `p.grad` itself."""
-        # Gradients are ready in about the reverse order of the model, so the next one is most often the one before.
+        """Find a gradient's slot by identity. Horovod passes `p.grad` itself but does not name the parameter."""
+        # Gradients become ready in roughly reverse model order, so search backward from the previous match.
         for i in range(len(self.slots)):
             slot = self.slots[(self._last - i) % len(self.slots)]
             if gradient is not None and slot.parameter.grad is gradient:
@@ -150,17 +154,19 @@ class GradientCompression:
     # -- saving --------------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """This worker's residuals and counters. Residuals differ: save one file per rank."""
+        """Return this worker's residuals and counters. Residuals differ between workers, so save one file per rank."""
         residuals = {slot.name: slot.residual.clone() for slot in self.slots if slot.residual is not None}
         steps = {slot.name: slot.step for slot in self.slots}
         return {**self._identity(), "rank": self.rank, "workers": self.size, "steps": steps, "residuals": residuals}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take over what `state_dict` of the same rank said; collective, all of the same step.
+        """Load a state that `state_dict` returned on the same rank.
+
+        This is a collective, and all ranks must load states of the same step.
 
         Raises:
-            ConfigError, Disagreement: of another configuration, rank, number of workers, model or step; on every rank,
-                and nothing was changed then.
+            ConfigError, Disagreement: On every rank, if a state has a different configuration, rank, world size, model
+                or step. Nothing is modified in that case.
         """
         with agreement(self._transport) as fingerprint:
             for field, value in {**self._identity(), "rank": self.rank, "workers": self.size}.items():
@@ -179,15 +185,16 @@ class GradientCompression:
 
 
 class SharedCompression(GradientCompression):
-    """The object to pass as `compression`; see the module.
+    """A Horovod `compression` object that all-reduces the same random subset of each gradient on all workers.
 
-    It works with `op` Average and Sum, with `backward_passes_per_step`, `gradient_predivide_factor`, `groups` and
-    process sets. Sparse gradients go as Horovod sends them, whole. Where a tensor is sent whole, its gradient is bit
-    for bit that of `hvd.Compression.none`. Horovod cannot sum bfloat16; such gradients are sent in float32.
+    It supports `op=hvd.Average` and `op=hvd.Sum`, `backward_passes_per_step`, `gradient_predivide_factor`, `groups` and
+    process sets. Sparse gradients take Horovod's own path, uncompressed. A gradient that is sent uncompressed is
+    bit-identical to that of `hvd.Compression.none`. Horovod cannot sum bfloat16, so such gradients are sent in float32.
+
+    The compressor must be "random-blocks" or "randk". See `GradientCompression` for the other arguments.
 
     Args:
-        value_dtype: torch.float16 to send values in 16 bits; None: in the gradient's dtype.
-        others: as for `GradientCompression`. The compressor is "random-blocks" or "randk".
+        value_dtype: `torch.float16` to send values in 16 bits, or None to use the gradient's dtype.
     """
 
     def __init__(
@@ -218,7 +225,7 @@ class SharedCompression(GradientCompression):
 
     @torch.no_grad()
     def compress(self, tensor: Tensor) -> tuple[Tensor, Sent]:
-        """What Horovod has to reduce for a gradient, (|U|,), or the gradient itself where U is all of it."""
+        """Return the values to all-reduce, of shape (|U|,), or the gradient itself if U covers all of it."""
         slot = self._slot_of(tensor)
         slot.step += 1
         sent = Sent(slot, Key(self.seed, slot.step, _COMMON, slot.index))
@@ -235,7 +242,7 @@ class SharedCompression(GradientCompression):
             if slot.residual is not None:
                 sent.vector = vector
                 if len(vector):
-                    # A residual must not learn what is not finite, on any worker: then all that this one sends says so.
+                    # No worker's residual may absorb non-finite values. If p has any, send only NaN to tell all.
                     least, most = torch.aminmax(vector)
                     self._add(vector, slot, values, -slot.scale, sent.key)
                     values.add_(least * 0 + most * 0)
@@ -244,7 +251,7 @@ class SharedCompression(GradientCompression):
 
     @torch.no_grad()
     def decompress(self, tensor: Tensor, sent: Sent | None) -> Tensor:
-        """The gradient, from what Horovod has made of all workers' values; sparse ones are left as they are."""
+        """Rebuild the gradient from the all-reduced values. Sparse gradients are returned unchanged."""
         if sent is None or sent.whole:
             return tensor
         slot = sent.slot
@@ -253,13 +260,13 @@ class SharedCompression(GradientCompression):
         if slot.residual is not None and sent.vector is not None:
             bad = tensor.isfinite().all().logical_not()
             torch.where(bad, slot.residual, sent.vector, out=slot.residual)
-            gradient.add_(torch.where(bad, torch.nan, 0.0))  # all of it, so that a scaler skips the step
+            gradient.add_(torch.where(bad, torch.nan, 0.0))  # Fill with NaN, so that a GradScaler skips the step.
         return gradient.view(slot.parameter.shape).to(slot.parameter.dtype)
 
     def _keeps_all(self, slot: Slot) -> bool:
         return self.compressor.delta(slot.layout) == 1 or self.compressor.omega(slot.layout) == 0
 
     def _add(self, vector: Tensor, slot: Slot, values: Tensor, weight: float, key: Key) -> None:
-        """vector <- vector + weight q."""
+        """Add weight * q to `vector` in place, where q is decoded from `values`."""
         message = values.to(vector.dtype).view(torch.uint8)
         self.compressor.decode_add_(vector, slot.layout, message, weight, key)

@@ -1,19 +1,21 @@
-"""Compressed gradients for Horovod's optimizer by all-gather: for messages that an all-reduce cannot add up.
+"""Compressed gradients for Horovod's optimizer, exchanged by all-gather when an all-reduce cannot sum the messages.
 
     optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
     gather_compressed(optimizer, "sign")                                                       # packed signs
     gather_compressed(optimizer, "random-blocks:unbiased=yes", error_feedback=False)           # independent m/n blocks
 
-Of worker i, for each parameter, with gradient g_i, residual e_i (zero at first) and operator Q:
+For each parameter, worker i has a gradient g_i, an error-feedback residual e_i (initially zero) and a compressor Q:
 
     p_i = g_i + e_i        q_i = Q(p_i)        e_i <- p_i - q_i        gradient <- (1/n) sum_j q_j
 
-with the sums in the order of the ranks, so that all have the same bits; without error feedback p_i = g_i. The messages
-of all workers go to all, n - 1 of them each: more than an all-reduce of whole gradients from about n times the bits per
-element = 64 on. To send less at any n, mix parameters (`decentralize`).
+Without error feedback, p_i = g_i. The sum runs in rank order, so the result is bit-identical on all workers. The codec
+is in `decent_opt/algorithms/gradient_allreduce/all_gather.py`.
 
-The optimizer keeps its hooks and its `synchronize`. Horovod has one method that starts the exchange of one gradient,
-and looks it up on the object, so a method of ours takes its place there; nothing of Horovod is copied or patched.
+Each worker sends n - 1 messages. This is more traffic than an uncompressed all-reduce once n times the bits per element
+exceeds about 64. To reduce traffic at any n, exchange parameters instead (`decentralize`).
+
+The optimizer keeps its hooks and its `synchronize`. Horovod starts the exchange of each gradient through one method,
+which is overridden on the optimizer instance. No Horovod code is copied, and no Horovod class is patched.
 """
 
 from __future__ import annotations
@@ -34,22 +36,23 @@ from decent_opt.integrations._internal.horovod.transport import hvd
 def gather_compressed(
     optimizer: torch.optim.Optimizer, compressor: CompressorSpec, *, error_feedback: bool = True, seed: int = 0
 ) -> GatheredCompression:
-    """Have an optimizer of `hvd.DistributedOptimizer` exchange compressed gradients by all-gather; collective.
+    """Make a Horovod optimizer exchange compressed gradients by all-gather. This is a collective.
 
-    It works with `op` Average and Sum, with `backward_passes_per_step` and process sets. Sparse gradients go as Horovod
-    sends them, whole.
+    It supports `op=hvd.Average` and `op=hvd.Sum`, `backward_passes_per_step` and process sets. Sparse gradients take
+    Horovod's own path, uncompressed.
 
     Args:
-        optimizer: what `hvd.DistributedOptimizer` returned. It is changed in place.
-        compressor: a name with options, or a `Compressor`.
-        error_feedback: add what a message lacked to the next one. Costs one float32 copy of the parameters.
-        seed: of random compressors.
+        optimizer: The result of `hvd.DistributedOptimizer`. It is modified in place.
+        compressor: A compressor name with options, or a `Compressor`.
+        error_feedback: Whether to add the compression error to the next gradient. This costs one float32 copy of the
+            parameters.
+        seed: The seed for random compressors.
 
     Returns:
-        The state: to be saved, one file per rank.
+        The compression state. Save it in one file per rank.
 
     Raises:
-        ConfigError, Disagreement: on every rank.
+        ConfigError, Disagreement: On every rank, if the configuration is invalid or differs between ranks.
     """
     if not hasattr(optimizer, "_allreduce_grad_async"):
         raise ConfigError(f"optimizer: has to come from hvd.DistributedOptimizer, got {type(optimizer).__name__}")
@@ -72,12 +75,13 @@ class GatheredCompression(GradientCompression):
     """State of `gather_compressed`.
 
     Args:
-        optimizer: of Horovod.
-        options: as for `GradientCompression`.
+        optimizer: The result of `hvd.DistributedOptimizer`.
+        compressor: A compressor name with options, or a `Compressor`.
+        options: Further arguments of `GradientCompression`.
     """
 
     def __init__(self, optimizer: Any, compressor: CompressorSpec, **options: Any) -> None:
-        # In the order of the groups: Horovod sorts its own by name.
+        # Use the order of the parameter groups, because Horovod sorts its own list by name.
         parameters = [p for group in optimizer.param_groups for p in group["params"]]
         ordered = [(optimizer._parameter_names[p], p) for p in parameters]
         super().__init__(ordered, compressor, process_set=optimizer.process_set, **options)
@@ -85,8 +89,8 @@ class GatheredCompression(GradientCompression):
         self._weight = 1 / self.size if optimizer.op == hvd.Average else 1.0
 
     def start(self, parameter: Tensor) -> tuple[Any, Sent | None]:
-        """Begin the exchange of a parameter's gradient; called by Horovod, once per step, in any order."""
-        if parameter.grad is None:  # others may have one
+        """Start the exchange of a parameter's gradient. Horovod calls this once per step, in any parameter order."""
+        if parameter.grad is None:  # Other workers may have a gradient for this parameter.
             parameter.grad = torch.zeros_like(parameter)
         if parameter.grad.is_sparse:
             name = next(slot.name for slot in self.slots if slot.parameter is parameter)
@@ -98,7 +102,7 @@ class GatheredCompression(GradientCompression):
 
     @torch.no_grad()
     def compress(self, gradient: Tensor) -> tuple[Tensor, Sent]:
-        """The message about a gradient: header and Q(p), uint8, filled up to a multiple of 8 bytes."""
+        """Encode a gradient as a uint8 message: the header and Q(p), padded to a multiple of 8 bytes."""
         slot = self._slot_of(gradient)
         slot.step += 1
         sent = Sent(slot, Key(self.seed, slot.step, self.rank, slot.index))
@@ -113,7 +117,10 @@ class GatheredCompression(GradientCompression):
 
     @torch.no_grad()
     def decompress(self, gathered: Tensor, sent: Sent | None) -> Tensor:
-        """The gradient, from all workers' messages; NaN, and no residual moves, where one of them was not finite."""
+        """Decode all workers' messages into the gradient, and update the residual.
+
+        If any worker's gradient was not finite, the result is NaN and the residual is unchanged.
+        """
         if sent is None:
             return gathered
         slot = sent.slot

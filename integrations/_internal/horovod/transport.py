@@ -1,12 +1,12 @@
-"""Transport over Horovod: gossip for programs that are started by horovodrun and have no torch.distributed.
+"""A transport for programs that are launched by horovodrun and do not use torch.distributed.
 
-Horovod knows collectives only, no send and no receive. An all-to-all with splits comes to the same: rank k gives each
-peer the bytes that are for it, and whoever is no neighbour gets a split of zero, for which nothing is sent.
+Horovod has only collectives, and no point-to-point operations. An all-to-all with splits is equivalent: each rank gives
+each peer the bytes addressed to it, and a rank that is not a neighbor gets a split of zero, for which nothing is sent.
 
     optimizer = PDSGDM(model.parameters(), lr=0.1, period=8, topology="ring", transport=HorovodTransport())
 
-Every operation has a name. Horovod would number those without one in each process, and the numbers part as soon as some
-operation (of a process set) was not for all: it would then wait for ever.
+Every operation is named. Horovod numbers unnamed operations per process, so the numbers diverge as soon as an operation
+on a process set excludes some ranks, and Horovod then hangs.
 """
 
 from __future__ import annotations
@@ -38,31 +38,32 @@ except ImportError as error:
 logger = logging.getLogger(__name__)
 
 REDUCIBLE = (torch.float64, torch.float32, torch.float16)
-"""Floating dtypes that Horovod can sum; bfloat16 is none of them."""
+"""The floating-point dtypes that Horovod can sum, which do not include bfloat16."""
 
-_PAUSE = 2e-4  # seconds between two looks at an operation; Horovod itself works in cycles of 1 ms
+_PAUSE = 2e-4  # Seconds between polls of an operation. Horovod's own cycle time is 1 ms.
 
-# Process set -> transports made so far. By the object: Horovod gives the id of a removed set to the next one, whose
-# members have not all been in the one before, and would count on from different numbers.
+# Counts the transports created for each process set. The key is the object, not its id: Horovod reuses the id of a
+# removed set, and members of the new set that were not in the old one would continue from a different count.
 _numbers: WeakKeyDictionary[ProcessSet, Iterator[int]] = WeakKeyDictionary()
 
 
 class HorovodTransport:
-    """The processes of a process set (default: all).
+    """A transport among the processes of a Horovod process set, by default all processes.
 
-    `post` is collective, too: all ranks post equally often and with the same rounds, some perhaps nothing. Rounds do. A
-    process that dies takes the others with it: Horovod ends them, and no exception can be caught.
+    Even `post` is a collective: all ranks must call it equally often and with the same round numbers, even if they have
+    nothing to send. `Worker` does so. If one process dies, Horovod terminates the others, and no exception can be
+    caught.
 
     Args:
-        process_set: its members take part; ranks are ranks inside this set.
-        timeout: seconds after which a wait raises `PeerLost`.
-        warn_after: seconds after which a wait logs a warning.
+        process_set: The participating processes. Ranks are relative to this set.
+        timeout: Seconds after which a wait raises `PeerLost`.
+        warn_after: Seconds after which a wait logs a warning.
 
     Raises:
-        ConfigError: Horovod is not initialised, or this rank is no member of the process set.
+        ConfigError: If Horovod is not initialized, or this rank is not a member of the process set.
 
     Attributes:
-        fills_in_part: may a message be shorter than its buffer?
+        fills_in_part: Whether a message may be shorter than its receive buffer.
     """
 
     fills_in_part = False
@@ -80,8 +81,8 @@ class HorovodTransport:
         self._round, self._place = -1, 0
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> HorovodPending:
-        # The same names in every round, so that Horovod need not negotiate them anew. Of two rounds one is over before
-        # the other begins, but the messages of one are under way together.
+        # Reuse the same names in every round, so that Horovod does not renegotiate them. Rounds never overlap, but the
+        # messages of one round are in flight together and need distinct names.
         self._place = self._place + 1 if round == self._round else 0
         self._round = round
         splits = [sends[peer].numel() if peer in sends else 0 for peer in range(self.size)]
@@ -95,7 +96,7 @@ class HorovodTransport:
         for tensor in tensors:
             real = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
             total = real.to(real.dtype if real.dtype in REDUCIBLE else torch.float32).contiguous()
-            # The name says how long it is: each length is negotiated once.
+            # The name includes the length, so that each length is negotiated only once.
             name = f"average.{total.dtype}.{total.numel()}"
             self.wait(self.start(partial(hvd.allreduce_async_, total, op=hvd.Sum), name))
             real.copy_(total.div_(self.size))
@@ -105,7 +106,9 @@ class HorovodTransport:
         root = self.process_set.ranks[source]
         for tensor in tensors:
             value = tensor.detach().reshape(-1).clone()
-            start = partial(hvd.broadcast_async_, value.view(torch.uint8), root)  # as bytes: it takes few dtypes
+            start = partial(
+                hvd.broadcast_async_, value.view(torch.uint8), root
+            )  # As bytes: Horovod supports few dtypes.
             self.wait(self.start(start, f"broadcast.{value.nbytes}"))
             tensor.detach().copy_(value.view(tensor.shape))
 
@@ -116,20 +119,20 @@ class HorovodTransport:
         return [pickle.loads(row.numpy().tobytes()) for row in rows.split(sizes.tolist())]
 
     def close(self) -> None:
-        """Nothing is held: Horovod belongs to the program."""
+        """Do nothing. The transport holds no resources, and the program is responsible for shutting down Horovod."""
 
     def start(self, operation: Callable[..., int], name: str, round: int = -1) -> int:
-        """Begin an operation of Horovod, one that takes a name and a process set; return its handle."""
+        """Start an asynchronous Horovod operation that takes a name and a process set, and return its handle."""
         try:
             return operation(name=f"{self._prefix}.{name}", process_set=self.process_set)
         except hvd.HorovodInternalError as error:
             raise self._lost(str(error), round) from error
 
     def wait(self, handle: int, round: int = -1) -> Any:
-        """What the operation returns.
+        """Wait for a Horovod operation and return its result.
 
         Raises:
-            PeerLost: it has failed, or not all ranks have taken part in time.
+            PeerLost: If the operation failed, or not all ranks joined it before the timeout.
         """
         began, warned = time.perf_counter(), False
         while not hvd.poll(handle):
@@ -152,7 +155,7 @@ class HorovodTransport:
 
 
 class HorovodPending:
-    """An all-to-all on its way."""
+    """An all-to-all in flight."""
 
     def __init__(
         self,
@@ -166,7 +169,10 @@ class HorovodPending:
         self.receives, self.round = receives, round
 
     def wait(self) -> Traffic:
-        """Wait, and fill the buffers. Peers are not told apart in `wait_seconds`: all messages come at once."""
+        """Wait for the all-to-all and fill the receive buffers.
+
+        All messages arrive together, so `wait_seconds` is not broken down by peer.
+        """
         began = time.perf_counter()
         output, lengths = self.transport.wait(self.handle, self.round)
         traffic = Traffic(
