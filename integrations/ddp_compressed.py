@@ -38,7 +38,8 @@ from decent_opt.monitoring.ranges import phase
 __all__ = ["CompressedState", "compressed_hook"]
 
 logger = logging.getLogger(__name__)
-_TYPICAL = Layout(((1 << 16, 1),))  # A representative gradient, to estimate how much a compressor drops.
+_TYPICAL_LAYOUT = Layout(((1 << 16, 1),))  # A representative gradient, to estimate how much a compressor drops.
+_MIN_DELTA = 0.5  # Without error feedback, warn if a compressor may lose more than half of a gradient's squared norm.
 
 
 class CompressedState(GradientHookState):
@@ -81,7 +82,9 @@ class CompressedState(GradientHookState):
         process_group: dist.ProcessGroup | None = None,
     ) -> None:
         super().__init__(model, sinks, process_group)
-        self.error_feedback, self.seed, self.draws = error_feedback, seed, PHILOX
+        self.error_feedback = error_feedback
+        self.seed = seed
+        self.draws = PHILOX
         self.memories = ("residuals",) if error_feedback else ()
         with self._agreed() as fingerprint:
             self._given = make_compressor(compressor)
@@ -92,8 +95,8 @@ class CompressedState(GradientHookState):
                 "model: got None, so the residuals have no names, and state_dict() will refuse to save them; use "
                 "CompressedState(..., model=ddp_model) if this run is to be saved"
             )
-        delta = self.compressor.delta(_TYPICAL)
-        if not error_feedback and delta is not None and delta < 0.5 and self.rank == 0:
+        delta = self.compressor.delta(_TYPICAL_LAYOUT)
+        if not error_feedback and delta is not None and delta < _MIN_DELTA and self.rank == 0:
             logger.warning(
                 "error_feedback: got False with %r, so what it leaves out of each gradient is lost for good and the "
                 "training may stall away from the optimum; use error_feedback=True or an unbiased compressor",
@@ -148,19 +151,19 @@ class CompressedState(GradientHookState):
 def compressed_hook(state: CompressedState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """Average the workers' compressed gradients of one bucket, as a DDP communication hook."""
     if state.size == 1:
-        nothing: torch.futures.Future[Tensor] = torch.futures.Future()
-        nothing.set_result(bucket.buffer())
-        return nothing
+        unchanged: torch.futures.Future[Tensor] = torch.futures.Future()
+        unchanged.set_result(bucket.buffer())
+        return unchanged
     state.check_bound()
     if bucket.index() == 0:
         state.step += 1
-    began = time.perf_counter()
+    start_time = time.perf_counter()
     exchange = _Exchange(state, bucket)
     with phase("encode"):
         message = exchange.encode()
     gathered = message.new_empty(state.size * message.numel())
     total = message.nbytes * (state.size - 1)
-    state.account(bucket, total, total, time.perf_counter() - began)
+    state.account(bucket, total, total, time.perf_counter() - start_time)
     work = all_gather(gathered, message, group=state.group, async_op=True)
 
     def finish(future: torch.futures.Future[Any]) -> Tensor:

@@ -84,8 +84,9 @@ class ThroughServer:
 
     def __init__(self, group: dist.ProcessGroup | None) -> None:
         timeout = time_limit(group) or PATIENCE  # Use the same timeout as DDP.
-        self.up, self.down = new_group(group, timeout), new_group(group, timeout)
-        self._line = _Line()
+        self.up = new_group(group, timeout)
+        self.down = new_group(group, timeout)
+        self._sequencer = _Sequencer()
 
     def start(self, exchange: Exchange, message: Tensor) -> tuple[Gradient, int, int]:
         """Start the gather and the broadcast; see `Route.start`."""
@@ -117,15 +118,15 @@ class ThroughServer:
         work = dist.gather(message, rows, group=self.up, group_dst=0, async_op=True)
         devices: list[int | str | torch.device] = [message.device] if message.is_cuda else []
         outcome: torch.futures.Future[Tensor | Exception] = torch.futures.Future(devices=devices)
-        number = self._line.number()
+        number = self._sequencer.number()
 
-        def announce() -> None:
+        def broadcast_sum() -> None:
             try:
                 self._receive(exchange, answer, work).add_done_callback(lambda done: _settle(outcome, done.value))
             except Exception as error:
                 _settle(outcome, error)
 
-        def summed(future: torch.futures.Future[Any]) -> None:
+        def on_gathered(future: torch.futures.Future[Any]) -> None:
             try:
                 future.wait()
                 use_stream(answer)
@@ -135,10 +136,20 @@ class ThroughServer:
                 answer[:HEADER].view(torch.int64).fill_(exchange.step)
             except Exception as error:
                 _settle(outcome, error)
-            self._line.put(number, announce)
+            self._sequencer.put(number, broadcast_sum)
 
-        work.get_future().add_done_callback(summed)
+        work.get_future().add_done_callback(on_gathered)
         return outcome.then(unwrap)
+
+
+def use_stream(*tensors: Tensor) -> None:
+    """Record that the current CUDA stream uses the tensors.
+
+    Callbacks run on a different stream from the one that allocated the tensors.
+    """
+    for tensor in tensors:
+        if tensor.is_cuda:
+            tensor.record_stream(torch.cuda.current_stream(tensor.device))
 
 
 def _settle(outcome: torch.futures.Future[Tensor | Exception], value: Exception | Callable[[], Tensor]) -> None:
@@ -151,7 +162,7 @@ def _settle(outcome: torch.futures.Future[Tensor | Exception], value: Exception 
         outcome.set_result(error)
 
 
-class _Line:
+class _Sequencer:
     """Runs actions in numbered order without blocking, each as soon as it and all earlier ones are ready.
 
     The server may finish gathering a later bucket first, but the other ranks expect the sums in bucket order.
@@ -160,7 +171,8 @@ class _Line:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._ready: dict[int, Callable[[], object]] = {}
-        self._numbers = self._next = 0
+        self._numbers = 0
+        self._next = 0
 
     def number(self) -> int:
         """Reserve and return the next sequence number."""
@@ -174,13 +186,3 @@ class _Line:
             while self._next in self._ready:
                 self._ready.pop(self._next)()
                 self._next += 1
-
-
-def use_stream(*tensors: Tensor) -> None:
-    """Record that the current CUDA stream uses the tensors.
-
-    Callbacks run on a different stream from the one that allocated the tensors.
-    """
-    for tensor in tensors:
-        if tensor.is_cuda:
-            tensor.record_stream(torch.cuda.current_stream(tensor.device))

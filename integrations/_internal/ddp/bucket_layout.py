@@ -74,11 +74,12 @@ class BucketLayout:
             start: A function that starts the exchange of a bucket.
         """
         if bucket.index() == 0:
-            self.now, self._held = [], []
+            self.now = []
+            self._held = []
         self.now.append(list(numbers))
-        place = bucket.index()
-        fits = self.saved is None or (place < len(self.saved) and self.saved[place] == self.now[-1])
-        if fits and not self._held:
+        index = bucket.index()
+        matches_saved = self.saved is None or (index < len(self.saved) and self.saved[index] == self.now[-1])
+        if matches_saved and not self._held:
             if bucket.is_last():
                 self.saved = None
             return start(bucket)
@@ -92,9 +93,11 @@ class BucketLayout:
 
     def _exchange(self, start: Start) -> None:
         """Exchange the held gradients in the saved layout, then complete the futures of the held buckets."""
-        held, saved = self._held, self.saved
+        held = self._held
+        saved = self.saved
         assert saved is not None
-        self._held, self.saved = [], None
+        self._held = []
+        self.saved = None
         first = len(self.now) - len(held)
         slices: dict[int, tuple[Tensor, Tensor]] = {}
         for (bucket, _), numbers in zip(held, self.now[first:], strict=True):
@@ -105,12 +108,12 @@ class BucketLayout:
             raise ConfigError("model: the saved state has other parameters in its buckets than this model")
         filled: list[tuple[list[Tensor], Tensor]] = []
         futures: list[Gradient] = []
-        for place in range(first, len(saved)):
-            members = [slices[number] for number in saved[place]]
+        for index in range(first, len(saved)):
+            members = [slices[number] for number in saved[index]]
             values = torch.cat([part for _, part in members])
             filled.append(([part for _, part in members], values))
-            last = place == len(saved) - 1
-            futures.append(start(BucketAsSaved(place, last, values, [p for p, _ in members])))
+            last = index == len(saved) - 1
+            futures.append(start(BucketAsSaved(index, last, values, [p for p, _ in members])))
 
         def finish(done: Any) -> None:
             try:

@@ -64,14 +64,16 @@ class GradientHookState:
         name = type(self).__name__
         if not dist.is_initialized():
             raise ConfigError(f"{name}: torch.distributed is not initialised; call init_process_group() first")
-        self.monitor, self.step = Monitor(sinks), 0
+        self.monitor = Monitor(sinks)
+        self.step = 0
         self._adopt(model, process_group)
 
     def _adopt(self, model: nn.Module | None, process_group: dist.ProcessGroup | None) -> None:
         """Attach the model and process group, and reset the memories and traffic counters."""
         model = getattr(model, "_orig_mod", model)
         if isinstance(model, DistributedDataParallel):
-            group, model = model.process_group, model.module
+            group = model.process_group
+            model = model.module
             process_group = process_group or (None if group is dist.group.WORLD else group)
         self.group: dist.ProcessGroup | None = process_group
         self._named: dict[str, Tensor] | None = None
@@ -79,14 +81,17 @@ class GradientHookState:
             self._named = {name: p for name, p in model.named_parameters() if p.requires_grad}
         self._index: dict[Tensor, int] = {p: index for index, p in enumerate((self._named or {}).values())}
         self._memory: dict[Tensor, dict[str, Tensor]] = {}
-        self._sent = self._received = self._allreduce_bytes = 0
+        self._sent = 0
+        self._received = 0
+        self._allreduce_bytes = 0
         self._seconds = 0.0
 
     @contextmanager
     def _agreed(self) -> Iterator[dict[str, str]]:
         """Yield a fingerprint that is compared across all workers when the block ends. This is a collective."""
         transport = DistributedTransport(self.group)
-        self.rank, self.size = transport.rank, transport.size
+        self.rank = transport.rank
+        self.size = transport.size
         try:
             with agreement(transport) as fingerprint:
                 fingerprint.update(describe(self._named or {}))
@@ -138,7 +143,9 @@ class GradientHookState:
                 "workers",
                 *(self.hook, self._sent, reference, self.describe(), self.size),
             )
-        self._sent = self._received = self._allreduce_bytes = 0
+        self._sent = 0
+        self._received = 0
+        self._allreduce_bytes = 0
         self._seconds = 0.0
         self.monitor.emit(record)
 
@@ -154,7 +161,7 @@ class GradientHookState:
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's memories and counters. They differ between workers, so save one file per rank."""
-        return {**self._whole_identity(), "step": self.step, **self._by_name()}
+        return {**self._full_identity(), "step": self.step, **self._by_name()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state that `state_dict` returned on the same rank. Every rank must load its own.
@@ -163,25 +170,26 @@ class GradientHookState:
             ConfigError: If the state has a different configuration, rank, world size or model. Nothing is modified in
                 that case.
         """
-        for field, value in self._whole_identity().items():
+        for field, value in self._full_identity().items():
             if state_dict.get(field) != value:
                 raise ConfigError(
                     f"{field}: the saved state has {state_dict.get(field)!r}, this one {value!r}; load a state of the "
                     "same configuration and rank, or load none and begin with memories of zero"
                 )
-        found = self._by_name()
-        for kind, mine in found.items():
+        memories = self._by_name()
+        for kind, current in memories.items():
             saved = state_dict[kind]
-            for name in [*mine, *(name for name in saved if name not in mine)]:
-                there, here = (tuple(s[name].shape) if name in s else "nothing" for s in (saved, mine))
-                if there != here:
-                    raise ConfigError(f"{kind} of {name}: the saved state has {there}, the model {here}")
-        for kind, mine in found.items():
-            for name, memory in mine.items():
+            for name in [*current, *(name for name in saved if name not in current)]:
+                saved_shape = tuple(saved[name].shape) if name in saved else "nothing"
+                model_shape = tuple(current[name].shape) if name in current else "nothing"
+                if saved_shape != model_shape:
+                    raise ConfigError(f"{kind} of {name}: the saved state has {saved_shape}, the model {model_shape}")
+        for kind, current in memories.items():
+            for name, memory in current.items():
                 memory.copy_(state_dict[kind][name])
         self.step = state_dict["step"]
 
-    def _whole_identity(self) -> dict[str, Any]:
+    def _full_identity(self) -> dict[str, Any]:
         return {**self.identity(), "workers": self.size, "rank": self.rank}
 
     def _by_name(self) -> dict[str, dict[str, Tensor]]:

@@ -37,6 +37,9 @@ logger = logging.getLogger(__name__)
 
 JOIN = "join() lets ranks take different numbers of steps"
 
+FIRST_STEPS = 3  # `DriftGuard` checks several initial steps, because runs often start with a learning rate of 0.
+EVERY = 100  # Steps between later checks, each of which waits for the accelerator and for all hosts.
+
 # Host groups are cached per world group. Cross-validation and hyperparameter searches create many trainers, and each
 # process group holds threads and file descriptors.
 _groups: WeakKeyDictionary[Any, dict[str, Hosts]] = WeakKeyDictionary()
@@ -62,15 +65,16 @@ def choose_hosts(model: nn.Module, optimizer: Optimizer, size: int | str | None)
         return None, {"host_size": 1}
     if obstacle is not None:
         refuse(size, obstacle)
-    made = _groups.setdefault(dist.group.WORLD, {})
-    if repr(hosts) not in made:
-        made[repr(hosts)] = groups_of(hosts, time_limit())
-    return made[repr(hosts)], {}
+    cached = _groups.setdefault(dist.group.WORLD, {})
+    if repr(hosts) not in cached:
+        cached[repr(hosts)] = groups_of(hosts, time_limit())
+    return cached[repr(hosts)], {}
 
 
 def suggest_hosts(model: nn.Module, rounds: Worker) -> None:
     """Log on rank 0 what `host_size="auto"` would save, if it is unset and usable. This is a collective."""
-    config, transport = rounds.config, rounds.transport
+    config = rounds.config
+    transport = rounds.transport
     needs_ranks = config.overlap_steps or config.on_peer_loss == "continue" or config.message_path == "device"
     if config.host_size is None and not needs_ranks and dist.is_initialized():
         hosts, obstacle = _survey(transport, model, rounds.optimizer, "auto")
@@ -81,42 +85,6 @@ def suggest_hosts(model: nn.Module, rounds: Worker) -> None:
 def refuse(size: object, obstacle: str) -> NoReturn:
     """Raise a `ConfigError` that explains why hosts cannot act as workers."""
     raise ConfigError(f"host_size: allowed is None or 1 where {obstacle}, got {size!r}")
-
-
-@cache  # Log only once, even if a script creates many optimizers.
-def _suggest(ranks: int) -> None:
-    logger.warning('host_size: "auto" sends %d times fewer bytes over each host\'s link; 1 silences this line', ranks)
-
-
-def _survey(world: Transport, model: nn.Module, base: Optimizer, size: object) -> tuple[list[list[int]], str | None]:
-    """Return the ranks of each host, and any rank's reason why hosts cannot act as workers, or None."""
-    name = f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}"  # Containers on two nodes may share a hostname.
-    names, obstacles = zip(*cast("list[Any]", world.gather((name, _obstacle(model, base)))), strict=True)
-    hosts = consecutive_ranks(size) if isinstance(size, int) else list(ranks_by_name(names).values())
-    if len(hosts) == 1:
-        return hosts, "all ranks would be one worker"
-    if len(set(counts := [len(ranks) for ranks in hosts])) > 1:
-        return hosts, f"the hosts have different numbers of ranks, {counts}"
-    return hosts, next(filter(None, obstacles), None)
-
-
-def _obstacle(model: nn.Module, optimizer: Optimizer) -> str | None:
-    """Return the reason why this rank's model or optimizer does not support hosts, or None."""
-    if isinstance(ddp := getattr(model, "_orig_mod", model), DistributedDataParallel):
-        if ddp.process_group.size() != dist.get_world_size():
-            return "DDP has a process group of its own"
-        if ddp._join_config.enable:
-            return JOIN
-    if ddp_ignored_tensors(bare(model)):
-        return "each rank has a part of the model for itself"
-    if needs_closure(optimizer):
-        return f"{type(optimizer).__name__} steps by each rank's own loss"
-    if any(isinstance(part, (nn.Embedding, nn.EmbeddingBag)) and part.sparse for part in model.modules()):
-        return "the model has sparse gradients"
-    return None
-
-
-FIRST_STEPS, EVERY = 3, 100  # Check several initial steps, because runs often start with a learning rate of 0.
 
 
 def average_inside(ddp: DistributedDataParallel, intra_node: dist.ProcessGroup) -> None:
@@ -157,8 +125,10 @@ class DriftGuard:
     """
 
     def __init__(self, ddp: DistributedDataParallel, rounds: Worker) -> None:
-        self._ddp, self._rounds = ddp, rounds
-        self._seen, self._steps = set[int](), 0
+        self._ddp = ddp
+        self._rounds = rounds
+        self._seen = set[int]()
+        self._steps = 0
         ddp.join_hook = partial(_refuse_join, rounds.config.host_size)  # type: ignore[method-assign]
 
     @untraced
@@ -176,14 +146,48 @@ class DriftGuard:
             return
         self._ddp.reducer._check_reducer_finalized()  # DDP's own error about unused parameters is more informative.
         trained |= {f"the gradient of {name}": p.grad for name, p in trained.items() if p.grad is not None}
-        own = checksums({name: tensor.detach() for name, tensor in trained.items()})
+        local_checksums = checksums({name: tensor.detach() for name, tensor in trained.items()})
         inter_node, intra_node = self._rounds.transports
-        first, *others = cast("list[dict[str, int]]", intra_node.gather(own))
-        differ = (name for other in others for name in first | other if first.get(name) != other.get(name))
-        for name in filter(None, inter_node.gather(next(differ, None))):
+        first, *others = cast("list[dict[str, int]]", intra_node.gather(local_checksums))
+        mismatches = (name for other in others for name in first | other if first.get(name) != other.get(name))
+        for name in filter(None, inter_node.gather(next(mismatches, None))):
             causes = "unfrozen after DDP was made, computed without DDP, or changed or loaded by each rank"
             refuse(self._rounds.config.host_size, f"the ranks of a host differ in {name} ({causes})")
 
 
 def _refuse_join(size: object, **_: object) -> None:
     refuse(size, JOIN)
+
+
+@cache  # Log only once, even if a script creates many optimizers.
+def _suggest(ranks: int) -> None:
+    logger.warning('host_size: "auto" sends %d times fewer bytes over each host\'s link; 1 silences this line', ranks)
+
+
+def _survey(world: Transport, model: nn.Module, base: Optimizer, size: object) -> tuple[list[list[int]], str | None]:
+    """Return the ranks of each host, and any rank's reason why hosts cannot act as workers, or None."""
+    name = f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}"  # Containers on two nodes may share a hostname.
+    names, obstacles = zip(*cast("list[Any]", world.gather((name, _obstacle(model, base)))), strict=True)
+    hosts = consecutive_ranks(size) if isinstance(size, int) else list(ranks_by_name(names).values())
+    if len(hosts) == 1:
+        return hosts, "all ranks would be one worker"
+    counts = [len(ranks) for ranks in hosts]
+    if len(set(counts)) > 1:
+        return hosts, f"the hosts have different numbers of ranks, {counts}"
+    return hosts, next(filter(None, obstacles), None)
+
+
+def _obstacle(model: nn.Module, optimizer: Optimizer) -> str | None:
+    """Return the reason why this rank's model or optimizer does not support hosts, or None."""
+    if isinstance(ddp := getattr(model, "_orig_mod", model), DistributedDataParallel):
+        if ddp.process_group.size() != dist.get_world_size():
+            return "DDP has a process group of its own"
+        if ddp._join_config.enable:
+            return JOIN
+    if ddp_ignored_tensors(bare(model)):
+        return "each rank has a part of the model for itself"
+    if needs_closure(optimizer):
+        return f"{type(optimizer).__name__} steps by each rank's own loss"
+    if any(isinstance(part, (nn.Embedding, nn.EmbeddingBag)) and part.sparse for part in model.modules()):
+        return "the model has sparse gradients"
+    return None

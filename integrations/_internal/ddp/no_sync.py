@@ -22,7 +22,8 @@ def silence(ddp: DistributedDataParallel) -> None:
     if ddp.gradient_as_bucket_view and ddp.mixed_precision is None:
         # Gradients become views of the buckets only in a synchronized backward pass. The buckets would remain as a
         # separate model-sized allocation, although the user set this option to save memory.
-        ddp.reducer, ddp.logger = NoReducer(), None  # type: ignore[assignment]
+        ddp.reducer = NoReducer()  # type: ignore[assignment]
+        ddp.logger = None
 
 
 class NoReducer:

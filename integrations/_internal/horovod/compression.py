@@ -32,7 +32,7 @@ from decent_opt.integrations._internal.horovod.transport import REDUCIBLE, Horov
 from decent_opt.state.replica import describe
 
 logger = logging.getLogger(__name__)
-_COMMON = -1  # The rank in the key of random draws that all workers share.
+_SHARED_RANK = -1  # The rank in the key of random draws that all workers share.
 
 
 class Slot:
@@ -50,7 +50,10 @@ class Slot:
     """
 
     def __init__(self, index: int, name: str, parameter: Tensor, compressor: Compressor, error_feedback: bool) -> None:
-        self.index, self.name, self.parameter, self.step = index, name, parameter, 0
+        self.index = index
+        self.name = name
+        self.parameter = parameter
+        self.step = 0
         self.layout = Layout.of(parameter.shape)
         self.scale = compressor.damping(self.layout) if error_feedback else 1.0
         self.residual: Tensor | None = None
@@ -106,8 +109,13 @@ class GradientCompression:
     ) -> None:
         named = {name: p for name, p in named_parameters if p.requires_grad}
         transport: Transport = HorovodTransport(process_set)
-        self._transport, self.rank, self.size = transport, transport.rank, transport.size
-        self.error_feedback, self.seed, self.bytes_sent, self._last = error_feedback, seed, 0, -1
+        self._transport = transport
+        self.rank = transport.rank
+        self.size = transport.size
+        self.error_feedback = error_feedback
+        self.seed = seed
+        self.bytes_sent = 0
+        self._last = -1
         with agreement(transport) as fingerprint:
             blocks = RandomBlocks(share=1 / self.size, unbiased="yes")
             self._given = blocks if compressor is None else make_compressor(compressor)
@@ -228,10 +236,11 @@ class SharedCompression(GradientCompression):
         """Return the values to all-reduce, of shape (|U|,), or the gradient itself if U covers all of it."""
         slot = self._slot_of(tensor)
         slot.step += 1
-        sent = Sent(slot, Key(self.seed, slot.step, _COMMON, slot.index))
+        sent = Sent(slot, Key(self.seed, slot.step, _SHARED_RANK, slot.index))
         dtype = self.value_dtype or (tensor.dtype if tensor.dtype in REDUCIBLE else torch.float32)
         if dtype == tensor.dtype and self._keeps_all(slot):
-            values, sent.whole = tensor.contiguous(), True
+            values = tensor.contiguous()
+            sent.whole = True
         else:
             vector = tensor.reshape(-1).to(wide(tensor.dtype), copy=self.error_feedback)
             message = vector.new_empty(self.compressor.nbytes(slot.layout, vector.dtype), dtype=torch.uint8)
@@ -243,9 +252,9 @@ class SharedCompression(GradientCompression):
                 sent.vector = vector
                 if len(vector):
                     # No worker's residual may absorb non-finite values. If p has any, send only NaN to tell all.
-                    least, most = torch.aminmax(vector)
+                    minimum, maximum = torch.aminmax(vector)
                     self._add(vector, slot, values, -slot.scale, sent.key)
-                    values.add_(least * 0 + most * 0)
+                    values.add_(minimum * 0 + maximum * 0)
         self.bytes_sent += values.nbytes
         return values, sent
 
@@ -258,9 +267,10 @@ class SharedCompression(GradientCompression):
         gradient = torch.zeros(slot.layout.numel, dtype=wide(slot.parameter.dtype), device=tensor.device)
         self._add(gradient, slot, tensor, slot.scale, sent.key)
         if slot.residual is not None and sent.vector is not None:
-            bad = tensor.isfinite().all().logical_not()
-            torch.where(bad, slot.residual, sent.vector, out=slot.residual)
-            gradient.add_(torch.where(bad, torch.nan, 0.0))  # Fill with NaN, so that a GradScaler skips the step.
+            non_finite = tensor.isfinite().all().logical_not()
+            torch.where(non_finite, slot.residual, sent.vector, out=slot.residual)
+            # Make the whole gradient NaN if any value is not finite, so that a GradScaler skips the step.
+            gradient.add_(torch.where(non_finite, torch.nan, 0.0))
         return gradient.view(slot.parameter.shape).to(slot.parameter.dtype)
 
     def _keeps_all(self, slot: Slot) -> bool:

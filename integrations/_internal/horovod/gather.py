@@ -57,17 +57,18 @@ def gather_compressed(
     if not hasattr(optimizer, "_allreduce_grad_async"):
         raise ConfigError(f"optimizer: has to come from hvd.DistributedOptimizer, got {type(optimizer).__name__}")
     horovod: Any = optimizer
-    refused = {
+    requirements = {
         "op": (getattr(horovod, "op", hvd.Adasum) in (hvd.Average, hvd.Sum), "hvd.Average and hvd.Sum"),
         "groups": (not getattr(horovod, "_groups", None), "None, since Horovod groups all-reduces only"),
         "sparse_as_dense": (not getattr(horovod, "sparse_as_dense", False), "False"),
         "gradient_predivide_factor": (getattr(horovod, "gradient_predivide_factor", 1.0) == 1.0, "1, without a sum"),
     }
-    for field, (fits, allowed) in refused.items():
-        if not fits:
+    for field, (is_met, allowed) in requirements.items():
+        if not is_met:
             raise ConfigError(f"{field}: allowed with gather_compressed is {allowed}")
     state = GatheredCompression(horovod, compressor, error_feedback=error_feedback, seed=seed)
-    horovod._compression, horovod._allreduce_grad_async = state, state.start
+    horovod._compression = state
+    horovod._allreduce_grad_async = state.start
     return state
 
 
@@ -85,7 +86,8 @@ class GatheredCompression(GradientCompression):
         parameters = [p for group in optimizer.param_groups for p in group["params"]]
         ordered = [(optimizer._parameter_names[p], p) for p in parameters]
         super().__init__(ordered, compressor, process_set=optimizer.process_set, **options)
-        self._process_set, self._start_sparse = optimizer.process_set, optimizer._sparse_allreduce_grad_async
+        self._process_set = optimizer.process_set
+        self._start_sparse = optimizer._sparse_allreduce_grad_async
         self._weight = 1 / self.size if optimizer.op == hvd.Average else 1.0
 
     def start(self, parameter: Tensor) -> tuple[Any, Sent | None]:

@@ -40,11 +40,11 @@ logger = logging.getLogger(__name__)
 REDUCIBLE = (torch.float64, torch.float32, torch.float16)
 """The floating-point dtypes that Horovod can sum, which do not include bfloat16."""
 
-_PAUSE = 2e-4  # Seconds between polls of an operation. Horovod's own cycle time is 1 ms.
+_POLL_INTERVAL = 2e-4  # Seconds between polls of an operation. Horovod's own cycle time is 1 ms.
 
 # Counts the transports created for each process set. The key is the object, not its id: Horovod reuses the id of a
 # removed set, and members of the new set that were not in the old one would continue from a different count.
-_numbers: WeakKeyDictionary[ProcessSet, Iterator[int]] = WeakKeyDictionary()
+_transport_counters: WeakKeyDictionary[ProcessSet, Iterator[int]] = WeakKeyDictionary()
 
 
 class HorovodTransport:
@@ -74,11 +74,14 @@ class HorovodTransport:
         self.process_set = hvd.global_process_set if process_set is None else process_set
         if not self.process_set.included():
             raise ConfigError("process_set: this rank is no member of it; make the optimizer on its members only")
-        self.timeout, self.warn_after = timeout, warn_after
-        self.rank, self.size = self.process_set.rank(), self.process_set.size()
-        number = next(_numbers.setdefault(self.process_set, itertools.count()))
+        self.timeout = timeout
+        self.warn_after = warn_after
+        self.rank = self.process_set.rank()
+        self.size = self.process_set.size()
+        number = next(_transport_counters.setdefault(self.process_set, itertools.count()))
         self._prefix = f"decent_opt.{self.process_set.process_set_id}.{number}"
-        self._round, self._place = -1, 0
+        self._round = -1
+        self._place = 0
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> HorovodPending:
         # Reuse the same names in every round, so that Horovod does not renegotiate them. Rounds never overlap, but the
@@ -106,9 +109,8 @@ class HorovodTransport:
         root = self.process_set.ranks[source]
         for tensor in tensors:
             value = tensor.detach().reshape(-1).clone()
-            start = partial(
-                hvd.broadcast_async_, value.view(torch.uint8), root
-            )  # As bytes: Horovod supports few dtypes.
+            # Broadcast raw bytes, because Horovod supports only a few dtypes.
+            start = partial(hvd.broadcast_async_, value.view(torch.uint8), root)
             self.wait(self.start(start, f"broadcast.{value.nbytes}"))
             tensor.detach().copy_(value.view(tensor.shape))
 
@@ -134,23 +136,24 @@ class HorovodTransport:
         Raises:
             PeerLost: If the operation failed, or not all ranks joined it before the timeout.
         """
-        began, warned = time.perf_counter(), False
+        start_time = time.perf_counter()
+        warned = False
         while not hvd.poll(handle):
-            waited = time.perf_counter() - began
+            waited = time.perf_counter() - start_time
             if waited > self.timeout:
                 raise self._lost(f"not all ranks took part within {self.timeout:g} s", round)
             if waited > self.warn_after and not warned:
                 warned = True
                 logger.warning("rank %d has waited %g s for the other ranks", self.rank, self.warn_after)
-            time.sleep(_PAUSE)
+            time.sleep(_POLL_INTERVAL)
         try:
             return hvd.synchronize(handle)
         except hvd.HorovodInternalError as error:
             raise self._lost(str(error), round) from error
 
-    def _lost(self, why: str, round: int, peer: int | None = None) -> PeerLost:
+    def _lost(self, reason: str, round: int, peer: int | None = None) -> PeerLost:
         when = f" in round {round}" if round >= 0 else ""
-        first_line = why.strip().partition("\n")[0]
+        first_line = reason.strip().partition("\n")[0]
         return PeerLost(f"rank {self.rank}: an exchange{when} failed: {first_line}", rank=peer, round=round)
 
 
@@ -165,25 +168,28 @@ class HorovodPending:
         receives: Mapping[int, Tensor],
         round: int,
     ) -> None:
-        self.transport, self.handle, self.splits = transport, handle, splits
-        self.receives, self.round = receives, round
+        self.transport = transport
+        self.handle = handle
+        self.splits = splits
+        self.receives = receives
+        self.round = round
 
     def wait(self) -> Traffic:
         """Wait for the all-to-all and fill the receive buffers.
 
         All messages arrive together, so `wait_seconds` is not broken down by peer.
         """
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         output, lengths = self.transport.wait(self.handle, self.round)
         traffic = Traffic(
             sent={peer: length for peer, length in enumerate(self.splits) if length},
-            wait_seconds={-1: time.perf_counter() - began},
+            wait_seconds={-1: time.perf_counter() - start_time},
         )
         for peer, message in enumerate(output.split(lengths.tolist())):
             expected = self.receives[peer].numel() if peer in self.receives else 0
             if message.numel() != expected:
-                why = f"the message of rank {peer} has {message.numel()} bytes, expected {expected}"
-                raise self.transport._lost(why, self.round, peer)
+                reason = f"the message of rank {peer} has {message.numel()} bytes, expected {expected}"
+                raise self.transport._lost(reason, self.round, peer)
             if expected:
                 self.receives[peer].copy_(message)
                 traffic.received[peer] = expected
