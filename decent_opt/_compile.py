@@ -1,4 +1,4 @@
-"""Keeps `torch.compile` from tracing a round's exchange, which would hang."""
+"""A decorator that keeps `torch.compile` from tracing a round's communication, which would hang."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ _R = TypeVar("_R")
 
 
 def untraced(function: Callable[_P, _R]) -> Callable[_P, _R]:
-    """`torch.compiler.disable`, but only at the first call, since it takes seconds to import the compiler."""
+    """Apply `torch.compiler.disable` to a function lazily, at its first call.
+
+    Applying it eagerly would import the compiler, which takes seconds.
+    """
 
     @wraps(function)
     def call(*args: _P.args, **kwargs: _P.kwargs) -> _R:

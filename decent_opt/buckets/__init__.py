@@ -1,1 +1,1 @@
-"""Flat buffers of parameters, the messages about them, and the collectives that all algorithms share."""
+"""Flat parameter buckets, their messages, and the collectives that all algorithms share."""

@@ -1,7 +1,8 @@
-"""Tensors are exchanged in flat buckets of bounded size, each of one dtype and device.
+"""Flat buckets of bounded size, in which tensors are communicated.
 
-A bucket is a list of one-dimensional views of the tensors' own memory; together the buckets hold every element
-exactly once. A tensor larger than the limit is cut into several pieces; small ones share a bucket.
+A bucket is a list of one-dimensional views ("pieces") of the tensors' own memory, all of one dtype and device. Together
+the buckets hold every element exactly once. A tensor larger than the size limit is split into several pieces, and small
+tensors share a bucket.
 """
 
 from __future__ import annotations
@@ -25,15 +26,15 @@ MIXABLE = (torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.co
 class Bucket:
     """Pieces of tensors that are sent as one message.
 
-    A 16-bit tensor may have a remainder, the difference to its float32 value. The bucket's values are then tensor +
-    remainder, and writing splits them again, so that nothing is lost to rounding.
+    A 16-bit tensor may have a remainder, which is the difference from its float32 value. The bucket's values are then
+    tensor + remainder. Writing splits the values again, so that nothing is lost to rounding.
 
     Attributes:
-        pieces: flat tensors; all of `dtype`, on one device.
-        remainders: one flat float32 tensor per piece; or none.
-        spans: for each piece (index of the tensor, first element, end).
-        scattered: (tensor, piece) for each tensor without a flat view of its memory. The piece is a copy, which `write`
-            copies back.
+        pieces: flat tensors, all of `dtype` and on `device`.
+        remainders: one flat float32 tensor per piece, or an empty list.
+        spans: (tensor index, start, stop) of each piece.
+        scattered: (tensor, piece) for each tensor that has no flat view of its memory. The piece is a copy, which
+            `write` copies back.
     """
 
     dtype: torch.dtype
@@ -46,31 +47,31 @@ class Bucket:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the pieces."""
+        """Total size of the pieces in bytes."""
         return self.numel * self.dtype.itemsize
 
     @property
     def compute_dtype(self) -> torch.dtype:
-        """The dtype to compute in."""
+        """The dtype for arithmetic on the bucket, which is at least float32."""
         return torch.promote_types(self.dtype, torch.float32)
 
     @property
     def kind(self) -> tuple[torch.dtype, torch.device, bool]:
-        """Buckets of one kind can use the same buffers."""
+        """A key that is equal for buckets that can share buffers."""
         return self.dtype, self.device, bool(self.remainders)
 
     @property
     def is_plain(self) -> bool:
-        """Are the pieces the tensors' own memory, and float32?"""
+        """Whether the pieces are float32 views of the tensors' own memory."""
         return self.dtype == torch.float32 and not self.remainders and not self.scattered
 
     @property
     def is_native(self) -> bool:
-        """Can compiled code (`native.calls`) work on the pieces? Otherwise torch does the same."""
+        """Whether the C kernels (`native/cpu.py`) can process the pieces. If not, torch operations are used."""
         return self.is_plain and self.device.type == "cpu" and cpu.available()
 
     def read(self, out: Tensor) -> None:
-        """Copy the values, one piece after the other, into `out` of shape (numel,), converting to its dtype."""
+        """Concatenate the bucket's values into `out`, of shape (numel,), converting them to its dtype."""
         self._refresh()
         if out.dtype == self.dtype and not self.remainders:
             torch.cat(self.pieces, out=out)
@@ -81,7 +82,7 @@ class Bucket:
             torch._foreach_add_(parts, self.remainders)
 
     def write(self, values: Tensor) -> None:
-        """Overwrite the tensors with `values` of shape (numel,); what rounding cuts off goes to the remainders."""
+        """Overwrite the tensors with `values`, of shape (numel,), and store the rounding error in the remainders."""
         parts = self.split(values)
         torch._foreach_copy_(self.pieces, parts)
         if self.remainders:
@@ -91,10 +92,11 @@ class Bucket:
             tensor.copy_(piece.view(tensor.shape))
 
     def add(self, correction: Tensor, lost: Tensor | None = None) -> None:
-        """x <- x + correction, of shape (numel,) and dtype `wide`; the correction is overwritten.
+        """Add a correction to the tensors: x <- x + correction.
 
         Args:
-            lost: (), bool, on an accelerator: if true, x counts as 0. The host does not wait for it.
+            correction: a tensor of shape (numel,) and dtype `compute_dtype`. It may be overwritten.
+            lost: a boolean scalar on an accelerator. If true, x is treated as 0. It is read without a host sync.
         """
         if lost is not None:
             values = torch.empty_like(correction)
@@ -112,15 +114,15 @@ class Bucket:
         self.write(correction)
 
     def zero_(self) -> None:
-        """x <- 0."""
+        """Set the tensors and their remainders to zero."""
         torch._foreach_zero_([*self.pieces, *self.remainders, *(tensor for tensor, _ in self.scattered)])
 
     def _refresh(self) -> None:
         for tensor, piece in self.scattered:
-            piece.view(tensor.shape).copy_(tensor)  # it may have moved since the bucket was made
+            piece.view(tensor.shape).copy_(tensor)  # the tensor may have changed since the bucket was built
 
     def split(self, values: Tensor) -> list[Tensor]:
-        """Views of a flat tensor of shape (numel,), one per piece."""
+        """Split a flat tensor of shape (numel,) into one view per piece."""
         return list(values.split([piece.numel() for piece in self.pieces]))
 
 
@@ -131,20 +133,20 @@ def make_buckets(
     rows: Iterable[int] | None = None,
     wanted: slice = slice(None),
 ) -> list[Bucket]:
-    """Cut tensors, in their order, into buckets of at most `limit_bytes` (at least one element).
+    """Split tensors, in order, into buckets of at most `limit_bytes` and at least one element.
 
-    The result depends only on sizes, dtypes and the order, so it is the same on every rank.
+    The result depends only on the sizes, dtypes and order of the tensors, so it is the same on every rank.
 
     Args:
-        tensors: of any shape, also scalar, empty and non-contiguous; real or complex floating point.
-        limit_bytes: upper limit of the length of one bucket. A tensor whose elements do not lie densely in
-            memory is never cut.
-        remainders: for each tensor its remainder, of the same shape and memory order, or None.
-        rows: for each tensor the elements of a row; it is cut between rows where a whole row fits.
-        wanted: which of the buckets to make.
+        tensors: real or complex floating-point tensors of any shape, including scalar, empty and non-contiguous ones.
+        limit_bytes: the maximum size of a bucket. A tensor that is not dense in memory is never split.
+        remainders: for each tensor, its remainder with the same shape and memory order, or None.
+        rows: for each tensor, the number of elements per row. A tensor is split between rows if a whole row fits into
+            a bucket.
+        wanted: the slice of the buckets to build.
 
     Raises:
-        ConfigError: a dtype cannot be mixed, or a tensor's elements share memory (an expanded tensor).
+        ConfigError: if a dtype cannot be averaged, or if a tensor's elements share memory (an expanded tensor).
     """
     tensors = list(tensors)
     remainders = list(remainders) if remainders is not None else [None] * len(tensors)
@@ -171,7 +173,7 @@ def make_buckets(
 
 
 class _Size(NamedTuple):
-    """What decides where a tensor is cut; numbers count elements."""
+    """The properties of a tensor that determine where it is split. All sizes are in elements."""
 
     numel: int
     row: int
@@ -182,9 +184,13 @@ class _Size(NamedTuple):
 
 @lru_cache(maxsize=16)
 def _spans(sizes: tuple[_Size, ...]) -> list[list[tuple[int, int, int]]]:
-    """`Bucket.spans` of all buckets. They are kept, since each of up to 1000 parts asks for a few of them."""
+    """Compute `Bucket.spans` for all buckets.
+
+    The result is cached because each of up to 1000 fragments needs only a few of the buckets.
+    """
     buckets: list[list[tuple[int, int, int]]] = []
-    last, filled = dict[object, int](), dict[object, int]()  # kind -> its open bucket, and the elements in that
+    # For each kind: the index of its open bucket, and the number of elements in that bucket.
+    last, filled = dict[object, int](), dict[object, int]()
     for index, (numel, row, limit, is_copy, kind) in enumerate(sizes):
         start = 0
         while start < numel:
@@ -204,7 +210,7 @@ def _spans(sizes: tuple[_Size, ...]) -> list[list[tuple[int, int, int]]]:
 
 
 def check_mixable(tensor: Tensor, name: str = "tensor") -> None:
-    """Raise `ConfigError` if averaging this tensor in place has no meaning."""
+    """Raise `ConfigError` if the tensor cannot be averaged in place."""
     if tensor.dtype not in MIXABLE:
         allowed = ", ".join(str(dtype).removeprefix("torch.") for dtype in MIXABLE)
         raise ConfigError(f"{name}: dtype {tensor.dtype} cannot be averaged; allowed are {allowed}")
@@ -213,7 +219,10 @@ def check_mixable(tensor: Tensor, name: str = "tensor") -> None:
 
 
 def flatten(tensor: Tensor) -> tuple[Tensor, bool]:
-    """Return (flat, is_copy): a view of the memory if the elements lie densely, in whatever order of dimensions."""
+    """Flatten a tensor and return (flat, is_copy).
+
+    The result is a view if the tensor is dense in memory, in any order of dimensions, and a copy otherwise.
+    """
     tensor = tensor.detach()
     if tensor.is_complex():
         tensor = torch.view_as_real(tensor)
@@ -221,26 +230,27 @@ def flatten(tensor: Tensor) -> tuple[Tensor, bool]:
         return tensor.view(-1), False
     by_stride = tensor.permute(sorted(range(tensor.dim()), key=lambda d: tensor.stride(d), reverse=True))
     if by_stride.is_contiguous():
-        # Transposed or channels-last. All ranks have the same memory order: it is compared at the start.
+        # The tensor is transposed or channels-last. The configuration handshake ensures that all ranks use the same
+        # memory order.
         return by_stride.view(-1), False
     return tensor.reshape(-1), True
 
 
 def piece_of(tensor: Tensor, start: int, stop: int) -> Tensor:
-    """`flatten(tensor)[0][start:stop]` of state, which needs no gradient; mostly in one call of torch."""
+    """Return `flatten(tensor)[0][start:stop]` for a tensor that needs no gradient, usually with a single torch op."""
     if tensor.is_contiguous() and not tensor.is_complex() and stop <= tensor.numel():
         return tensor.as_strided((stop - start,), (1,), tensor.storage_offset() + start)
     return flatten(tensor)[0][start:stop]
 
 
 def not_finite(tensors: Sequence[Tensor]) -> Tensor:
-    """Which tensors have an infinite or NaN element: (len(tensors),), bool. Does not wait for an accelerator."""
+    """Return one boolean per tensor that is true if it contains an inf or NaN, without syncing with an accelerator."""
     if tensors[0].device.type != "cpu" and len({(t.dtype, t.device) for t in tensors}) == 1:
-        # One kernel for all. The norm of a tensor with such an element is infinite or NaN.
+        # A single kernel handles all tensors. A non-finite element makes the norm of its tensor non-finite.
         norms = torch._foreach_norm([t if t.numel() else t.new_zeros(1) for t in tensors], math.inf)
         return (torch.stack(norms) < math.inf).logical_not()
     if tensors[0].device.type == "cpu":
-        # A sum with such a term is not finite. Since a sum may also overflow, this is a first look only.
+        # Fast path: a finite sum implies finite elements. A non-finite sum is inconclusive, since it may overflow.
         sums = torch.stack([t.sum(dtype=torch.promote_types(t.dtype, torch.float32)) for t in tensors])
         if bool(sums.isfinite().all()):
             return torch.zeros(len(tensors), dtype=torch.bool)
@@ -248,20 +258,21 @@ def not_finite(tensors: Sequence[Tensor]) -> Tensor:
 
 
 def indices(buckets: Sequence[Bucket], flags: Tensor) -> list[int]:
-    """Indices of the tensors that are not finite, given a flag for each piece of each bucket."""
+    """Return the indices of the non-finite tensors, given one flag for each piece of each bucket."""
     tensors = [index for bucket in buckets for index, _, _ in bucket.spans]
     return sorted({index for index, flag in zip(tensors, flags.tolist(), strict=True) if flag})
 
 
 class Fragment(NamedTuple):
-    """The part of the model that a round exchanges.
+    """The part of the model that one round exchanges.
 
-    With P parts round r exchanges part r mod P, by the graph of pass r div P: the same bytes in smaller messages, so
-    that one step is enough for them to travel. Parts are cut by length, not by layer.
+    With P fragments, round r exchanges fragment r mod P over the graph of pass r div P. This sends the same bytes in
+    smaller messages, so that one step is long enough for them to arrive. The model is split by size, not by layer.
 
     Attributes:
-        graph: number of the pass, by which a topology that changes chooses its graph.
-        part, parts: number of the part, from 0, and how many there are.
+        graph: the index of the pass over the model, which selects the graph of a time-varying topology.
+        part: the zero-based index of the fragment.
+        parts: the number of fragments.
     """
 
     graph: int
@@ -270,12 +281,12 @@ class Fragment(NamedTuple):
 
     @classmethod
     def of(cls, round: int, parts: int) -> Fragment:
-        """The turn of a round."""
+        """Return the fragment that a round exchanges."""
         return cls(round // parts, round % parts, parts)
 
     @property
     def ends_pass(self) -> bool:
-        """Is this the last part of a pass over the model?"""
+        """Whether this is the last fragment of a pass over the model."""
         return self.part == self.parts - 1
 
     def buckets(
@@ -285,9 +296,9 @@ class Fragment(NamedTuple):
         remainders: Sequence[Tensor | None] | None = None,
         rows: Sequence[int] | None = None,
     ) -> list[Bucket]:
-        """The buckets of this part; arguments as `make_buckets`."""
+        """Build the buckets of this fragment. See `make_buckets` for the arguments."""
         if self.parts > 1 and tensors:
-            # Each part has equally many buckets, all of one length, in whole elements.
+            # Give every fragment the same number of equally sized buckets, rounded up to whole elements.
             total, element = sum(t.nbytes for t in tensors), max(t.element_size() for t in tensors)
             each = max(1, -(-total // (self.parts * limit_bytes)))
             limit_bytes = -(-total // (self.parts * each * element)) * element
@@ -295,4 +306,4 @@ class Fragment(NamedTuple):
 
 
 ALL = Fragment(0)
-"""All of the model at once."""
+"""The fragment that covers the whole model."""

@@ -1,4 +1,4 @@
-"""Exact averages and broadcasts of a list of tensors of any dtype and shape, bucket by bucket."""
+"""Bucketed exact averages and broadcasts for lists of tensors of any dtype and shape."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ class Averaged(NamedTuple):
     """The result of an exact average.
 
     Attributes:
-        sent: bytes that this rank sent.
-        used: (buckets,), the share of the workers whose values were finite; the same on all ranks. In host memory if
-            there was a `report`.
+        sent: the number of bytes that this rank sent.
+        used: for each bucket, the fraction of workers whose values were finite. It is the same on all ranks, and is in
+            host memory if `report` was given.
     """
 
     sent: int
@@ -33,13 +33,14 @@ def average_(
     remainders: Sequence[Tensor | None] | None = None,
     report: Callable[[list[int]], object] | None = None,
 ) -> Averaged:
-    """x_k <- (1/n) sum_j x_j, bit-equal on every rank, over the workers whose bucket is finite.
+    """Average tensors across workers in place: x_k <- (1/n) sum_j x_j.
 
-    16-bit tensors travel and are summed in float32, so that the mean is rounded once; with remainders
-    (`gossip.buckets.Bucket`) not even that.
+    Each bucket is averaged over the workers on which it is finite. The result is bit-identical on all ranks. 16-bit
+    tensors are sent and summed in float32, so the mean is rounded only once, or not at all if they have remainders (see
+    `Bucket`).
 
     Args:
-        report: called at the end with the indices of this rank's tensors that were not finite; the host waits for it.
+        report: called at the end with the indices of this rank's non-finite tensors. This requires a host sync.
     """
     buckets = make_buckets(tensors, bucket_bytes, remainders)
     if not buckets:
@@ -58,13 +59,13 @@ def average_(
             flat.div_(share)
         bucket.write(flat)
     if report is not None and found is not None:
-        used = HostCopy(used).read()  # waiting for this one first, the other is there by then
+        used = HostCopy(used).read()  # once this copy has finished, so has the earlier copy of the flags
         report(indices(buckets, found.read()))
     return Averaged(sent, used)
 
 
 def broadcast_(transport: Transport, tensors: Sequence[Tensor], bucket_bytes: int, source: int = 0) -> None:
-    """x_k <- x_source for every tensor, of any dtype."""
+    """Broadcast tensors of any dtype from `source` in place: x_k <- x_source."""
     floating = [t for t in tensors if t.dtype in MIXABLE]
     buckets = make_buckets(floating, bucket_bytes)
     for bucket, flat in zip(buckets, _scratch(buckets, [bucket.dtype for bucket in buckets]), strict=True):
@@ -75,16 +76,17 @@ def broadcast_(transport: Transport, tensors: Sequence[Tensor], bucket_bytes: in
             bucket.write(flat)
     for tensor in tensors:
         if tensor.dtype not in MIXABLE and tensor.numel():
-            # As bytes: the backends do not take every dtype.
+            # Send raw bytes, because the backends do not support every dtype.
             value = tensor.detach().reshape(-1).clone()
             transport.broadcast_([value.view(torch.uint8)], source)
             tensor.detach().copy_(value.view(tensor.shape))
 
 
 def _scratch(buckets: Sequence[Bucket], dtypes: Sequence[torch.dtype]) -> list[Tensor]:
-    """A flat tensor for each bucket, of its length. Those of a kind share memory, to be used one after the other.
+    """Return a flat scratch tensor for each bucket.
 
-    New memory for each bucket would leave holes in the heap into which the next does not fit.
+    Tensors of the same dtype and device share memory, so they must be used one at a time. A separate allocation per
+    bucket would fragment the heap, leaving holes that are too small for the next bucket.
     """
     kinds = [(dtype, bucket.device) for bucket, dtype in zip(buckets, dtypes, strict=True)]
     longest: dict[tuple[torch.dtype, torch.device], int] = {}

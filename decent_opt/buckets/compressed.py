@@ -1,4 +1,4 @@
-"""Parameters with their public copies and pulls, cut into buckets: what a round of CPD-SGDM works on."""
+"""Buckets of parameters with their public copies and consensus terms, on which compressed rounds operate."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from decent_opt.errors import ConfigError
 
 @dataclass(frozen=True)
 class Mixable:
-    """A parameter and its state, all of its shape.
+    """A parameter and its state for compressed rounds. All tensors have the parameter's shape.
 
     Attributes:
         x: the parameter.
-        copy: its public copy xhat, float32 at least.
-        pull: z, of the same dtype; None with a common model, where it follows from messages.
-        compressor: Q.
-        remainder: of a 16-bit x, the difference to its float32 value; else None.
+        copy: its public copy xhat, in at least float32.
+        pull: the consensus term z, in the dtype of `copy`. None with 1-bit sync, which derives it from the messages.
+        compressor: the compressor Q.
+        remainder: the difference between a 16-bit x and its float32 value, or None.
     """
 
     x: Tensor
@@ -36,39 +36,39 @@ class Mixable:
 
 @dataclass
 class BucketState:
-    """A bucket of parameters, with their copies and pulls cut in the same way."""
+    """A bucket of parameters, with their public copies and consensus terms split into the same pieces."""
 
     bucket: Bucket
     layout: Layout
     compressor: Compressor
     copies: list[Tensor]
     corrections: list[Tensor]
-    ops: CpuSignOps | TritonOps | None  # compiled code, where there is any; else torch does the same
+    ops: CpuSignOps | TritonOps | None  # fused kernels, or None to fall back to torch operations
 
     @property
     def bucket_id(self) -> int:
-        """A number that identifies the bucket in the round, and is the same on all ranks: where it begins."""
+        """An ID derived from where the bucket starts. It is unique within a round and the same on all ranks."""
         index, start, _ = self.bucket.spans[0]
         return (index << 40) + start
 
     def encoded(self, message: Tensor) -> Tensor:
-        """What the compressor writes into a message; in a round about a common model more may follow."""
+        """Return the part of a message that the compressor writes. 1-bit sync may append more data after it."""
         return payload(message)[: self.compressor.nbytes(self.layout, self.bucket.compute_dtype)]
 
     def appended(self, message: Tensor) -> Tensor:
-        """What follows."""
+        """Return the part of a message that follows the compressor's output."""
         return payload(message)[self.compressor.nbytes(self.layout, self.bucket.compute_dtype) :]
 
 
 def cut(mixables: Sequence[Mixable], bucket_bytes: int, fragment: Fragment = ALL) -> list[BucketState]:
-    """Cut the parameters into buckets: those of one compressor together, small ones last.
+    """Split parameters into buckets, grouped by compressor and with small tensors last in each group.
 
     Args:
-        bucket_bytes: upper limit of the parameters that one message is about.
-        turn: the part of them that is wanted.
+        bucket_bytes: the maximum uncompressed size of the parameters in one message.
+        fragment: the fragment whose buckets are built.
 
     Raises:
-        ConfigError: a copy, a pull or a remainder does not fit its parameter.
+        ConfigError: if a public copy, consensus term or remainder does not match its parameter.
     """
     for mixable in mixables:
         _check(mixable)
@@ -90,35 +90,41 @@ def cut(mixables: Sequence[Mixable], bucket_bytes: int, fragment: Fragment = ALL
 
 
 def cut_alike(bucket: Bucket, tensors: Sequence[Tensor | None]) -> list[Tensor]:
-    """Of other tensors, one for each of the bucket's or None, the same pieces."""
+    """Split other tensors into the same pieces as the bucket.
+
+    `tensors` is indexed like the bucket's own tensors. Entries that are None are skipped.
+    """
     found = [(tensors[i], start, stop) for i, start, stop in bucket.spans]
     return [flatten(tensor)[0][start:stop] for tensor, start, stop in found if tensor is not None]
 
 
 class Scratch:
-    """Memory for one bucket at a time, allocated once for all buckets of a kind and all rounds.
+    """Scratch memory for one bucket at a time, shared by all buckets of a kind and by all rounds.
 
-    With a new tensor for each bucket the process would grow by the size of the model; with one for each round, by two
-    buckets, since the messages, which are kept, take the memory that it leaves.
+    Allocating a tensor per bucket would grow the process by the size of the model. Allocating one per round would grow
+    it by two buckets, because the long-lived messages take over the freed memory.
     """
 
     def __init__(self) -> None:
         self._memory: dict[object, Tensor] = {}
 
     def reserve(self, states: Sequence[BucketState]) -> None:
-        """Allocate enough for the largest of these buckets."""
+        """Allocate enough memory for the largest of these buckets."""
         for state in sorted(states, key=lambda state: state.bucket.numel, reverse=True):
             bucket = state.bucket
             if bucket.kind not in self._memory or len(self._memory[bucket.kind]) < bucket.numel:
                 self._memory[bucket.kind] = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
 
     def of(self, state: BucketState) -> Tensor:
-        """A flat tensor of the bucket's length, with any content."""
+        """Return an uninitialized flat tensor of the bucket's length."""
         return self._memory[state.bucket.kind][: state.bucket.numel]
 
 
 def restart(mixables: Iterable[Mixable]) -> None:
-    """xhat <- x, z <- 0; right only where all workers have the same x."""
+    """Reset the public copies and consensus terms: xhat <- x, z <- 0.
+
+    This is correct only if all workers have the same x.
+    """
     for m in mixables:
         m.copy.copy_(m.x.detach())
         if m.remainder is not None:
@@ -128,7 +134,7 @@ def restart(mixables: Iterable[Mixable]) -> None:
 
 
 def memory_row(tensor: Tensor) -> int:
-    """Elements of a row in memory, which is one index of the outermost dimension; 1 for small tensors."""
+    """Return the number of elements per index of the outermost dimension in memory, or 1 for small tensors."""
     if tensor.is_complex():
         return 1
     order = sorted(range(tensor.dim()), key=lambda d: tensor.stride(d), reverse=True)
@@ -136,7 +142,7 @@ def memory_row(tensor: Tensor) -> int:
 
 
 def _check(mixable: Mixable) -> None:
-    # Compiled code does not check lengths, and slices of a tensor that is too short raise nothing.
+    # The kernels do not check lengths, and slicing a tensor that is too short does not raise.
     x = mixable.x
     needed = (x.shape, torch.promote_types(x.dtype, torch.float32), x.device)
     for name, t in (("copy", mixable.copy), ("pull", mixable.pull), ("remainder", mixable.remainder)):
@@ -148,5 +154,5 @@ def _check(mixable: Mixable) -> None:
 
 
 def _row(start: int, stop: int, row: int) -> int:
-    # A piece that was cut within a row is one row of its own.
+    # A piece that was split inside a row is treated as a single row.
     return row if start % row == 0 and stop - start >= row else 1

@@ -1,22 +1,26 @@
-"""CPD-SGDM's steps on a bucket in compiled code, each in one pass over memory. Messages are the same as torch's.
+"""Fused kernels for the steps of a compressed round on one bucket.
 
-mix:      x <- x + gamma z, but for elements that stay 0
-send:     q = Q(x - xhat);  xhat <- xhat + q
-absorb:   z <- z + sum_j w_j q_j
+Each step takes one pass over memory, and the messages are the same as those of the torch implementation.
 
-Elements that are 0 on all workers have to stay 0: pruned weights, padding rows, whatever no worker trains. A sign is
-never 0, so the public copy of such an element goes up and down around 0 by the scale of its chunk, and x <- x + gamma z
-would carry that into x. What a worker knows of its neighbours' values is their weighted mean
+    mix:         x <- x + gamma z, except for elements that stay 0
+    encode:      q = Q(x - xhat);  xhat <- xhat + q
+    accumulate:  z <- z + sum_j w_j q_j
+
+Elements that are 0 on all workers must stay 0, such as pruned weights, padding rows and anything that no worker trains.
+A sign is never 0, so the public copy of such an element oscillates around 0 by the scale of its chunk, and
+x <- x + gamma z would carry that oscillation into x. A worker knows only the weighted mean of its neighbors' values:
 
     xhat + z / (1 - w_kk)
 
-An element that is 0 here stays 0 while this mean is at most `FEW` times the mean |x - xhat| of the elements around it,
-which is how far copies are off. If the neighbours train it, the mean soon gets larger, and the element follows. That
-needs no message and no state, so a run that is resumed decides alike. Other compressors encode 0 as 0.
+An element that is 0 on this worker stays 0 as long as this mean is at most `FEW` times the mean |x - xhat| of the
+surrounding elements, which measures the error of the public copies. If the neighbors train the element, the mean soon
+exceeds that threshold and the element follows. The rule needs no communication and no state, so a resumed run makes the
+same decisions. Other compressors encode 0 as 0.
 
-Owners with a rate or a momentum amplify the ups and downs of a common model. `slack` times as much is allowed then.
-Adam's first steps have one size, so that signs leave little out, and the copies of zeros are off by far more than the
-others. So in round t < EARLY_ROUNDS the slack is EARLY_ROUNDS / t times as large.
+With 1-bit sync, an outer learning rate or momentum on the reducers amplifies the oscillation of the global model, so
+the threshold is multiplied by `slack`. Adam's first updates all have the same magnitude, so sign compression loses
+little, and the public copies of zeros have a far larger error than the others. In round t < EARLY_ROUNDS the slack is
+therefore multiplied by EARLY_ROUNDS / t.
 """
 
 from __future__ import annotations
@@ -34,27 +38,31 @@ from decent_opt.compression.chunks import count, table
 from decent_opt.compression.fused import Fused, Kernels
 from decent_opt.native import cpu
 
-FEW = 2.0  # of two workers to eight, whose steps varied by a factor of 4, none was ever off by more than 1.5
-EARLY_ROUNDS = 24
-AROUND = 2048  # elements
+# Threshold for keeping zeros. With 2 to 8 workers whose steps varied by a factor of 4, the ratio never exceeded 1.5.
+FEW = 2.0
+EARLY_ROUNDS = 24  # rounds with extra slack, because Adam's first updates all have the same magnitude
+AROUND = 2048  # number of surrounding elements over which the error of the public copies is averaged
 _LARGEST = torch.finfo(torch.float32).max
 
 
 class CpuSignOps:
-    """The steps for signs on the CPU, in C. All lists of tensors are cut as the bucket is.
+    """C kernels for sign compression on the CPU. All tensor lists must be split into the bucket's pieces.
 
     Args:
-        sign: Q.
-        layout: of the bucket's vector.
+        sign: the compressor Q.
+        layout: the layout of the bucket's flat vector.
     """
 
     def __init__(self, sign: Sign, layout: Layout) -> None:
         self._sign, self._stretches = sign, table(layout, sign.chunk)
-        self._bits = HEADER_BYTES + torch.float32.itemsize * count(layout, sign.chunk)  # where they begin in a message
+        self._bits = HEADER_BYTES + torch.float32.itemsize * count(layout, sign.chunk)  # byte offset of the signs
 
     @classmethod
     def over(cls, bucket: Bucket, compressor: Compressor, layout: Layout) -> CpuSignOps | None:
-        """None if torch has to do it: another compressor, dtype or device, or no compiled code."""
+        """Return the kernels for a bucket, or None if the compressor, dtype or device is unsupported.
+
+        Also returns None if the C library is not available.
+        """
         return cls(compressor, layout) if type(compressor) is Sign and bucket.is_native else None
 
     def mix(
@@ -66,7 +74,7 @@ class CpuSignOps:
         self_weight: float,
         slack: float = 1.0,
     ) -> bool:
-        """x <- x + gamma z; return whether x is finite."""
+        """Apply x <- x + gamma z and return whether x is finite."""
         reach = 1 / (1 - self_weight) if self_weight < 1 else 0.0
         return cpu.mix_(x, corrections, gamma, copies, FEW * slack, reach)
 
@@ -79,7 +87,10 @@ class CpuSignOps:
         moments: Sequence[cpu.Moments | cpu.Drift | None] = (),
         slack: float = 1.0,
     ) -> bool:
-        """`mix` with z = sum_j w_j q_j, which is not stored; and what z does to `moments` (`momentum_pull.py`)."""
+        """Apply `mix` with z = sum_j w_j q_j, without materializing z.
+
+        Also applies the momentum correction to `moments` (see `algorithms/onebit/first_moment.py`).
+        """
         cuts = [self._cut(message) for message in messages]
         return cpu.signs_mix_(self._stretches, x, cuts, weights, copies, FEW * slack, moments)
 
@@ -93,36 +104,38 @@ class CpuSignOps:
         key: Key,
         update_copies: bool = True,
     ) -> tuple[float, float] | None:
-        """Fill the message and, if it `moves` them, the copies; return ||x - xhat||^2 and ||x||^2.
+        """Encode x - xhat into the message and, if `update_copies` is set, update the public copies.
 
-        If x is not finite, return None: the copies are as before, up to rounding, and the message cannot be used.
+        Returns:
+            ||x - xhat||^2 and ||x||^2, or None if x is not finite. In that case the public copies are unchanged up to
+            rounding, and the message must not be used.
         """
         assert not gamma, "call `mix` before"
         norms = cpu.signs_encode(self._stretches, x, copies, *self._cut(message), self._sign.gain, update_copies)
         if norms[0] <= _LARGEST:
             return norms
         if update_copies:
-            self.accumulate(copies, [message], [-1.0])  # undo what was added before the first such value was found
+            self.accumulate(copies, [message], [-1.0])  # undo the updates made before the first non-finite value
         return None
 
     def accumulate(self, corrections: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> float:
-        """z <- z + sum_j w_j q_j; return ||z||."""
+        """Apply z <- z + sum_j w_j q_j and return ||z||."""
         return cpu.signs_add_(self._stretches, corrections, [self._cut(message) for message in messages], weights)
 
     def _cut(self, message: Tensor) -> tuple[int, int]:
-        """As `Sign.cut`, as addresses."""
+        """Return the addresses of a message's scales and sign bits, laid out as in `Sign.cut`."""
         return (start := message.data_ptr()) + HEADER_BYTES, start + self._bits
 
 
 class TritonOps:
-    """The steps for signs and whole numbers on a GPU, in Triton. The host does not wait for them.
+    """Triton kernels for sign compression and integer quantization on a GPU.
 
-    A step takes one or two launches for a bucket, however many tensors it has.
+    No method syncs with the host. Each step takes one or two launches per bucket, regardless of its number of tensors.
 
     Args:
-        compressor: Q.
-        layout: of the bucket's vector.
-        kernels: those of Q for this layout.
+        compressor: the compressor Q.
+        layout: the layout of the bucket's flat vector.
+        kernels: the kernels of Q for this layout.
     """
 
     def __init__(self, compressor: Fused, layout: Layout, kernels: Kernels) -> None:
@@ -131,7 +144,10 @@ class TritonOps:
 
     @classmethod
     def over(cls, bucket: Bucket, compressor: Compressor, layout: Layout) -> TritonOps | None:
-        """None if torch has to do it: another compressor, dtype or device, or no Triton."""
+        """Return the kernels for a bucket, or None if the compressor, dtype or device is unsupported.
+
+        Also returns None if Triton is not available.
+        """
         if not (bucket.is_plain and isinstance(compressor, Fused) and type(compressor).encode is Fused.encode):
             return None
         kernels = compressor.kernels(layout, bucket.dtype, bucket.device)
@@ -140,7 +156,7 @@ class TritonOps:
     def mix_messages(
         self, x: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float], copies: Sequence[Tensor]
     ) -> bool:
-        """x <- x + sum_j w_j q_j"""
+        """Apply x <- x + sum_j w_j q_j. Always returns True, because x is not checked for non-finite values."""
         if messages:
             self.accumulate(x, messages, weights)
             torch.autograd.graph.increment_version(x)
@@ -156,9 +172,12 @@ class TritonOps:
         key: Key,
         update_copies: bool = True,
     ) -> Tensor:
-        """Fill the message and, if it `moves` them, the copies; return ||x - xhat||^2 and ||x||^2, (2,).
+        """Encode x - xhat into the message and, if `update_copies` is set, update the public copies.
 
-        If x is not finite, the copies stay, and the message is marked as an empty update, of zeros.
+        If x is not finite, the public copies are unchanged and the message is marked as an empty update of zeros.
+
+        Returns:
+            A tensor of shape (2,) with ||x - xhat||^2 and ||x||^2.
         """
         scales, codes = self._compressor.cut(payload(message), self._layout, torch.float32)
         norms = self._kernels.measure(x, scales, copies, corrections, gamma)
@@ -171,7 +190,7 @@ class TritonOps:
         return norms
 
     def accumulate(self, corrections: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-        """z <- z + sum_j w_j q_j; return ||z||."""
+        """Apply z <- z + sum_j w_j q_j and return ||z||."""
         return self._kernels.add(corrections, [payload(m) for m in messages], [self._damping * w for w in weights])
 
 
@@ -184,10 +203,14 @@ def mix_but_zeros_(
     self_weight: float,
     slack: float = 1.0,
 ) -> None:
-    """x <- x + gamma z, but for the elements that stay 0; in torch. `scratch`: (numel,), in the dtype to compute in."""
+    """Apply x <- x + gamma z with torch operations, skipping the elements that stay 0.
+
+    Args:
+        scratch: a tensor of shape (numel,) in the bucket's compute dtype.
+    """
     bucket.read(scratch)
     copy, pull = torch.cat([*copies, *corrections]).view(2, -1)
-    # Piece by piece, as in compiled code; on an accelerator all at once, in few kernels.
+    # On the CPU, work piece by piece like the C kernel. On an accelerator, use the whole bucket to save launches.
     vectors = map(bucket.split, (scratch, copy, pull)) if scratch.device.type == "cpu" else ([scratch], [copy], [pull])
     for x, xhat, z in zip(*vectors, strict=True):
         moves_(x, xhat, z, self_weight, slack)
@@ -198,7 +221,7 @@ def mix_but_zeros_(
 
 
 def add_but_to_zeros_(bucket: Bucket, moves: list[Tensor], moved: list[bool]) -> None:
-    """x <- x + moves where x is not 0; one for each piece that is `moved`."""
+    """Add `moves` to the nonzero elements of x. `moves` has one tensor for each piece whose `moved` flag is set."""
     x = moves[0].new_empty(bucket.numel)
     bucket.read(x)
     zeros = x == 0
@@ -207,9 +230,10 @@ def add_but_to_zeros_(bucket: Bucket, moves: list[Tensor], moved: list[bool]) ->
 
 
 def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float, slack: float = 1.0) -> None:
-    """x <- 0 where an element stays 0, and 1 elsewhere; for x, xhat and z of shape (n,), in few kernels.
+    """Overwrite x with a mask that is 0 where an element stays 0, and 1 elsewhere.
 
-    `native/mix.c` does the same. Triton's kernels do not: float32 parameters on a GPU move everywhere.
+    x, `copy` (xhat) and `pull` (z) have shape (n,). The mask takes only a few kernel launches. `native/mix.c` applies
+    the same rule. The Triton kernels do not, so they update every element of float32 parameters on a GPU.
     """
     off = x - copy
     mean = (torch.add(copy, pull, alpha=1 / (1 - self_weight)) if self_weight < 1 else copy.clone()).abs_()

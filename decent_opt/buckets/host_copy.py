@@ -1,4 +1,4 @@
-"""Copies between an accelerator and the host on a CUDA stream of their own, so that neither waits for the other."""
+"""Asynchronous copies between an accelerator and the host, on a dedicated CUDA stream."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from torch import Tensor
 
 
 class HostCopy:
-    """The present values of a tensor, copied for the host to read later."""
+    """An asynchronous copy of a tensor's current values, which the host reads later.
+
+    A CPU tensor is not copied.
+    """
 
     def __init__(self, tensor: Tensor) -> None:
         self._ready: torch.cuda.Event | None = None
@@ -22,10 +25,10 @@ class HostCopy:
         with torch.cuda.stream(stream):
             self._tensor.copy_(tensor, non_blocking=True)
             tensor.record_stream(stream)
-            self._ready = stream.record_event(torch.cuda.Event(blocking=True))  # blocking: a thread that waits sleeps
+            self._ready = stream.record_event(torch.cuda.Event(blocking=True))  # a waiting thread sleeps, not spins
 
     def read(self) -> Tensor:
-        """Wait for the copy, but not for what the device was given since, and return it."""
+        """Wait for the copy and return it. Device work that was queued after the copy is not waited for."""
         if self._ready is not None:
             self._ready.synchronize()
         return self._tensor
@@ -33,22 +36,25 @@ class HostCopy:
 
 @cache
 def copies(device: torch.device) -> torch.cuda.Stream:
-    """The stream for copies."""
+    """Return the device's copy stream."""
     return torch.cuda.Stream(device)
 
 
 def copying(device: torch.device) -> AbstractContextManager[object]:
-    """Inside the block this thread uses the stream for copies: if it waits for the device, it waits for them alone."""
+    """Return a context manager that makes the copy stream current in this thread.
+
+    A device sync inside the block then waits only for the copies.
+    """
     return torch.cuda.stream(copies(device)) if device.type == "cuda" else nullcontext()
 
 
 def host_buffer(like: Tensor) -> Tensor:
-    """Host memory for a copy. It is pinned, since other copies would make the host wait."""
+    """Allocate a host buffer for a copy of a tensor. It is pinned for CUDA, since pageable copies block the host."""
     return torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=like.device.type == "cuda")
 
 
 def to_device(source: Tensor, target: Tensor) -> None:
-    """Copy from a `host_buffer`. Call `wait_for_copies` before the target is read."""
+    """Copy a `host_buffer` to the device. Call `wait_for_copies` before reading the target."""
     if target.device.type != "cuda":
         target.copy_(source)
         return
@@ -58,6 +64,6 @@ def to_device(source: Tensor, target: Tensor) -> None:
 
 
 def wait_for_copies(device: torch.device) -> None:
-    """Have the device finish the copies before it begins what it is given from here on; the host does not wait."""
+    """Make the current stream wait for the copy stream, without blocking the host."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).wait_stream(copies(device))

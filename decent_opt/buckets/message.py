@@ -1,16 +1,17 @@
-"""The message of one bucket: a 40-byte header and the payload, in one uint8 buffer.
+"""The wire format of one bucket: a 40-byte header followed by the payload, in one uint8 buffer.
 
-The header is five int64: (magic, round, payload bytes, sender, checksum). The length is there because the backends fill
-a receive buffer that is longer than the message in part, without an error. The magic number says which message it is:
+The header consists of five int64 values: magic number, round, payload bytes, sender and checksum. It includes the
+length because the backends silently fill only part of a receive buffer that is longer than the message. The magic
+number identifies the message type:
 
-    _MAGIC       about a bucket
-    _EMPTY       the same, but the sender had values that are not finite. It sends zeros, and the receivers ignore them
-    _COMPARES    a header without payload: the sender is about to compare what is mixed (`all_compare`)
+    _MAGIC       A regular bucket message.
+    _EMPTY       An empty update. The sender had non-finite values and sends zeros, which the receivers ignore.
+    _COMPARES    A header without payload. The sender is about to compare its set of parameters (`all_compare`).
 
-With a common model the bit _IDLE is added if a worker had no gradient for a parameter of the bucket.
+1-bit sync also sets the _IDLE bit if a worker had no gradient for a parameter in the bucket.
 
-The checksum, on the CPU, is the sum of the payload's 8-byte words modulo 2^64. It finds every flipped bit, and costs
-less than a copy.
+The checksum is computed on the CPU, as the sum of the payload's 8-byte words modulo 2^64. It detects any single flipped
+bit and is cheaper than a copy.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from decent_opt.native import cpu
 from decent_opt.topology import Peers
 
 HEADER_BYTES = 40
-_MAGIC = 0x4445434E54_04  # "DECNT", version 4 of what is sent
+_MAGIC = 0x4445434E54_04  # "DECNT", followed by version 4 of the wire format
 _EMPTY = _MAGIC + (1 << 48)
 _COMPARES = _MAGIC + (2 << 48)
 _IDLE = 4 << 48
@@ -34,22 +35,25 @@ _Header = ctypes.c_int64 * 5
 
 
 def payload(message: Tensor) -> Tensor:
-    """Return the uint8 view behind the header."""
+    """Return a uint8 view of the bytes after the header."""
     return message[HEADER_BYTES:]
 
 
 def _header(message: Tensor) -> ctypes.Array[ctypes.c_int64]:
-    """Of a message in host memory, in place. Torch would take four calls to read or write a number."""
+    """Return a writable view of the header of a message in host memory.
+
+    This uses ctypes, because torch would need four calls to read or write one field.
+    """
     if message.numel() < HEADER_BYTES or not message.is_cpu:
         raise ValueError(f"message: needed are {HEADER_BYTES} bytes in host memory, got {message.numel()}")
     return _Header.from_address(message.data_ptr())
 
 
 def stamp(message: Tensor, round: int, sender: int) -> None:
-    """Write the header of a message that is about to be filled; `seal` adds the checksum.
+    """Write the header of a message before its payload is filled. `seal` adds the checksum.
 
-    On an accelerator only the magic number is written: a copy from the host would wait for the device. `address` writes
-    the rest in host memory.
+    On an accelerator only the magic number is written, because a copy from the host would sync with the device.
+    `address` later writes the other fields in host memory.
     """
     if not message.is_cpu:
         message[:8].view(torch.int64).fill_(_MAGIC)
@@ -64,7 +68,13 @@ def address(message: Tensor, round: int, sender: int) -> None:
 
 
 def seal(message: Tensor, checksum: int | None = None) -> None:
-    """Write the checksum of a complete payload; only on the CPU, where it is checked. `checksum`: if known already."""
+    """Write the checksum of a complete payload into the header.
+
+    This does nothing on an accelerator, since checksums are verified only on the CPU.
+
+    Args:
+        checksum: the payload's checksum, if it is already known.
+    """
     if message.is_cpu:
         _header(message)[4] = _checksum(message) if checksum is None else checksum
 
@@ -74,47 +84,54 @@ def _checksum(message: Tensor) -> int:
         return cpu.checksum(message, HEADER_BYTES)
     body = payload(message)
     words = body.numel() // 8 * 8
-    # Sums of int64 wrap around. The last bytes may be less than a word.
+    # int64 sums wrap around. Trailing bytes that do not fill a word are summed separately.
     return int(body[:words].view(torch.int64).sum()) ^ int(body[words:].sum())
 
 
 def flag_empty(message: Tensor, empty: Tensor) -> None:
-    """Mark a stamped message as an empty update if `empty`, (), bool, is true. Does not wait for an accelerator."""
+    """Mark a stamped message as an empty update if the boolean scalar `empty` is true, without a device sync."""
     if empty.device.type != "cpu" or empty:
         message[:8].view(torch.int64).add_(empty.to(torch.int64), alpha=_EMPTY - _MAGIC)
 
 
 def flagged_empty(message: Tensor) -> Tensor:
-    """The same as `is_empty`, as a tensor, (), bool, for which the host does not wait."""
+    """Return whether a message is an empty update, as a boolean scalar tensor and without a device sync."""
     return message[:8].view(torch.int64)[0] == _EMPTY
 
 
 def is_empty(message: Tensor) -> bool:
-    """Is this an empty update? On an accelerator the answer is no, and the zeros are decoded."""
+    """Return whether a message is an empty update.
+
+    On an accelerator this always returns False, so the zeros are decoded like any other payload.
+    """
     return message.is_cpu and _header(message)[0] & ~_IDLE == _EMPTY
 
 
 def flag_idle(message: Tensor) -> None:
-    """Mark a stamped message in host memory: not all parameters of its bucket were stepped."""
+    """Mark a stamped message in host memory to show that some parameters of its bucket were not stepped."""
     _header(message)[0] |= _IDLE
 
 
 def is_idle(message: Tensor) -> bool:
-    """Has a message in host memory this mark?"""
+    """Return whether a message in host memory was marked by `flag_idle`."""
     return bool(_header(message)[0] & _IDLE)
 
 
 def say_the_same(message: Tensor, other: Tensor) -> Tensor:
-    """(), bool: have both the same payload? Does not wait for an accelerator."""
+    """Return whether two messages have equal payloads, as a boolean scalar tensor and without a device sync."""
     one, two = payload(message), payload(other)
     return torch.tensor(torch.equal(one, two)) if one.device.type == "cpu" else (one == two).all()
 
 
 def check(message: Tensor, round: int, sender: int, transport: Transport) -> None:
-    """Raise `PeerLost` unless this is the expected message of `sender` in `round`, and `Disagreement` if it compares.
+    """Verify that a message is the one expected from `sender` in `round`.
 
-    Only on the CPU: on an accelerator the host would wait for every bucket, and NCCL itself refuses a message of
-    another length.
+    Messages on an accelerator are not checked. That would cost a host sync per bucket, and NCCL itself rejects a
+    message of the wrong length.
+
+    Raises:
+        PeerLost: if the header or the checksum does not match.
+        Disagreement: if the sender is comparing its set of parameters (see `all_compare`).
     """
     if not message.is_cpu:
         return
@@ -142,16 +159,16 @@ def check(message: Tensor, round: int, sender: int, transport: Transport) -> Non
 
 
 def all_compare(transport: Transport, peers: Peers, round: int, longest: int) -> None:
-    """Tell the neighbours that this worker is about to compare what is mixed, and return if they are, too.
+    """Announce a comparison of the parameter sets to the neighbors, and verify that they announce it too.
 
-    Only a worker that has changed something compares. One that has not waits for the message about a bucket; it gets
-    this header in its place, and raises (`check`).
+    Only a worker whose parameter set has changed starts a comparison. An unchanged worker expects a bucket message,
+    receives this header instead, and raises in `check`.
 
     Args:
-        longest: bytes of the longest message that a neighbour may have sent instead.
+        longest: the size in bytes of the longest message that a neighbor may have sent instead.
 
     Raises:
-        Disagreement: a neighbour does not compare.
+        Disagreement: if a neighbor did not announce a comparison.
     """
     if not getattr(transport, "fills_in_part", True):
         return

@@ -1,11 +1,11 @@
-"""Sending the message about a bucket to the neighbours, and receiving theirs.
+"""Point-to-point exchange of one bucket's message with the neighbors.
 
-    parameters on the CPU              message -> neighbours
-    parameters on an accelerator       message -> host memory -> neighbours -> host memory -> message
+    parameters on the CPU              message -> neighbors
+    parameters on an accelerator       message -> host memory -> neighbors -> host memory -> message
 
-Through host memory this works with any backend, headers and checksums are checked, and a lost peer is noticed within
-the timeout. On links of 10 Gbit/s and below the copies take less time than the sending. They run on a CUDA stream of
-their own, and the message thread waits for them, not the main thread.
+Staging in host memory works with any backend, allows headers and checksums to be verified, and detects a lost peer
+within the timeout. At bandwidths of 10 Gbit/s and below, the copies take less time than the transfer. They run on a
+dedicated CUDA stream, and the message thread waits for them instead of the main thread.
 """
 
 from __future__ import annotations
@@ -22,13 +22,14 @@ from decent_opt.communication import Pending, Traffic, Transport
 
 
 class SendRecv:
-    """Posts the message at construction; `wait` fills the incoming buffers.
+    """An exchange of messages that is posted on construction and completed by `wait`.
 
     Args:
-        transport: this worker's access to the others.
-        message: for all in `receivers`, sealed; it must not change before `wait` has returned.
-        incoming: a buffer for each neighbour that sends.
-        round: its number, which has to stand in the messages.
+        transport: this worker's connection to the others.
+        message: the sealed message to send. It must not change until `wait` returns.
+        receivers: the ranks to send the message to.
+        incoming: a receive buffer for each neighbor that sends.
+        round: the round number, which the message headers must carry.
     """
 
     def __init__(
@@ -42,7 +43,8 @@ class SendRecv:
         self._over_device = is_on_accelerator(message) and not through_host
         if through_host:
             transport.message_thread.posts = True  # type: ignore[attr-defined]
-        # If some parameters are on the CPU, the same thread posts for both, so that all workers post in the same order.
+        # Once the message thread posts for an accelerator, it also posts for CPU parameters, so that all workers post
+        # in the same order.
         if not (through_host or getattr(getattr(transport, "message_thread", None), "posts", False)):
             self._posted.set_result(transport.post(dict.fromkeys(receivers, message), incoming, round))
             return
@@ -56,19 +58,20 @@ class SendRecv:
         self._posted = transport.message_thread(post)  # type: ignore[attr-defined]
 
     def fetch(self) -> None:
-        """Have the message thread wait for the messages, check them and copy them to the device; after all posts.
+        """Let the message thread wait for the messages, verify them and copy them to the device.
 
-        With the device's own backend `wait` does all: there it only makes the current stream wait.
+        Call this after all messages have been posted. With the device's own backend, `wait` does all the work, since
+        waiting then only blocks the current stream.
         """
         thread = getattr(self._transport, "message_thread", None)
         if thread is not None and not self._over_device:
             self._fetched = thread(self._collect)
 
     def wait(self) -> Traffic:
-        """Return when all messages have come and are checked.
+        """Wait until all messages have arrived and have been verified.
 
         Raises:
-            PeerLost: a peer did not answer in time, or sent something else.
+            PeerLost: if a peer timed out or sent an unexpected message.
         """
         if self._fetched is None:
             traffic = self._collect()
@@ -90,5 +93,5 @@ class SendRecv:
 
 
 def is_on_accelerator(message: Tensor) -> bool:
-    """Is it in an accelerator's memory?"""
+    """Return whether a message is in accelerator memory."""
     return message.device.type != "cpu"

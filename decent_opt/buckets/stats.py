@@ -1,4 +1,4 @@
-"""What a round measured: bytes and seconds per peer, and the distance between the workers."""
+"""Statistics of one round: bytes and time per peer, and the distance between workers."""
 
 from __future__ import annotations
 
@@ -18,19 +18,21 @@ _Number = TypeVar("_Number", int, float)
 
 @dataclass
 class RoundStats:
-    """What a round did: bytes and seconds per peer, and how far it moved this worker's tensors.
+    """The traffic and timing of one round, and how far it moved this worker's tensors.
 
     Attributes:
-        spread: estimate of this worker's distance to the average, from what was exchanged (0-d tensor, float32).
-            If the deviations of the workers are independent with norm s, the correction has norm
-            s sqrt((1 - w_kk)^2 + sum_{j != k} w_kj^2); `spread` solves for s.
-        identical: in round 0, have all neighbours sent exactly the same as this worker? (0-d tensor); else None.
-        error, scale: with public copies, ||x - xhat||^2 before the round's message and ||x||^2 (0-d); else None.
-        empty_from: peers whose values were not finite (not known on an accelerator).
-        bad: for each bucket that was sent, which of its pieces were not finite.
-        lost: for each bucket, () bool: neither this worker nor a neighbour has finite values.
-        reported: names of this worker's tensors that were not finite, once the host has read them.
-        norms: `error` and `scale`, for the host.
+        spread: this worker's distance from the average, estimated from the exchanged data (float32 scalar).
+            If the workers' deviations are independent with norm s, the correction has norm
+            s sqrt((1 - w_kk)^2 + sum_{j != k} w_kj^2). `spread` is the solution for s.
+        identical: in round 0, whether all neighbors sent exactly the same payload as this worker (scalar tensor).
+            None in other rounds.
+        error: ||x - xhat||^2 before the round's message (scalar tensor), or None without public copies.
+        scale: ||x||^2 (scalar tensor), or None without public copies.
+        empty_from: the peers whose values were not finite. This is not known on an accelerator.
+        bad: each bucket that was sent, with flags for its non-finite pieces.
+        lost: boolean scalars, one per bucket, that are true if neither this worker nor a neighbor has finite values.
+        reported: the names of this worker's non-finite tensors, once the host has read the flags.
+        norms: a host copy of `error` and `scale`.
     """
 
     sent: dict[int, int] = field(default_factory=dict)
@@ -50,30 +52,34 @@ class RoundStats:
     _flags: HostCopy | None = None
 
     def copy_flags(self) -> None:
-        """Start to copy to the host which tensors are not finite."""
+        """Start copying the non-finite flags to the host."""
         if self.bad:
             self._flags = HostCopy(torch.cat([flags.to(self.bad[0][1].device) for _, flags in self.bad]))
 
     def not_finite(self) -> list[int]:
-        """Indices of this worker's tensors that were not finite; the host waits for `copy_flags`."""
+        """Return the indices of this worker's non-finite tensors. Blocks until `copy_flags` has finished."""
         if self._flags is None:
             self.copy_flags()
         return [] if self._flags is None else indices([bucket for bucket, _ in self.bad], self._flags.read())
 
     def count(self, traffic: Traffic) -> None:
-        """Add what an exchange has moved."""
+        """Add the bytes and wait times of one exchange."""
         _add_into(self.sent, traffic.sent)
         _add_into(self.received, traffic.received)
         _add_into(self.wait_seconds, traffic.wait_seconds)
 
     def limit_wait(self, seconds: float) -> None:
-        """The message thread has waited and decoded; the main thread has lost so many seconds to both."""
+        """Scale the message thread's wait times down to the time that the main thread was blocked.
+
+        Args:
+            seconds: how long the main thread was blocked while the message thread waited and decoded.
+        """
         waited = sum(self.wait_seconds.values())
         share = min(1.0, max(0.0, seconds - self.decode_seconds) / waited) if waited else 0.0
         self.wait_seconds = {peer: spent * share for peer, spent in self.wait_seconds.items()}
 
     def include(self, other: RoundStats) -> None:
-        """Add what another exchange of the same round has moved."""
+        """Add the traffic and timing of another exchange in the same round."""
         for total, part in ((self.sent, other.sent), (self.received, other.received)):
             _add_into(total, part)
         _add_into(self.wait_seconds, other.wait_seconds)
@@ -81,7 +87,7 @@ class RoundStats:
         self.decode_seconds += other.decode_seconds
 
     def estimate_spread(self, corrections: list[Tensor], peers: Peers, parts: int = 1) -> None:
-        """Set `spread` from the corrections of the buckets, or their norms, in a round about one of `parts` parts."""
+        """Set `spread` from the buckets' corrections or their norms, for a round over one of `parts` fragments."""
         if corrections:
             moved = torch.stack([c.to(corrections[0].device, torch.float32) for c in corrections]).norm() * parts**0.5
             gain = (1.0 - peers.self_weight) ** 2 + sum(w * w for w in peers.receive.values())

@@ -1,14 +1,13 @@
-"""Ranks by host: gradients are averaged inside a host at every step, parameters are mixed across hosts.
+"""Hierarchical communication: average gradients within a host at every step, and mix parameters across hosts.
 
-hosts = host_groups()                                         # by host name; host_groups(8): 8 consecutive ranks
-model = DistributedDataParallel(model, process_group=hosts.intra_node)
-optimizer = decentralize(model, optimizer, hosts=hosts, topology="ring")
+    hosts = host_groups()  # groups by host name; host_groups(8) groups 8 consecutive ranks
+    model = DistributedDataParallel(model, process_group=hosts.intra_node)
+    optimizer = decentralize(model, optimizer, hosts=hosts, topology="ring")
 
-Messages between hosts whose ranks hold copies of one replica: each crosses the slow link once.
-
-All ranks of a host compute the same messages. The first rank exchanges the first message with its counterparts on the
-other hosts, the next rank the second, and so on, so that all network cards are used. Each rank passes what it receives
-to the others of its host, which therefore stay equal bit for bit.
+`HostTransport` connects hosts whose ranks hold copies of one replica, so that each message crosses the slow link only
+once. All ranks of a host compute the same messages. The first rank exchanges the first message with its counterparts on
+the other hosts, the second rank the second message, and so on, which uses all network interfaces. Each rank forwards
+what it receives to the other ranks of its host, so they stay bit-identical.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Hosts:
-    """This rank's two process groups.
+    """The two process groups of this rank.
 
     Attributes:
-        inside: the ranks of its host.
-        across: the ranks that have the same place on every host, one per host.
+        intra_node: the ranks on this rank's host.
+        inter_node: the ranks with the same local rank, one on each host.
     """
 
     intra_node: dist.ProcessGroup
@@ -47,28 +46,28 @@ class Hosts:
 
 
 class ShardedHosts(Hosts):
-    """The same two process groups where the ranks of a host hold one replica in shards, each a part of every tensor.
+    """The two process groups of this rank when each host shards one replica, with a part of every tensor per rank.
 
-    Each rank mixes its own shard with the ranks that hold the same one of the other replicas, those of `across`.
+    Each rank mixes its shard with the ranks in `inter_node`, which hold the same shard of the other replicas.
     """
 
 
 def host_groups(host_size: int | None = None) -> Hosts:
-    """Make the groups; collective over the world.
+    """Create the intra-node and inter-node process groups. All ranks must call this function.
 
     Args:
-        host_size: hosts are so many consecutive ranks, as torchrun numbers them. None: ranks that run under one host
-            name, in whatever order a launcher has numbered them. Rank 0 warns if that is one name for all, unless the
-            launcher says that they are on one machine.
+        host_size: the number of consecutive ranks per host, as numbered by torchrun. If None, ranks are grouped by
+            host name, regardless of how the launcher numbered them. Rank 0 warns if all ranks have the same host name,
+            unless the launcher reports that they are on one machine.
 
     Raises:
-        ConfigError: the hosts do not have equally many ranks.
+        ConfigError: if the hosts have different numbers of ranks.
     """
     return groups_of(_named_hosts(dist.get_world_size()) if host_size is None else consecutive_ranks(host_size))
 
 
 def consecutive_ranks(host_size: int) -> list[list[int]]:
-    """The ranks of each host; `ConfigError` unless the size divides the world."""
+    """Return the ranks of each host. Raises `ConfigError` unless `host_size` divides the world size."""
     world = dist.get_world_size()
     if host_size < 1 or world % host_size:
         raise ConfigError(f"host_size: allowed is a divisor of the {world} ranks, got {host_size}")
@@ -76,7 +75,7 @@ def consecutive_ranks(host_size: int) -> list[list[int]]:
 
 
 def ranks_by_name(names: Sequence[str]) -> dict[str, list[int]]:
-    """Host -> its ranks, from each rank's host."""
+    """Map each host name to its ranks, given the host name of each rank."""
     hosts: dict[str, list[int]] = {}
     for rank, name in enumerate(names):
         hosts.setdefault(name, []).append(rank)
@@ -84,19 +83,23 @@ def ranks_by_name(names: Sequence[str]) -> dict[str, list[int]]:
 
 
 def groups_of(hosts: list[list[int]], limit: float | None = None) -> Hosts:
-    """Make the groups of hosts with these ranks, which wait `limit` seconds if given; collective over the world.
+    """Create the process groups for the given ranks of each host. All ranks must call this function.
+
+    Args:
+        limit: the timeout of the groups in seconds, or None for torch's default.
 
     Raises:
-        ConfigError: the ranks are in an order that this torch cannot keep.
+        ConfigError: if this version of torch cannot preserve the order of the ranks.
     """
     counterparts = [list(ranks) for ranks in zip(*hosts, strict=True)]
     options: dict[str, Any] = {} if limit is None else {"timeout": timedelta(seconds=limit)}
-    # A host needs one number in all groups across. Of hosts [0, 3] and [1, 2] sorted groups would give each both.
+    # A host must have the same rank in every inter-node group. With hosts [0, 3] and [1, 2], sorted groups would give
+    # each host rank 0 in one group and rank 1 in the other.
     if any(ranks != sorted(ranks) for ranks in counterparts):
         if "sort_ranks" not in signature(dist.new_group).parameters:
             raise ConfigError(f"hosts: allowed with this torch are ranks dealt out in blocks or in turn, got {hosts}")
         options["sort_ranks"] = False
-    # Every rank makes every group, in the same order, as torch demands; it keeps the two that it is in.
+    # torch requires every rank to create every group, in the same order. Each rank keeps the two that it belongs to.
     intra_node = [dist.new_group(ranks, **options) for ranks in hosts]
     inter_node = [dist.new_group(ranks, **options) for ranks in counterparts]
     rank = dist.get_rank()
@@ -111,13 +114,13 @@ def _named_hosts(world: int) -> list[list[int]]:
     if len({len(ranks) for ranks in hosts.values()}) > 1:
         counts = ", ".join(f"{len(ranks)} on {name}" for name, ranks in hosts.items())
         raise ConfigError(f"hosts: allowed are equally many ranks on each, got {counts}")
-    # torchrun counts the ranks that it starts on a machine: who tries a script on a single one has nothing to mend.
+    # torchrun sets LOCAL_WORLD_SIZE. If it equals the world size, the job is on one machine and needs no warning.
     if len(hosts) == 1 and world > 1 and dist.get_rank() == 0 and os.environ.get("LOCAL_WORLD_SIZE") != str(world):
         _warn_of_one_host(names[0], world)
     return list(hosts.values())
 
 
-@cache  # once, however many groups a script makes
+@cache  # warn only once, however many groups a script creates
 def _warn_of_one_host(name: str, ranks: int) -> None:
     logger.warning(
         "hosts: all %d ranks run under one host name, %r, and so count as one host: DDP averages gradients between all "
@@ -128,14 +131,14 @@ def _warn_of_one_host(name: str, ranks: int) -> None:
 
 
 class HostTransport:
-    """To the other hosts.
+    """A transport between hosts, whose ranks take turns exchanging the messages.
 
     Args:
-        across: to the counterparts on the other hosts.
-        inside: to the ranks of the own host.
+        inter_node: the connection to the counterparts on the other hosts.
+        intra_node: the connection to the ranks on this host.
 
     Attributes:
-        in_world, message_thread: as in `DistributedTransport`.
+        in_world, message_thread: see `DistributedTransport`.
     """
 
     def __init__(self, inter_node: Transport, intra_node: Transport) -> None:
@@ -147,11 +150,11 @@ class HostTransport:
 
     @property
     def through_host(self) -> bool:
-        """Do messages from an accelerator go through host memory?"""
+        """Whether messages from an accelerator are staged in host memory."""
         return getattr(self.inter_node, "through_host", False)
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> Pending:
-        """Have one rank of the host exchange these messages; all of them have to post the same, in the same order."""
+        """Post messages on one rank of the host. All its ranks must post the same messages in the same order."""
         sender = self._posted % self.intra_node.size
         self._posted += 1
         own = self.inter_node.post(sends, receives, round) if sender == self.intra_node.rank else None
@@ -167,11 +170,14 @@ class HostTransport:
         return self.inter_node.gather(item)
 
     def close(self) -> None:
-        """Does nothing: both transports belong to whoever made them."""
+        """Do nothing, since both underlying transports are owned by the caller."""
 
 
 class _OnHost:
-    """`own`: the exchange, on the rank that has posted it."""
+    """A pending inter-node exchange whose received messages are forwarded within the host.
+
+    `own` is the exchange itself on the rank that posted it, and None on the other ranks.
+    """
 
     def __init__(
         self, intra_node: Transport, sender: int, own: Pending | None, receives: Mapping[int, Tensor], round: int
@@ -185,7 +191,7 @@ class _OnHost:
         )
 
     def wait(self) -> Traffic:
-        """The traffic between hosts; no bytes on the ranks that get the messages from their own host."""
+        """Wait for the messages and return the inter-node traffic, which has no bytes on ranks that did not post."""
         traffic = Traffic() if self._own is None else self._own.wait()
         others = [rank for rank in range(self._intra_node.size) if rank != self._intra_node.rank]
         for peer, message in sorted(self._receives.items()):

@@ -1,11 +1,11 @@
-"""Finds out which ranks are left after a peer was lost, without the process group that has failed.
+"""Recovery from a lost peer: finding the surviving ranks and connecting them in a new group.
 
-Every rank runs a store from the start, because the rank with torch's store may die, too. After a loss all ranks write
-into the store of the lowest rank that can be reached. That rank closes the list, and all read it.
+`RollCall` finds the survivors without the failed process group. Every rank runs its own store from the start, because
+the rank that hosts torch's store may die too. After a loss, all ranks register in the store of the lowest reachable
+rank. That rank, the leader, finalizes the list of survivors, and all ranks read it.
 
-Transport of those who go on after a loss: a gloo group of their own, outside of torch's list of groups.
-
-torch makes groups through the store of rank 0, which may be the one that died.
+`SurvivorsTransport` connects the survivors through a gloo group that is not registered with torch, because torch
+creates groups through the store of rank 0, which may be the rank that died.
 """
 
 from __future__ import annotations
@@ -32,21 +32,22 @@ from decent_opt.communication.transport import Transport, ring_all_reduce_bytes
 from decent_opt.communication.watchdog import StatusBoard
 from decent_opt.errors import PeerLost
 
-LINGER = 0.5  # seconds that the last rank may come later than the others
+LINGER = 0.5  # seconds to wait for the last rank once all the others have registered
 
 
 class RollCall:
-    """One rank's store and the addresses of all; construction is collective.
+    """This rank's store and the addresses of all ranks' stores. Construction is a collective operation.
 
     Args:
-        transport: of all ranks.
-        timeout: seconds after which a wait for a peer fails. Ranks that are no neighbours of the lost one notice the
-            loss late, so the list is closed after 1.5 times that, or soon after all but one are on it.
+        transport: the connection to all ranks.
+        timeout: seconds after which waiting for a peer fails. Ranks that are not neighbors of the lost rank notice the
+            loss late, so the list is finalized after 1.5 times the timeout, or shortly after all ranks but one have
+            registered.
     """
 
     def __init__(self, transport: Transport, timeout: float) -> None:
         self.rank, self.timeout, self.generation = transport.rank, timeout, 0
-        self.reach = min(2.0, timeout / 4)  # seconds to reach a store, as the process may have been stopped
+        self.reach = min(2.0, timeout / 4)  # connection timeout in seconds, as a store's process may be suspended
         address = reachable_address(transport)
         self.store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
         self._probed = socket.create_server((address, 0))
@@ -56,10 +57,11 @@ class RollCall:
         self.members = sorted(self.addresses)
 
     def survivors(self, error: PeerLost) -> tuple[list[int], dist.Store]:
-        """The ranks, as they were numbered at the start, that go on together, and a store that all of them reach.
+        """Return the original ranks of the survivors, and a store that all of them can reach.
 
         Raises:
-            PeerLost: this rank is not among them, or they are no majority of those who were there before.
+            PeerLost: if this rank is not among the survivors, or if they are not a majority of the previous members.
+                Exactly half counts as a majority if it includes the lowest previous member.
         """
         self.generation += 1
         for leader in self.members:
@@ -68,7 +70,7 @@ class RollCall:
                 continue
             try:
                 listed = self._answer(dist.PrefixStore(f"{self.generation}", store), leader)
-            except RuntimeError:  # it has died meanwhile
+            except RuntimeError:  # the leader has died in the meantime
                 continue
             if self.rank not in listed:
                 raise PeerLost(f"rank {self.rank}: the others went on without this one", rank=None, round=error.round)
@@ -89,10 +91,10 @@ class RollCall:
         with suppress(OSError):
             self._probed.shutdown(socket.SHUT_RDWR)
         self._probed.close()
-        vars(self).pop("store", None)  # this ends its server now, and not when the garbage collector runs
+        vars(self).pop("store", None)  # stop the store's server now instead of at garbage collection
 
     def _answer_probes(self) -> None:
-        with suppress(OSError):  # closed
+        with suppress(OSError):  # raised once the socket is closed
             while True:
                 caller, _ = self._probed.accept()
                 with closing(caller), suppress(OSError):
@@ -101,8 +103,8 @@ class RollCall:
     def _reach(self, leader: int) -> dist.Store | None:
         host, port, probed = self.addresses[leader]
         try:
-            # A store's client would retry where nobody listens, and wait for ever for a stopped process. A plain
-            # connection is refused at once in the first case, and gets no answer in the second.
+            # Probe with a plain socket first. A store client would keep retrying a closed port, and would hang on a
+            # suspended process. The probe fails immediately in the first case and times out in the second.
             with closing(socket.create_connection((host, probed), timeout=self.reach)) as probe:
                 if not probe.recv(4):
                     return None
@@ -132,13 +134,14 @@ class RollCall:
 
 
 class SurvivorsTransport(DistributedTransport):
-    """The ranks of a store, numbered anew.
+    """A transport between the surviving ranks, which are renumbered from 0.
 
     Args:
-        store: that all of them reach.
-        rank, size: of this worker among the survivors, and of these.
-        timeout, warn_after: as in `DistributedTransport`.
-        in_world: what the launcher calls these ranks; by default as they are numbered here.
+        store: a store that all survivors can reach.
+        rank: this worker's rank among the survivors.
+        size: the number of survivors.
+        timeout, warn_after: see `DistributedTransport`.
+        in_world: the global rank that the launcher assigned to each survivor. Defaults to the new ranks.
     """
 
     def __init__(
@@ -185,7 +188,7 @@ class SurvivorsTransport(DistributedTransport):
         return [pickle.loads(row[: int(size)].numpy().tobytes()) for row, size in zip(rows, sizes, strict=True)]
 
     def close(self) -> None:
-        """The group is on no list of torch's: it ends with its last reference."""
+        """Release the group. It is not registered with torch, so dropping the last reference destroys it."""
         self.message_thread.close()
         self._group = self._board = None
 

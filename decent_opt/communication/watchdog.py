@@ -1,8 +1,10 @@
-"""Makes a call if a block takes too long. One thread watches all blocks: to start one for each would slow rounds.
+"""Tools for detecting and diagnosing stalled communication.
 
-The ranks' status in torch's store, by which a rank whose wait has failed finds out why.
+`alarm` runs a callback if a block of code takes too long. A single thread watches all blocks, because starting a thread
+for each would slow down rounds.
 
-The failed wait names one peer only. That peer may be alive and out of step, or may have left because it lost another.
+`StatusBoard` publishes each rank's status in torch's store, so that a rank whose wait has failed can find the cause.
+The failure itself names only one peer, which may be alive but out of step, or may have exited after losing another.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ import torch.distributed as dist
 
 
 class _Watch:
-    """Its thread sleeps until the first call is due, and ends if it finds no block open then."""
+    """Deadlines served by one thread, which sleeps until the earliest and exits when no block is left to watch."""
 
     def __init__(self) -> None:
         self.reset()
@@ -29,7 +31,7 @@ class _Watch:
     def reset(self) -> None:
         self.changed = threading.Condition()
         self.due: dict[object, tuple[float, Callable[[], object]]] = {}
-        self.wakes_at = math.inf  # while there is no thread
+        self.wakes_at = math.inf  # infinite while no thread is running
 
     def add(self, block: object, when: float, call: Callable[[], object]) -> None:
         with self.changed:
@@ -49,7 +51,7 @@ class _Watch:
             while True:
                 self.changed.wait(self.wakes_at - time.monotonic())
                 for block in [block for block, (when, _) in self.due.items() if when <= time.monotonic()]:
-                    threading.Thread(target=self.due.pop(block)[1], daemon=True).start()  # it may wait, too
+                    threading.Thread(target=self.due.pop(block)[1], daemon=True).start()  # the callback may block
                 self.wakes_at = min((when for when, _ in self.due.values()), default=math.inf)
                 if not self.due:
                     return
@@ -57,12 +59,12 @@ class _Watch:
 
 _watch = _Watch()
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_watch.reset)  # a forked process has no thread, and perhaps a lock that is held
+    os.register_at_fork(after_in_child=_watch.reset)  # a forked child has no thread and may inherit a held lock
 
 
 @contextmanager
 def alarm(seconds: float, call: Callable[[], object]) -> Iterator[None]:
-    """Make the call, in a thread of its own, if the block has not ended after so many seconds."""
+    """Run `call` in a separate thread if the `with` block has not finished after `seconds`."""
     block = object()
     _watch.add(block, time.monotonic() + min(seconds, threading.TIMEOUT_MAX / 2), call)
     try:
@@ -72,16 +74,18 @@ def alarm(seconds: float, call: Callable[[], object]) -> Iterator[None]:
 
 
 _Result = TypeVar("_Result")
-_PATIENCE = 1.0  # seconds: the store's host may be the one that is gone
+_PATIENCE = 1.0  # timeout in seconds for store operations, since the store's host may be the lost one
 
 
 @dataclass(frozen=True)
 class RankStatus:
-    """How far a rank is.
+    """The progress of one rank.
 
     Attributes:
-        steps, rounds: that it has finished.
-        lost, in_round: the peer that it lost, and when; None as long as it waits.
+        steps: the number of completed steps.
+        rounds: the number of completed rounds.
+        lost: the peer that the rank lost, or None while it is still waiting.
+        in_round: the round in which it lost the peer.
     """
 
     steps: int
@@ -91,11 +95,11 @@ class RankStatus:
 
 
 class StatusBoard:
-    """The status of each rank of one group.
+    """The status of each rank in a group, kept in a store.
 
     Args:
-        store: that all of them reach.
-        rank: of this worker.
+        store: a store that all ranks can reach.
+        rank: this worker's rank.
     """
 
     def __init__(self, store: dist.Store, rank: int) -> None:
@@ -106,7 +110,10 @@ class StatusBoard:
         self._within_patience(lambda: self._store.set(str(self._rank), json.dumps(asdict(status))))
 
     def last_status(self, rank: int) -> RankStatus | None:
-        """Another rank's status, if it has written any. One that still waits gets a moment to write whom it lost."""
+        """Return another rank's status, or None if it has not written one.
+
+        A rank that is still waiting is given a moment to report which peer it lost.
+        """
 
         def ask() -> RankStatus | None:
             until = time.monotonic() + _PATIENCE / 2
@@ -117,9 +124,9 @@ class StatusBoard:
         return self._within_patience(ask)
 
     def listen(self, ranks: Sequence[int]) -> dict[int, RankStatus]:
-        """The status of other ranks, shortly after a loss that all notice at the same time.
+        """Collect the status of other ranks shortly after a loss that all of them notice at the same time.
 
-        Returns when one of them names whom it lost; else after half the time if only one has written nothing.
+        Returns as soon as a rank reports a lost peer, or after half the store timeout if at most one rank is silent.
         """
         found: dict[int, RankStatus] = {}
 
@@ -141,7 +148,10 @@ class StatusBoard:
         return RankStatus(**json.loads(self._store.get(key))) if self._store.check([key]) else None
 
     def _within_patience(self, ask: Callable[[], _Result]) -> _Result | None:
-        """In a thread, because a store whose host was stopped never answers."""
+        """Run a store operation and return its result, or None if it fails or times out.
+
+        The operation runs in a thread, because a store whose host is suspended never responds.
+        """
         answers: list[_Result] = []
 
         def call() -> None:

@@ -1,11 +1,11 @@
-"""The C files with types: lists of flat float32 tensors on the CPU in place of pointers.
+"""Typed wrappers of the C kernels, which take lists of flat float32 CPU tensors instead of pointers.
 
-Every function needs `available()`. The calls release Python's interpreter lock. C reads as far as the first vector's
-lengths say, so each call compares them with those of the others; that a piece is dense and float32 was seen to when it
-was cut (`gossip/bucket_state.py`, `gossip/buckets.py`).
+Every kernel requires `available()` to be true, and releases the GIL while it runs. The C code trusts the piece lengths
+of the first vector, so the wrappers compare them with those of the other vectors. That pieces are dense and float32 is
+ensured when the buckets are built (`buckets/bucket.py`, `buckets/compressed.py`).
 
-A pass over a bucket leaves the caches cold, and a call of torch then takes ten times as long as usual. So parts of
-messages are given by address, and numbers come back as Python's.
+A pass over a bucket leaves the CPU caches cold, which makes the next torch call ten times slower than usual. Parts of
+messages are therefore passed by address, and scalars are returned as Python numbers.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from torch import Tensor
 from decent_opt.errors import DecentError
 from decent_opt.native.build import library
 
-Memory = Tensor | int  # or its address
-Signs = Sequence[tuple[Memory, Memory]]  # of each message the scales and the bits
+Memory = Tensor | int  # a tensor or its address
+Signs = Sequence[tuple[Memory, Memory]]  # the scales and the sign bits of each message
 
 
 class Moments(NamedTuple):
-    """Adam's moments of one piece, which z pulls.
+    """Adam's moments for one piece, and the coefficients of their momentum correction by z.
 
     move = clamp(rate z, bound);    m <- clamp(m - sqrt(v) move, max(|m|, most sqrt(v)));    x <- x + ahead move
     """
@@ -36,13 +36,13 @@ class Moments(NamedTuple):
     v: Tensor
     rate: float
     bound: float
-    factor: Tensor | None = None  # (), of the rate, and its inverse of `ahead`; only on an accelerator
+    factor: Tensor | None = None  # a scalar that multiplies `rate` and divides `ahead`; only on an accelerator
     ahead: float = 0.0
     most: float = 1e4
 
 
 class Drift(NamedTuple):
-    """The drift of one piece, which z feeds.
+    """The state u of SGD's momentum correction for one piece, and the coefficients of its update by z.
 
     x <- x + rate u + ahead z;    u <- decay u + z
     """
@@ -61,18 +61,18 @@ class _Moments(ctypes.Structure):
 
 
 def available() -> bool:
-    """Is there compiled code? Compiles it, if this is the first call on this machine."""
+    """Return whether the C library is available. The first call on a machine compiles it."""
     return library() is not None
 
 
 def checksum(message: Tensor, start: int = 0) -> int:
-    """The sum of 8-byte words, from this byte on, as int64."""
+    """Return the sum of a message's 8-byte words from byte `start` onward, as an int64."""
     words = c_void_p(message.data_ptr() + start), c_int64(message.numel() - start)
     return int(_function("checksum", c_int64)(*words))
 
 
 def gather(pieces: Sequence[Tensor], out: Tensor) -> int | None:
-    """Fill `out` with the pieces, one after the other, and return its checksum; None if a value is not finite."""
+    """Concatenate the pieces into `out` and return its checksum, or None if a value is not finite."""
     total = c_uint64()
     finite = _function("gather", c_int)(*_vector(pieces), _pointers(pieces), c_void_p(out.data_ptr()), byref(total))
     return _signed(total.value) if finite else None
@@ -81,32 +81,32 @@ def gather(pieces: Sequence[Tensor], out: Tensor) -> int | None:
 def average_(
     pieces: Sequence[Tensor], terms: Sequence[Tensor], weights: Sequence[float], sent: Tensor, late: bool
 ) -> Tensor:
-    """x <- sum_j w_j q_j, or, if `late`, x + (sum_j w_j q_j - sent); return the move's norm.
+    """Apply x <- sum_j w_j q_j in place and return the norm of the update.
 
     Args:
-        pieces: x.
-        terms: q_j, each of x's length.
-        weights: w_j.
-        sent: what x was when it was sent, perhaps one of the terms.
-        late: x may have changed since.
+        pieces: the pieces of x.
+        terms: the vectors q_j, each as long as x.
+        weights: the weights w_j.
+        sent: the value of x when it was sent. It may be one of the terms.
+        late: whether x may have changed since it was sent. If so, x <- x + (sum_j w_j q_j - sent).
     """
-    # While x is what was sent it is read in its place: one vector less.
+    # If x still equals `sent`, a null pointer makes the kernel use x instead, which saves reading one vector.
     others = [0 if term.data_ptr() == sent.data_ptr() and not late else term for term in terms]
     ours = c_void_p(sent.data_ptr()) if late else None
     square = _function("average", c_double)(
         *_vector(pieces), _pointers(pieces), c_int64(len(terms)), _pointers(others), _floats(weights), ours
     )
-    torch.autograd.graph.increment_version(pieces)  # so that a backward pass notices, as after torch's own operations
+    torch.autograd.graph.increment_version(pieces)  # let autograd detect the in-place update, as for a torch op
     return torch.tensor(square**0.5, dtype=torch.float32)
 
 
 def uniform_(seed: int, out: Tensor) -> None:
-    """Fill `out`, (counters, 4), with random numbers; see `compression.philox`."""
+    """Fill `out`, of shape (counters, 4), with uniform random numbers. See `compression/philox.py`."""
     _function("uniform", None)(c_uint64(seed), c_int64(len(out)), c_void_p(out.data_ptr()))
 
 
 def choose(numel: int, turn: int, uniform: Tensor) -> Tensor:
-    """Places of one element from each stratum; see `compression.randk`."""
+    """Return the index of one element from each stratum. See `compression/randk.py`."""
     places = torch.empty(len(uniform), dtype=torch.int64)
     _function("choose", None)(
         *map(c_int64, (numel, len(uniform), turn)), c_void_p(uniform.data_ptr()), c_void_p(places.data_ptr())
@@ -115,12 +115,12 @@ def choose(numel: int, turn: int, uniform: Tensor) -> Tensor:
 
 
 def argmax_encode(x: Tensor, scales: Tensor, codes: Tensor) -> None:
-    """Fill the two parts of a message; see `compression.argmax`."""
+    """Encode x into the scales and codes of a message. See `compression/argmax.py`."""
     _function("argmax_encode", None)(c_int64(len(x)), *(c_void_p(t.data_ptr()) for t in (x, scales, codes)))
 
 
 def argmax_add_(x: Tensor, scales: Tensor, codes: Tensor, weight: float) -> None:
-    """x <- x + weight q"""
+    """Decode an argmax message q and apply x <- x + weight q."""
     pointers = (c_void_p(t.data_ptr()) for t in (x, scales, codes))
     _function("argmax_add", None)(c_int64(len(x)), *pointers, c_float(weight))
 
@@ -133,10 +133,11 @@ def mix_(
     few: float,
     reach: float,
 ) -> bool:
-    """x <- x + gamma z but for elements that stay 0; return whether x and its squares are finite.
+    """Apply x <- x + gamma z, except for elements that stay 0, and return whether x and its squares are finite.
 
     Args:
-        few, reach: FEW and 1 / (1 - w_kk) of `gossip.passes`.
+        few: the threshold `FEW` of `buckets/fused_ops.py`, multiplied by the slack.
+        reach: the factor 1 / (1 - w_kk) in the neighbors' mean.
     """
     check_lengths(x, pulls, copies)
     finite = _function("mix", c_int)(
@@ -150,16 +151,18 @@ def signs_encode(
     stretches: Tensor, x: Sequence[Tensor], copies: Sequence[Tensor], scales: Memory, bits: Memory, gain: float = 1.0,
     moves: bool = True,
 ) -> tuple[float, float]:  # fmt: skip
-    """q = Q(x - copy);  copy <- copy + q if it `moves`. Return ||x - copy||^2 before, and ||x||^2.
-
-    Where the first is not finite, the message says what has been added to the copies until then.
+    """Encode q = Q(x - copy) with sign compression and, if `moves` is set, apply copy <- copy + q.
 
     Args:
-        stretches: (stretches, 3), int64: segments, rows, width.
+        stretches: an int64 tensor of shape (stretches, 3) with the columns segments, rows and width.
         x: float32 pieces.
-        copies: cut like x; none: they are 0, and stay so.
-        scales, bits: the parts of the message, which are filled.
-        gain: of the scales, over the means of |x - copy|.
+        copies: the public copies, split like x. If the list is empty, they are treated as constant zeros.
+        scales, bits: the parts of the message to fill.
+        gain: the ratio of the scales to the means of |x - copy|.
+
+    Returns:
+        ||x - copy||^2 before the update, and ||x||^2. If the first is not finite, the message holds what was added to
+        the copies up to that point.
     """
     if copies:
         check_lengths(x, copies)
@@ -172,7 +175,7 @@ def signs_encode(
 
 
 def signs_add_(stretches: Tensor, total: Sequence[Tensor], messages: Signs, weights: Sequence[float]) -> float:
-    """total <- total + sum_j w_j q_j; return the new ||total||, if there is a message."""
+    """Apply total <- total + sum_j w_j q_j and return the new ||total||, provided that there is a message."""
     return math.sqrt(_function("signs_add", c_double)(*_cut(stretches, total), *_terms(messages, weights)))
 
 
@@ -180,7 +183,7 @@ def signs_mix_(
     stretches: Tensor, x: Sequence[Tensor], messages: Signs, weights: Sequence[float], copies: Sequence[Tensor],
     few: float, moments: Sequence[Moments | Drift | None] = (),
 ) -> bool:  # fmt: skip
-    """`mix_` and `pull_moments_` with z = sum_j w_j q_j, which is not stored."""
+    """Apply `mix_` and `pull_moments_` with z = sum_j w_j q_j, without materializing z."""
     check_lengths(x, copies)
     finite = _function("signs_mix", c_int)(
         *_cut(stretches, x), *_terms(messages, weights), _pointers(copies), c_float(few), _moments(moments, x)
@@ -190,27 +193,33 @@ def signs_mix_(
 
 
 def pull_moments_(moments: Sequence[Moments | Drift | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
-    """What z, which has been added to x, does to the moments of each piece, and by them to x."""
+    """Apply the momentum correction to the moments of each piece and to x, after z has been added to x."""
     check_lengths(x, pulls)
     _function("pull_moments", None)(*_vector(x), _pointers(x), _pointers(pulls), _moments(moments, pulls))
     torch.autograd.graph.increment_version(x)
 
 
 def add_squares_(v: Sequence[Tensor], m: Sequence[Tensor], g: Sequence[Tensor], weights: Sequence[float]) -> None:
-    """`rounds.mean_square.prepare_` on dense tensors of one memory order."""
+    """Run `prepare_` of `algorithms/onebit/second_moment.py` on dense tensors with the same memory order."""
     check_lengths(v, m, g)
     _function("add_squares", None)(*_vector(v), _pointers(v), _pointers(m), _pointers(g), *map(c_float, weights))
 
 
 def logs_encode(values: Tensor, shift: float, message: Tensor) -> None:
-    """`gossip.common_moment.encode`; the message begins with two float32."""
+    """Encode second moments like `encode` of `algorithms/onebit/second_moment_sync.py`.
+
+    The message starts with two float32 values, followed by one byte per element.
+    """
     head, codes = _head_and_codes(message, values)
     arguments = c_int64(values.numel()), c_void_p(values.data_ptr()), c_float(shift), codes
     head[:] = [_function("logs_encode", c_float)(*arguments)] * 2
 
 
 def logs_decode(message: Tensor, shares: Tensor, out: Tensor) -> None:
-    """`gossip.common_moment.decode`, with the 256 numbers that codes stand for."""
+    """Decode second moments like `decode` of `algorithms/onebit/second_moment_sync.py`.
+
+    `shares` holds the 256 values that the codes represent.
+    """
     head, codes = _head_and_codes(message, out)
     _function("logs_decode", None)(
         c_int64(out.numel()), codes, c_void_p(shares.data_ptr()), c_float(head[0]), c_void_p(out.data_ptr())
@@ -218,7 +227,7 @@ def logs_decode(message: Tensor, shares: Tensor, out: Tensor) -> None:
 
 
 def average_squares_(v: Tensor, sent: Tensor, mean: Tensor, weight: float) -> None:
-    """`gossip.common_moment.average_`"""
+    """Average second moments like `average_` of `algorithms/onebit/second_moment_sync.py`."""
     check_lengths([v], [sent], [mean])
     _function("average_squares", None)(
         c_int64(len(v)), *(c_void_p(_address(t)) for t in (v, sent, mean)), c_float(weight)
@@ -234,13 +243,13 @@ def _head_and_codes(message: Tensor, values: Tensor) -> tuple[ctypes.Array[c_flo
 def _function(name: str, returns: type[ctypes._SimpleCData[Any]] | None) -> Callable[..., Any]:
     found = library()
     assert found is not None, "asked for without available()"
-    function: Any = getattr(found, name)  # the same object at each call, and a function has one type
+    function: Any = getattr(found, name)  # ctypes caches this object; each kernel has only one return type
     function.restype = returns
     return cast("Callable[..., Any]", function)
 
 
 def check_lengths(x: Sequence[Tensor], *others: Sequence[Tensor]) -> None:
-    """Raise unless all vectors are cut as x is: compiled code would go on behind the end of a short piece."""
+    """Raise unless all vectors are split like x, since a kernel would run past the end of a short piece."""
     lengths = list(map(Tensor.numel, x))
     for other in others:
         if (found := list(map(Tensor.numel, other))) != lengths:
@@ -259,7 +268,7 @@ def _moments(moments: Sequence[Moments | Drift | None], pieces: Sequence[Tensor]
 
 
 def _like(state: Tensor, piece: Tensor) -> int:
-    """The address of a piece's state."""
+    """Return the address of a piece's state, after checking that their lengths match."""
     if state.numel() != piece.numel():
         check_lengths([piece], [state])
     return _address(state)

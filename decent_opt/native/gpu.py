@@ -1,9 +1,9 @@
-"""Triton's kernels (triton_kernels.py) on a GPU: whether they are used, and the tables that they read.
+"""Launchers for the Triton kernels in `triton_kernels.py`, their self-test, and the tables that they read.
 
-Triton's kernels for moments and drifts with a common model: each is one pass over memory, where torch takes many.
-
-All lists hold dense float32 tensors of one GPU, and those at the same place have one length and memory order. The host
-does not wait. The callers have the same steps in torch, and compare the two first (`gpu.usable`).
+The kernels for the moments and the momentum correction of 1-bit sync each take one pass over memory, where torch
+operations would take many. All lists hold dense float32 tensors on one GPU, and tensors at the same index have the same
+length and memory order. No launcher syncs with the device. Callers also implement the same steps in torch, and compare
+the two implementations before first use (`usable`).
 """
 
 from __future__ import annotations
@@ -23,58 +23,69 @@ from decent_opt.native.cpu import Drift, Moments, check_lengths
 
 logger = logging.getLogger(__name__)
 
-BLOCK = 1024  # numbers that a program works on at a time
+BLOCK = 1024  # elements that a Triton program processes at a time
 
 
 @cache
 def usable(device: torch.device, alike: Callable[[torch.device], bool]) -> bool:
-    """Is there Triton, and does it give what torch gives? `alike` tries it, the first time that a process asks."""
+    """Return whether Triton is installed and its kernels match torch on this device.
+
+    Args:
+        alike: compares the kernels with torch. It runs once per process and device.
+    """
     if device.type != "cuda" or find_spec("triton") is None:
         return False
     try:
         if alike(device):
             return True
         reason = "they give other values here"
-    except Exception as error:  # of Triton, its compiler or the driver, which have many of their own
+    except Exception as error:  # Triton, its compiler and the driver raise many exception types
         reason = f"{type(error).__name__}: {error}"
     logger.warning("Triton's kernels are not used on %s, and torch's, which are more and smaller: %s", device, reason)
     return False
 
 
 def on(device: torch.device) -> AbstractContextManager[object]:
-    """Triton launches where the current device is."""
+    """Return a context manager that makes `device` current, since Triton launches on the current device."""
     return torch.cuda.device(device) if device.type == "cuda" else nullcontext()
 
 
-@lru_cache(maxsize=16384)  # a bucket has about ten
+@lru_cache(maxsize=16384)  # each bucket needs about ten tables
 def table(numbers: tuple[float, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Numbers for kernels to read. Those of a bucket are the same in every round.
+    """Return a cached device tensor of numbers for kernels to read. A bucket's tables are the same in every round.
 
-    The host does not wait for the copy. Kernels of another stream come after this one's anyway, for the parameters.
+    The copy does not block the host. Kernels on another stream already wait for this stream, because they need the
+    parameters.
     """
     host = torch.empty(len(numbers), dtype=dtype, device="cpu", pin_memory=device.type == "cuda")
     return host.copy_(torch.tensor(numbers, dtype=dtype, device="cpu")).to(device, non_blocking=True)
 
 
 def random(rows: int, columns: int, device: torch.device) -> Tensor:
-    """Numbers to try kernels on, the same at each call. Kernels take memory for float32, whatever the default is."""
+    """Return deterministic random inputs for testing kernels.
+
+    They are float32 regardless of the default dtype, because the kernels interpret memory as float32.
+    """
     generator = torch.Generator().manual_seed(0)
     return torch.randn(rows, columns, generator=generator, dtype=torch.float32, device="cpu").to(device)
 
 
 def uniform_(seed: int, out: Tensor) -> None:
-    """Fill `out`, (counters, 4), with random numbers; see `compression.philox`."""
-    from decent_opt.native import triton_kernels  # Triton need not be there
+    """Fill `out`, of shape (counters, 4), with uniform random numbers. See `compression/philox.py`."""
+    from decent_opt.native import triton_kernels  # imported lazily, since Triton is optional
 
     with on(out.device):
         triton_kernels.uniform[(-(-len(out) // BLOCK),)](seed, len(out), out, BLOCK=BLOCK)
 
 
-STRETCH = 8 * BLOCK  # elements of one program
+STRETCH = 8 * BLOCK  # total elements that one Triton program processes
 
 
 def products(g: Sequence[Tensor], m: Sequence[Tensor]) -> Tensor:
-    """<g, m>, ||g||^2 and ||m||^2, (tensors, 3). Sums have a fixed order: ranks with equal copies get equal bits."""
+    """Return <g, m>, ||g||^2 and ||m||^2 for each tensor, with shape (tensors, 3).
+
+    The summation order is fixed, so ranks with equal inputs get bit-identical results.
+    """
     stretches, firsts = _stretches(tuple(map(Tensor.numel, g)), g[0].device)
     partial, sums = (g[0].new_empty(rows, 3) for rows in (len(stretches), len(g)))
     _launch("products", [g, m], partial)
@@ -87,12 +98,15 @@ def add_squares_(
     v: Sequence[Tensor], m: Sequence[Tensor], g: Sequence[Tensor], of_v: float, of_m: float, of_g: float, least: float,
     skipped: Tensor | None,
 ) -> None:  # fmt: skip
-    """v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless `skipped`, (), is not 0."""
+    """Apply v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless the scalar `skipped` is nonzero."""
     _launch("add_squares", [v, m, g], of_v, of_m, of_g, least, skipped)
 
 
 def pull_(moments: Sequence[Moments | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
-    """What `Moments` says, in a launch for all pieces with the same numbers; x stays where it is 0."""
+    """Apply Adam's momentum correction (see `Moments`), leaving the zeros of x unchanged.
+
+    Pieces with the same coefficients share one launch.
+    """
     alike = defaultdict[tuple[Any, ...], list[tuple[Tensor, ...]]](list)
     for one, pull, piece in zip(moments, pulls, x, strict=True):
         if one is not None:
@@ -103,7 +117,10 @@ def pull_(moments: Sequence[Moments | None], pulls: Sequence[Tensor], x: Sequenc
 
 
 def follow_(drifts: Sequence[Drift | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
-    """The same for what `Drift` says."""
+    """Apply SGD's momentum correction (see `Drift`), leaving the zeros of x unchanged.
+
+    Pieces with the same coefficients share one launch.
+    """
     alike = defaultdict[tuple[float, ...], list[tuple[Tensor, ...]]](list)
     for one, pull, piece in zip(drifts, pulls, x, strict=True):
         if one is not None:
@@ -114,7 +131,7 @@ def follow_(drifts: Sequence[Drift | None], pulls: Sequence[Tensor], x: Sequence
 
 
 def samples(count: int, device: torch.device) -> list[list[Tensor]]:
-    """So many vectors in pieces to try a kernel on, the same at each call."""
+    """Return `count` deterministic vectors, split into pieces, for testing a kernel."""
     lengths = [3, STRETCH + 17, 700]
     return [list(row.split(lengths)) for row in random(count, sum(lengths), device)]
 
@@ -130,14 +147,18 @@ def _launch(name: str, vectors: Sequence[Sequence[Tensor]], *arguments: object) 
 
 
 def _kernels() -> Any:
-    from decent_opt.native import triton_kernels  # Triton need not be there
+    from decent_opt.native import triton_kernels  # imported lazily, since Triton is optional
 
     return triton_kernels
 
 
 @lru_cache(maxsize=4096)
 def _stretches(lengths: tuple[int, ...], device: torch.device) -> tuple[Tensor, Tensor]:
-    """Piece, begin and end of each program; the first program of each piece, and their number."""
+    """Divide pieces of these lengths among Triton programs.
+
+    Returns:
+        The (piece, begin, end) of each program, and the first program of each piece followed by the program count.
+    """
     ends = torch.tensor(lengths)
     counts = (ends + STRETCH - 1) // STRETCH
     firsts, piece = torch.cat([counts.new_zeros(1), counts.cumsum(0)]), torch.repeat_interleave(counts)

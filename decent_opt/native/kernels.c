@@ -3,7 +3,7 @@
 
 /* ---- dense messages ------------------------------------------------------------------------------------------- */
 
-/* The sum of a message's 8-byte words, modulo 2^64; and what is left over, byte by byte (gossip/message.py). */
+/* The sum of a message's 8-byte words, modulo 2^64; and what is left over, byte by byte (buckets/message.py). */
 uint64_t checksum(const uint8_t *bytes, int64_t n) {
     uint64_t sum = 0, rest = 0;
     for (int64_t i = 0; i < n / 8; i++) { uint64_t word; memcpy(&word, bytes + 8 * i, 8); sum += word; }
@@ -98,7 +98,7 @@ void choose(int64_t n, int64_t strata, int64_t turn, const float *uniform, int64
     }
 }
 
-/* ---- Adam's second moment with a common model: rounds/mean_square.py -------------------------------------------- */
+/* ---- Adam's second moment with 1-bit sync: algorithms/onebit/second_moment.py ----------------------------------- */
 
 void add_squares(int64_t pieces, const int64_t *lengths, float *const *second, const float *const *first,
                  const float *const *gradient, float of_v, float of_m, float of_g) {
@@ -113,7 +113,7 @@ void add_squares(int64_t pieces, const int64_t *lengths, float *const *second, c
     }
 }
 
-/* ---- second moments as logarithms in 8 bits: gossip/common_moment.py --------------------------------------------- */
+/* ---- second moments as logarithms in 8 bits: algorithms/onebit/second_moment_sync.py ---------------------------- */
 
 /* Fills `codes`, and returns the value of code 255: the largest one times `shift`. */
 float logs_encode(int64_t n, const float *restrict values, float shift, uint8_t *restrict codes) {

@@ -1,7 +1,7 @@
 /* What the C files are made of.
 
-   Plain C, called through ctypes (calls.py); gossip/ has the same steps in torch, which are the reference. A bucket's
-   vector lies in pieces: `lengths` are their elements, and x[p], copy[p], ... where piece p begins.
+   Plain C, called through ctypes (cpu.py). The callers implement the same steps in torch, which are the reference. A
+   bucket's vector lies in pieces: `lengths` are their elements, and x[p], copy[p], ... where piece p begins.
 
    Sums are sums of float32 within a short stretch, and of doubles from there on. */
 #include <math.h>

@@ -1,4 +1,4 @@
-/* A pull z is added to x, and does to Adam's moments or SGD's drift what `Moments` or `Drift` in calls.py says.
+/* A pull z is added to x, and does to Adam's moments or SGD's drift what `Moments` or `Drift` in cpu.py says.
 
    z is in memory, or is decoded on the way. A resumed run changes from one to the other, and has to get the same bits.
    So both share the arithmetic, in which the compiler has no choice of which products to round. */
@@ -90,8 +90,8 @@ static int has_zeros(const float *x, int64_t n) {
     return found;
 }
 
-/* `move_span` for a block, but for the elements that stay 0, if there are any: see gossip/passes.py. All callers run
-   this very code on the same blocks, since the compiler chooses the order of the sum. */
+/* `move_span` for a block, but for the elements that stay 0, if there are any: see buckets/fused_ops.py. All callers
+   run this very code on the same blocks, since the compiler chooses the order of the sum. */
 static __attribute__((noinline)) Words mix_block(Moments of, float *piece, int64_t at, const float *restrict z,
                                                  const float *restrict copy, int64_t n, float gamma, float few,
                                                  float reach) {

@@ -1,4 +1,4 @@
-/* Messages of signs: compression/sign.py says what one looks like, gossip/passes.py what is done with it.
+/* Messages of signs: compression/sign.py says what one looks like, buckets/fused_ops.py what is done with it.
 
    signs.c writes them and adds them up, mix.c adds them to x. Each function reads a vector once. */
 #include "lanes.h"

@@ -1,6 +1,6 @@
 """What a round does to every element on a GPU: a launch for a whole bucket, whatever its number of tensors.
 
-`gpu.py` decides whether they are used. `compression/fused.py` and `gpu_moments.py` call them; the same steps in torch
+`gpu.py` decides whether they are used. `compression/fused.py` and `gpu.py` call them; the same steps in torch
 are the reference. Vectors are float32 and lie in pieces:
 
     cuts        where each piece ends, in elements of the bucket; then the pieces that hold elements 0, SPAN, 2 SPAN ...
@@ -229,7 +229,7 @@ def pull(
     stretches: tl.tensor, x: tl.tensor, m: tl.tensor, v: tl.tensor, z: tl.tensor,
     rate: tl.tensor, bound: tl.tensor, factor: tl.tensor | None, ahead: tl.tensor, most: tl.tensor, BLOCK: tl.constexpr,
 ) -> None:  # fmt: skip
-    """What `Moments` in calls.py says; x stays where it is 0."""
+    """What `Moments` in cpu.py says; x stays where it is 0."""
     piece, begin, end = stretch_of(stretches)
     if factor is not None:
         inverse = tl.load(factor)
@@ -250,7 +250,7 @@ def follow(
     stretches: tl.tensor, x: tl.tensor, u: tl.tensor, z: tl.tensor,
     decay: tl.tensor, rate: tl.tensor, ahead: tl.tensor, BLOCK: tl.constexpr,
 ) -> None:  # fmt: skip
-    """What `Drift` in calls.py says; x stays where it is 0."""
+    """What `Drift` in cpu.py says; x stays where it is 0."""
     piece, begin, end = stretch_of(stretches)
     for first in range(begin, end, BLOCK):
         element = first + tl.arange(0, BLOCK)

@@ -1,11 +1,11 @@
-"""The exchange of one bucket: encode it, post it to the neighbours, wait for theirs, sum up.
+"""The gossip exchange of one bucket: encode it, post it, wait for the neighbors' messages, and sum them.
 
-    q = x, or x rounded to a narrower message dtype;      mixed = sum_j w_kj q_j      (float32 at least)
+    q = x, or x rounded to a narrower message dtype;      mixed = sum_j w_kj q_j      (in at least float32)
 
-Terms are summed in the order of the ranks, so that workers with the same weights get the same bits.
+Terms are summed in rank order, so that workers with the same weights get bit-identical results.
 
-Values that are not finite are never sent. A worker whose bucket has one sends zeros, marked as an empty update. Its
-neighbours use their own values in their place, and the worker itself takes the weighted mean of its neighbours' values.
+Non-finite values are never sent. A worker whose bucket contains one sends zeros, marked as an empty update. Its
+neighbors substitute their own values, and the worker itself takes the weighted mean of its neighbors' values.
 """
 
 from __future__ import annotations
@@ -35,11 +35,14 @@ from decent_opt.native import cpu
 from decent_opt.topology import Peers
 
 Allocate = Callable[[str, int], Tensor]
-"""allocate(slot, nbytes) -> uint8 buffer; the name of the slot lets a round reuse its buffers."""
+"""allocate(slot, nbytes) -> uint8 buffer; the slot name lets a round reuse its buffers."""
 
 
 class BucketExchange:
-    """Encodes and posts a bucket at construction. After `wait`, `mix_` or `mixed` sums up."""
+    """The exchange of one bucket, which is encoded and posted on construction.
+
+    Call `wait`, and then either `mix_` or `mixed` to compute the weighted sum.
+    """
 
     def __init__(
         self,
@@ -53,7 +56,7 @@ class BucketExchange:
     ) -> None:
         self.transport, self.peers, self.round = transport, peers, round
         self.bucket, self.dtype, self.stats = bucket, dtype, stats
-        self._absent: dict[int, Tensor] = {}  # on an accelerator: was a neighbour's update empty?
+        self._absent: dict[int, Tensor] = {}  # on an accelerator, whether each neighbor's update was empty
         began = time.perf_counter()
         with phase("encode"):
             self._encode(allocate)
@@ -65,7 +68,7 @@ class BucketExchange:
     def _encode(self, allocate: Allocate) -> None:
         nbytes = HEADER_BYTES + self.bucket.numel * self.dtype.itemsize
         self._message = allocate("out", nbytes)
-        # Slots have numbers and not peers, since the peers may change from round to round.
+        # Slots are named by position instead of by peer, since the peers may change between rounds.
         self._incoming = {peer: allocate(f"in {place}", nbytes) for place, peer in enumerate(self.peers.receive)}
         stamp(self._message, self.round, self.transport.rank)
         pieces = self.bucket.pieces
@@ -87,24 +90,24 @@ class BucketExchange:
             self.own.masked_fill_(self.lost, 0)
         if self.dtype == torch.float16 and self.bucket.dtype != torch.float16:
             most = torch.finfo(torch.float16).max
-            self.own.clamp_(-most, most)  # so that finite values do not become infinite
+            self.own.clamp_(-most, most)  # keep finite values from overflowing
 
     @property
     def lost(self) -> Tensor | None:
-        """On an accelerator: was x not finite? For `Bucket.add`. On the CPU None: there x has been set to 0."""
+        """Whether x was non-finite, for `Bucket.add`. None on the CPU, where a non-finite x has already been zeroed."""
         return None if self._empty.device.type == "cpu" else self._empty
 
     @property
     def own(self) -> Tensor:
-        """What this worker sent, q_k, of shape (numel,); may be overwritten once `mixed` has returned."""
+        """The payload q_k that this worker sent, of shape (numel,). It may be overwritten after `mixed` returns."""
         return payload(self._message).view(self.dtype)
 
     def fetch(self) -> None:
-        """See `Mail.fetch`."""
+        """Start receiving in the background. See `SendRecv.fetch`."""
         self._transfer.fetch()
 
     def wait(self) -> None:
-        """Wait for the neighbours' messages, and check them."""
+        """Wait for the neighbors' messages and verify them."""
         with phase("wait"):
             self.stats.count(self._transfer.wait())
         if self.stats.identical is not None:
@@ -113,13 +116,16 @@ class BucketExchange:
 
     @property
     def can_mix(self) -> bool:
-        """May `mix_` be called in place of `mixed`? It takes fewer passes over memory."""
+        """Whether `mix_`, which takes fewer passes over memory, can be used instead of `mixed`."""
         return self._native and not self._empty
 
     def mix_(self, late: bool = False) -> Tensor:
-        """x <- sum_j w_kj q_j, or, where x may have changed since, x + (sum_j w_kj q_j - q_k); return the move's norm.
+        """Apply x <- sum_j w_kj q_j in place and return the norm of the update.
 
-        The same bits as `mixed` gives.
+        The result is bit-identical to that of `mixed`.
+
+        Args:
+            late: whether x may have changed since it was sent. If so, x <- x + (sum_j w_kj q_j - q_k).
         """
         began = time.perf_counter()
         with phase("decode"):
@@ -130,9 +136,9 @@ class BucketExchange:
         return moved
 
     def mixed(self, into: Tensor) -> Tensor:
-        """Return `into` = sum_j w_kj q_j, of shape (numel,), float32 at least.
+        """Compute sum_j w_kj q_j in `into`, a tensor of shape (numel,) in at least float32, and return it.
 
-        q_k stands in for q_j where that is not finite; where q_k itself is not, its neighbours' weighted mean is taken.
+        q_k replaces any non-finite q_j. If q_k itself is non-finite, the result is the neighbors' weighted mean.
         """
         began = time.perf_counter()
         with phase("decode"):
@@ -150,7 +156,7 @@ class BucketExchange:
         return dict(sorted({self.transport.rank: self.peers.self_weight, **self.peers.receive}.items()))
 
     def _term(self, peer: int) -> Tensor:
-        """q_j, or q_k in its place."""
+        """Return a peer's payload q_j, or q_k if the peer's update is empty."""
         if peer == self.transport.rank:
             return self.own
         message = self._incoming[peer]
@@ -165,7 +171,7 @@ class BucketExchange:
         return self.own
 
     def _weight_of_the_finite(self) -> Tensor:
-        """sum of w_kj over the neighbours whose update is not empty."""
+        """Return the sum of w_kj over the neighbors whose update is not empty."""
         total = torch.zeros((), device=self._empty.device)
         for peer, weight in self.peers.receive.items():
             absent = self._absent[peer] if peer in self._absent else flagged_empty(self._incoming[peer])

@@ -1,22 +1,23 @@
-"""One round of PD-SGDM: every worker replaces its tensors by a weighted average with its neighbours'.
+"""The communication step of PD-SGDM, in which each worker averages its tensors with those of its neighbors.
 
-    x_k <- sum_j w_kj x_j          (arXiv 2008.10435, the communication step of PD-SGDM; also D-PSGD at p = 1)
+    x_k <- sum_j w_kj x_j          (arXiv 2008.10435; also D-PSGD at p = 1)
 
-With messages narrower than the tensors (q = x rounded to bfloat16, say) the difference is applied instead,
-x_k <- x_k + sum_j w_kj q_j - q_k, which keeps the workers' average whatever the rounding.
+If messages have a narrower dtype than the tensors (for example, q = x rounded to bfloat16), the difference is applied
+instead: x_k <- x_k + sum_j w_kj q_j - q_k. This preserves the workers' average regardless of rounding.
 
-A round has two phases. `start` encodes and posts the first bucket. `finish` waits for it, mixes it in place, and goes
-on bucket by bucket. A round never holds more than degree + 2 buckets: its own message, one from each neighbour, and the
-sum.
+`PeriodicGossip` is blocking and has two phases. `start` encodes and posts the first bucket. `finish` waits for it,
+mixes it in place, and continues bucket by bucket. At most degree + 2 buckets are in memory at a time: the worker's own
+message, one message per neighbor, and the sum.
 
-A round whose messages are sent while the next local steps compute.
+`OverlappedGossip` overlaps communication with the next s local steps:
 
     posted after step t:       q_k = x_k,t
     applied after step t + s:  x_k <- x_k + c_k,     c_k = sum_j w_kj q_j - q_k
 
-This is the order of D-PSGD (Lian et al. 2017), x_{t+1} = W x_t - lr g(x_t), with s local steps in place of one; PD-SGDM
-itself adds the steps first and mixes afterwards. The corrections of all workers sum to zero for any doubly stochastic
-W, so the average moves as without the delay. All messages of a round are in memory at once: degree + 1 encoded models.
+This is the order of D-PSGD (Lian et al. 2017), x_{t+1} = W x_t - lr g(x_t), with s local steps instead of one. PD-SGDM
+itself applies the steps first and mixes afterward. The workers' corrections sum to zero for any doubly stochastic W, so
+the delay does not affect how the average moves. All messages of a round are in memory at once, which amounts to
+degree + 1 encoded models.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ from decent_opt.topology import Peers, Topology
 
 
 class PeriodicGossip:
-    """Mixes a list of tensors with the neighbours of a topology.
+    """Blocking gossip that mixes a list of tensors with the neighbors in a topology.
 
     Args:
-        transport: this worker's access to the others.
-        topology: mixing matrix of each round.
-        bucket_bytes: upper limit of one message's payload.
-        message_dtype: of the messages, where it is narrower than the tensors; None sends them as they are.
+        transport: this worker's connection to the others.
+        topology: provides the mixing matrix of each round.
+        bucket_bytes: the maximum payload size of one message.
+        message_dtype: the dtype of the messages, used if it is narrower than the tensors'. None sends them unchanged.
     """
 
     def __init__(
@@ -62,10 +63,10 @@ class PeriodicGossip:
         remainders: Sequence[Tensor | None] | None = None,
         fragment: Fragment | None = None,
     ) -> None:
-        """Encode and post the first bucket. The tensors must not change before `finish`.
+        """Encode and post the first bucket. The tensors must not change until `finish` is called.
 
         Args:
-            turn: the part of them that is exchanged; None: all.
+            fragment: the fragment to exchange. None exchanges all tensors.
         """
         self._round, self._fragment = round, fragment or Fragment(round)
         self._peers = self.peers_in(self._fragment)
@@ -74,11 +75,11 @@ class PeriodicGossip:
         self._post_first()
 
     def peers_in(self, fragment: Fragment) -> Peers:
-        """Whom this worker exchanges with."""
+        """Return the peers with which this worker exchanges a fragment."""
         return self.topology.peers(self.transport.rank, fragment.graph)
 
     def _limit(self, tensors: Sequence[Tensor]) -> int:
-        """The upper limit of a bucket of these tensors."""
+        """Return the maximum bucket size in bytes for these tensors."""
         return self.bucket_bytes
 
     def _post_first(self) -> None:
@@ -86,7 +87,7 @@ class PeriodicGossip:
             self._exchange = self._post(self._buckets[0])
 
     def finish(self) -> RoundStats:
-        """x <- sum_j w_kj x_j, in place and bucket by bucket; return what was moved."""
+        """Apply x <- sum_j w_kj x_j in place, bucket by bucket, and return the round's statistics."""
         for index, bucket in enumerate(self._buckets):
             self._mix(bucket)
             if index + 1 < len(self._buckets):
@@ -96,7 +97,7 @@ class PeriodicGossip:
     def _done(self) -> RoundStats:
         self._stats.estimate_spread(self._norms, self._peers, self._fragment.parts)
         self._buckets = []
-        # On the CPU they are kept for the next round: page faults of new memory take as long as the round's own work.
+        # Keep CPU buffers for the next round, since page faults on new memory take as long as the round itself.
         self._pools = {key: pool for key, pool in self._pools.items() if pool.device.type == "cpu"}
         return self._stats
 
@@ -111,7 +112,7 @@ class PeriodicGossip:
         return exchange
 
     def _mix(self, bucket: Bucket) -> None:
-        """Mix the bucket that has been posted."""
+        """Wait for the posted bucket and mix it."""
         exchange = self._exchange
         exchange.wait()
         if exchange.can_mix:
@@ -122,7 +123,7 @@ class PeriodicGossip:
         began = time.perf_counter()
         if exchange.dtype == bucket.compute_dtype or exchange.dtype == bucket.dtype:
             bucket.write(mixed)
-            # The sends are done, so the message can hold the correction.
+            # The sends have completed, so the outgoing buffer can be reused for the correction.
             self._norms.append(torch.linalg.vector_norm(exchange.own.sub_(mixed)))
         else:
             correction = mixed.sub_(exchange.own)
@@ -131,8 +132,8 @@ class PeriodicGossip:
         self._stats.decode_seconds += time.perf_counter() - began
 
     def _pool(self, bucket: Bucket, slot: str, nbytes: int) -> Tensor:
-        # All buckets of a round use one allocation per slot, one after the other. With a new one for each bucket the
-        # heap would grow by the size of the model: the next bucket does not quite fit into the holes.
+        # The buckets of a round reuse one allocation per slot. With an allocation per bucket, the heap would grow by
+        # the size of the model, because the freed blocks are slightly too small for the next bucket.
         key = (slot, bucket.kind)
         if key not in self._pools or self._pools[key].numel() < nbytes:
             longest = max(b.numel for b in self._buckets if b.kind == bucket.kind)
@@ -142,16 +143,16 @@ class PeriodicGossip:
 
 
 class HostGossip(PeriodicGossip):
-    """`PeriodicGossip` between hosts, whose workers hold the same parameters and share the work of mixing them.
+    """Blocking gossip between hosts whose workers hold the same parameters and share the work of mixing them.
 
-    Of g workers on a host, worker i exchanges every g-th bucket with its counterparts on the neighbouring hosts, and
-    broadcasts the result inside its host. So a host sends each parameter once per neighbour, over all its network
-    cards, and its workers stay equal bit for bit.
+    With g workers per host, worker i exchanges every g-th bucket with its counterparts on the neighboring hosts and
+    broadcasts the result within its host. A host thus sends each parameter once per neighbor, using all its network
+    interfaces, and its workers stay bit-identical.
 
     Args:
-        transport: to the counterparts on the other hosts.
-        inside: to the workers of the own host.
-        topology, bucket_bytes, message_dtype: as in `PeriodicGossip`; the topology's workers are the hosts.
+        transport: the connection to the counterparts on the other hosts.
+        intra_node: the connection to the workers on this host.
+        topology, bucket_bytes, message_dtype: see `PeriodicGossip`. The nodes of the topology are hosts.
     """
 
     def __init__(
@@ -166,7 +167,7 @@ class HostGossip(PeriodicGossip):
         self.intra_node = intra_node
 
     def _limit(self, tensors: Sequence[Tensor]) -> int:
-        # At least one bucket for each worker of the host.
+        # Make the buckets small enough that each worker on the host gets at least one.
         workers = self.intra_node.size * self._fragment.parts
         share = -(-sum(t.nbytes for t in tensors) // workers)
         return max(1, min(self.bucket_bytes, share))
@@ -176,7 +177,7 @@ class HostGossip(PeriodicGossip):
             self._exchange = self._post(self._buckets[self.intra_node.rank])
 
     def finish(self) -> RoundStats:
-        """Mix this worker's buckets, and exchange the results inside the host."""
+        """Mix this worker's buckets and broadcast the results within the host."""
         g, me = self.intra_node.size, self.intra_node.rank
         for wave in range(0, len(self._buckets), g):
             if wave + me < len(self._buckets):
@@ -190,18 +191,18 @@ class HostGossip(PeriodicGossip):
                     bucket.write(values)
             if wave + g + me < len(self._buckets):
                 self._exchange = self._post(self._buckets[wave + g + me])
-        self._norms = [norm * g**0.5 for norm in self._norms]  # this worker has seen one g-th of the elements
+        self._norms = [norm * g**0.5 for norm in self._norms]  # this worker mixed only 1/g of the elements
         return self._done()
 
 
 def message_dtype_of(bucket: Bucket, wanted: torch.dtype | None) -> torch.dtype:
-    """The dtype of the messages about a bucket: what is wanted if that is narrower, else that of its full value."""
+    """Return the message dtype of a bucket: `wanted` if it is narrower, otherwise the dtype of the bucket's values."""
     full = bucket.compute_dtype if bucket.remainders else bucket.dtype
     return wanted if wanted is not None and wanted.itemsize < full.itemsize else full
 
 
 class OverlappedGossip:
-    """Mixes a list of tensors with the neighbours of a topology, some steps later; arguments as `PeriodicGossip`."""
+    """Gossip that overlaps with compute and is applied some steps later. See `PeriodicGossip` for the arguments."""
 
     def __init__(
         self,
@@ -222,13 +223,14 @@ class OverlappedGossip:
         fragment: Fragment | None = None,
         gamma: float = 1.0,
     ) -> RoundStats:
-        """Encode and post all buckets. The tensors may change from here on, but not their storage.
-
-        The result says what was not finite; `finish` completes it.
+        """Encode and post all buckets. Afterward the tensors' values may change, but their storage must not.
 
         Args:
-            turn: the part of them that is exchanged; None: all.
-            gamma: how far to move; W becomes (1 - gamma) I + gamma W.
+            fragment: the fragment to exchange. None exchanges all tensors.
+            gamma: the consensus step size, which turns W into (1 - gamma) I + gamma W.
+
+        Returns:
+            The round's statistics, which already flag the non-finite tensors. `finish` completes them.
         """
         self._fragment = fragment or Fragment(round)
         self._peers = self.peers_in(self._fragment).damped(gamma)
@@ -250,19 +252,20 @@ class OverlappedGossip:
         return self._stats
 
     def peers_in(self, fragment: Fragment) -> Peers:
-        """Whom this worker exchanges with."""
+        """Return the peers with which this worker exchanges a fragment."""
         return self.topology.peers(self.transport.rank, fragment.graph)
 
     @property
     def in_flight(self) -> bool:
-        """Has a round been started and not finished?"""
+        """Whether a round has been started and not yet finished."""
         return bool(self._exchanges)
 
     def finish(self, into: Sequence[Tensor] | None = None) -> RoundStats:
-        """Wait, and x <- x + c; with `into`, store c there instead.
+        """Wait for the messages and apply the correction, x <- x + c.
 
         Args:
-            into: for each tensor one of its shape and memory order, float32 at least.
+            into: if given, c is stored here instead of being applied. It holds one tensor per exchanged tensor, with
+                the same shape and memory order and in at least float32.
         """
         norms: list[Tensor] = []
         for exchange in self._exchanges:
@@ -278,7 +281,7 @@ class OverlappedGossip:
                 bucket.add(correction, exchange.lost)
             else:
                 if exchange.lost is not None:
-                    bucket.add(torch.zeros_like(correction), exchange.lost)  # on the CPU x is 0 there already
+                    bucket.add(torch.zeros_like(correction), exchange.lost)  # on the CPU, x was already zeroed
                 torch._foreach_copy_(_parts(bucket, into), bucket.split(correction))
         self._stats.estimate_spread(norms, self._peers, self._fragment.parts)
         self._exchanges = []
@@ -288,7 +291,7 @@ class OverlappedGossip:
 def apply_corrections(
     tensors: Sequence[Tensor], corrections: Sequence[Tensor], remainders: Sequence[Tensor | None], bucket_bytes: int
 ) -> None:
-    """x <- x + c for corrections that `finish(into=...)` has stored; the same bits as `finish` itself."""
+    """Apply the corrections stored by `OverlappedGossip.finish(into=...)`, bit-identically to `finish` itself."""
     for bucket in make_buckets(tensors, bucket_bytes, remainders):
         bucket.add(torch.cat(_parts(bucket, corrections)))
 
