@@ -151,7 +151,9 @@ def make_buckets(
     tensors = list(tensors)
     remainders = list(remainders) if remainders is not None else [None] * len(tensors)
     rows = list(rows) if rows is not None else [1] * len(tensors)
-    flats, sizes, buckets = [], [], []
+    flats = []
+    sizes = []
+    buckets = []
     for tensor, remainder, row in zip(tensors, remainders, rows, strict=True):
         check_mixable(tensor)
         flat, is_copy = flatten(tensor)
@@ -160,9 +162,11 @@ def make_buckets(
         sizes.append(_Size(flat.numel(), row, max(1, limit_bytes // flat.element_size()), is_copy, kind))
     for spans in _spans(tuple(sizes))[wanted]:
         first = flats[spans[0][0]]
-        buckets.append(bucket := Bucket(first.dtype, first.device, spans=list(spans)))
+        bucket = Bucket(first.dtype, first.device, spans=list(spans))
+        buckets.append(bucket)
         for index, start, stop in spans:
-            bucket.pieces.append(piece := flats[index][start:stop])
+            piece = flats[index][start:stop]
+            bucket.pieces.append(piece)
             bucket.numel += stop - start
             if (remainder := remainders[index]) is not None:
                 bucket.remainders.append(flatten(remainder)[0][start:stop])
@@ -189,16 +193,18 @@ def _spans(sizes: tuple[_Size, ...]) -> list[list[tuple[int, int, int]]]:
     The result is cached because each of up to 1000 fragments needs only a few of the buckets.
     """
     buckets: list[list[tuple[int, int, int]]] = []
-    # For each kind: the index of its open bucket, and the number of elements in that bucket.
-    last, filled = dict[object, int](), dict[object, int]()
+    last: dict[object, int] = {}  # kind -> index of its open bucket
+    filled: dict[object, int] = {}  # kind -> number of elements in its open bucket
     for index, (numel, row, limit, is_copy, kind) in enumerate(sizes):
         start = 0
         while start < numel:
             if kind not in last:
-                last[kind], filled[kind] = len(buckets), 0
+                last[kind] = len(buckets)
+                filled[kind] = 0
                 buckets.append([])
             free = limit - filled[kind]
-            free = free // row * row or (free if row > limit else 0)
+            if row <= limit:
+                free = free // row * row  # split only between rows
             if free <= 0 or (is_copy and filled[kind] and numel > free):
                 del last[kind]
                 continue
@@ -299,9 +305,10 @@ class Fragment(NamedTuple):
         """Build the buckets of this fragment. See `make_buckets` for the arguments."""
         if self.parts > 1 and tensors:
             # Give every fragment the same number of equally sized buckets, rounded up to whole elements.
-            total, element = sum(t.nbytes for t in tensors), max(t.element_size() for t in tensors)
-            each = max(1, -(-total // (self.parts * limit_bytes)))
-            limit_bytes = -(-total // (self.parts * each * element)) * element
+            total = sum(t.nbytes for t in tensors)
+            element_bytes = max(t.element_size() for t in tensors)
+            buckets_per_part = max(1, -(-total // (self.parts * limit_bytes)))
+            limit_bytes = -(-total // (self.parts * buckets_per_part * element_bytes)) * element_bytes
         return make_buckets(tensors, limit_bytes, remainders, rows, slice(self.part, None, self.parts))
 
 

@@ -46,7 +46,7 @@ def average_(
     if not buckets:
         return Averaged(0, torch.ones(0))
     bad = [not_finite(bucket.pieces) for bucket in buckets]
-    found = None if report is None else HostCopy(torch.cat([flags.to(bad[0].device) for flags in bad]))
+    host_flags = None if report is None else HostCopy(torch.cat([flags.to(bad[0].device) for flags in bad]))
     left_out = [flags.any() for flags in bad]
     used = torch.stack([flag.to(bad[0].device) for flag in left_out]).logical_not().float()
     sent = transport.average_([used])
@@ -58,9 +58,9 @@ def average_(
         if share.device.type != "cpu" or share < 1:
             flat.div_(share)
         bucket.write(flat)
-    if report is not None and found is not None:
+    if report is not None and host_flags is not None:
         used = HostCopy(used).read()  # once this copy has finished, so has the earlier copy of the flags
-        report(indices(buckets, found.read()))
+        report(indices(buckets, host_flags.read()))
     return Averaged(sent, used)
 
 

@@ -74,15 +74,15 @@ def cut(mixables: Sequence[Mixable], bucket_bytes: int, fragment: Fragment = ALL
         _check(mixable)
     states = []
     for compressor in dict.fromkeys(m.compressor for m in mixables):
-        mine = [(place, m) for place, m in enumerate(mixables) if m.compressor == compressor]
-        mine.sort(key=lambda item: memory_row(item[1].x) == 1)
-        rows = [memory_row(m.x) for _, m in mine]
-        buckets = fragment.buckets([m.x for _, m in mine], bucket_bytes, [m.remainder for _, m in mine], rows)
+        group = [(index, m) for index, m in enumerate(mixables) if m.compressor == compressor]
+        group.sort(key=lambda item: memory_row(item[1].x) == 1)
+        rows = [memory_row(m.x) for _, m in group]
+        buckets = fragment.buckets([m.x for _, m in group], bucket_bytes, [m.remainder for _, m in group], rows)
         for bucket in buckets:
             runs = [(stop - start, _row(start, stop, rows[i])) for i, start, stop in bucket.spans]
-            copies = cut_alike(bucket, [m.copy for _, m in mine])
-            corrections = cut_alike(bucket, [m.pull for _, m in mine])
-            bucket.spans = [(mine[i][0], start, stop) for i, start, stop in bucket.spans]
+            copies = cut_alike(bucket, [m.copy for _, m in group])
+            corrections = cut_alike(bucket, [m.pull for _, m in group])
+            bucket.spans = [(group[i][0], start, stop) for i, start, stop in bucket.spans]
             layout = Layout.join(runs)
             ops = CpuSignOps.over(bucket, compressor, layout) or TritonOps.over(bucket, compressor, layout)
             states.append(BucketState(bucket, layout, compressor, copies, corrections, ops))
@@ -94,8 +94,8 @@ def cut_alike(bucket: Bucket, tensors: Sequence[Tensor | None]) -> list[Tensor]:
 
     `tensors` is indexed like the bucket's own tensors. Entries that are None are skipped.
     """
-    found = [(tensors[i], start, stop) for i, start, stop in bucket.spans]
-    return [flatten(tensor)[0][start:stop] for tensor, start, stop in found if tensor is not None]
+    spans = [(tensors[i], start, stop) for i, start, stop in bucket.spans]
+    return [flatten(tensor)[0][start:stop] for tensor, start, stop in spans if tensor is not None]
 
 
 class Scratch:
@@ -147,10 +147,9 @@ def _check(mixable: Mixable) -> None:
     needed = (x.shape, torch.promote_types(x.dtype, torch.float32), x.device)
     for name, t in (("copy", mixable.copy), ("pull", mixable.pull), ("remainder", mixable.remainder)):
         if t is not None and (t.shape, t.dtype, t.device) != needed:
-            shown = [
-                f"{tuple(shape)}, {dtype}, {device}" for shape, dtype, device in (needed, (t.shape, t.dtype, t.device))
-            ]
-            raise ConfigError(f"{name}: a parameter of shape {tuple(x.shape)} needs one of {shown[0]}, got {shown[1]}")
+            actual = (t.shape, t.dtype, t.device)
+            wanted, got = (f"{tuple(shape)}, {dtype}, {device}" for shape, dtype, device in (needed, actual))
+            raise ConfigError(f"{name}: a parameter of shape {tuple(x.shape)} needs one of {wanted}, got {got}")
 
 
 def _row(start: int, stop: int, row: int) -> int:

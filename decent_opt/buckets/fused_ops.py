@@ -54,7 +54,8 @@ class CpuSignOps:
     """
 
     def __init__(self, sign: Sign, layout: Layout) -> None:
-        self._sign, self._stretches = sign, table(layout, sign.chunk)
+        self._sign = sign
+        self._stretches = table(layout, sign.chunk)
         self._bits = HEADER_BYTES + torch.float32.itemsize * count(layout, sign.chunk)  # byte offset of the signs
 
     @classmethod
@@ -124,7 +125,8 @@ class CpuSignOps:
 
     def _cut(self, message: Tensor) -> tuple[int, int]:
         """Return the addresses of a message's scales and sign bits, laid out as in `Sign.cut`."""
-        return (start := message.data_ptr()) + HEADER_BYTES, start + self._bits
+        start = message.data_ptr()
+        return start + HEADER_BYTES, start + self._bits
 
 
 class TritonOps:
@@ -139,7 +141,9 @@ class TritonOps:
     """
 
     def __init__(self, compressor: Fused, layout: Layout, kernels: Kernels) -> None:
-        self._compressor, self._layout, self._kernels = compressor, layout, kernels
+        self._compressor = compressor
+        self._layout = layout
+        self._kernels = kernels
         self._damping = compressor.damping(layout)
 
     @classmethod
@@ -235,11 +239,12 @@ def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float, slack: flo
     x, `copy` (xhat) and `pull` (z) have shape (n,). The mask takes only a few kernel launches. `native/mix.c` applies
     the same rule. The Triton kernels do not, so they update every element of float32 parameters on a GPU.
     """
-    off = x - copy
-    mean = (torch.add(copy, pull, alpha=1 / (1 - self_weight)) if self_weight < 1 else copy.clone()).abs_()
+    error = x - copy
+    mean = torch.add(copy, pull, alpha=1 / (1 - self_weight)) if self_weight < 1 else copy.clone()
+    mean.abs_()
     whole = len(x) // AROUND * AROUND
     for start, stop, row in ((0, whole, AROUND), (whole, len(x), len(x) - whole)):
         if start < stop:
-            sums = torch.linalg.vector_norm(off[start:stop].view(-1, row), 1, dim=1, keepdim=True)
+            sums = torch.linalg.vector_norm(error[start:stop].view(-1, row), 1, dim=1, keepdim=True)
             mean[start:stop].view(-1, row).gt_(sums.mul_(FEW * slack / row))
     torch.logical_or(x, mean, out=x)

@@ -20,7 +20,8 @@ class HostCopy:
         if tensor.device.type != "cuda":
             self._tensor = tensor.to("cpu")
             return
-        self._tensor, stream = host_buffer(tensor), copies(tensor.device)
+        self._tensor = host_buffer(tensor)
+        stream = copies(tensor.device)
         stream.wait_stream(torch.cuda.current_stream(tensor.device))
         with torch.cuda.stream(stream):
             self._tensor.copy_(tensor, non_blocking=True)

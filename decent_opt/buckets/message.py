@@ -119,8 +119,11 @@ def is_idle(message: Tensor) -> bool:
 
 def say_the_same(message: Tensor, other: Tensor) -> Tensor:
     """Return whether two messages have equal payloads, as a boolean scalar tensor and without a device sync."""
-    one, two = payload(message), payload(other)
-    return torch.tensor(torch.equal(one, two)) if one.device.type == "cpu" else (one == two).all()
+    first = payload(message)
+    second = payload(other)
+    if first.device.type == "cpu":
+        return torch.tensor(torch.equal(first, second))
+    return (first == second).all()
 
 
 def check(message: Tensor, round: int, sender: int, transport: Transport) -> None:
@@ -137,7 +140,8 @@ def check(message: Tensor, round: int, sender: int, transport: Transport) -> Non
         return
     magic, got_round, got_bytes, got_sender, checksum = _header(message)[:]
     expected = message.numel() - HEADER_BYTES
-    me, peer = global_rank(transport, transport.rank), global_rank(transport, sender)
+    me = global_rank(transport, transport.rank)
+    peer = global_rank(transport, sender)
     if magic == _COMPARES:
         raise Disagreement(
             f"parameters: rank {peer} trains others than before round {got_round}, or some of another shape, "
@@ -177,7 +181,8 @@ def all_compare(transport: Transport, peers: Peers, round: int, longest: int) ->
     transport.post(dict.fromkeys(peers.send, header), received, round).wait()
     for peer, message in received.items():
         if int(message[:8].view(torch.int64)) != _COMPARES:
-            me, other = global_rank(transport, transport.rank), global_rank(transport, peer)
+            me = global_rank(transport, transport.rank)
+            other = global_rank(transport, peer)
             raise Disagreement(
                 f"parameters: rank {me} trains others than before round {round}, or some of another shape, "
                 f"and rank {other} does not; change them before the same step on all ranks"

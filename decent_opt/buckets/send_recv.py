@@ -35,7 +35,9 @@ class SendRecv:
     def __init__(
         self, transport: Transport, message: Tensor, receivers: Iterable[int], incoming: dict[int, Tensor], round: int
     ) -> None:
-        self._transport, self._incoming, self._round = transport, incoming, round
+        self._transport = transport
+        self._incoming = incoming
+        self._round = round
         self._on_host: dict[int, Tensor] = {}
         self._fetched: Future[Traffic] | None = None
         self._posted: Future[Pending] = Future()
@@ -48,10 +50,11 @@ class SendRecv:
         if not (through_host or getattr(getattr(transport, "message_thread", None), "posts", False)):
             self._posted.set_result(transport.post(dict.fromkeys(receivers, message), incoming, round))
             return
-        self._on_host, copied = {peer: host_buffer(buffer) for peer, buffer in incoming.items()}, HostCopy(message)
+        self._on_host = {peer: host_buffer(buffer) for peer, buffer in incoming.items()}
+        host_copy = HostCopy(message)
 
         def post() -> Pending:
-            message = copied.read()
+            message = host_copy.read()
             address(message, round, transport.rank)
             return transport.post(dict.fromkeys(receivers, message), self._on_host, round)
 

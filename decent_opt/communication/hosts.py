@@ -103,31 +103,8 @@ def groups_of(hosts: list[list[int]], limit: float | None = None) -> Hosts:
     intra_node = [dist.new_group(ranks, **options) for ranks in hosts]
     inter_node = [dist.new_group(ranks, **options) for ranks in counterparts]
     rank = dist.get_rank()
-    host, place = next((host, ranks.index(rank)) for host, ranks in enumerate(hosts) if rank in ranks)
-    return Hosts(intra_node[host], inter_node[place])
-
-
-def _named_hosts(world: int) -> list[list[int]]:
-    names = [""] * world
-    dist.all_gather_object(names, socket.gethostname())
-    hosts = ranks_by_name(names)
-    if len({len(ranks) for ranks in hosts.values()}) > 1:
-        counts = ", ".join(f"{len(ranks)} on {name}" for name, ranks in hosts.items())
-        raise ConfigError(f"hosts: allowed are equally many ranks on each, got {counts}")
-    # torchrun sets LOCAL_WORLD_SIZE. If it equals the world size, the job is on one machine and needs no warning.
-    if len(hosts) == 1 and world > 1 and dist.get_rank() == 0 and os.environ.get("LOCAL_WORLD_SIZE") != str(world):
-        _warn_of_one_host(names[0], world)
-    return list(hosts.values())
-
-
-@cache  # warn only once, however many groups a script creates
-def _warn_of_one_host(name: str, ranks: int) -> None:
-    logger.warning(
-        "hosts: all %d ranks run under one host name, %r, and so count as one host: DDP averages gradients between all "
-        "of them at every step, and nothing is left to gossip. If they are on several hosts, say how many ranks each "
-        "has: host_groups(GPUS_A_HOST)",
-        *(ranks, name),
-    )
+    host, local_rank = next((host, ranks.index(rank)) for host, ranks in enumerate(hosts) if rank in ranks)
+    return Hosts(intra_node[host], inter_node[local_rank])
 
 
 class HostTransport:
@@ -142,8 +119,10 @@ class HostTransport:
     """
 
     def __init__(self, inter_node: Transport, intra_node: Transport) -> None:
-        self.inter_node, self.intra_node = inter_node, intra_node
-        self.rank, self.size = inter_node.rank, inter_node.size
+        self.inter_node = inter_node
+        self.intra_node = intra_node
+        self.rank = inter_node.rank
+        self.size = inter_node.size
         self.in_world = [global_rank(inter_node, rank) for rank in range(inter_node.size)]
         self.message_thread: MessageThread = getattr(inter_node, "message_thread", None) or MessageThread()
         self._posted = 0
@@ -173,6 +152,30 @@ class HostTransport:
         """Do nothing, since both underlying transports are owned by the caller."""
 
 
+def _named_hosts(world: int) -> list[list[int]]:
+    names = [""] * world
+    dist.all_gather_object(names, socket.gethostname())
+    hosts = ranks_by_name(names)
+    if len({len(ranks) for ranks in hosts.values()}) > 1:
+        counts = ", ".join(f"{len(ranks)} on {name}" for name, ranks in hosts.items())
+        raise ConfigError(f"hosts: allowed are equally many ranks on each, got {counts}")
+    # torchrun sets LOCAL_WORLD_SIZE. If it equals the world size, the job is on one machine and needs no warning.
+    if len(hosts) == 1 and world > 1 and dist.get_rank() == 0 and os.environ.get("LOCAL_WORLD_SIZE") != str(world):
+        _warn_of_one_host(names[0], world)
+    return list(hosts.values())
+
+
+@cache  # warn only once, however many groups a script creates
+def _warn_of_one_host(name: str, ranks: int) -> None:
+    logger.warning(
+        "hosts: all %d ranks run under one host name, %r, and so count as one host: DDP averages gradients between all "
+        "of them at every step, and nothing is left to gossip. If they are on several hosts, say how many ranks each "
+        "has: host_groups(GPUS_A_HOST)",
+        ranks,
+        name,
+    )
+
+
 class _OnHost:
     """A pending inter-node exchange whose received messages are forwarded within the host.
 
@@ -182,13 +185,11 @@ class _OnHost:
     def __init__(
         self, intra_node: Transport, sender: int, own: Pending | None, receives: Mapping[int, Tensor], round: int
     ) -> None:
-        self._intra_node, self._sender, self._own, self._receives, self._round = (
-            intra_node,
-            sender,
-            own,
-            receives,
-            round,
-        )
+        self._intra_node = intra_node
+        self._sender = sender
+        self._own = own
+        self._receives = receives
+        self._round = round
 
     def wait(self) -> Traffic:
         """Wait for the messages and return the inter-node traffic, which has no bytes on ranks that did not post."""
@@ -196,8 +197,8 @@ class _OnHost:
         others = [rank for rank in range(self._intra_node.size) if rank != self._intra_node.rank]
         for peer, message in sorted(self._receives.items()):
             if self._own is None:
-                passed = self._intra_node.post({}, {self._sender: message}, self._round).wait()
-                traffic.wait_seconds[peer] = sum(passed.wait_seconds.values())
+                forwarded = self._intra_node.post({}, {self._sender: message}, self._round).wait()
+                traffic.wait_seconds[peer] = sum(forwarded.wait_seconds.values())
             else:
                 self._intra_node.post(dict.fromkeys(others, message), {}, self._round).wait()
         return traffic

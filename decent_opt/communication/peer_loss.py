@@ -33,6 +33,9 @@ from decent_opt.communication.watchdog import StatusBoard
 from decent_opt.errors import PeerLost
 
 LINGER = 0.5  # seconds to wait for the last rank once all the others have registered
+_REGISTRATION_TIMEOUTS = 1.5  # how long the list stays open, in timeouts; non-neighbors notice a loss late
+_MAX_CONNECT_SECONDS = 2.0  # upper limit for connecting to a store, whose process may be suspended
+_POLL_SECONDS = 0.02  # interval at which the leader checks for registrations
 
 
 class RollCall:
@@ -46,8 +49,10 @@ class RollCall:
     """
 
     def __init__(self, transport: Transport, timeout: float) -> None:
-        self.rank, self.timeout, self.generation = transport.rank, timeout, 0
-        self.reach = min(2.0, timeout / 4)  # connection timeout in seconds, as a store's process may be suspended
+        self.rank = transport.rank
+        self.timeout = timeout
+        self.generation = 0
+        self.reach = min(_MAX_CONNECT_SECONDS, timeout / 4)  # connection timeout in seconds
         address = reachable_address(transport)
         self.store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
         self._probed = socket.create_server((address, 0))
@@ -65,11 +70,11 @@ class RollCall:
         """
         self.generation += 1
         for leader in self.members:
-            store = self.store if leader == self.rank else self._reach(leader)
+            store = self.store if leader == self.rank else self._connect(leader)
             if store is None:
                 continue
             try:
-                listed = self._answer(dist.PrefixStore(f"{self.generation}", store), leader)
+                listed = self._register(dist.PrefixStore(f"{self.generation}", store), leader)
             except RuntimeError:  # the leader has died in the meantime
                 continue
             if self.rank not in listed:
@@ -100,12 +105,12 @@ class RollCall:
                 with closing(caller), suppress(OSError):
                     caller.sendall(b"here")
 
-    def _reach(self, leader: int) -> dist.Store | None:
-        host, port, probed = self.addresses[leader]
+    def _connect(self, leader: int) -> dist.Store | None:
+        host, port, probe_port = self.addresses[leader]
         try:
             # Probe with a plain socket first. A store client would keep retrying a closed port, and would hang on a
             # suspended process. The probe fails immediately in the first case and times out in the second.
-            with closing(socket.create_connection((host, probed), timeout=self.reach)) as probe:
+            with closing(socket.create_connection((host, probe_port), timeout=self.reach)) as probe:
                 if not probe.recv(4):
                     return None
             limit = timedelta(seconds=self.reach)
@@ -113,24 +118,25 @@ class RollCall:
         except (OSError, RuntimeError):
             return None
 
-    def _answer(self, store: dist.Store, leader: int) -> list[int]:
+    def _register(self, store: dist.Store, leader: int) -> list[int]:
+        """Register in the leader's store and return the final list of survivors."""
         store.set(str(self.rank), "here")
         if leader == self.rank:
-            store.set("list", json.dumps(self._present(store)))
+            store.set("list", json.dumps(self._collect_survivors(store)))
         store.wait(["list"], timedelta(seconds=2 * self.timeout + self.reach))
         listed: list[int] = json.loads(store.get("list"))
         return listed
 
-    def _present(self, store: dist.Store) -> list[int]:
-        closed = time.monotonic() + 1.5 * self.timeout
+    def _collect_survivors(self, store: dist.Store) -> list[int]:
+        deadline = time.monotonic() + _REGISTRATION_TIMEOUTS * self.timeout
         while True:
             present = [member for member in self.members if store.check([str(member)])]
             now = time.monotonic()
-            if len(present) == len(self.members) or now > closed:
+            if len(present) == len(self.members) or now > deadline:
                 return present
             if len(present) == len(self.members) - 1:
-                closed = min(closed, now + LINGER)
-            time.sleep(0.02)
+                deadline = min(deadline, now + LINGER)
+            time.sleep(_POLL_SECONDS)
 
 
 class SurvivorsTransport(DistributedTransport):
@@ -153,9 +159,15 @@ class SurvivorsTransport(DistributedTransport):
         warn_after: float = 30.0,
         in_world: Sequence[int] | None = None,
     ) -> None:
-        self.timeout, self.warn_after, self.rank, self.size = timeout, warn_after, rank, size
+        self.timeout = timeout
+        self.warn_after = warn_after
+        self.rank = rank
+        self.size = size
         self.in_world = range(size) if in_world is None else in_world
-        self.progress, self._board, self._group, self.message_thread = (0, 0), None, None, MessageThread()
+        self.progress = (0, 0)
+        self._board = None
+        self._group = None
+        self.message_thread = MessageThread()
         make = partial(dist.ProcessGroupGloo, store, rank, size, timedelta(seconds=timeout))
         with told_to_gloo():
             self._group = cast(dist.ProcessGroup, self._guarded(make, None, -1))

@@ -21,6 +21,109 @@ from typing import TypeVar
 
 import torch.distributed as dist
 
+_Result = TypeVar("_Result")
+_STORE_TIMEOUT = 1.0  # timeout in seconds for store operations, since the store's host may be the lost one
+_POLL_SECONDS = _STORE_TIMEOUT / 20  # interval between reads of the store
+
+
+@contextmanager
+def alarm(seconds: float, call: Callable[[], object]) -> Iterator[None]:
+    """Run `call` in a separate thread if the `with` block has not finished after `seconds`."""
+    block = object()
+    _watch.add(block, time.monotonic() + min(seconds, threading.TIMEOUT_MAX / 2), call)
+    try:
+        yield
+    finally:
+        _watch.remove(block)
+
+
+@dataclass(frozen=True)
+class RankStatus:
+    """The progress of one rank.
+
+    Attributes:
+        steps: the number of completed steps.
+        rounds: the number of completed rounds.
+        lost: the peer that the rank lost, or None while it is still waiting.
+        in_round: the round in which it lost the peer.
+    """
+
+    steps: int
+    rounds: int
+    lost: int | None = None
+    in_round: int = -1
+
+
+class StatusBoard:
+    """The status of each rank in a group, kept in a store.
+
+    Args:
+        store: a store that all ranks can reach.
+        rank: this worker's rank.
+    """
+
+    def __init__(self, store: dist.Store, rank: int) -> None:
+        self._store = store
+        self._rank = rank
+
+    def write(self, status: RankStatus) -> None:
+        """Replace this rank's status."""
+        self._with_timeout(lambda: self._store.set(str(self._rank), json.dumps(asdict(status))))
+
+    def last_status(self, rank: int) -> RankStatus | None:
+        """Return another rank's status, or None if it has not written one.
+
+        A rank that is still waiting is given a moment to report which peer it lost.
+        """
+
+        def poll() -> RankStatus | None:
+            until = time.monotonic() + _STORE_TIMEOUT / 2
+            while (status := self._read(rank)) and status.lost is None and time.monotonic() < until:
+                time.sleep(_POLL_SECONDS)
+            return status
+
+        return self._with_timeout(poll)
+
+    def listen(self, ranks: Sequence[int]) -> dict[int, RankStatus]:
+        """Collect the status of other ranks shortly after a loss that all of them notice at the same time.
+
+        Returns as soon as a rank reports a lost peer, or after half the store timeout if at most one rank is silent.
+        """
+        found: dict[int, RankStatus] = {}
+
+        def poll() -> None:
+            began = time.monotonic()
+            while (spent := time.monotonic() - began) < _STORE_TIMEOUT:
+                found.update({rank: status for rank in ranks if (status := self._read(rank))})
+                if any(status.lost is not None for status in found.values()):
+                    return
+                if len(found) >= len(ranks) - 1 and spent > _STORE_TIMEOUT / 2:
+                    return
+                time.sleep(_POLL_SECONDS)
+
+        self._with_timeout(poll)
+        return dict(found)
+
+    def _read(self, rank: int) -> RankStatus | None:
+        key = str(rank)
+        return RankStatus(**json.loads(self._store.get(key))) if self._store.check([key]) else None
+
+    def _with_timeout(self, operation: Callable[[], _Result]) -> _Result | None:
+        """Run a store operation and return its result, or None if it fails or times out.
+
+        The operation runs in a thread, because a store whose host is suspended never responds.
+        """
+        results: list[_Result] = []
+
+        def call() -> None:
+            with suppress(RuntimeError):  # the store is gone
+                results.append(operation())
+
+        thread = threading.Thread(target=call, daemon=True)
+        thread.start()
+        thread.join(_STORE_TIMEOUT)
+        return results[0] if results else None
+
 
 class _Watch:
     """Deadlines served by one thread, which sleeps until the earliest and exits when no block is left to watch."""
@@ -60,105 +163,3 @@ class _Watch:
 _watch = _Watch()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_watch.reset)  # a forked child has no thread and may inherit a held lock
-
-
-@contextmanager
-def alarm(seconds: float, call: Callable[[], object]) -> Iterator[None]:
-    """Run `call` in a separate thread if the `with` block has not finished after `seconds`."""
-    block = object()
-    _watch.add(block, time.monotonic() + min(seconds, threading.TIMEOUT_MAX / 2), call)
-    try:
-        yield
-    finally:
-        _watch.remove(block)
-
-
-_Result = TypeVar("_Result")
-_PATIENCE = 1.0  # timeout in seconds for store operations, since the store's host may be the lost one
-
-
-@dataclass(frozen=True)
-class RankStatus:
-    """The progress of one rank.
-
-    Attributes:
-        steps: the number of completed steps.
-        rounds: the number of completed rounds.
-        lost: the peer that the rank lost, or None while it is still waiting.
-        in_round: the round in which it lost the peer.
-    """
-
-    steps: int
-    rounds: int
-    lost: int | None = None
-    in_round: int = -1
-
-
-class StatusBoard:
-    """The status of each rank in a group, kept in a store.
-
-    Args:
-        store: a store that all ranks can reach.
-        rank: this worker's rank.
-    """
-
-    def __init__(self, store: dist.Store, rank: int) -> None:
-        self._store, self._rank = store, rank
-
-    def write(self, status: RankStatus) -> None:
-        """Replace this rank's status."""
-        self._within_patience(lambda: self._store.set(str(self._rank), json.dumps(asdict(status))))
-
-    def last_status(self, rank: int) -> RankStatus | None:
-        """Return another rank's status, or None if it has not written one.
-
-        A rank that is still waiting is given a moment to report which peer it lost.
-        """
-
-        def ask() -> RankStatus | None:
-            until = time.monotonic() + _PATIENCE / 2
-            while (status := self._read(rank)) and status.lost is None and time.monotonic() < until:
-                time.sleep(_PATIENCE / 20)
-            return status
-
-        return self._within_patience(ask)
-
-    def listen(self, ranks: Sequence[int]) -> dict[int, RankStatus]:
-        """Collect the status of other ranks shortly after a loss that all of them notice at the same time.
-
-        Returns as soon as a rank reports a lost peer, or after half the store timeout if at most one rank is silent.
-        """
-        found: dict[int, RankStatus] = {}
-
-        def hear() -> None:
-            began = time.monotonic()
-            while (spent := time.monotonic() - began) < _PATIENCE:
-                found.update({rank: status for rank in ranks if (status := self._read(rank))})
-                if any(status.lost is not None for status in found.values()):
-                    return
-                if len(found) >= len(ranks) - 1 and spent > _PATIENCE / 2:
-                    return
-                time.sleep(_PATIENCE / 20)
-
-        self._within_patience(hear)
-        return dict(found)
-
-    def _read(self, rank: int) -> RankStatus | None:
-        key = str(rank)
-        return RankStatus(**json.loads(self._store.get(key))) if self._store.check([key]) else None
-
-    def _within_patience(self, ask: Callable[[], _Result]) -> _Result | None:
-        """Run a store operation and return its result, or None if it fails or times out.
-
-        The operation runs in a thread, because a store whose host is suspended never responds.
-        """
-        answers: list[_Result] = []
-
-        def call() -> None:
-            with suppress(RuntimeError):  # the store is gone
-                answers.append(ask())
-
-        thread = threading.Thread(target=call, daemon=True)
-        thread.start()
-        thread.join(_PATIENCE)
-        return answers[0] if answers else None

@@ -25,6 +25,8 @@ from decent_opt.native.build import library
 Memory = Tensor | int  # a tensor or its address
 Signs = Sequence[tuple[Memory, Memory]]  # the scales and the sign bits of each message
 
+_LOGS_HEADER_BYTES = 8  # two float32 values precede the codes in a message of second moments
+
 
 class Moments(NamedTuple):
     """Adam's moments for one piece, and the coefficients of their momentum correction by z.
@@ -51,13 +53,6 @@ class Drift(NamedTuple):
     decay: float
     rate: float
     ahead: float
-
-
-class _Moments(ctypes.Structure):
-    _fields_ = (
-        *((name, c_void_p) for name in ("m", "v")),
-        *((name, c_float) for name in ("rate", "bound", "ahead", "most", "decay")),
-    )
 
 
 def available() -> bool:
@@ -92,9 +87,9 @@ def average_(
     """
     # If x still equals `sent`, a null pointer makes the kernel use x instead, which saves reading one vector.
     others = [0 if term.data_ptr() == sent.data_ptr() and not late else term for term in terms]
-    ours = c_void_p(sent.data_ptr()) if late else None
+    sent_pointer = c_void_p(sent.data_ptr()) if late else None
     square = _function("average", c_double)(
-        *_vector(pieces), _pointers(pieces), c_int64(len(terms)), _pointers(others), _floats(weights), ours
+        *_vector(pieces), _pointers(pieces), c_int64(len(terms)), _pointers(others), _floats(weights), sent_pointer
     )
     torch.autograd.graph.increment_version(pieces)  # let autograd detect the in-place update, as for a torch op
     return torch.tensor(square**0.5, dtype=torch.float32)
@@ -234,20 +229,6 @@ def average_squares_(v: Tensor, sent: Tensor, mean: Tensor, weight: float) -> No
     )
 
 
-def _head_and_codes(message: Tensor, values: Tensor) -> tuple[ctypes.Array[c_float], c_void_p]:
-    if message.numel() != 8 + values.numel():
-        raise DecentError(f"a message about {values.numel()} second moments has 8 bytes more, got {message.numel()}")
-    return (c_float * 2).from_address(message.data_ptr()), c_void_p(message.data_ptr() + 8)
-
-
-def _function(name: str, returns: type[ctypes._SimpleCData[Any]] | None) -> Callable[..., Any]:
-    found = library()
-    assert found is not None, "asked for without available()"
-    function: Any = getattr(found, name)  # ctypes caches this object; each kernel has only one return type
-    function.restype = returns
-    return cast("Callable[..., Any]", function)
-
-
 def check_lengths(x: Sequence[Tensor], *others: Sequence[Tensor]) -> None:
     """Raise unless all vectors are split like x, since a kernel would run past the end of a short piece."""
     lengths = list(map(Tensor.numel, x))
@@ -256,18 +237,42 @@ def check_lengths(x: Sequence[Tensor], *others: Sequence[Tensor]) -> None:
             raise DecentError(f"a round needs state of its parameters' lengths, {lengths}, got {found}")
 
 
+class _Moments(ctypes.Structure):
+    _fields_ = (
+        *((name, c_void_p) for name in ("m", "v")),
+        *((name, c_float) for name in ("rate", "bound", "ahead", "most", "decay")),
+    )
+
+
+def _head_and_codes(message: Tensor, values: Tensor) -> tuple[ctypes.Array[c_float], c_void_p]:
+    if message.numel() != _LOGS_HEADER_BYTES + values.numel():
+        raise DecentError(f"a message about {values.numel()} second moments has 8 bytes more, got {message.numel()}")
+    return (c_float * 2).from_address(message.data_ptr()), c_void_p(message.data_ptr() + _LOGS_HEADER_BYTES)
+
+
+def _function(name: str, returns: type[ctypes._SimpleCData[Any]] | None) -> Callable[..., Any]:
+    lib = library()
+    assert lib is not None, "asked for without available()"
+    function: Any = getattr(lib, name)  # ctypes caches this object; each kernel has only one return type
+    function.restype = returns
+    return cast("Callable[..., Any]", function)
+
+
 def _moments(moments: Sequence[Moments | Drift | None], pieces: Sequence[Tensor]) -> ctypes.Array[_Moments]:
-    found = (_Moments * len(pieces))()
-    for place, (one, piece) in enumerate(zip(moments, pieces, strict=True)) if moments else ():
-        if isinstance(one, Drift):
-            found[place] = _Moments(_like(one.u, piece), None, one.rate, 0, one.ahead, 0, one.decay)
-        elif one is not None:
-            m, v = _like(one.m, piece), _like(one.v, piece)
-            found[place] = _Moments(m, v, one.rate, one.bound, one.ahead, one.most)
-    return found
+    structs = (_Moments * len(pieces))()
+    if not moments:
+        return structs
+    for index, (state, piece) in enumerate(zip(moments, pieces, strict=True)):
+        if isinstance(state, Drift):
+            structs[index] = _Moments(_state_address(state.u, piece), None, state.rate, 0, state.ahead, 0, state.decay)
+        elif state is not None:
+            m = _state_address(state.m, piece)
+            v = _state_address(state.v, piece)
+            structs[index] = _Moments(m, v, state.rate, state.bound, state.ahead, state.most)
+    return structs
 
 
-def _like(state: Tensor, piece: Tensor) -> int:
+def _state_address(state: Tensor, piece: Tensor) -> int:
     """Return the address of a piece's state, after checking that their lengths match."""
     if state.numel() != piece.numel():
         check_lengths([piece], [state])
@@ -283,7 +288,8 @@ def _cut(stretches: Tensor, pieces: Sequence[Tensor]) -> tuple[object, ...]:
 
 
 def _terms(messages: Signs, weights: Sequence[float]) -> tuple[object, ...]:
-    scales, bits = _pointers([one for one, _ in messages]), _pointers([one for _, one in messages])
+    scales = _pointers([message[0] for message in messages])
+    bits = _pointers([message[1] for message in messages])
     return c_int64(len(messages)), scales, bits, _floats(weights)
 
 

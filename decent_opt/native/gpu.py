@@ -24,6 +24,7 @@ from decent_opt.native.cpu import Drift, Moments, check_lengths
 logger = logging.getLogger(__name__)
 
 BLOCK = 1024  # elements that a Triton program processes at a time
+STRETCH = 8 * BLOCK  # total elements that one Triton program processes
 
 
 @cache
@@ -78,16 +79,14 @@ def uniform_(seed: int, out: Tensor) -> None:
         triton_kernels.uniform[(-(-len(out) // BLOCK),)](seed, len(out), out, BLOCK=BLOCK)
 
 
-STRETCH = 8 * BLOCK  # total elements that one Triton program processes
-
-
 def products(g: Sequence[Tensor], m: Sequence[Tensor]) -> Tensor:
     """Return <g, m>, ||g||^2 and ||m||^2 for each tensor, with shape (tensors, 3).
 
     The summation order is fixed, so ranks with equal inputs get bit-identical results.
     """
     stretches, firsts = _stretches(tuple(map(Tensor.numel, g)), g[0].device)
-    partial, sums = (g[0].new_empty(rows, 3) for rows in (len(stretches), len(g)))
+    partial = g[0].new_empty(len(stretches), 3)
+    sums = g[0].new_empty(len(g), 3)
     _launch("products", [g, m], partial)
     with on(sums.device):
         _kernels().totals[(len(g),)](firsts, partial, sums, BLOCK=BLOCK)
@@ -107,12 +106,13 @@ def pull_(moments: Sequence[Moments | None], pulls: Sequence[Tensor], x: Sequenc
 
     Pieces with the same coefficients share one launch.
     """
-    alike = defaultdict[tuple[Any, ...], list[tuple[Tensor, ...]]](list)
-    for one, pull, piece in zip(moments, pulls, x, strict=True):
-        if one is not None:
-            alike[one.rate, one.bound, one.factor, one.ahead, one.most].append((piece, one.m, one.v, pull))
-    for numbers, rows in alike.items():
-        _launch("pull", list(zip(*rows, strict=True)), *numbers)
+    groups = defaultdict[tuple[Any, ...], list[tuple[Tensor, ...]]](list)
+    for state, pull, piece in zip(moments, pulls, x, strict=True):
+        if state is not None:
+            key = (state.rate, state.bound, state.factor, state.ahead, state.most)
+            groups[key].append((piece, state.m, state.v, pull))
+    for coefficients, rows in groups.items():
+        _launch("pull", list(zip(*rows, strict=True)), *coefficients)
     torch.autograd.graph.increment_version(x)
 
 
@@ -121,12 +121,12 @@ def follow_(drifts: Sequence[Drift | None], pulls: Sequence[Tensor], x: Sequence
 
     Pieces with the same coefficients share one launch.
     """
-    alike = defaultdict[tuple[float, ...], list[tuple[Tensor, ...]]](list)
-    for one, pull, piece in zip(drifts, pulls, x, strict=True):
-        if one is not None:
-            alike[one.decay, one.rate, one.ahead].append((piece, one.u, pull))
-    for numbers, rows in alike.items():
-        _launch("follow", list(zip(*rows, strict=True)), *numbers)
+    groups = defaultdict[tuple[float, ...], list[tuple[Tensor, ...]]](list)
+    for state, pull, piece in zip(drifts, pulls, x, strict=True):
+        if state is not None:
+            groups[state.decay, state.rate, state.ahead].append((piece, state.u, pull))
+    for coefficients, rows in groups.items():
+        _launch("follow", list(zip(*rows, strict=True)), *coefficients)
     torch.autograd.graph.increment_version(x)
 
 
@@ -161,7 +161,8 @@ def _stretches(lengths: tuple[int, ...], device: torch.device) -> tuple[Tensor, 
     """
     ends = torch.tensor(lengths)
     counts = (ends + STRETCH - 1) // STRETCH
-    firsts, piece = torch.cat([counts.new_zeros(1), counts.cumsum(0)]), torch.repeat_interleave(counts)
+    firsts = torch.cat([counts.new_zeros(1), counts.cumsum(0)])
+    piece = torch.repeat_interleave(counts)
     begin = (torch.arange(len(piece)) - firsts[piece]) * STRETCH
     rows = torch.stack([piece, begin, torch.minimum(begin + STRETCH, ends[piece])], dim=1)
     return rows.to(device, non_blocking=True), firsts.to(device, non_blocking=True)

@@ -54,8 +54,12 @@ class BucketExchange:
         allocate: Allocate,
         stats: RoundStats,
     ) -> None:
-        self.transport, self.peers, self.round = transport, peers, round
-        self.bucket, self.dtype, self.stats = bucket, dtype, stats
+        self.transport = transport
+        self.peers = peers
+        self.round = round
+        self.bucket = bucket
+        self.dtype = dtype
+        self.stats = stats
         self._absent: dict[int, Tensor] = {}  # on an accelerator, whether each neighbor's update was empty
         began = time.perf_counter()
         with phase("encode"):
@@ -69,7 +73,7 @@ class BucketExchange:
         nbytes = HEADER_BYTES + self.bucket.numel * self.dtype.itemsize
         self._message = allocate("out", nbytes)
         # Slots are named by position instead of by peer, since the peers may change between rounds.
-        self._incoming = {peer: allocate(f"in {place}", nbytes) for place, peer in enumerate(self.peers.receive)}
+        self._incoming = {peer: allocate(f"in {slot}", nbytes) for slot, peer in enumerate(self.peers.receive)}
         stamp(self._message, self.round, self.transport.rank)
         pieces = self.bucket.pieces
         self._native = self.dtype == torch.float32 and self.bucket.is_native
@@ -89,8 +93,8 @@ class BucketExchange:
         if self.lost is not None:
             self.own.masked_fill_(self.lost, 0)
         if self.dtype == torch.float16 and self.bucket.dtype != torch.float16:
-            most = torch.finfo(torch.float16).max
-            self.own.clamp_(-most, most)  # keep finite values from overflowing
+            largest = torch.finfo(torch.float16).max
+            self.own.clamp_(-largest, largest)  # keep finite values from overflowing
 
     @property
     def lost(self) -> Tensor | None:
@@ -146,7 +150,7 @@ class BucketExchange:
             for peer, weight in self._weights().items():
                 into.add_(self._term(peer), alpha=weight)
             if self._empty.device.type != "cpu" or self._empty:
-                finite = self._weight_of_the_finite()
+                finite = self._finite_weight()
                 self.stats.lost.append(self._empty & (finite == 0))
                 into.div_(torch.where(self._empty, finite, 1.0))
         self.stats.decode_seconds += time.perf_counter() - began
@@ -170,7 +174,7 @@ class BucketExchange:
             self.stats.empty_from.append(peer)
         return self.own
 
-    def _weight_of_the_finite(self) -> Tensor:
+    def _finite_weight(self) -> Tensor:
         """Return the sum of w_kj over the neighbors whose update is not empty."""
         total = torch.zeros((), device=self._empty.device)
         for peer, weight in self.peers.receive.items():

@@ -52,7 +52,9 @@ class PeriodicGossip:
         bucket_bytes: int,
         message_dtype: torch.dtype | None = None,
     ) -> None:
-        self.transport, self.topology, self.bucket_bytes = transport, topology, bucket_bytes
+        self.transport = transport
+        self.topology = topology
+        self.bucket_bytes = bucket_bytes
         self.message_dtype = message_dtype
         self._pools: dict[object, Tensor] = {}
 
@@ -68,10 +70,12 @@ class PeriodicGossip:
         Args:
             fragment: the fragment to exchange. None exchanges all tensors.
         """
-        self._round, self._fragment = round, fragment or Fragment(round)
+        self._round = round
+        self._fragment = fragment or Fragment(round)
         self._peers = self.peers_in(self._fragment)
         self._buckets = self._fragment.buckets(tensors, self._limit(tensors), remainders)
-        self._stats, self._norms = RoundStats(), list[Tensor]()
+        self._stats = RoundStats()
+        self._norms: list[Tensor] = []
         self._post_first()
 
     def peers_in(self, fragment: Fragment) -> Peers:
@@ -118,8 +122,8 @@ class PeriodicGossip:
         if exchange.can_mix:
             self._norms.append(exchange.mix_())
             return
-        wide = self._pool(bucket, "sum", bucket.numel * bucket.compute_dtype.itemsize).view(bucket.compute_dtype)
-        mixed = exchange.mixed(wide)
+        total = self._pool(bucket, "sum", bucket.numel * bucket.compute_dtype.itemsize).view(bucket.compute_dtype)
+        mixed = exchange.mixed(total)
         began = time.perf_counter()
         if exchange.dtype == bucket.compute_dtype or exchange.dtype == bucket.dtype:
             bucket.write(mixed)
@@ -137,8 +141,8 @@ class PeriodicGossip:
         key = (slot, bucket.kind)
         if key not in self._pools or self._pools[key].numel() < nbytes:
             longest = max(b.numel for b in self._buckets if b.kind == bucket.kind)
-            most = nbytes + (longest - bucket.numel) * bucket.compute_dtype.itemsize
-            self._pools[key] = torch.empty(most, dtype=torch.uint8, device=bucket.device)
+            capacity = nbytes + (longest - bucket.numel) * bucket.compute_dtype.itemsize
+            self._pools[key] = torch.empty(capacity, dtype=torch.uint8, device=bucket.device)
         return self._pools[key][:nbytes]
 
 
@@ -178,27 +182,24 @@ class HostGossip(PeriodicGossip):
 
     def finish(self) -> RoundStats:
         """Mix this worker's buckets and broadcast the results within the host."""
-        g, me = self.intra_node.size, self.intra_node.rank
-        for wave in range(0, len(self._buckets), g):
-            if wave + me < len(self._buckets):
-                self._mix(self._buckets[wave + me])
-            for place, bucket in enumerate(self._buckets[wave : wave + g]):
+        host_size = self.intra_node.size
+        local_rank = self.intra_node.rank
+        for wave in range(0, len(self._buckets), host_size):
+            if wave + local_rank < len(self._buckets):
+                self._mix(self._buckets[wave + local_rank])
+            for source, bucket in enumerate(self._buckets[wave : wave + host_size]):
                 values = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
-                if place == me:
+                if source == local_rank:
                     bucket.read(values)
-                self.intra_node.broadcast_([values], source=place)
-                if place != me:
+                self.intra_node.broadcast_([values], source=source)
+                if source != local_rank:
                     bucket.write(values)
-            if wave + g + me < len(self._buckets):
-                self._exchange = self._post(self._buckets[wave + g + me])
-        self._norms = [norm * g**0.5 for norm in self._norms]  # this worker mixed only 1/g of the elements
+            if wave + host_size + local_rank < len(self._buckets):
+                self._exchange = self._post(self._buckets[wave + host_size + local_rank])
+        self._norms = [
+            norm * host_size**0.5 for norm in self._norms
+        ]  # this worker mixed only its share of the elements
         return self._done()
-
-
-def message_dtype_of(bucket: Bucket, wanted: torch.dtype | None) -> torch.dtype:
-    """Return the message dtype of a bucket: `wanted` if it is narrower, otherwise the dtype of the bucket's values."""
-    full = bucket.compute_dtype if bucket.remainders else bucket.dtype
-    return wanted if wanted is not None and wanted.itemsize < full.itemsize else full
 
 
 class OverlappedGossip:
@@ -211,7 +212,9 @@ class OverlappedGossip:
         bucket_bytes: int,
         message_dtype: torch.dtype | None = None,
     ) -> None:
-        self.transport, self.topology, self.bucket_bytes = transport, topology, bucket_bytes
+        self.transport = transport
+        self.topology = topology
+        self.bucket_bytes = bucket_bytes
         self.message_dtype = message_dtype
         self._exchanges: list[BucketExchange] = []
 
@@ -274,8 +277,8 @@ class OverlappedGossip:
             if into is None and exchange.can_mix:
                 norms.append(exchange.mix_(late=True))
                 continue
-            wide = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
-            correction = exchange.mixed(wide).sub_(exchange.own)
+            total = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
+            correction = exchange.mixed(total).sub_(exchange.own)
             norms.append(torch.linalg.vector_norm(correction))
             if into is None:
                 bucket.add(correction, exchange.lost)
@@ -286,6 +289,12 @@ class OverlappedGossip:
         self._stats.estimate_spread(norms, self._peers, self._fragment.parts)
         self._exchanges = []
         return self._stats
+
+
+def message_dtype_of(bucket: Bucket, wanted: torch.dtype | None) -> torch.dtype:
+    """Return the message dtype of a bucket: `wanted` if it is narrower, otherwise the dtype of the bucket's values."""
+    full = bucket.compute_dtype if bucket.remainders else bucket.dtype
+    return wanted if wanted is not None and wanted.itemsize < full.itemsize else full
 
 
 def apply_corrections(
