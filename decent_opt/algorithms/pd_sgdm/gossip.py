@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import cached_property
 
 import torch
 from torch import Tensor
@@ -35,15 +36,8 @@ from decent_opt.communication import Transport
 from decent_opt.topology import Peers, Topology
 
 
-class PeriodicGossip:
-    """Blocking gossip that mixes a list of tensors with the neighbors in a topology.
-
-    Args:
-        transport: this worker's connection to the others.
-        topology: provides the mixing matrix of each round.
-        bucket_bytes: the maximum payload size of one message.
-        message_dtype: the dtype of the messages, used if it is narrower than the tensors'. None sends them unchanged.
-    """
+class _GossipBase:
+    """The settings and peer lookup that blocking and overlapped gossip share."""
 
     def __init__(
         self,
@@ -56,7 +50,21 @@ class PeriodicGossip:
         self.topology = topology
         self.bucket_bytes = bucket_bytes
         self.message_dtype = message_dtype
-        self._pools: dict[object, Tensor] = {}
+
+    def peers_in(self, fragment: Fragment) -> Peers:
+        """Return the peers with which this worker exchanges a fragment."""
+        return self.topology.peers(self.transport.rank, fragment.graph)
+
+
+class PeriodicGossip(_GossipBase):
+    """Blocking gossip that mixes a list of tensors with the neighbors in a topology.
+
+    Args:
+        transport: this worker's connection to the others.
+        topology: provides the mixing matrix of each round.
+        bucket_bytes: the maximum payload size of one message.
+        message_dtype: the dtype of the messages, used if it is narrower than the tensors'. None sends them unchanged.
+    """
 
     def start(
         self,
@@ -77,10 +85,6 @@ class PeriodicGossip:
         self._stats = RoundStats()
         self._norms: list[Tensor] = []
         self._post_first()
-
-    def peers_in(self, fragment: Fragment) -> Peers:
-        """Return the peers with which this worker exchanges a fragment."""
-        return self.topology.peers(self.transport.rank, fragment.graph)
 
     def _limit(self, tensors: Sequence[Tensor]) -> int:
         """Return the maximum bucket size in bytes for these tensors."""
@@ -134,6 +138,11 @@ class PeriodicGossip:
             self._norms.append(torch.linalg.vector_norm(correction))
             bucket.add(correction, exchange.lost)
         self._stats.decode_seconds += time.perf_counter() - began
+
+    @cached_property
+    def _pools(self) -> dict[object, Tensor]:
+        """Reusable buffers, keyed by slot and bucket kind."""
+        return {}
 
     def _pool(self, bucket: Bucket, slot: str, nbytes: int) -> Tensor:
         # The buckets of a round reuse one allocation per slot. With an allocation per bucket, the heap would grow by
@@ -202,21 +211,10 @@ class HostGossip(PeriodicGossip):
         return self._done()
 
 
-class OverlappedGossip:
+class OverlappedGossip(_GossipBase):
     """Gossip that overlaps with compute and is applied some steps later. See `PeriodicGossip` for the arguments."""
 
-    def __init__(
-        self,
-        transport: Transport,
-        topology: Topology,
-        bucket_bytes: int,
-        message_dtype: torch.dtype | None = None,
-    ) -> None:
-        self.transport = transport
-        self.topology = topology
-        self.bucket_bytes = bucket_bytes
-        self.message_dtype = message_dtype
-        self._exchanges: list[BucketExchange] = []
+    _exchanges: Sequence[BucketExchange] = ()  # the exchanges of the round in flight
 
     def start(
         self,
@@ -254,10 +252,6 @@ class OverlappedGossip:
             exchange.fetch()
         return self._stats
 
-    def peers_in(self, fragment: Fragment) -> Peers:
-        """Return the peers with which this worker exchanges a fragment."""
-        return self.topology.peers(self.transport.rank, fragment.graph)
-
     @property
     def in_flight(self) -> bool:
         """Whether a round has been started and not yet finished."""
@@ -287,7 +281,7 @@ class OverlappedGossip:
                     bucket.add(torch.zeros_like(correction), exchange.lost)  # on the CPU, x was already zeroed
                 torch._foreach_copy_(_parts(bucket, into), bucket.split(correction))
         self._stats.estimate_spread(norms, self._peers, self._fragment.parts)
-        self._exchanges = []
+        self._exchanges = ()
         return self._stats
 
 
