@@ -1,4 +1,8 @@
-"""What a rank writes into its part: its own state, or its share of what all hold alike and of their average."""
+"""Collect the tensors that a rank writes into its part of a checkpoint.
+
+A part holds either the rank's own state, or its share of the tensors that are identical across ranks and of the
+workers' average.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +30,14 @@ from decent_opt.state.ddp_ignored import is_ddp_ignored
 
 
 class HasState(Protocol):
-    """Anything with `state_dict` and `load_state_dict`: the state of one of our DDP hooks, `ISAGA`, a scheduler."""
+    """An object with `state_dict` and `load_state_dict`, such as a DDP hook's state, `ISAGA` or a scheduler."""
 
     def state_dict(self) -> dict[str, Any]: ...
     def load_state_dict(self, state_dict: dict[str, Any], /) -> object: ...
 
 
 class Given(NamedTuple):
-    """What a rank is asked to save."""
+    """The objects that a rank is asked to save."""
 
     model: nn.Module | None
     optimizer: torch.optim.Optimizer | None
@@ -42,11 +46,11 @@ class Given(NamedTuple):
 
     @property
     def bare(self) -> nn.Module | None:
-        """The model itself."""
+        """The model without its DDP and `torch.compile` wrappers."""
         return None if self.model is None else bare(self.model)
 
     def state(self) -> dict[str, Any]:
-        """This rank's own, as it is now."""
+        """Return this rank's current state."""
         optimizer = self.optimizer
         return {
             "model": None if self.bare is None else self.bare.state_dict(),
@@ -58,7 +62,7 @@ class Given(NamedTuple):
         }
 
     def about(self, here: Here, tensors: dict[str, Tensor]) -> About:
-        """What the part says besides."""
+        """Return the metadata of this rank's part."""
         rounds = self.optimizer.rounds if isinstance(self.optimizer, Decentralized) else None
         return About(
             replica=here.replica,
@@ -69,10 +73,10 @@ class Given(NamedTuple):
         )
 
     def part(self, folder: str | os.PathLike[str], process_group: dist.ProcessGroup | None) -> tuple[Path, int, int]:
-        """Where this rank's part goes, and which it is of how many.
+        """Return the path of this rank's part, the rank, and the number of ranks.
 
         Raises:
-            ConfigError: it is there already, or there is something that cannot be saved.
+            ConfigError: If the part already exists, or if the hook or the extra state cannot be saved.
         """
         rank, ranks = place(process_group)
         if isinstance(self.optimizer, Decentralized):
@@ -90,14 +94,17 @@ class Given(NamedTuple):
 
 
 def base_of(optimizer: torch.optim.Optimizer | None) -> str:
-    """Whose moments a state holds: the name of the class that steps."""
+    """Return the class name of the optimizer that takes the steps, which identifies the kind of moments it stores."""
     return type(optimizer.base if isinstance(optimizer, Decentralized) else optimizer).__name__
 
 
 def collect(
     folder: str | os.PathLike[str], given: Given, process_group: dist.ProcessGroup | None
 ) -> tuple[Path, dict[str, Tensor]]:
-    """This rank's part with its own state; no other rank is asked, but with `hosts=` those of its host."""
+    """Return the path and the tensors of a part that holds this rank's own state.
+
+    This needs no communication, except with `hosts=`, where it is collective over the ranks of the host.
+    """
     path, rank, ranks = given.part(folder, process_group)
     here = Here.of(given.bare, given.optimizer, rank, ranks)
     rest, tensors = emptied(given.state())
@@ -112,10 +119,13 @@ def collect(
 def collect_together(
     folder: str | os.PathLike[str], given: Given, process_group: dist.ProcessGroup | None, exact: bool
 ) -> tuple[Path, dict[str, Tensor]]:
-    """This rank's share of all that the ranks hold alike, and what it holds alone; collective.
+    """Return the path and the tensors of this rank's part, deduplicated across ranks. This is a collective operation.
+
+    The part holds the tensors that only this rank has, and its share of those that are identical across ranks.
 
     Args:
-        exact: else all hold the workers' average, and nothing that belongs to one of them.
+        exact: Whether to save each worker's own state. If False, the workers' average is saved without any
+            worker-specific entries.
     """
     with _everyone(given.optimizer, process_group) as transport:
         with agreement(transport):
@@ -142,10 +152,12 @@ def collect_together(
 
 
 def averaged_state(optimizer: Decentralized, kept: bool) -> dict[str, Any]:
-    """The workers' average of an optimizer's state, as one of them would have it alone; collective.
+    """Return the workers' average optimizer state, in the form of a single worker's state dict.
+
+    This is a collective operation.
 
     Args:
-        kept: is it wanted on this rank?
+        kept: Whether this rank needs the result. If False, it takes part in the averaging but discards the means.
     """
     across = optimizer.rounds.transport
     rest, tensors = emptied(without({"optimizer": optimizer.state_dict()}, OF_ONE_WORKER))
@@ -157,7 +169,7 @@ def averaged_state(optimizer: Decentralized, kept: bool) -> dict[str, Any]:
 
 
 def _share(about: About, held: Held, everyone: Sequence[Held], tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """What this rank writes; `about` says where the rest lies."""
+    """Return the tensors that this rank writes, and record in `about` where the others are stored."""
     places = deal_out(everyone, held)
     about.zeros = {name: zeros for name, kind in held.kinds.items() if (zeros := kind.zeros()) is not None}
     about.elsewhere = {name: place for name, place in places.items() if place != (held.rank, name)}
@@ -172,7 +184,7 @@ def _average(
     tensors: dict[str, Tensor],
     transport: Transport,
 ) -> dict[str, Tensor]:
-    """The same of the average, in host memory."""
+    """Return CPU copies of this rank's share of the averaged state, and record in `about` where the rest is stored."""
     after, names = with_averages(everyone, _may_be_averaged(given.optimizer), held.shard)
     alike = [other for other in everyone if other.shard == held.shard]
     (held,) = (other for other in after if other.rank == held.rank)
@@ -183,10 +195,10 @@ def _average(
 
 
 def _may_be_averaged(optimizer: torch.optim.Optimizer | None) -> Callable[[str, Kind], bool]:
-    """Which tensors of a state are the worker's own by chance, and not on purpose."""
+    """Return a predicate that selects the tensors to average, excluding those that are rank-specific by design."""
     parameters = [p for group in (optimizer.param_groups if optimizer else ()) for p in group["params"]]
     apart = {f"/optimizer/state/{index}" for index, p in enumerate(parameters) if is_ddp_ignored(p)}
-    # While an average is saved, the model of an optimizer of ours shows it already.
+    # With a `Decentralized` optimizer, the model already holds the average while it is being saved.
     beside = ("/extra", "/model") if isinstance(optimizer, Decentralized) else ("/extra",)
 
     def answer(name: str, kind: Kind) -> bool:
@@ -198,13 +210,13 @@ def _may_be_averaged(optimizer: torch.optim.Optimizer | None) -> Callable[[str, 
 def _average_shown(optimizer: torch.optim.Optimizer | None) -> AbstractContextManager[None]:
     if not isinstance(optimizer, Decentralized):
         return nullcontext()
-    optimizer.state_dict()  # while each has its own parameters: a round in flight is brought into the state
+    optimizer.state_dict()  # store any round in flight in the state while each worker still has its own parameters
     return optimizer.averaged()
 
 
 @contextmanager
 def _everyone(optimizer: torch.optim.Optimizer | None, process_group: dist.ProcessGroup | None) -> Iterator[Transport]:
-    """To all ranks that save; after the loss of one, to those who are left."""
+    """Yield a transport to all ranks that save, or to the surviving ranks after a peer loss."""
     if isinstance(optimizer, Decentralized) and optimizer.place_among_survivors is not None:
         yield optimizer.rounds.transport
         return
@@ -216,5 +228,8 @@ def _everyone(optimizer: torch.optim.Optimizer | None, process_group: dist.Proce
 
 
 def to_all(process_group: dist.ProcessGroup | None) -> Transport:
-    """To the ranks that save or load, who wait as long as the program's own groups do: one may write for long."""
+    """Connect to all ranks that save or load a checkpoint.
+
+    The transport uses the timeout of the program's own process group, because writing can take a long time.
+    """
     return connect(process_group, time_limit(process_group) if dist.is_initialized() else None)

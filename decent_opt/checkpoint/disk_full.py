@@ -1,4 +1,4 @@
-"""A disk that is full: the checkpoint at hand is given up, on all ranks, and training goes on."""
+"""Detect a full disk while saving, so that all ranks can abandon the checkpoint and continue training."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from pathlib import Path
 
 logger = logging.getLogger(__name__)
 
-_LEAST = 2**20  # bytes that a file system still has when torch could not write and does not say why
+# torch does not always report why a write failed, so a disk with fewer free bytes than this counts as full.
+_LEAST = 2**20
 
 
 def is_full(error: BaseException, folder: Path) -> bool:
-    """Was it for want of room that something could not be written into a folder?"""
+    """Return whether `error`, raised while writing to `folder`, was caused by a lack of disk space."""
     for cause in _causes(error):
         if getattr(cause, "errno", None) in (errno.ENOSPC, errno.EDQUOT) or "No space left" in str(cause):
             return True
@@ -23,14 +24,14 @@ def is_full(error: BaseException, folder: Path) -> bool:
 
 
 def say_not_saved(folder: Path) -> None:
-    """One sentence, after which training goes on."""
+    """Log a warning that the checkpoint was not saved and that training continues."""
     logger.warning(
         "%s is not saved, because the disk is full; training goes on, and the checkpoints before it stay", folder
     )
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
-    """The error, and those that it came from; torch keeps them in `failures`."""
+    """Yield the error and all of its causes, including those that torch stores in `failures`."""
     waiting: list[BaseException | None] = [error]
     while waiting:
         if (one := waiting.pop()) is not None:

@@ -1,4 +1,7 @@
-"""What of a saved optimizer makes sense for one worker alone, among those that it trained with: it begins anew."""
+"""Optimizer state entries that are meaningful only for one worker within the run that saved them.
+
+These entries are dropped when a checkpoint is averaged or resized, and are reinitialized on resume.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,14 @@ from decent_opt.state.optimizer_state import (
 )
 
 OF_ONE_RUN = RETIRED | OF_BUCKETS | {COPY, CONSENSUS_TERM, DRIFT, CORRECTION, NORM}
-"""Entries that only fit the others' of the same run."""
+"""Entries that are valid only together with those of the other workers of the same run."""
 
 OF_ONE_WORKER = OF_ONE_RUN | {REMAINDER}
-"""The same, and what a worker keeps more exactly than an average is needed."""
+"""The entries of `OF_ONE_RUN`, plus the remainder of 16-bit parameters, a precision that an average does not need."""
 
 
 def without(state: dict[str, Any], keys: Collection[str]) -> dict[str, Any]:
-    """A rank's state without these entries of its optimizer."""
+    """Return a rank's state with the given keys removed from its optimizer's per-parameter state."""
     if state["optimizer"] is None:
         return state
     entries = {

@@ -1,7 +1,7 @@
-"""Which parts of a checkpoint there are on all machines together, and how one that lacks a part gets it.
+"""Locate the parts of a checkpoint across machines, and copy them to the machines that need them.
 
-Machines need no folder that they share. Each keeps what its own ranks have written; where these come back on another
-machine, the part is copied from a rank that has it.
+No shared file system is required. Each machine keeps the parts that its own ranks wrote. If a rank resumes on a
+different machine, its part is copied from a rank that has it.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from decent_opt.checkpoint.layout import About
 from decent_opt.communication import Transport, agreement
 from decent_opt.errors import ConfigError, Disagreement
 
-_PIECE = 32 * 2**20  # bytes of a message
+_PIECE = 32 * 2**20  # maximum bytes per message, so that a file is never held in memory as a whole
 
 
 class Found(NamedTuple):
-    """A checkpoint, as all ranks together see it.
+    """A checkpoint as seen by all ranks together.
 
     Attributes:
-        ranks: how many it is of.
-        parts: whose parts are complete, on any machine.
-        about: what one of them says, with the machines that any has named.
+        ranks: The number of ranks that saved the checkpoint.
+        parts: The ranks whose parts are complete on at least one machine.
+        about: The metadata of one part, with the machine names merged from all parts that were read.
     """
 
     ranks: int
@@ -41,7 +41,7 @@ class Found(NamedTuple):
 
 
 class _Seen(NamedTuple):
-    """What one rank sees in its folder."""
+    """The checkpoint contents that one rank sees in its local folder."""
 
     parts: dict[int, list[int]]
     identities: dict[int, str]
@@ -49,11 +49,11 @@ class _Seen(NamedTuple):
 
 
 def find(folder: Path, transport: Transport) -> Found:
-    """The checkpoint; collective.
+    """Locate the checkpoint in `folder` across all machines. This is a collective operation.
 
     Raises:
-        ConfigError, Disagreement: on every rank: there is none, none of whose parts is complete, or not the same one on
-            all machines.
+        ConfigError, Disagreement: On every rank, if there is no checkpoint, none of its parts is complete, or the
+            machines have different checkpoints.
     """
     seen = cast("list[_Seen]", transport.gather(_look(folder)))
     ranks = the_one_number(folder, {size for one in seen for size in one.parts})
@@ -67,7 +67,7 @@ def find(folder: Path, transport: Transport) -> Found:
 
 
 def incomplete(folder: Path, ranks: int, missing: Iterable[int], machines: dict[int, str]) -> str:
-    """The sentence about parts that nobody has."""
+    """Return the error message for checkpoint parts that no machine has."""
     there = sorted({machines[rank] for rank in missing if rank in machines})
     advice = f", which {' and '.join(there)} should have" if there else ""
     if (folder.parent / "trainer_state.json").is_file():  # the Trainer's own files have the average
@@ -79,10 +79,10 @@ def incomplete(folder: Path, ranks: int, missing: Iterable[int], machines: dict[
 
 
 def lend(folder: Path, found: Found, needed: set[int], transport: Transport) -> None:
-    """Copy to each machine the parts that its ranks need and that it lacks; collective.
+    """Copy to each machine the missing parts that its ranks need. This is a collective operation.
 
     Raises:
-        ConfigError: on every rank, if nobody has one of them.
+        ConfigError: On every rank, if no machine has one of the needed parts.
     """
     while True:
         with agreement(transport):
@@ -105,11 +105,11 @@ def lend(folder: Path, found: Found, needed: set[int], transport: Transport) -> 
 
 
 def copy_files(folder: Path, last: str, own: str, transport: Transport) -> None:
-    """Copy the files of a folder, without folders in it, to the machines that lack some; collective.
+    """Copy a folder's files, excluding subfolders, to the machines that lack some. This is a collective operation.
 
     Args:
-        last: the file that is written last. Machines without it have no whole folder to copy from.
-        own: how the names of files begin that each machine has for itself.
+        last: The name of the file that is written last. A machine without it is incomplete and is not copied from.
+        own: The name prefix of machine-specific files, which are ignored when the folders are compared.
     """
     with agreement(transport):
         folder.mkdir(parents=True, exist_ok=True)
@@ -122,7 +122,7 @@ def copy_files(folder: Path, last: str, own: str, transport: Transport) -> None:
 
 
 def _copy(pairs: list[tuple[Path, int, int]], transport: Transport) -> None:
-    """Copy the files of folders, each from one rank to another; all ranks call it with the same pairs."""
+    """Copy the files of each (folder, source rank, target rank) entry. All ranks must pass the same list."""
     failures = list[OSError]()
     for path, source, target in pairs:
         if transport.rank == source:
@@ -140,13 +140,13 @@ def _look(folder: Path) -> _Seen:
     known = [rank for rank in sorted({0, *parts.get(ranks, [])[:1]}) if rank in parts.get(ranks, ())]
     try:
         about = Part(folder, known[0], ranks).about if known else None
-    except ConfigError:  # said by whoever needs it
+    except ConfigError:  # reported later, by the rank that needs this part
         about = About([known[0]])
     return _Seen(parts, {rank: identity(part_of(folder, rank, ranks)) for rank in known}, about)
 
 
 def _compare_identities(seen: list[_Seen]) -> None:
-    """A copy of a part is the same everywhere."""
+    """Raise `Disagreement` if two ranks have copies of the same part with different identities."""
     first: dict[int, tuple[int, str]] = {}
     for rank, one in enumerate(seen):
         for part, name in one.identities.items():
@@ -161,17 +161,17 @@ def _compare_identities(seen: list[_Seen]) -> None:
 def _needs_of(folder: Path, rank: int, ranks: int) -> set[int]:
     try:
         return Part(folder, rank, ranks).about.needs(rank)
-    except ConfigError:  # said by whoever needs it
+    except ConfigError:  # reported later, by the rank that needs this part
         return set()
 
 
 def _place(folder: Path) -> str:
-    """Ranks that answer alike see the same files."""
+    """Return an identifier of the physical folder. Ranks with the same identifier see the same files."""
     found = folder.stat()
     return f"{socket.gethostname()} {found.st_dev} {found.st_ino}"
 
 
-# -- one part from one rank to another ---------------------------------------------------------------------------------
+# -- point-to-point transfer of one part -------------------------------------------------------------------------------
 
 
 def _send(folder: Path, target: int, transport: Transport) -> None:
@@ -186,9 +186,9 @@ def _send(folder: Path, target: int, transport: Transport) -> None:
 
 
 def _receive(folder: Path, source: int, transport: Transport, failures: list[OSError]) -> None:
-    """Take files, of which the last one to be written is the last to appear.
+    """Receive a folder's files from `source`, so that the file that was written last also appears last.
 
-    An error is noted when all was taken, since the other rank sends all of it.
+    A write error is appended to `failures`. The remaining data is still received, because the source sends all of it.
     """
     length = int(_take(8, source, transport).view(torch.int64))
     files: list[tuple[str, int]] = json.loads(_take(length, source, transport).numpy().tobytes())

@@ -1,17 +1,14 @@
-"""DecentConfig: the one validated description of a decentralised run that every entry point reads.
+"""`DecentConfig`, the validated configuration of a decentralized run, which every entry point reads.
 
-Decentralized(optimizer, config="run.yaml", period=4)
+    Decentralized(optimizer, config="run.yaml", period=4)
 
-A value is taken from the first of: keyword argument, `config=` (a file, a dict, a `DecentConfig`), the class's own
-default (`LocalAdamW` has some), the default below. Where no `config=` is given, the environment variable
-DECENT_OPT_CONFIG stands in for it. How sources are read: `sources`.
+Each value comes from the first of these that sets it: a keyword argument, `config=` (a file, a dict or a
+`DecentConfig`), the optimizer class's defaults (`LocalAdamW` has some), and the field's default. If `config=` is not
+given, the environment variable DECENT_OPT_CONFIG takes its place. `sources.py` reads these sources.
 
-What each option allows, in the words of the sentence that refuses a value.
-
-Which options replace the default exchange, and which adjust it.
-
-Programs that name one of `EXCHANGE_OPTIONS` rely on the fields' own defaults for the others: parameters around a ring
-at every 8th step. That has no `order` and no `dense`, so these two alone can only mean the default exchange.
+Setting one of `EXCHANGE_OPTIONS` replaces the default preset, and the other options then take the fields' defaults:
+uncompressed parameters are exchanged around a ring every 8 steps. That algorithm has no `order` and no `dense`, so
+setting only these two (`ADJUSTING`) adjusts the default preset instead of replacing it.
 """
 
 from __future__ import annotations
@@ -54,12 +51,16 @@ EXCHANGE_OPTIONS = ADJUSTING | {
 
 
 def replaces_default(given: Set[str], period: object) -> bool:
-    """For a config with these options; `period="auto"` adjusts the default, too."""
+    """Return whether setting the options in `given` replaces the default preset.
+
+    Like the options in `ADJUSTING`, `period="auto"` only adjusts the preset.
+    """
     return any(name != "period" or not isinstance(period, str) for name in given & EXCHANGE_OPTIONS - ADJUSTING)
 
 
 _COUNT = "from {} to 10**15"
 
+# The accepted values of each option, as worded in error messages.
 ALLOWED = {
     "period": f"an integer {_COUNT.format(1)}, or a list of pairs of them, (from_step, period), whose from_step "
     'begins at 0 and rises, or "auto"',
@@ -107,7 +108,7 @@ class DecentConfig(BaseModel):
         optimizer = Decentralized(optimizer, config=DecentConfig(period=8, topology="ring"))
 
     Raises:
-        ConfigError: one sentence that names the field, what is allowed and the value.
+        ConfigError: If an option is invalid. The message names the field, the accepted values and the given value.
     """
 
     model_config = ConfigDict(
@@ -115,112 +116,167 @@ class DecentConfig(BaseModel):
     )
 
     period: Period = Field(default=8, json_schema_extra=lambda schema: replace_schema(schema, PERIOD_SCHEMA))
-    """Local steps per round, p >= 1; or a list of (from_step, p): p holds for steps after from_step. "auto": a part of
-    the model at every step, as large as costs 5 % of the training time; "auto:share=0.1" allows 10 %."""
+    """The number of local steps per round, p >= 1.
+
+    A list of (from_step, p) pairs sets the period p for the steps after from_step. "auto" exchanges a fragment of the
+    model at every step, sized to cost 5 % of the training time; "auto:share=0.1" allows 10 %.
+    """
 
     topology: Any = Field(default="ring", json_schema_extra=lambda schema: replace_schema(schema, TOPOLOGY_SCHEMA))
-    """Who mixes with whom: a name ("ring", "complete", ...), a doubly stochastic matrix of shape (n, n), a list
-    of these, one a round, a graph or a `Topology`. Checked when the number of workers is known."""
+    """The communication graph, which determines the workers that mix with each other.
+
+    It is a name ("ring", "complete", ...), a doubly stochastic matrix of shape (n, n), a list of these (one per round),
+    a graph or a `Topology`. It is validated once the number of workers is known.
+    """
 
     warmup_steps: int = Field(default=0, ge=0, le=MOST)
-    """The first steps average gradients exactly, as plain DDP does; rounds begin afterwards."""
+    """The number of initial steps that average gradients exactly, as plain DDP does. Rounds start after them."""
 
     global_every: int | None = Field(default=None, ge=1, le=MOST)
-    """Every H-th round is an exact average over all workers (Gossip-PGA, arXiv 2105.09080)."""
+    """If set to H, every H-th round is an exact average over all workers (Gossip-PGA, arXiv 2105.09080)."""
 
     outer_momentum: float = Field(default=0.0, ge=0.0, lt=1.0, allow_inf_nan=False)
-    """beta of slow momentum over gossip, 0 <= beta < 1; costs no traffic, two tensors of state."""
+    """The coefficient 0 <= beta < 1 of slow momentum over gossip. It adds two state tensors and no traffic."""
 
     outer_rate: float = Field(default=1.0, gt=0, le=4)
-    """A common model moves by this multiple of the workers' mean move."""
+    """The factor by which the workers' mean update is scaled before it is applied to the global model."""
 
     owner_momentum: float = Field(default=0.0, ge=0, le=0.8)
-    """Nesterov's momentum of a common model's moves, reached after 256 steps; an n-th of a tensor of state."""
+    """Nesterov momentum of the global model's updates.
+
+    It reaches this value after 256 steps. Each of the n workers keeps 1/n of a state tensor for it.
+    """
 
     momentum_sync: Literal["local", "average"] = "local"
-    """"local" keeps the momentum on its worker (the paper); "average" mixes it with the same W."""
+    """Whether rounds also mix the optimizer's momentum.
+
+    "local" keeps the momentum on its worker, as in the paper. "average" mixes it with the same matrix W.
+    """
 
     averaged_moment: bool = False
-    """Adam, AdamW: local steps keep the second moment that the workers' mean gradient would have, as under DDP."""
+    """For Adam and AdamW, whether local steps use the second moment of the workers' mean gradient, as under DDP."""
 
     momentum_pull: float = Field(default=0.0, ge=0, le=0.6)
-    """With a common model: in a round the first moment of Adam and AdamW (with `averaged_moment`) goes this share of
-    the way to the workers' mean; SGD with a momentum steps as if that did. Nothing is sent for it."""
+    """The strength of the momentum correction, which requires a global model and adds no traffic.
+
+    In each round, the first moment of Adam or AdamW (with `averaged_moment`) moves this fraction of the way to the
+    workers' mean. SGD with momentum steps as if its momentum had moved in that way.
+    """
 
     waiting_rounds: int | None = Field(default=None, ge=0, le=MOST)
-    """So many first rounds about a common model wait for their messages. None: 64; with Adam, `momentum_pull` and
-    more than 8 workers their number squared, up to 256."""
+    """With a global model, the number of initial rounds that block instead of overlapping with compute.
+
+    None means 64. With Adam, `momentum_pull` and more than 8 workers, it means the square of the number of workers, up
+    to 256.
+    """
 
     algorithm: Literal["pd", "cpd"] = "pd"
-    """"pd" sends parameters (PD-SGDM); "cpd" sends compressed differences to public copies (CPD-SGDM)."""
+    """The algorithm that the rounds use.
+
+    "pd" sends parameters (PD-SGDM). "cpd" sends compressed differences from public copies (CPD-SGDM).
+    """
 
     compressor: Any = Field(default="sign", json_schema_extra=lambda schema: replace_schema(schema, COMPRESSOR_SCHEMA))
-    """cpd: what is done to the differences, a name with options or a `Compressor`; `decent-opt compressors` lists
-    them."""
+    """For "cpd", the compressor that is applied to the differences.
+
+    It is a name with options or a `Compressor`. `decent-opt compressors` lists the names.
+    """
 
     order: Literal["paper", "fresh"] = "paper"
-    """cpd: "paper" mixes with the copies of the last round, and its messages travel during the next local steps;
-    "fresh" sends first, waits, and mixes with the new ones."""
+    """For "cpd", the order of mixing and sending within a round.
+
+    "paper" mixes with the public copies of the previous round, and communication overlaps with the next local steps.
+    "fresh" sends first, blocks, and then mixes with the updated copies.
+    """
 
     gamma: float | Literal["theory", "auto"] | None = None
-    """The consensus step size, 0 < gamma <= 1. cpd: None is what suits the compressor and the order; "theory":
-    provably stable, and 30 to 500 times smaller; "auto": begins at a quarter of what suits the compressor, and is
-    raised as long as the copies follow. With `overlap_steps` None is what corrections bear that are so late."""
+    """The consensus step size, 0 < gamma <= 1.
+
+    For "cpd", None selects a value that suits the compressor and the order. "theory" selects a provably stable value,
+    which is 30 to 500 times smaller. "auto" starts at a quarter of the value that suits the compressor and raises it as
+    long as the public copies keep up. With `overlap_steps`, None selects a value that is stable for corrections with
+    that delay.
+    """
 
     dense: list[str] = []
-    """cpd: parameters whose names match one of these patterns ("*.bias", "*norm*") are sent uncompressed."""
+    """For "cpd", name patterns ("*.bias", "*norm*") of the parameters that are sent uncompressed."""
 
     seed: int = Field(default=0, ge=-(2**63), lt=2**63)
-    """cpd: of random compressors."""
+    """For "cpd", the seed of random compressors."""
 
     buffers: BufferRule | dict[str, BufferRule] = "average"
-    """Buffers that training changes: "average" mixes them in rounds like parameters and averages them in `consensus_`,
-    but takes rank 0's where a mean has no meaning (masks, unit vectors); "broadcast" takes rank 0's of all; "local"
-    leaves them alone. {"*.codes": "broadcast"}: by name, the first pattern that fits; "average" then holds for any."""
+    """How to synchronize the buffers that change during training.
+
+    "average" mixes them in rounds like parameters and averages them in `consensus_`, but uses rank 0's values where a
+    mean is meaningless (masks, unit vectors). "broadcast" uses rank 0's values for all buffers. "local" does not
+    synchronize them. A dict such as {"*.codes": "broadcast"} selects the rule by buffer name, and the first matching
+    pattern wins; an explicit "average" there applies to any kind of buffer.
+    """
 
     overlap_steps: int = Field(default=0, ge=0, le=MOST)
-    """Local steps that the exchange of a round may take; its correction is added after them. 0 waits."""
+    """The number of local steps that a round's exchange may overlap with.
+
+    The round's correction is applied after these steps. With 0, rounds block.
+    """
 
     parts: int = Field(default=1, ge=1, le=MOST)
-    """Exchange the model in so many parts, one after the other and evenly over the period, which they divide."""
+    """The number of fragments in which the model is exchanged.
+
+    The fragments are sent in turn, evenly spaced over the period. Their number must divide the period.
+    """
 
     message_dtype: Literal["bfloat16", "float16"] | None = None
-    """Send parameters in half precision, where theirs is wider: half of the bytes, the average is kept."""
+    """A half-precision dtype in which to send wider parameters. It halves the bytes and preserves the average."""
 
     message_path: Literal["auto", "host", "device"] = "auto"
-    """With parameters on an accelerator: "host" (and "auto") sends messages over gloo, "device" over NCCL."""
+    """How parameters on an accelerator are sent: over gloo with "host" and "auto", over NCCL with "device"."""
 
     bucket_mb: float = Field(default=25.0, gt=0.0, le=1e6, allow_inf_nan=False)
-    """Upper limit of a message in MB (10^6 bytes)."""
+    """The maximum size of a message, in MB (10^6 bytes)."""
 
     timeout: float = Field(default=300.0, gt=0.0, lt=1e9, allow_inf_nan=False)
-    """Seconds before a wait for a peer raises."""
+    """The number of seconds to wait for a peer before raising an error."""
 
     on_nonfinite: Literal["skip", "raise"] = "skip"
-    """What to do at a round about infinite or NaN parameters, which never leave their worker: "skip" restores them from
-    the neighbours and warns; "raise" stops there."""
+    """What to do when a round finds infinite or NaN parameters, which are never sent to other workers.
+
+    "skip" restores them from the neighbors and warns. "raise" raises an error.
+    """
 
     on_peer_loss: Literal["raise", "continue"] = "raise"
-    """What to do when a peer is lost: "raise" `PeerLost`, or "continue": those who are left, if they are a majority,
-    make a new graph of the same name, take one exact average and go on (gloo)."""
+    """What to do when a peer is lost.
+
+    "raise" raises `PeerLost`. With "continue" (gloo), the surviving workers, if they are a majority, build a new graph
+    of the same name, take one exact average and continue training.
+    """
 
     sync_init: bool = True
-    """Broadcast rank 0's parameters and buffers at construction."""
+    """Whether to broadcast the parameters and buffers of rank 0 at construction."""
 
     exact_checkpoints: bool = True
-    """What the Trainer, Accelerate and DeepSpeed save: each worker's own state, from which a run goes on to the bit, or
-    with False the workers' average alone, in the room of a plain checkpoint."""
+    """Whether the Trainer, Accelerate and DeepSpeed save each worker's own state, which allows a bit-exact resume.
+
+    If False, they save only the workers' average, which takes as much space as a plain checkpoint.
+    """
 
     host_size: Annotated[int, Field(ge=1, le=MOST)] | Literal["auto"] | None = None
-    """The Trainer, Accelerate and `decent_opt.run`, with DDP: so many consecutive ranks, or with "auto" those of a
-    host, average their gradients and are one worker. None and 1: each rank is one."""
+    """The number of consecutive ranks that average their gradients and act as one worker.
+
+    It applies to the Trainer, Accelerate and `decent_opt.run` with DDP. "auto" groups the ranks of each host. With None
+    or 1, each rank is a worker.
+    """
 
     shard_state: bool = False
-    """With DDP inside hosts: each rank keeps the optimizer's state and ours for a part of the parameters (ZeRO 1)."""
+    """With DDP inside hosts, whether to shard the optimizer state across the ranks of a host (ZeRO 1).
+
+    Each rank then keeps the base optimizer's state and this library's state for a subset of the parameters.
+    """
 
     shard_group_size: int | None = Field(default=None, ge=1, le=MOST)
-    """DeepSpeed with ZeRO stages 1 to 3: so many consecutive ranks (a host's) hold one replica together, and the rounds
-    go across these groups."""
+    """For DeepSpeed with ZeRO stages 1 to 3, the number of consecutive ranks that together hold one replica.
+
+    These are the ranks of one host. Rounds run across these groups.
+    """
 
     def __init__(self, /, **options: Any) -> None:
         for name in options:
@@ -246,7 +302,10 @@ class DecentConfig(BaseModel):
         self._check_algorithm()
 
     def _check_owners(self) -> None:
-        """The owners' step needs a common model, and no option that feeds its surplus back into the next steps."""
+        """Validate the options of the reducers' step, `outer_rate` and `owner_momentum`.
+
+        They require a global model, and exclude options that would feed their extra movement back into the next steps.
+        """
         common = (self.algorithm, str(self.topology).strip()) == ("cpd", "common")
         for name, plain, words in (("outer_rate", 1, "an outer_rate above 1"), ("owner_momentum", 0, "owner_momentum")):
             if (value := getattr(self, name)) != plain and not common:
@@ -256,9 +315,9 @@ class DecentConfig(BaseModel):
                     raise ConfigError(f"{other}: allowed is 0 with {words}, got {getattr(self, other)}")
 
     def _check_algorithm(self) -> None:
-        """Nothing that the algorithm does not have may be asked of it."""
+        """Reject options that the selected algorithm does not support."""
         if self.sync_init and not replaces_default(self.model_fields_set, self.period):
-            return  # the algorithm is found when the optimizer is known
+            return  # the preset selects the algorithm once the optimizer is known
         if self.algorithm == "pd" and self.overlap_steps and isinstance(self.gamma, str):
             raise ConfigError(f"gamma: allowed with overlap_steps is None or a number > 0 and <= 1, got {self.gamma!r}")
         foreign = ["compressor", "order", "dense", "seed", *([] if self.overlap_steps else ["gamma"])]
@@ -275,15 +334,15 @@ class DecentConfig(BaseModel):
 
     @classmethod
     def load(cls, source: Source = None, /, **overrides: Any) -> DecentConfig:
-        """Build a config from a source and keyword arguments, which win.
+        """Build a config from a source and from keyword arguments, which take precedence.
 
         Args:
-            source: a JSON or YAML file, JSON text that begins with "{", a mapping, or a `DecentConfig`, of which
-                those fields count that were set. None: what DECENT_OPT_CONFIG names, if anything.
-            overrides: fields.
+            source: A JSON or YAML file, JSON text that starts with "{", a mapping, or a `DecentConfig`, of which only
+                the explicitly set fields are used. If None, DECENT_OPT_CONFIG is used if it is set.
+            overrides: Values of fields.
 
         Raises:
-            ConfigError: the source cannot be read, or has a field or value that is not allowed.
+            ConfigError: If the source cannot be read or contains an invalid field or value.
         """
         return cls._merged(source, overrides, {})
 
@@ -301,9 +360,10 @@ class DecentConfig(BaseModel):
         return cls(**{**defaults, **values, **overrides})
 
     def to_dict(self) -> dict[str, Any]:
-        """The fields that were set, ready for JSON: matrices as nested lists. `DecentConfig(**d)` is this config.
+        """Return the explicitly set fields in JSON-compatible form, so that `DecentConfig(**d)` rebuilds this config.
 
-        A `Topology` object becomes its matrices; an object that has none stays as it is.
+        Matrices become nested lists. A `Topology` is converted to its matrices; an object without matrices is returned
+        unchanged.
         """
         values = self._set()
         if isinstance(values.get("period"), list):
@@ -317,7 +377,7 @@ class DecentConfig(BaseModel):
 
     @classmethod
     def json_schema(cls) -> dict[str, Any]:
-        """JSON schema of a configuration file."""
+        """Return the JSON schema of a configuration file."""
         schema = cls.model_json_schema()
         schema["description"] = schema["description"].partition("\n")[0]
         return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema}
@@ -325,7 +385,7 @@ class DecentConfig(BaseModel):
     def __setstate__(self, state: dict[Any, Any]) -> None:
         super().__setstate__(state)
         for name, option in type(self).model_fields.items():
-            self.__dict__.setdefault(name, option.default)  # it is newer than the pickle
+            self.__dict__.setdefault(name, option.default)  # the field may be newer than the pickle
 
     def _set(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in type(self).model_fields if name in self.model_fields_set}
@@ -350,7 +410,7 @@ class DecentConfig(BaseModel):
     @field_validator("compressor", mode="before")
     @classmethod
     def _check_compressor(cls, value: object) -> object:
-        # Names are for the compressors to know, and objects pass.
+        # The compressor registry validates names later. Compressor objects are accepted as they are.
         if (isinstance(value, str) and value.strip()) or hasattr(value, "decode_add_"):
             return value
         raise ValueError

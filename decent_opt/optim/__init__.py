@@ -1,5 +1,8 @@
-"""Optimizers: `Decentralized` around any torch optimizer, `PDSGDM`, `CPDSGDM`, `LocalAdamW`; and without gossip, for
-gradients made of m/n blocks, `AsynchronousISGD`, `IASGD`, `ISAGA` and `proximal` steps after any of them.
+"""Optimizers for decentralized and sparsified training.
+
+`Decentralized` wraps any torch optimizer; `PDSGDM`, `CPDSGDM` and `LocalAdamW` are built on it. `AsynchronousISGD`,
+`IASGD` and `ISAGA` do not gossip: they train with gradients that are sparsified to m/n blocks. `proximal` adds a
+proximal step to any torch optimizer.
 """
 
 from decent_opt.optim.cpdsgdm import CPDSGDM

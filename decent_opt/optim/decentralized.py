@@ -1,10 +1,10 @@
-"""Decentralized: PD-SGDM around any torch optimizer.
+"""The `Decentralized` wrapper, which adds decentralized training to any torch optimizer.
 
-Every worker steps its own optimizer on its own data; every p steps it averages its parameters with its neighbours'
-(arXiv 2008.10435). The wrapper is a `torch.optim.Optimizer` in every way that schedulers, GradScaler, checkpoint
-tools and training frameworks look at; its `state` and `param_groups` are the base's own.
+Each worker steps its own optimizer on its own data and synchronizes with the other workers every p steps. In PD-SGDM
+(arXiv 2008.10435) it averages its parameters with those of its neighbors; the options select the algorithm.
 
-An optimizer around another one, whose groups and state are its own, as schedulers, GradScaler and tools see it.
+The wrapper behaves as a `torch.optim.Optimizer` for schedulers, GradScaler, checkpoint tools and training frameworks.
+Its `state` and `param_groups` are those of the base optimizer.
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ from decent_opt.worker.worker import Worker
 
 
 class AroundBase(torch.optim.Optimizer):
-    """Everything but the step. Torch's constructor is not called: it would make groups and state of its own."""
+    """Optimizer that delegates everything except `step` to a base optimizer.
+
+    It does not call torch's constructor, which would create separate parameter groups and state.
+    """
 
     base: torch.optim.Optimizer
 
     @property
     def state(self) -> Any:
-        """The base's state, ours included: entries whose keys start with "decent_"."""
+        """The base optimizer's state, including this library's entries, whose keys start with "decent_"."""
         return self.base.state
 
     @state.setter
@@ -44,7 +47,7 @@ class AroundBase(torch.optim.Optimizer):
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """The base's groups; they carry our hyperparameters and the counters too."""
+        """The base optimizer's parameter groups, which also hold this library's hyperparameters and counters."""
         return self.base.param_groups
 
     @param_groups.setter
@@ -53,7 +56,7 @@ class AroundBase(torch.optim.Optimizer):
 
     @property
     def defaults(self) -> dict[str, Any]:
-        """The base's defaults."""
+        """The base optimizer's default hyperparameters."""
         return self.base.defaults
 
     @defaults.setter
@@ -65,21 +68,21 @@ class AroundBase(torch.optim.Optimizer):
         self.base.zero_grad(set_to_none)
 
     def before_change(self) -> None:
-        """Called before the base changes parameters outside a step."""
+        """Prepare for the base optimizer to modify the parameters outside a step."""
 
     def train(self) -> None:
-        """For a base that has a place to train at and another to evaluate at, as Schedule-Free's have."""
+        """Switch the base optimizer to training mode, if it has one, as Schedule-Free optimizers do."""
         if hasattr(self.base, "train"):
             self.before_change()
             self.base.train()
 
     def eval(self) -> None:
-        """See `train`."""
+        """Switch the base optimizer to evaluation mode, if it has one, as Schedule-Free optimizers do."""
         if hasattr(self.base, "eval"):
             self.before_change()
             self.base.eval()
 
-    # The base runs these hooks, around its own work; they are told of the optimizer that the user knows.
+    # The base optimizer runs these hooks, but they receive the wrapper, on which the user registered them.
     def register_state_dict_pre_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
         return self.base.register_state_dict_pre_hook(lambda _: hook(self), prepend)
 
@@ -94,51 +97,52 @@ class AroundBase(torch.optim.Optimizer):
 
 
 Closure = Callable[[], Any]
-# Optimizers that share work or parameters between ranks, and count on equal gradients.
+# These optimizers share work or parameters across ranks and require identical gradients.
 _COMMUNICATING = {"ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "_DistributedOptimizer"}
 
 
 class Decentralized(AroundBase):
-    """Wrap a torch optimizer: local steps, and a round of gossip every `period` of them.
+    """Wrap a torch optimizer so that it takes local steps and runs a communication round every `period` steps.
 
         optimizer = Decentralized(torch.optim.AdamW(model.parameters()), period=8, topology="ring")
 
-    Construction is collective: it compares the configuration between the ranks and broadcasts rank 0's parameters.
-    In a world of one rank it does exactly what the base does.
+    Construction is collective: it compares the configuration across ranks and broadcasts the parameters of rank 0. With
+    a single rank, the wrapper behaves exactly like the base optimizer.
 
     Args:
-        base: any torch optimizer on this worker's parameters.
-        model: the model they belong to. Its buffers are then equal at the start and averaged in `consensus_`, and
-            errors name parameters as the model does.
-        config: where options come from that are not given as arguments: a JSON or YAML file, a dict or a
-            `DecentConfig`. Default: what the environment variable DECENT_OPT_CONFIG names.
-        sinks: called with each `RoundRecord`.
-        process_group: the workers that mix; default the whole world. Or `Hosts`, whose ranks hold the same parameters
-            inside a host, because their gradients are averaged there at every step (see `decentralize`); or
-            `ShardedHosts`, whose ranks hold a replica in shards (see `integrations.fsdp`).
-        transport: to the workers that mix, where torch.distributed does not connect them; it keeps its own timeout.
-        options: the fields of `DecentConfig`: period, topology, warmup_steps, global_every, outer_momentum,
-            momentum_sync, algorithm, compressor, order, gamma, bucket_mb, timeout, sync_init ...
+        base: Any torch optimizer over this worker's parameters.
+        model: The model that holds the parameters. If given, its buffers are synchronized at the start and averaged in
+            `consensus_`, and error messages use its parameter names.
+        config: The source of options that are not passed as arguments: a JSON or YAML file, a dict or a `DecentConfig`.
+            Defaults to the value of the environment variable DECENT_OPT_CONFIG.
+        sinks: Callables that receive each `RoundRecord`.
+        process_group: The workers that take part; defaults to all ranks. With `Hosts`, the ranks of a host average
+            their gradients at every step and so hold identical parameters (see `decentralize`). With `ShardedHosts`,
+            they hold one replica in shards (see `integrations.fsdp`).
+        transport: A connection to the other workers, for use when torch.distributed does not connect them. It keeps its
+            own timeout.
+        options: The fields of `DecentConfig`, such as period, topology, warmup_steps, global_every, outer_momentum,
+            momentum_sync, algorithm, compressor, order, gamma, bucket_mb, timeout and sync_init.
 
     Raises:
-        ConfigError: an option is not allowed, or a parameter's dtype cannot be averaged.
-        Disagreement: the ranks are not configured alike (within 10 s of the arrival of the last).
-        PeerLost: from `step`, when a peer does not take part in a round within `timeout` seconds.
+        ConfigError: If an option is invalid or a parameter's dtype cannot be averaged.
+        Disagreement: If the ranks are configured differently. It is raised within 10 s of the last rank's arrival.
+        PeerLost: From `step`, if a peer does not take part in a round within `timeout` seconds.
     """
 
-    # GradScaler then calls `step` on an overflow too, so that a rank that skips its update still joins the round.
+    # Makes GradScaler call `step` even on an overflow, so that a rank that skips its update still joins the round.
     _step_supports_amp_scaling = True
-    # What a subclass takes where neither the arguments nor `config` say anything.
+    # A subclass's defaults for options that are set neither as arguments nor in `config`.
     config_defaults: ClassVar[dict[str, Any]] = {}
-    # Does a step count? Of several optimizers of one model only the last one's does (see `together`).
+    # Whether `step` advances the step counter. If a model has several optimizers, only the last does (see multi.py).
     counts_steps: ClassVar[bool] = True
-    # Called when parameters were changed outside a step, for a model that keeps copies of them.
+    # Called after the parameters are modified outside a step, for models that keep copies of them.
     after_change: Callable[[], object] = staticmethod(lambda: None)
 
     monitor: Monitor
     _config: DecentConfig | ConfigError
     _model: torch.nn.Module | None
-    _buffers: list[torch.Tensor]  # in pickles that were made before the model was kept
+    _buffers: list[torch.Tensor]  # for older pickles, which store the buffers instead of the model
     _at_start: dict[str, int] | None
     _subset: bool
     _rounds: Worker | None
@@ -168,7 +172,7 @@ class Decentralized(AroundBase):
         self.connect(process_group, transport=transport)
 
     def _resolve(self, config: Source, options: dict[str, Any]) -> DecentConfig | ConfigError:
-        """What is in force: the options, else `config`, else `config_defaults`."""
+        """Resolve the configuration from `options`, then `config`, then `config_defaults`."""
         return resolve(config, options, self.config_defaults)
 
     def connect(
@@ -177,11 +181,13 @@ class Decentralized(AroundBase):
         model: torch.nn.Module | None = None,
         transport: Transport | None = None,
     ) -> Worker:
-        """Join the other workers; collective. The constructor does it, and the first use after unpickling.
+        """Connect to the other workers. This is a collective operation.
+
+        It is called by the constructor, and on first use after unpickling.
 
         Raises:
-            ConfigError: the optimizer was made for a process group or a transport, neither of which can be unpickled;
-                pass it again. Or both are given.
+            ConfigError: If both `process_group` and `transport` are given, or if the optimizer was created with one of
+                them and neither is given. They cannot be pickled, so they must be passed again.
         """
         if process_group is not None and transport is not None:
             raise ConfigError("transport: it says by itself who takes part; allowed is this or process_group, got both")
@@ -212,21 +218,21 @@ class Decentralized(AroundBase):
 
     @property
     def mixed(self) -> torch.optim.Optimizer:
-        """Whose parameters the rounds mix."""
+        """The optimizer whose parameters are mixed in the communication rounds."""
         return self.base
 
     @property
     def rounds(self) -> Worker:
-        """What this worker does besides the base optimizer's step."""
+        """The `Worker` that handles everything except the base optimizer's step. Connects first if necessary."""
         if (rounds := self._rounds) is None:
             rounds = self.connect()
         return rounds
 
-    # -- the optimizer that torch sees ---------------------------------------------------------------------------
+    # -- torch.optim.Optimizer interface -------------------------------------------------------------------------
 
     def __getstate__(self) -> dict[str, Any]:
-        # Transport and process group belong to a process and are found anew; records stay with the original. The model
-        # goes along: of a pair that is copied together the new optimizer then minds the new model.
+        # The transport and process group are specific to a process, so a copy reconnects. Monitoring records are not
+        # copied. The model is included so that, when both are copied together, the new optimizer uses the new model.
         if self._rounds is not None:
             self._rounds.flush_state()
         base, bare = apart_from_base(self.base)
@@ -234,36 +240,40 @@ class Decentralized(AroundBase):
         return {"base": base, "_bare": bare, **own}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        # Optimizer.__init__ would make groups and state of its own. Torch's route for unpickled optimizers sets up
-        # the rest (hooks, profiling) without touching them, so the constructor takes it too.
+        # The constructor calls this instead of Optimizer.__init__, which would create separate parameter groups and
+        # state. Optimizer.__setstate__ sets up everything else (hooks, profiling) and leaves those two alone.
         self._rounds = self._model = None
         self._buffers, self._at_start, self._subset = [], {}, False
-        self.equal_at = 0  # the last step at which all workers are known to hold one model
+        self.equal_at = 0  # the last step at which all replicas are known to be identical
         self.monitor = Monitor()
         super().__setstate__(state)
         self.state.update(self.__dict__.pop("_bare", {}))
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Add a group, as in torch; every rank does it at the same step. Rank 0's values are broadcast."""
+        """Add a parameter group and broadcast its parameters from rank 0.
+
+        Every rank must call this at the same step.
+        """
         self.base.add_param_group(param_group)
         self.rounds.admit(self.param_groups[-1])
 
     def state_dict(self) -> dict[str, Any]:
-        """The base's state dict with our entries and counters: this rank's own, no other rank is needed.
+        """Return the base optimizer's state dict, including this library's entries and counters.
 
-        A round in flight is waited for, and its pending correction is stored.
+        The result describes this rank only, and the call is not collective. If a round is in flight, this waits for it
+        and stores its pending correction.
         """
         if self._rounds is not None:
             self._rounds.flush_state()
         return self.base.state_dict()
 
     def plain_state_dict(self) -> dict[str, Any]:
-        """A state dict for the bare base optimizer, to go on with plain DDP: nothing of ours is in it.
+        """Return a state dict without this library's entries, for resuming with the base optimizer under plain DDP.
 
-        Call `consensus_()` first, so that all ranks go on from the same parameters.
+        Call `consensus_()` first, so that all ranks resume from the same parameters.
 
         Raises:
-            ConfigError: this rank has a part of the state only.
+            ConfigError: If this rank holds only a shard of the state.
         """
         if self._rounds is not None and self._rounds.sharded_state is not None:
             raise ConfigError(
@@ -272,7 +282,10 @@ class Decentralized(AroundBase):
         return without_own_entries(self.state_dict())
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load a state dict of this optimizer, or of a plain base optimizer (then rounds begin from 0)."""
+        """Load a state dict of this optimizer or of a plain base optimizer.
+
+        After loading the state of a plain optimizer, rounds are counted from 0.
+        """
         if self._rounds is not None:
             state_dict = self._rounds.before_load(state_dict)
         self.base.load_state_dict(for_base(state_dict))
@@ -283,20 +296,21 @@ class Decentralized(AroundBase):
     # -- training ------------------------------------------------------------------------------------------------
 
     def step(self, closure: Closure | None = None) -> Any:
-        """One local step of the base; every `period` steps a round with the neighbours.
+        """Take one local step with the base optimizer, and run a communication round every `period` steps.
 
         Args:
-            closure: as the base takes it; in the warm-up the gradients are averaged after each call.
+            closure: A closure, as the base optimizer accepts it. During the warm-up, gradients are averaged after each
+                call.
 
         Returns:
-            What the base returns: the closure's loss or None.
+            The result of the base optimizer's step: the closure's loss, or None.
         """
         rounds = self.rounds
         probe = is_state_probe(self.base, closure)
         rounds.before_step()
         sharded = rounds.sharded_state
         if sharded is not None and closure is not None:
-            closure = called(closure)  # it gives all parameters their gradients
+            closure = called(closure)  # evaluate it now, because it computes the gradients of all parameters
         with rounds.hide_own_state(), nullcontext() if sharded is None else sharded.own_gradients():
             result = self.base.step(closure) if probe else rounds.local_step(self.base, Scaling.of(self), closure)
         if self.counts_steps and not probe:
@@ -305,20 +319,22 @@ class Decentralized(AroundBase):
 
     @contextmanager
     def join(self) -> Iterator[None]:
-        """Train on data of different length: `with optimizer.join(): for batch in data: ...`. Collective.
+        """Return a context manager for training with uneven inputs. This is a collective operation.
 
-        A worker that has no batch left goes on mixing its parameters with the others', and in the warm-up takes their
-        mean gradient, until nobody has one; all leave the block at the same step. None may be without data from the
-        start, too. Before each exchange the workers tell each other whether they go on: one number more.
+        Use it as `with optimizer.join(): for batch in data: ...`. A worker that has run out of batches keeps mixing its
+        parameters with the others, and applies their mean gradient during the warm-up, until all workers have run out.
+        All workers leave the block at the same step. A worker may also have no data at all.
+
+        Before each exchange, the workers send one extra number that says whether they still have data.
         """
         with self.rounds.data.until_all_are_done(self.skip_step):
             yield
 
     def skip_step(self) -> None:
-        """Count a step that changes nothing: `if norm > limit: optimizer.skip_step()`.
+        """Count a step without applying this worker's gradient, as in `if norm > limit: optimizer.skip_step()`.
 
-        All workers count the same steps. One that leaves out a `step` instead misses a round, and the others wait. In
-        the warm-up the mean gradient of the others is taken.
+        All workers must count the same steps. A worker that omits `step` instead misses a round, and the others wait
+        for it. During the warm-up, the mean gradient of the other workers is still applied.
         """
 
         def nothing() -> torch.Tensor:
@@ -329,10 +345,11 @@ class Decentralized(AroundBase):
         self.step(nothing if needs_closure(self.base) else None)
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> torch.Tensor:
-        """`torch.nn.utils.clip_grad_norm_`, by the norm of the workers' mean gradient, as under DDP.
+        """Clip gradients by the norm of the workers' mean gradient, as `torch.nn.utils.clip_grad_norm_` does under DDP.
 
-        That norm is estimated, and returned, with `momentum_pull`, which AdamW and momentum SGD have if no option is
-        set; nothing is sent for it. Else this is torch's function, and the worker's own norm counts.
+        With `momentum_pull`, which is enabled by default for AdamW and for SGD with momentum, that norm is estimated
+        without communication and returned. Otherwise this calls torch's function, which uses the norm of the local
+        gradient.
         """
         return clip_grad_norm_(self.rounds, parameters, max_norm, *args, **kwargs)
 
@@ -343,14 +360,20 @@ class Decentralized(AroundBase):
     # -- consensus -----------------------------------------------------------------------------------------------
 
     def consensus_(self) -> None:
-        """x_k <- (1/n) sum_j x_j on every rank, floating-point buffers too; collective."""
+        """Replace the parameters and floating-point buffers on every rank by their average over all workers.
+
+        This is a collective operation that computes x_k <- (1/n) sum_j x_j.
+        """
         self.rounds.consensus_()
         self.equal_at = self.decent_step
         self.after_change()
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Evaluate on the workers' average; each worker's own parameters come back after the block. Collective."""
+        """Return a context manager that temporarily replaces the parameters by the workers' average.
+
+        Use it for evaluation. Each worker's own parameters are restored on exit. This is a collective operation.
+        """
         before = self.equal_at
         try:
             with self.rounds.averaged():
@@ -362,26 +385,32 @@ class Decentralized(AroundBase):
             self.after_change()
 
     def consensus_distance(self) -> float:
-        """Return sqrt((1/n) sum_k ||x_k - xbar||^2). Collective; costs one all-reduce of the model."""
+        """Return the workers' root-mean-square distance from their average, sqrt((1/n) sum_k ||x_k - xbar||^2).
+
+        This is a collective operation that costs one all-reduce of the model.
+        """
         return self.rounds.consensus_distance()
 
     @property
     def decent_step(self) -> int:
-        """Optimizer steps finished."""
+        """The number of completed optimizer steps."""
         return int(self.param_groups[0][STEP])
 
     @property
     def decent_round(self) -> int:
-        """Rounds finished."""
+        """The number of completed communication rounds."""
         return int(self.param_groups[0][ROUND])
 
     @property
     def place_among_survivors(self) -> tuple[int, int] | None:
-        """(rank, size) among those who are left, after a peer was lost and the others went on; else None."""
+        """This worker's (rank, size) among the survivors if training continued after a peer loss, otherwise None."""
         transport = None if self._rounds is None else self._rounds.transport
         return (transport.rank, transport.size) if isinstance(transport, SurvivorsTransport) else None
 
     def close(self) -> None:
-        """Complete a round in flight and release the process group; collective, optional, after the last step."""
+        """Finish any round in flight and release the process group.
+
+        This is an optional collective operation, to be called after the last step.
+        """
         if self._rounds is not None:
             self._rounds.close()

@@ -1,28 +1,32 @@
-"""LocalAdamW: AdamW for local steps, around the base in `shared_moment.py`, which has the rule.
+"""`LocalAdamW`: AdamW for local steps, with a second moment that is learned from the averaged gradient.
 
-AdamW for local steps, with a second moment that belongs to the averaged gradient: the base of `LocalAdamW`.
+A worker's own second moment is that of a noisy gradient, E g_k^2 = gbar^2 + s^2, whereas the averaged gradient that
+AdamW sees under DDP has gbar^2 + s^2 / n. With local steps, AdamW's denominator is therefore up to sqrt(n) times too
+large, and the averaged model moves too slowly at any period. `LocalAdamW` learns the second moment during the warm-up,
+while gradients are still averaged, and keeps it afterward. The first moment stays local.
 
-A worker's own second moment is that of a noisy gradient: E g_k^2 = gbar^2 + s^2, where the averaged gradient that
-DDP's AdamW sees has gbar^2 + s^2 / n. Local AdamW therefore divides by up to sqrt(n) too much, and the averaged
-model moves too slowly, at any period. So the second moment is learned while gradients are still averaged, in the
-warm-up, and kept afterwards; the first moment stays local. Per parameter tensor, with elementwise squares:
+`WarmupMomentAdamW`, the base optimizer, implements this rule for each parameter tensor (squares are elementwise):
 
-    warm-up, gbar = mean of the workers' g:   v <- b2 v + (1 - b2) gbar^2          AdamW as under DDP
-                                              u <- b2 u + (1 - b2) g^2             own gradient's, for the floor
-                                              a <- b ||gbar||^2 ..., s <- b ||g||^2 ...   levels, short memory b
-    at its end:                               V = v / (1 - b2^t),   c = (a / s) / sum(V)
-    afterwards, "trend":                      v^ = max(c s V, f u^ / n)            s, u go on with the own g
-                "frozen":                     v^ = max(V, f u^ / n)
-                "refreshed":                  as frozen, and V <- r V + (1 - r) gbar^2 at one synchronous step
+    warm-up, gbar = mean of the workers' g:   v <- b2 v + (1 - b2) gbar^2          AdamW, as under DDP
+                                              u <- b2 u + (1 - b2) g^2             local gradient, for the floor
+                                              a <- b a + (1 - b) ||gbar||^2        levels, with a short memory b
+                                              s <- b s + (1 - b) ||g||^2
+    end of the warm-up:                       V = v / (1 - b2^t),   c = (a / s) / sum(V)
+    afterward, "trend":                       v^ = max(c s V, f u^ / n)            s and u keep tracking the local g
+               "frozen":                      v^ = max(V, f u^ / n)
+               "refreshed":                   as "frozen", and V <- r V + (1 - r) gbar^2 in one synchronous step
                                               after every R-th round
-                "local":                      plain AdamW, v^ from the own g
+               "local":                       plain AdamW, with v^ from the local g
     always:                                   m <- b1 m + (1 - b1) g;   x <- (1 - lr decay) x - lr m^ / (sqrt(v^) + eps)
 
-"trend" keeps the shape of V within each tensor and lets its level follow the own gradient: s(t) measures how the
-level has changed, and a / s, measured in the warm-up, is the share of it that averaging leaves. The floor protects
-coordinates that the warm-up has hardly seen (rare tokens), whose V is close to 0: n workers cannot average away
-more than a factor n. A tensor that the warm-up has not seen at all (unfrozen or added later) goes on as under AdamW.
-The rule is our own; `benchmarks/adam_gap.py` measures it against the others.
+"trend" keeps the shape of V within each tensor and scales its level with the local gradient: s(t) measures how the
+level has changed, and a / s, measured during the warm-up, is the fraction of it that remains after averaging.
+
+The floor protects coordinates that rarely had a gradient during the warm-up, such as those of rare tokens, whose V is
+close to 0. It relies on the fact that averaging over n workers reduces the second moment by at most a factor of n. A
+tensor that had no gradient at all during the warm-up (unfrozen or added later) is updated as in plain AdamW.
+
+This rule is specific to this library. `benchmarks/adam_gap.py` compares it with the alternatives.
 """
 
 from __future__ import annotations
@@ -47,16 +51,16 @@ RULES = ("trend", "frozen", "refreshed", "local")
 OWN_SQUARE = OWN_PREFIX + "own_square"  # u
 OWN_LEVEL = OWN_PREFIX + "own_level"  # s
 MEAN_LEVEL = OWN_PREFIX + "mean_level"  # a during the warm-up, c afterwards
-FLOOR = OWN_PREFIX + "floor"  # f / n, or 1 for a tensor without statistics of the warm-up
-_LEVEL_MEMORY = 0.9  # b
-_FLOOR = 0.2  # f
+FLOOR = OWN_PREFIX + "floor"  # f / n, or 1 for a tensor that has no warm-up statistics
+_LEVEL_MEMORY = 0.9  # b: a short memory, so that the levels follow the current gradient norm
+_FLOOR = 0.2  # f: scales the floor u^ / n, which protects coordinates whose V is close to 0
 
 
 class WarmupMomentAdamW(torch.optim.AdamW):
-    """AdamW whose second moment can be fixed after a warm-up; the base that `LocalAdamW` wraps.
+    """AdamW whose second moment can be fixed after a warm-up. This is the base optimizer of `LocalAdamW`.
 
-    Every group carries "second_moment" (the rule) and "second_moment_fixed" (0 until the warm-up ends, then 1); the
-    first group's are in force.
+    Every parameter group holds "second_moment" (the rule) and "second_moment_fixed" (0 until the warm-up ends, then 1).
+    The values of the first group apply to all groups.
     """
 
     HYPERPARAMETERS = ("second_moment", "second_moment_fixed", "refresh_every", "refresh_memory")
@@ -78,7 +82,7 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         self._enter_own_defaults()
 
     def _enter_own_defaults(self) -> None:
-        """A loaded checkpoint of a plain AdamW has none of these."""
+        """Add this class's hyperparameters to groups that lack them, such as those loaded from a plain AdamW."""
         for group in self.param_groups:
             for name in self.HYPERPARAMETERS:
                 group.setdefault(name, self.defaults[name])
@@ -92,7 +96,7 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         return bool(self.param_groups[0]["second_moment_fixed"])
 
     def fingerprint(self, config: DecentConfig) -> dict[str, str]:
-        """Check what `LocalAdamW` was given, and name what all ranks must have alike."""
+        """Validate the options of `LocalAdamW` and return those that must be identical on all ranks."""
         group = self.param_groups[0]
         every, memory = group["refresh_every"], group["refresh_memory"]
         if self._rule not in RULES:
@@ -109,13 +113,14 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         return {name: repr(group[name]) for name in ("second_moment", "refresh_every", "refresh_memory")}
 
     def wants_average(self, round: int) -> bool:
-        """Is the step after this many rounds a synchronous one?  "refreshed": after every R-th."""
+        """Return whether the step after `round` rounds averages gradients, as "refreshed" does every R rounds."""
         return self._rule == "refreshed" and round > 0 and round % self.param_groups[0]["refresh_every"] == 0
 
     def observe_own_gradients(self) -> None:
-        """u <- b2 u + (1 - b2) g^2;  s <- b s + (1 - b) ||g||^2, from gradients that are not averaged yet.
+        """Update the statistics of the local gradients, before the gradients are averaged.
 
-        After the warm-up every step does this by itself.
+        Computes u <- b2 u + (1 - b2) g^2 and s <- b s + (1 - b) ||g||^2. After the warm-up this does nothing, because
+        `step` updates the statistics itself.
         """
         if self._fixed:
             return
@@ -126,7 +131,10 @@ class WarmupMomentAdamW(torch.optim.AdamW):
                 _follow_levels([e[OWN_LEVEL] for e in entries], gradients)
 
     def observe_mean_gradients(self) -> None:
-        """In the warm-up a <- b a + (1 - b) ||gbar||^2; at a refresh V <- r V + (1 - r) gbar^2."""
+        """Update the statistics of the averaged gradients.
+
+        Computes a <- b a + (1 - b) ||gbar||^2 during the warm-up, and V <- r V + (1 - r) gbar^2 at a refresh.
+        """
         for group in self.param_groups:
             entries, _, gradients = self._stepped(group)
             if entries and not self._fixed:
@@ -135,9 +143,10 @@ class WarmupMomentAdamW(torch.optim.AdamW):
                 _follow_squares([e["exp_avg_sq"] for e in entries], gradients, group["refresh_memory"])
 
     def end_warmup(self, workers: int) -> None:
-        """V = v / (1 - b2^t) takes v's place, c = (a / s) / sum(V) that of a; from here on `step` uses them.
+        """Fix the second moment at the end of the warm-up.
 
-        On a worker that has joined since then, only for what others had sent it before.
+        Replaces v by V = v / (1 - b2^t) and a by c = (a / s) / sum(V), which `step` uses from then on. On a worker that
+        joined after the warm-up, this converts only the state that other workers had sent before it ended.
         """
         if workers == 1 and self._rule != "local":
             logger.warning(
@@ -150,7 +159,7 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         for group in self.param_groups:
             for own in (self.state.get(parameter, {}) for parameter in group["params"]):
                 if "exp_avg_sq" not in own or not (steps := own["step"].item()):
-                    continue  # no gradient so far
+                    continue  # this parameter has not had a gradient yet
                 V = own["exp_avg_sq"]
                 if self._fixed and (own[FLOOR] != 1 or not V.any()):
                     continue
@@ -164,10 +173,10 @@ class WarmupMomentAdamW(torch.optim.AdamW):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """One step; plain AdamW until `end_warmup`."""
+        """Take one optimizer step, which is a plain AdamW step until `end_warmup` fixes the second moment."""
         if not self._fixed:
             if not self.state:
-                # All entries appear together: checkpoint tools take the keys of a first step as the whole list.
+                # Create all entries at once: checkpoint tools assume that the first step creates every key.
                 for group in self.param_groups:
                     self._stepped(group)
             return super().step(closure)
@@ -180,7 +189,10 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         return loss
 
     def _step_with_fixed_moment(self, group: dict[str, Any]) -> None:
-        """m <- b1 m + (1 - b1) g;   x <- (1 - lr decay) x - lr m^ / (sqrt(v^) + eps)."""
+        """Update one parameter group using the fixed second moment.
+
+        Computes m <- b1 m + (1 - b1) g and x <- (1 - lr decay) x - lr m^ / (sqrt(v^) + eps).
+        """
         entries, parameters, gradients = self._stepped(group)
         if not entries:
             return
@@ -207,7 +219,10 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         torch._foreach_addcdiv_(parameters, first, roots, [-lr / (1 - beta1**t) for t in counts])
 
     def _stepped(self, group: dict[str, Any]) -> tuple[list[dict[str, Any]], list[Tensor], list[Tensor]]:
-        """State, parameters and gradients of those with a gradient; missing state is made, torch's own too."""
+        """Return the states, parameters and gradients of the group's parameters that have a gradient.
+
+        Missing state entries are created, including torch's own.
+        """
         parameters = [p for p in group["params"] if p.grad is not None]
         for parameter in parameters:
             own = self.state[parameter]
@@ -225,19 +240,19 @@ class WarmupMomentAdamW(torch.optim.AdamW):
 
 
 def _follow_squares(squares: list[Tensor], gradients: list[Tensor], memory: float) -> None:
-    """square <- memory square + (1 - memory) g^2, elementwise."""
+    """Update moving averages of squared gradients: square <- memory square + (1 - memory) g^2, elementwise."""
     torch._foreach_mul_(squares, memory)
     torch._foreach_addcmul_(squares, gradients, gradients, value=1 - memory)
 
 
 def _follow_levels(levels: list[Tensor], gradients: list[Tensor]) -> None:
-    """level <- b level + (1 - b) ||g||^2, one number per tensor."""
+    """Update moving averages of squared gradient norms, one per tensor: level <- b level + (1 - b) ||g||^2."""
     norms = torch._foreach_norm(gradients, 2, _wide(gradients[0]))
     torch._foreach_lerp_(levels, torch._foreach_mul(norms, norms), 1 - _LEVEL_MEMORY)
 
 
 def _wide(tensor: Tensor) -> torch.dtype:
-    """Sums over a whole tensor need float32 at least."""
+    """Return the dtype for sums over a whole tensor, which need at least float32."""
     return torch.promote_types(tensor.dtype, torch.float32)
 
 
@@ -246,20 +261,20 @@ class LocalAdamW(Decentralized):
 
         optimizer = LocalAdamW(model.parameters(), lr=1e-3, warmup_steps=300, period=8)
 
-    In a world of one rank it is `torch.optim.AdamW`.
+    With a single rank, it behaves like `torch.optim.AdamW`.
 
     Args:
-        params, lr, betas, eps, weight_decay: as in `torch.optim.AdamW`.
-        warmup_steps: steps of averaged gradients; 20 to 30 % of all steps is a good share. Required, here or in
-            `config`.
-        second_moment: "trend" (default), "frozen", "refreshed" or "local"; see `shared_moment.py`.
-        refresh_every: with "refreshed": R, rounds between two synchronous steps.
-        refresh_memory: with "refreshed": r, the weight of the old value.
-        period, topology, outer_momentum, options: as in `Decentralized`; None: from `config`, else 8, "ring", 0.5 (0 in
-            compressed rounds).
+        params, lr, betas, eps, weight_decay: As in `torch.optim.AdamW`.
+        warmup_steps: The number of initial steps with averaged gradients; 20 to 30 % of all steps works well. Required,
+            either here or in `config`.
+        second_moment: "trend" (default), "frozen", "refreshed" or "local". The module docstring defines these rules.
+        refresh_every: For "refreshed", the number of rounds R between two synchronous steps.
+        refresh_memory: For "refreshed", the weight r of the old value.
+        period, topology, outer_momentum, options: As in `Decentralized`. If None, the values come from `config` and
+            otherwise default to 8, "ring" and 0.5. With compressed rounds, `outer_momentum` defaults to 0.
 
     Raises:
-        ConfigError: as `Decentralized`; or there is no warm-up to learn from.
+        ConfigError: In the same cases as `Decentralized`, or if there is no warm-up to learn the second moment from.
     """
 
     def __init__(
@@ -295,12 +310,12 @@ class LocalAdamW(Decentralized):
     def _resolve(self, config: Source, options: dict[str, Any]) -> DecentConfig | ConfigError:
         found = resolve(config, options)
         if isinstance(found, ConfigError) or found.algorithm != "pd":
-            # In compressed rounds outer momentum acts like a larger gamma (docs/compression.md).
+            # Compressed rounds get no outer momentum by default: it acts like a larger gamma (docs/compression.md).
             return found
         return resolve(config, options, {"outer_momentum": 0.5})
 
     def plain_state_dict(self) -> dict[str, Any]:
-        """A state dict for `torch.optim.AdamW`; V goes back to what AdamW's bias correction expects."""
+        """Return a state dict for `torch.optim.AdamW`, with V rescaled for its bias correction."""
         fixed = self.param_groups[0]["second_moment_fixed"]
         plain = super().plain_state_dict()
         for group in plain["param_groups"]:

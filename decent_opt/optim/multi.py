@@ -1,8 +1,11 @@
-"""Several optimizers of one model with one round for all: Muon for the matrices, say, and AdamW for the rest.
+"""Several optimizers of one model that share their communication rounds.
+
+A typical use is Muon for the matrices and AdamW for the remaining parameters:
 
     muon, adamw = decentralize(model, [muon, adamw])
 
-Each steps its own parameters and saves its own state. The last one's step counts, and runs the round.
+Each optimizer updates its own parameters and saves its own state. The last one advances the step counter and runs the
+round for all of them.
 """
 
 from __future__ import annotations
@@ -20,11 +23,13 @@ from decent_opt.optim.decentralized import Decentralized
 
 
 def together(optimizers: Sequence[torch.optim.Optimizer], **options: Any) -> list[Decentralized]:
-    """Wrap them all, in their order; collective. Options are those of `Decentralized`.
+    """Wrap several optimizers so that they share their rounds, and return the wrappers in the same order.
+
+    This is a collective operation. The options are those of `Decentralized`.
 
     Raises:
-        ConfigError: there is none, or one of them is decentralised already.
-        ConfigError, Disagreement: as `Decentralized`.
+        ConfigError: If `optimizers` is empty or one of them is already wrapped.
+        ConfigError, Disagreement: In the same cases as `Decentralized`.
     """
     if not optimizers:
         raise ConfigError("optimizer: allowed is one or a list of them, got an empty list")
@@ -37,7 +42,7 @@ def together(optimizers: Sequence[torch.optim.Optimizer], **options: Any) -> lis
 
 
 class Last(Decentralized):
-    """The one whose step counts; its rounds mix the parameters of all."""
+    """Wrapper of the last optimizer, which counts the steps and mixes the parameters of all optimizers."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer], **options: Any) -> None:
         self._joined = Joined(optimizers)
@@ -46,7 +51,7 @@ class Last(Decentralized):
 
     @contextmanager
     def join(self) -> Iterator[None]:
-        """As `Decentralized.join`, once for all of them."""
+        """Return one context manager for uneven inputs that covers all optimizers. See `Decentralized.join`."""
 
         def skip() -> None:
             for optimizer in (*self.earlier, self):
@@ -57,7 +62,7 @@ class Last(Decentralized):
 
     @property
     def mixed(self) -> torch.optim.Optimizer:
-        """All of them as one."""
+        """A combined view of all optimizers, whose parameters are mixed in the communication rounds."""
         if "_joined" not in self.__dict__:
             raise ConfigError(
                 "optimizer: a copy of one that was wrapped with others has no rounds; wrap the copies of all of them, "
@@ -67,7 +72,7 @@ class Last(Decentralized):
 
 
 class Earlier(Decentralized):
-    """One that steps before the last."""
+    """Wrapper of an optimizer that steps before the last one and shares its `Worker`."""
 
     counts_steps: ClassVar[bool] = False
 
@@ -77,7 +82,7 @@ class Earlier(Decentralized):
 
     @contextmanager
     def join(self) -> Iterator[None]:
-        """The last one's."""
+        """Return the last optimizer's context manager for uneven inputs, which covers all optimizers."""
         with self._last.join():
             yield
 
@@ -85,21 +90,24 @@ class Earlier(Decentralized):
 
 
 class Joined(torch.optim.Optimizer):
-    """Groups and state of several optimizers as one, for rounds; it steps nothing."""
+    """Combined view of the parameter groups and state of several optimizers. It is used by rounds and never steps."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-        # Not torch's constructor: it would make groups and state of its own.
+        # Skip torch's constructor, which would create separate parameter groups and state.
         self.optimizers = list(optimizers)
         self.state = JoinedState(self.optimizers)  # type: ignore[assignment]
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
-        """Those of the first optimizer, then those of the next."""
+        """The parameter groups of all optimizers, in order."""
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
 
 class JoinedState(MutableMapping[Tensor, dict[str, Any]]):
-    """Parameter -> its entries in the state of the optimizer that has it; made when asked for, as torch does."""
+    """Mapping from each parameter to its state in the optimizer that holds it.
+
+    As in torch, indexing creates a missing entry.
+    """
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self._optimizers = optimizers
@@ -130,9 +138,9 @@ class JoinedState(MutableMapping[Tensor, dict[str, Any]]):
         return sum(len(optimizer.state) for optimizer in self._optimizers)
 
     def get(self, parameter: Tensor, default: Any = None) -> Any:
-        """Its entries, if there are any; asking makes none."""
+        """Return the parameter's state, or `default` if it has none, without creating an entry."""
         return self._of(parameter)[parameter] if parameter in self else default
 
     def pop(self, parameter: Tensor, default: Any = None) -> Any:
-        """The same, and take them out."""
+        """Remove and return the parameter's state, or return `default` if it has none."""
         return self._of(parameter).pop(parameter) if parameter in self else default

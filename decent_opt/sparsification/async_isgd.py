@@ -1,25 +1,24 @@
-"""Asynchronous ISGD: workers send m/n blocks of their steps to rank 0 and go on from its x; nobody waits for another.
+"""Asynchronous ISGD, in which workers send m/n blocks of their updates to rank 0 and never wait for each other.
 
     worker i, at y_i, draws k of m blocks U_i:     v_i = lr m/k g_i(y_i)
-    rank 0, as soon as they are there:             x <- x - w/n (v_i)_{U_i}
+    rank 0, as soon as the blocks arrive:          x <- x - w/n (v_i)_{U_i}
     worker i:                                      y_i <- x
 
-The asynchronous method of "99% of Distributed Optimization is a Waste of Time" (arXiv 1901.09437). w is 1 but for
-messages that many others have overtaken (`theory.late_weight`), so a slow worker costs the others neither time nor a
-smaller lr. n messages are worth one step of SGD with this lr and the mean of n gradients: in theory, lr is tau times
-`theory.asynchronous_step`.
+This is the asynchronous method of "99% of Distributed Optimization is a Waste of Time" (arXiv 1901.09437). The weight w
+is 1 except for messages that many others have overtaken (`theory.late_weight`), so a slow worker neither delays the
+others nor forces a smaller lr. Together, n messages correspond to one SGD step with this lr on the mean of n gradients.
+In theory, lr is tau times `theory.asynchronous_step`.
 
-It is an optimizer, and no hook of DistributedDataParallel: that waits for all workers in every backward pass, and wants
-them to have the same parameters, which here they never have.
+Rank 0 runs the `Master`, which holds x, applies each worker's blocks as they arrive, and replies to that worker:
 
-The master of asynchronous ISGD: rank 0 holds x, takes every worker's blocks as they come, and answers that worker.
+    worker -> master    t, the number of messages applied to its parameters;  (v)_U, for the blocks U drawn at t
+    master              x <- x - w/n (v)_U,    w = `theory.late_weight` of the number of messages since t
+    master -> worker    the number of messages applied to x;  x
 
-    worker -> master    t, how many messages its parameters hold;  (v)_U, U the blocks that it draws in step t
-    master              x <- x - w/n (v)_U,    w = `theory.late_weight` of the messages since t
-    master -> worker    how many messages x holds;  x
+The master serves each worker in a separate thread, so no worker waits for another and rank 0 can train as well.
 
-For each worker there is a thread that waits for its messages alone. So no worker waits for another, and the master may
-train as well.
+The method is an optimizer rather than a DistributedDataParallel hook, because DDP waits for all workers in every
+backward pass and requires identical parameters, which the workers here never have.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ logger = logging.getLogger(__name__)
 
 
 class AsynchronousISGD(torch.optim.Optimizer):
-    """SGD in which every worker goes at its own speed. Construction and `consensus_` are collective, steps are not.
+    """SGD in which every worker runs at its own speed.
 
         optimizer = AsynchronousISGD(model.parameters(), lr=0.1)
         for batch in data:
@@ -57,27 +56,29 @@ class AsynchronousISGD(torch.optim.Optimizer):
                 break
         optimizer.consensus_()
 
-    End by `messages`, which counts the steps of all workers: if each took as many, all would wait for the slowest in
-    the end. For the same reason let a schedule of lr go by `messages`.
+    Construction and `consensus_` are collective; steps are not. Base the stopping criterion and any learning rate
+    schedule on `messages`, which counts the steps of all workers. If every worker took the same number of steps, all
+    would wait for the slowest one at the end.
 
-    Parameters come from rank 0 with every step; if something else has changed them, the next step refuses it. Until
-    rank 0's first step they may be loaded, on all workers alike. Buffers, such as those of BatchNorm, stay each
-    worker's own. Where workers have data of their own that differ, the fast ones count for more: let all draw from the
-    same data.
+    Every step overwrites the parameters with those from rank 0. If something else has modified them, the next step
+    raises an error. Parameters may be loaded, identically on all workers, until rank 0 takes its first step. Buffers,
+    such as those of BatchNorm, stay local to each worker. If the workers' data differ, faster workers get more weight,
+    so all workers should sample from the same data.
 
     Args:
-        params: as in `torch.optim.SGD`. All of them travel, so give only those that are trained.
-        lr: the step size of a group, which may change at any time.
-        tau: share of the blocks that a worker sends, in (0, 1]; None: 1 / n.
-        estimator: "unbiased"; or "error_feedback": the factor m/k is left out, and what is not sent is kept, in one
-            copy of the parameters, and added to the next step. Then each worker has a state of its own to save.
-        block: elements of a block, which shrinks until there are 4 / tau of them.
-        seed: of the draws.
-        timeout: seconds that rank 0 waits for a worker's next step, and a worker for an answer.
-        process_group: its members take part; None: all.
+        params: As in `torch.optim.SGD`. All parameters are communicated, so pass only those that are trained.
+        lr: The step size of a parameter group. It may change at any time.
+        tau: The fraction of the blocks that a worker sends, in (0, 1]. Defaults to 1 / n.
+        estimator: "unbiased" or "error_feedback". Error feedback omits the factor m/k, keeps the unsent values in a
+            residual as large as the parameters, and adds it to the next step. Each worker then has its own state to
+            save.
+        block: The number of elements per block. It is reduced until there are 4 / tau blocks.
+        seed: The seed for drawing blocks.
+        timeout: The number of seconds that rank 0 waits for a worker's next step, and a worker waits for a reply.
+        process_group: The ranks that take part. Defaults to all ranks.
 
     Raises:
-        ConfigError, Disagreement: an option that is not allowed, or that others have not; on every rank.
+        ConfigError, Disagreement: On every rank, if an option is invalid or differs across ranks.
     """
 
     def __init__(
@@ -114,7 +115,7 @@ class AsynchronousISGD(torch.optim.Optimizer):
 
     @property
     def messages(self) -> int:
-        """How many steps, of all workers together, the parameters hold."""
+        """The number of steps, summed over all workers, that have been applied to the parameters."""
         return int(self.param_groups[0]["messages"])
 
     @property
@@ -122,10 +123,10 @@ class AsynchronousISGD(torch.optim.Optimizer):
         return [parameter for group in self.param_groups for parameter in group["params"]]
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Add a group, as in torch, but only while the optimizer is made.
+        """Add a parameter group. This is supported only during construction.
 
         Raises:
-            ConfigError: an lr or a parameter that is not allowed, or the optimizer is made already.
+            ConfigError: If the lr or a parameter is invalid, or if the optimizer is already constructed.
         """
         if self._agreed:
             raise ConfigError("params: all workers agreed on them when the optimizer was made; make a new one")
@@ -139,13 +140,16 @@ class AsynchronousISGD(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Send this worker's blocks and take the newest parameters; returns what the closure returns, called once.
+        """Send this worker's blocks to rank 0 and load the latest parameters.
 
-        Of a step that is not finite nothing is sent.
+        If the update is not finite, none of it is sent.
+
+        Returns:
+            The result of the closure, which is called once, or None.
 
         Raises:
-            PeerLost: rank 0 does not answer in time, or has lost a worker.
-            ConfigError: parameters were changed since the last step.
+            PeerLost: If rank 0 does not reply in time or has lost a worker.
+            ConfigError: If the parameters were modified since the last step.
         """
         loss = None
         if closure is not None:
@@ -155,7 +159,7 @@ class AsynchronousISGD(torch.optim.Optimizer):
         message = message_of(self.messages, self._blocks_to_send())
         if self._transport.rank == 0:
             answer = self._serving().take(0, message)
-            self._transport.post({}, {}, self.messages).wait()  # so that virtual ranks get their turns
+            self._transport.post({}, {}, self.messages).wait()  # yield, so that virtual ranks can run
         else:
             answer = torch.empty(HEADER + self._numel * self._dtype.itemsize, dtype=torch.uint8)
             self._transport.post({0: message}, {0: answer}, self.messages).wait()
@@ -167,16 +171,17 @@ class AsynchronousISGD(torch.optim.Optimizer):
 
     @torch.no_grad()
     def consensus_(self) -> None:
-        """Wait until every worker calls this; then all have the same parameters, with all steps in them. Collective.
+        """Wait for all workers, then give them identical parameters that include every step taken.
 
-        Afterwards parameters may be changed, on all workers alike, or loaded; the next step goes on from there.
+        This is a collective operation. Afterward, the parameters may be modified or loaded, identically on all workers,
+        and the next step continues from the new values.
         """
         self._check_untouched()
         if self._transport.rank > 0:
             silence = torch.zeros(self._sampler.max_message_numel(0, 1), dtype=self._dtype)
             self._transport.post({0: message_of(PAUSE, silence)}, {}, self.messages).wait()
         master = self._serving() if self._transport.rank == 0 else None
-        self._transport.gather("all pause")  # rank 0's threads serve those who do not yet
+        self._transport.gather("all pause")  # meanwhile, rank 0's threads serve the workers that are still training
         if master is not None:
             if lost := master.finish():
                 self._stop(lost)
@@ -185,19 +190,19 @@ class AsynchronousISGD(torch.optim.Optimizer):
         self._share()
 
     def _share(self) -> None:
-        """All take rank 0's parameters."""
+        """Broadcast the parameters and the message count of rank 0."""
         self._transport.broadcast_([parameter.detach() for parameter in self._params])
         self.param_groups[0]["messages"] = self._transport.gather(self.messages)[0]
-        self._x: Tensor | None = None  # what rank 0 has sent last
+        self._x: Tensor | None = None  # the parameters most recently received from rank 0
 
     def _serving(self) -> Master:
-        """Rank 0's master. It begins with the first step, so that parameters may be loaded until then."""
+        """Return the master of rank 0, starting it on first use so that parameters can be loaded until then."""
         if self._master is None:
             self._master = Master(self._transport, self._sampler, _flat(self._params, self._dtype), self.messages)
         return self._master
 
     def _blocks_to_send(self) -> Tensor:
-        """(v)_U of this worker: one block after the other."""
+        """Return this worker's update (v)_U, with the drawn blocks packed consecutively."""
         feedback = self.estimator == "error_feedback"
         scale = 1.0 if feedback else self._sampler.scale
         steps = [
@@ -221,14 +226,14 @@ class AsynchronousISGD(torch.optim.Optimizer):
         return values
 
     def _take_over(self, messages: int, x: Tensor) -> None:
-        """Go on from what rank 0 has sent."""
+        """Load the parameters and the message count that rank 0 has sent."""
         for parameter, new in self._pieces(x):
             parameter.copy_(new)
         self.param_groups[0]["messages"], self._x = messages, x
         self._versions = [parameter._version for parameter in self._params]
 
     def _check_untouched(self) -> None:
-        """Changes that others make to parameters would be lost in silence."""
+        """Raise if the parameters were modified since the last step, because the change would be silently lost."""
         if self._x is None or self._versions == [parameter._version for parameter in self._params]:
             return
         for place, (parameter, known) in enumerate(self._pieces(self._x)):
@@ -239,7 +244,7 @@ class AsynchronousISGD(torch.optim.Optimizer):
                 )
 
     def _pieces(self, vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Every parameter with its part of a vector (d,), in its shape."""
+        """Pair each parameter with its slice of a flat vector of shape (d,), viewed in the parameter's shape."""
         parts = vector.split([parameter.numel() for parameter in self._params])
         return ((parameter, part.view(parameter.shape)) for parameter, part in zip(self._params, parts, strict=True))
 
@@ -250,7 +255,7 @@ class AsynchronousISGD(torch.optim.Optimizer):
 
 
 def _flat(tensors: Iterable[Tensor], dtype: torch.dtype) -> Tensor:
-    """One after the other, in host memory."""
+    """Concatenate tensors into one flat CPU tensor."""
     return torch.cat([tensor.detach().reshape(-1).to("cpu", dtype) for tensor in tensors])
 
 
@@ -258,12 +263,12 @@ def _is_number(value: object) -> bool:
     return isinstance(value, (int, float, Tensor)) and not isinstance(value, bool) and isfinite(value)
 
 
-HEADER = 8  # bytes before the values, in both directions: a number as int64
-PAUSE = -1  # in place of t: this worker sends no more
+HEADER = 8  # size in bytes of the int64 that precedes the values, in both directions
+PAUSE = -1  # sent instead of t to signal that the worker has stopped sending
 
 
 def message_of(number: int, values: Tensor) -> Tensor:
-    """The bytes of a message."""
+    """Encode a header number and a tensor of values as a byte message."""
     message = torch.empty(HEADER + values.nbytes, dtype=torch.uint8)
     message[:HEADER].view(torch.int64).fill_(number)
     message[HEADER:].view(values.dtype).copy_(values)
@@ -271,21 +276,21 @@ def message_of(number: int, values: Tensor) -> Tensor:
 
 
 def contents(message: Tensor, dtype: torch.dtype) -> tuple[int, Tensor]:
-    """The number and the values of a message."""
+    """Decode a byte message into its header number and its values."""
     return int(message[:HEADER].view(torch.int64)), message[HEADER:].view(dtype)
 
 
 class Master:
-    """Serves the others from its construction on, until each of them pauses.
+    """Server on rank 0 that applies the other workers' updates, from construction until each of them pauses.
 
     Args:
-        transport: of rank 0.
-        sampler: of all workers' draws.
-        x: the start (d,), on the CPU; it is changed in place.
-        messages: how many x holds already.
+        transport: The transport of rank 0.
+        sampler: The sampler that determines the blocks of all workers.
+        x: The initial parameters, a CPU tensor of shape (d,). It is updated in place.
+        messages: The number of messages already applied to x.
 
     Attributes:
-        failure: what went wrong with the first worker that was lost.
+        failure: The exception that caused the first loss of a worker, if any.
     """
 
     def __init__(self, transport: Transport, sampler: BlockSampler, x: Tensor, messages: int) -> None:
@@ -299,7 +304,10 @@ class Master:
             thread.start()
 
     def take(self, worker: int, message: Tensor) -> Tensor:
-        """Take a worker's blocks into x; return the answer. Its number is -k once worker k is lost: all others stop."""
+        """Apply a worker's blocks to x and return the reply.
+
+        Once worker k is lost, the header of every reply is -k, which makes all other workers stop.
+        """
         t, values = contents(message, self.x.dtype)
         blocks, chosen = self.sampler.blocks, self.sampler.chosen(t, worker)
         with self._lock:
@@ -311,7 +319,10 @@ class Master:
             return message_of(self.messages, self.x)
 
     def finish(self) -> int:
-        """To be called when all others pause: return 0, or the number of a worker that was lost."""
+        """Join the serving threads and return the rank of a lost worker, or 0 if none was lost.
+
+        Call this once all other workers have paused.
+        """
         for thread in self._threads:
             thread.join()
         return self._lost
@@ -324,7 +335,7 @@ class Master:
                 if contents(message, self.x.dtype)[0] == PAUSE:
                     break
                 self.transport.post({worker: self.take(worker, message)}, {}, self.messages).wait()
-        except Exception as error:  # it is raised where rank 0 trains
+        except Exception as error:  # reported later, in rank 0's training thread
             with self._lock:
                 if not self._lost:
                     self._lost, self.failure = worker, error

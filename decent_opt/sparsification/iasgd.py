@@ -1,21 +1,22 @@
-"""IASGD: Nesterov's accelerated SGD for gradients that vanish at the optimum, such as sparsified means of them.
+"""IASGD: Nesterov-accelerated SGD for gradients that vanish at the optimum, and for sparsified means of them.
 
     w <- z - eta g(z);   v <- beta v + (1 - beta) z - gamma eta g(z);   z <- alpha v + (1 - alpha) w
 
     theta = sqrt(mu eta / rho):    alpha = theta / (1 + theta),   beta = 1 - theta,   gamma = 1 / sqrt(mu eta rho)
 
-Accelerated SGD of Vaswani, Bach and Schmidt 2019, for a mu-strongly convex f and E||g||^2 <= rho ||grad f||^2 (strong
-growth), run with the mean of m/n blocks for g as in "99% of Distributed Optimization is a Waste of Time" (arXiv
-1901.09437). What that does to rho is `theory.sparsified_growth` where all workers see all data, else
-`theory.sparsified_dissimilarity`.
+This is the accelerated SGD of Vaswani, Bach and Schmidt (2019) for a mu-strongly convex f that satisfies strong growth,
+E||g||^2 <= rho ||grad f||^2. Here g is the mean of m/n blocks, as in "99% of Distributed Optimization is a Waste of
+Time" (arXiv 1901.09437). The effect of sparsification on rho is given by `theory.sparsified_growth` if all workers see
+all data, and by `theory.sparsified_dissimilarity` otherwise.
 
-It pays only where strong growth holds with a small rho: iterations go with rho sqrt(L / mu), against rho L / mu of
-plain steps. Strong growth means that g vanishes wherever grad f does. With noise left at the optimum there is no rho, v
-collects the noise, and plain SGD does better; where data differ between the workers, rho can be 10 to 100 even if all
-their gradients vanish at the same point. Nothing of the theory says that it helps deep networks.
+Acceleration helps only if strong growth holds with a small rho: the number of iterations scales with rho sqrt(L / mu),
+compared with rho L / mu for plain steps. Strong growth implies that g vanishes wherever grad f does. If noise remains
+at the optimum, no such rho exists, v accumulates the noise, and plain SGD does better. If the workers' data differ, rho
+can be 10 to 100 even when all their gradients vanish at the same point. The theory does not predict any benefit for
+deep networks.
 
-The optimizer communicates nothing. Its gradients are the mean already: by `block_sparse_hook`, `BlockMean` or plain
-DDP. Then all workers stay equal.
+The optimizer does not communicate. It expects gradients that are already averaged by `block_sparse_hook`, `BlockMean`
+or plain DDP, which keeps all replicas identical.
 """
 
 from __future__ import annotations
@@ -33,31 +34,32 @@ from decent_opt.theory import NesterovConstants, nesterov_constants
 
 
 class IASGD(torch.optim.Optimizer):
-    """Accelerated SGD under strong growth; the parameters are z, where gradients are taken.
+    """Accelerated SGD under strong growth. The parameters hold z, the point at which gradients are evaluated.
 
         optimizer = IASGD.for_smoothness(model.parameters(), L=10.0, mu=0.1, growth=2.0)
 
-    Steps until ||x - x*||^2 has fallen to 1e-8 of its start (`decent-opt reproduce 99-percent`; 20 workers, exact
-    gradients of 500 samples each, kappa 100, growth 2.8 at tau = 1/20):
+    The table shows the number of steps until ||x - x*||^2 falls to 1e-8 of its initial value (`decent-opt reproduce
+    99-percent`; 20 workers, exact gradients of 500 samples each, kappa 100, growth 2.8 at tau = 1/20):
 
-    | | all sent | tau = 1/20 |
+    | | all blocks sent | tau = 1/20 |
     |---|---|---|
     | without acceleration (IBCD) | 945 | 1856 |
     | IASGD | 105 | 252 |
 
-    The gain is about sqrt(kappa) / growth, so it vanishes where gradients of single samples have a large growth.
+    The speedup is about sqrt(kappa) / growth, so it vanishes when single-sample gradients have a large growth.
 
-    `state` keeps v of every parameter, in its shape and dtype, from its first gradient on; w needs no memory. lr, mu
-    and growth are options of a group: a schedule of lr is followed, with constants that fit each lr.
+    From a parameter's first gradient on, `state` holds its v, with the same shape and dtype; w needs no memory. lr, mu
+    and growth are options of each parameter group. Learning rate schedules are supported: the constants are recomputed
+    for each lr.
 
     Args:
-        params: as in `torch.optim.SGD`.
-        lr: eta, at most 1 / (growth L), L the smoothness of f.
-        mu: strong convexity of f.
-        growth: rho, at least 1.
+        params: As in `torch.optim.SGD`.
+        lr: The step size eta, at most 1 / (growth L), where L is the smoothness constant of f.
+        mu: The strong convexity constant of f.
+        growth: The strong growth constant rho, at least 1.
 
     Raises:
-        ConfigError: an option that is not allowed.
+        ConfigError: If an option is invalid.
     """
 
     def __init__(self, params: ParamsT, lr: float = 1e-3, *, mu: float, growth: float = 1.0) -> None:
@@ -65,23 +67,23 @@ class IASGD(torch.optim.Optimizer):
 
     @classmethod
     def for_smoothness(cls, params: ParamsT, *, L: float, mu: float, growth: float = 1.0) -> IASGD:
-        """The optimizer with the largest lr that the theory allows, 1 / (growth L)."""
+        """Create the optimizer with the largest lr that the theory allows, 1 / (growth L)."""
         if not isfinite(L) or mu > L:
             raise ConfigError(f"L: must be finite and at least mu = {mu!r}, got {L!r}")
         return cls(params, 1 / (growth * L), mu=mu, growth=growth)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Add a group, as in torch.
+        """Validate and add a parameter group.
 
         Raises:
-            ConfigError: one of its options is not allowed. Nothing was added then.
+            ConfigError: If one of the group's options is invalid. The group is not added in that case.
         """
         _check({**self.defaults, **param_group})
         super().add_param_group(param_group)
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """One step; returns what the closure returns, which is called once, with gradients enabled."""
+        """Take one step and return the result of the closure, which is called once with gradients enabled."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -94,21 +96,21 @@ class IASGD(torch.optim.Optimizer):
             for parameter in z:
                 if "v" not in self.state[parameter]:
                     self.state[parameter]["v"] = parameter.clone(memory_format=torch.preserve_format)
-            if z and float(group["lr"]):  # without a step nothing moves, and gamma would be infinite
+            if z and float(group["lr"]):  # with lr = 0 nothing moves, and gamma would be infinite
                 _step(z, g, [self.state[parameter]["v"] for parameter in z], constants_of(group))
         return loss
 
 
 def constants_of(group: dict[str, Any]) -> NesterovConstants:
-    """The constants of a group of parameters with its lr, mu and growth."""
+    """Return the Nesterov constants for a parameter group's lr, mu and growth."""
     return nesterov_constants(1 / (group["growth"] * float(group["lr"])), group["mu"], group["growth"])
 
 
 def _step(z: list[Tensor], g: list[Tensor], v: list[Tensor], c: NesterovConstants) -> None:
-    """v and z of the next step, in place."""
+    """Update v and z in place."""
     torch._foreach_lerp_(v, z, 1 - c.beta)
     torch._foreach_add_(v, g, alpha=-c.gamma * c.eta)
-    torch._foreach_add_(z, g, alpha=-c.eta)  # w
+    torch._foreach_add_(z, g, alpha=-c.eta)  # z now holds w
     torch._foreach_lerp_(z, v, c.alpha)
 
 

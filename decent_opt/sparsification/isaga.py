@@ -1,5 +1,6 @@
-"""ISAGA: linear models from finite data, by SAGA whose workers each send m/n blocks ("99% of Distributed Optimization
-is a Waste of Time", arXiv 1901.09437).
+"""ISAGA: SAGA for linear models on finite data, in which each worker sends m/n blocks.
+
+The method is from "99% of Distributed Optimization is a Waste of Time" (arXiv 1901.09437).
 
     f(x) = (1/n) sum_i f_i(x),     f_i(x) = (1/l) sum_j phi(a_j . x, b_j) + l2/2 ||x||^2
 
@@ -7,17 +8,20 @@ is a Waste of Time", arXiv 1901.09437).
                           v_i = (s - t_j) a_j + (1/l) sum_r t_r a_r + l2 x
                           x <- x - lr/n sum_i (v_i)_{U_i};     t_j <- s
 
-A sample's gradient is a number times its row, so the table holds one number t_j for each sample instead of a vector,
-and the penalty needs none: its gradient is known at x.
+A sample's gradient is a scalar times its row, so the table stores one scalar t_j per sample instead of a vector. The
+penalty needs no table entry, because its gradient at x is known.
 
-    data="distributed"    every worker has rows of its own and a table of its own, refreshed in full at no traffic.
-                          Reaches the optimum only if grad f_i = 0 there for every worker; else it stalls near it.
-    data="shared"         all workers have all rows. A drawn sample's s travels along with the blocks, so that all
-                          tables stay equal. Nothing is asked of the gradients at the optimum.
+    data="distributed"    Each worker has its own rows and its own table, which it refreshes in full without traffic.
+                          This reaches the optimum only if grad f_i = 0 there for every worker, and otherwise stalls
+                          near it.
+    data="shared"         Every worker has all rows. The s of a drawn sample is sent along with the blocks, so all
+                          tables stay identical. There is no condition on the gradients at the optimum.
 
-A table of vectors that all keep alike could only be refreshed in the blocks that were sent; one number says all of it,
-so t_j is refreshed wholly. lr is by default `theory.isaga_step`, a rule of thumb; `theory.isaga_safe_step` has a proof.
-It is not a `torch.optim.Optimizer`: SAGA needs to draw the samples itself.
+A replicated table of vectors could be refreshed only in the blocks that were sent. Here one scalar determines the whole
+gradient, so t_j is refreshed in full. The default lr is `theory.isaga_step`, a rule of thumb; `theory.isaga_safe_step`
+gives a proven step size.
+
+`ISAGA` is not a `torch.optim.Optimizer`, because SAGA must draw the samples itself.
 """
 
 from __future__ import annotations
@@ -38,46 +42,48 @@ from decent_opt.theory import isaga_step
 
 Loss = Literal["squared", "logistic"]
 Data = Literal["distributed", "shared"]
-_SAMPLES = 1  # the tensor in the key of what draws samples; blocks have 0
+_SAMPLES = 1  # tensor index in the random key that draws samples; the key that draws blocks uses 0
 
 
 class ISAGA:
-    """One worker of ISAGA. Construction and steps are collective; x has the same bits on all workers.
+    """One worker of ISAGA. Construction and steps are collective, and x is bit-identical on all workers.
 
         solver = ISAGA(features, labels, loss="logistic", l2=1e-3)
         for _ in range(10_000):
             solver.step()
 
-    What it costs to send a share tau = 1 / n of the blocks, in steps until ||x - x*||^2 has fallen to 1e-8 of its start
-    (`decent-opt reproduce 99-percent`, n = 15):
+    The table shows the cost of sending only a fraction tau = 1 / n of the blocks, as the number of steps until
+    ||x - x*||^2 falls to 1e-8 of its initial value (`decent-opt reproduce 99-percent`, n = 15):
 
-    | problem | table | all sent | tau = 1/15 | price of tau |
+    | problem | SAGA table | all blocks sent | tau = 1/15 | slowdown |
     |---|---|---|---|---|
-    | logistic, 555 samples, kappa 50 | one, of all samples | 455 | 6157 | 13.5 |
-    | least squares, 200 samples each, kappa 83 | its own | 2174 | 3558 | 1.6 |
+    | logistic, 555 samples, kappa 50 | one, for all samples | 455 | 6157 | 13.5 |
+    | least squares, 200 samples each, kappa 83 | one per worker | 2174 | 3558 | 1.6 |
 
-    With many more samples than the condition number the table is what is slow, and refreshing only what is sent makes
-    it n times slower. A worker's own table costs no traffic, so it is refreshed whole here.
+    When the number of samples far exceeds the condition number, refreshing the SAGA table is the bottleneck, and
+    refreshing only the blocks that are sent makes it n times slower. A worker's own table needs no traffic, so this
+    implementation refreshes it in full.
 
     Args:
-        features: a, (l, d), float32 or float64, on any device: this worker's rows, or all of them ("shared").
-        labels: b, (l,); for "logistic" -1 or 1.
-        loss: "squared", (z - b)^2 / 2, or "logistic", log(1 + exp(-b z)).
-        l2: of the penalty.
-        lr: the step size; None: `theory.isaga_step` with the L of the least smooth sample of all workers.
-        tau: share of the blocks that a worker sends, in (0, 1]; None: 1 / n.
-        data: "distributed" or "shared"; see the module.
-        x0: (d,), rank 0's counts; None: zeros.
-        masks, block, aggregation, seed, transport: as for `BlockMean`; the seed also draws the samples.
+        features: The rows a, of shape (l, d), in float32 or float64, on any device. These are this worker's rows, or
+            all rows with data="shared".
+        labels: The targets b, of shape (l,). They must be -1 or 1 for the logistic loss.
+        loss: "squared" for (z - b)^2 / 2, or "logistic" for log(1 + exp(-b z)).
+        l2: The weight of the L2 penalty.
+        lr: The step size. Defaults to `theory.isaga_step` with the L of the least smooth sample across all workers.
+        tau: The fraction of the blocks that a worker sends, in (0, 1]. Defaults to 1 / n.
+        data: "distributed" or "shared"; see the module docstring.
+        x0: The initial point, of shape (d,). The value of rank 0 is used. Defaults to zeros.
+        masks, block, aggregation, seed, transport: As in `BlockMean`. The seed also determines the drawn samples.
 
     Attributes:
-        x: (d,).
-        table: t, (l,), zeros at first.
-        steps: taken so far.
-        lr: the step size.
+        x: The current iterate, of shape (d,).
+        table: The SAGA table t, of shape (l,), initially zeros.
+        steps: The number of steps taken.
+        lr: The step size.
 
     Raises:
-        ConfigError, Disagreement: an option or data that are not allowed, or not as on other ranks; on every rank.
+        ConfigError, Disagreement: On every rank, if an option or the data is invalid or inconsistent across ranks.
     """
 
     def __init__(
@@ -120,21 +126,21 @@ class ISAGA:
 
     @property
     def traffic(self) -> Traffic:
-        """Of the last step."""
+        """The traffic of the last step."""
         return self._exchange.traffic
 
     def drawn(self, step: int, rank: int) -> int:
-        """Which of its samples a worker draws in this step, from 0: a function of seed, step and rank alone."""
+        """Return the index of the sample that a worker draws in a step. It depends only on seed, step and rank."""
         generator = Key(self.seed, step, rank, _SAMPLES).generator()
         return int(torch.randint(len(self.table), (1,), generator=generator))
 
     @torch.no_grad()
     def step(self) -> None:
-        """One step of all workers; collective.
+        """Take one step on all workers. This is a collective operation.
 
         Raises:
-            Disagreement: at the first step and after loading: workers are at different steps.
-            PeerLost: a worker does not take part in time. Nothing has changed then.
+            Disagreement: If the workers are at different steps. This is checked at the first step and after loading.
+            PeerLost: If a worker does not take part in time. The state is unchanged in that case.
         """
         self._compare_steps()
         rank, n = self._transport.rank, self._transport.size
@@ -148,18 +154,19 @@ class ISAGA:
         else:
             total, slopes = self._exchange.sum(self.sampler, v, self.steps), slope.view(1, 1)
             samples = [own]
-        # One after the other, in the order of the ranks: two workers may have drawn the same sample.
+        # Update sequentially in rank order, because two workers may have drawn the same sample.
         for sample, new in zip(samples, slopes.view(-1), strict=True):
             self._mean.add_(self.features[sample] * ((new - self.table[sample]) / len(self.table)))
             self.table[sample] = new
         self.x.sub_(total, alpha=self.lr / n)
         self.steps += 1
         if self.steps % len(self.table) == 0:
-            # Sums of many small changes drift, which would move the optimum; anew, it costs a row a step on average.
+            # Rounding errors accumulate in the running mean and would shift the optimum, so recompute it. On average
+            # this costs one row per step.
             self._mean = self.table @ self.features / len(self.table)
 
     def _slope(self, z: Tensor, b: Tensor) -> Tensor:
-        """phi'(z, b)."""
+        """Return the derivative phi'(z, b) of the loss with respect to z."""
         return z - b if self.loss == "squared" else -b * torch.sigmoid(-b * z)
 
     def _default_lr(self) -> float:
@@ -171,7 +178,10 @@ class ISAGA:
         return isaga_step(smoothness, self._transport.size, self.sampler.kept / self.sampler.blocks.count)
 
     def _compare_steps(self) -> None:
-        """All workers at one step: messages do not say, and a wrong sum would go unnoticed."""
+        """Check that all workers are at the same step.
+
+        Messages do not carry the step, so a wrong sum would otherwise go unnoticed.
+        """
         if not self._compared:
             with agreement(self._transport) as fingerprint:
                 fingerprint["step"] = str(self.steps)
@@ -188,19 +198,20 @@ class ISAGA:
             "lr": self.lr,
             "l2": self.l2,
         }
-        # Where data are shared, the state of any worker is that of all.
+        # With shared data all workers have the same state, so it is not tied to a rank.
         return {**own, **blocks, **({} if self.data == "shared" else {"rank": self._transport.rank})}
 
     def state_dict(self) -> dict[str, Any]:
-        """Tensors and numbers; with distributed data every worker's own, so save one per rank."""
+        """Return the state as tensors and numbers. With distributed data it differs by worker, so save one per rank."""
         tensors = {"x": self.x, "table": self.table, "mean": self._mean}
         return {**self._identity(), "steps": self.steps, **{name: t.clone() for name, t in tensors.items()}}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take over what `state_dict` of the same rank said; every rank has to load its own of the same step.
+        """Load a state that `state_dict` returned on the same rank. All ranks must load states from the same step.
 
         Raises:
-            ConfigError: of another configuration, rank or number of workers. Nothing was changed then.
+            ConfigError: If the state is from a different configuration, rank or number of workers. Nothing is loaded in
+                that case.
         """
         for name, value in self._identity().items():
             if state_dict.get(name) != value:
@@ -210,7 +221,7 @@ class ISAGA:
 
 
 def _check(features: Tensor, labels: Tensor, loss: str, l2: float, lr: float | None, data: str, x0: object) -> None:
-    """Raise a ConfigError for what this worker alone can tell is wrong."""
+    """Raise a `ConfigError` for invalid arguments that can be detected without communication."""
     if loss not in get_args(Loss):
         raise ConfigError(f"loss: allowed are {', '.join(get_args(Loss))}, got {loss!r}")
     if data not in get_args(Data):
@@ -238,7 +249,10 @@ def _is_number(value: object) -> bool:
 
 
 def _digest(*tensors: Tensor) -> str:
-    """Tells data apart: workers that were to share all rows and were given parts of them would go wrong in silence."""
+    """Return a hash of the data, used to verify that all workers have the same rows with data="shared".
+
+    Workers that were given different subsets would otherwise silently compute a wrong result.
+    """
     digest = hashlib.blake2b(digest_size=8)
     for tensor in tensors:
         digest.update(tensor.detach().cpu().double().contiguous().numpy().tobytes())

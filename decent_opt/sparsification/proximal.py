@@ -1,20 +1,24 @@
-"""Proximal steps after any torch optimizer's: penalties and constraints whose gradient does not exist or does not help.
+"""Proximal steps for any torch optimizer, for penalties and constraints that have no useful gradient.
 
-    proximal(optimizer, L1(1e-3))         # from now on, after every step:  x <- prox_{lr R}(x)
+    proximal(optimizer, L1(1e-3))         # after every subsequent step:  x <- prox_{lr R}(x)
 
-    prox_{lr R}(y) = argmin_x R(x) + ||x - y||^2 / (2 lr)           lr: that of the parameter's group
+    prox_{lr R}(y) = argmin_x R(x) + ||x - y||^2 / (2 lr)           lr is that of the parameter's group
 
-After plain SGD this is the proximal gradient method for f + R, and so is every method whose step is x <- x - lr g with
-g for grad f: `BlockMean` with control variates and SGD are ISEGA with a prox ("99% of Distributed Optimization is a
-Waste of Time", arXiv 1901.09437). l1 gives exact zeros, a box holds exactly, at any step size.
+With plain SGD this is the proximal gradient method for f + R. The same holds for every method whose step is
+x <- x - lr g, where g estimates grad f. For example, `BlockMean` with control variates and SGD gives ISEGA with a prox
+("99% of Distributed Optimization is a Waste of Time", arXiv 1901.09437). At any step size, an L1 penalty produces exact
+zeros and a box constraint holds exactly.
 
-What it means after others:
-* momentum mu of torch's SGD (no dampening): a constant gradient moves x by lr g / (1 - mu) a step, so R counts
-  1 - mu times; give L1 and L2 a weight 1 / (1 - mu) times as large. The path is not that of accelerated methods.
-* Adam and the like: a step of lr m / sqrt(v), while the prox stays in the plain metric. R is weighed against the
-  normalised gradient, not against f; `L2` is then decoupled weight decay, lr weight x as in AdamW. A box still holds.
-* `Decentralized`: once after each step, behind the round of gossip where there is one.
-* `IASGD`: its theory has no R.
+With other optimizers, the effect is as follows:
+
+* torch's SGD with momentum mu and no dampening: a constant gradient moves x by lr g / (1 - mu) per step, so R is
+  effectively scaled by 1 - mu. To compensate, multiply the weight of `L1` or `L2` by 1 / (1 - mu). The iterates are not
+  those of accelerated methods.
+* Adam and similar optimizers: the step is lr m / sqrt(v), while the prox uses the Euclidean metric. R is therefore
+  weighed against the normalized gradient rather than against f, and `L2` acts as the decoupled weight decay of AdamW,
+  lr weight x. A box constraint still holds.
+* `Decentralized`: the prox runs once after each step, following the gossip round if the step has one.
+* `IASGD`: its theory does not cover a regularizer.
 """
 
 from __future__ import annotations
@@ -31,19 +35,19 @@ from decent_opt.errors import ConfigError
 
 
 class Regularizer(Protocol):
-    """R, a convex function that may be infinite, as its prox."""
+    """A convex function R, which may take infinite values, represented by its proximal operator."""
 
     def prox_(self, tensors: list[Tensor], lr: float) -> None:
-        """Overwrite each y with prox_{lr R}(y)."""
+        """Overwrite each tensor y with prox_{lr R}(y)."""
         ...
 
 
 @dataclass(frozen=True)
 class L1:
-    """R(x) = weight ||x||_1;  prox: |y| shrinks by lr weight, down to 0.
+    """The L1 penalty R(x) = weight ||x||_1, whose prox shrinks |y| by lr weight, but not below 0.
 
     Raises:
-        ConfigError: weight is not a number from 0 on.
+        ConfigError: If `weight` is not a finite, non-negative number.
     """
 
     weight: float
@@ -52,7 +56,7 @@ class L1:
         _check_weight("L1", self.weight)
 
     def prox_(self, tensors: list[Tensor], lr: float) -> None:
-        """Soft thresholding."""
+        """Apply soft thresholding to the tensors in place."""
         threshold = lr * self.weight
         for tensor in tensors:
             tensor.sub_(tensor.clamp(-threshold, threshold))
@@ -60,10 +64,10 @@ class L1:
 
 @dataclass(frozen=True)
 class L2:
-    """R(x) = weight/2 ||x||^2;  prox: y / (1 + lr weight).
+    """The L2 penalty R(x) = weight/2 ||x||^2, whose prox is y / (1 + lr weight).
 
     Raises:
-        ConfigError: weight is not a number from 0 on.
+        ConfigError: If `weight` is not a finite, non-negative number.
     """
 
     weight: float
@@ -72,16 +76,18 @@ class L2:
         _check_weight("L2", self.weight)
 
     def prox_(self, tensors: list[Tensor], lr: float) -> None:
-        """Shrink."""
+        """Divide the tensors by 1 + lr weight in place."""
         torch._foreach_div_(tensors, 1 + lr * self.weight)
 
 
 @dataclass(frozen=True)
 class Box:
-    """R(x) = 0 if low <= x <= high in every coordinate, else infinite;  prox: clamp, whatever lr is.
+    """The box constraint low <= x <= high on every coordinate, whose prox clamps regardless of lr.
+
+    R(x) is 0 inside the box and infinite outside it.
 
     Raises:
-        ConfigError: low is not below or equal to high.
+        ConfigError: If low <= high does not hold.
     """
 
     low: float = 0.0
@@ -92,7 +98,7 @@ class Box:
             raise ConfigError(f"Box: low has to be at most high, got {self.low!r} and {self.high!r}")
 
     def prox_(self, tensors: list[Tensor], lr: float) -> None:
-        """Clamp."""
+        """Clamp the tensors to [low, high] in place."""
         for tensor in tensors:
             tensor.clamp_(self.low, self.high)
 
@@ -100,25 +106,27 @@ class Box:
 def proximal(
     optimizer: torch.optim.Optimizer, regularizer: Regularizer, params: Iterable[Tensor] | None = None
 ) -> RemovableHandle:
-    """Let every step of an optimizer end with x <- prox_{lr R}(x).
+    """Register a hook that ends every step of an optimizer with x <- prox_{lr R}(x).
 
         handle = proximal(optimizer, L1(0.01))
 
-    It is a step hook, so it also runs when the optimizer itself skips its update, on an overflow say.
-    Copies and unpickled optimizers come without the hook, as with all hooks of torch: register it again. Of several
-    registered ones the first comes first; L1 before L2, and either before a box, is the prox of their sum.
+    As a step hook, it also runs when the optimizer skips its own update, for example on an overflow. Like all torch
+    hooks, it is not carried over to copied or unpickled optimizers and must be registered again.
+
+    Multiple regularizers are applied in the order of registration. Applying L1 before L2, and either of them before a
+    box, gives the prox of their sum.
 
     Args:
-        optimizer: any; see the module for what it means.
-        regularizer: R: `L1`, `L2`, `Box` or one of your own.
-        params: the parameters R is of; None: all of the optimizer. Those without a gradient are left alone, as the
-            optimizer leaves them.
+        optimizer: Any torch optimizer. The module docstring describes the effect with each kind.
+        regularizer: The function R: `L1`, `L2`, `Box` or a custom `Regularizer`.
+        params: The parameters that R applies to. Defaults to all parameters of the optimizer. As in the optimizer's
+            step, parameters without a gradient are skipped.
 
     Returns:
-        What removes it again: `handle.remove()`.
+        A handle whose `remove()` method removes the hook.
 
     Raises:
-        ConfigError: a parameter that the optimizer does not have.
+        ConfigError: If a tensor in `params` is not a parameter of the optimizer.
     """
     only = None if params is None else {id(parameter) for parameter in params}
     if only is not None and not only <= {id(p) for group in optimizer.param_groups for p in group["params"]}:
