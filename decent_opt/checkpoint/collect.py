@@ -112,7 +112,7 @@ def collect(
     if len(here.replica) > 1 and not here.cuts:
         host = cast(Decentralized, given.optimizer).rounds.transports[1]
         held = Held(rank, socket.gethostname(), (), 0, kinds(tensors, host))
-        tensors = _share(about, held, cast("list[Held]", host.gather(held)), tensors)
+        tensors = _share_to_write(about, held, cast("list[Held]", host.gather(held)), tensors)
     return path, {**tensors, **as_bytes({**rest, "about": about.write()})}
 
 
@@ -127,27 +127,28 @@ def collect_together(
         exact: Whether to save each worker's own state. If False, the workers' average is saved without any
             worker-specific entries.
     """
-    with _everyone(given.optimizer, process_group) as transport:
+    with _saving_ranks(given.optimizer, process_group) as transport:
         with agreement(transport):
             path, rank, ranks = given.part(folder, process_group)
             path.parent.mkdir(parents=True, exist_ok=True)
         sees = who_sees(path.parent, rank, transport)
         here = Here.of(given.bare, given.optimizer, rank, ranks)
-        with nullcontext() if exact else _average_shown(given.optimizer):
+        with nullcontext() if exact else _averaged_parameters(given.optimizer):
             rest, tensors = emptied(given.state() if exact else without(given.state(), OF_ONE_WORKER))
             about = given.about(here, tensors)
             shard = here.place if here.cuts or about.shard_state else 0
             held = Held(rank, socket.gethostname(), sees, shard, kinds(tensors, transport))
             everyone = cast("list[Held]", transport.gather(held))
             stop_marking(path.parent, rank)
-            about.exact, about.machines = exact, {other.rank: other.machine for other in everyone}
+            about.exact = exact
+            about.machines = {other.rank: other.machine for other in everyone}
             if len(here.replica) > 1 and not here.cuts:
                 replicas = cast("list[list[int]]", transport.gather(here.replica))
                 about.hosts = [list(ranks) for ranks in sorted(set(map(tuple, replicas)))]
             if exact:
-                entries = _share(about, held, everyone, tensors)
+                entries = _share_to_write(about, held, everyone, tensors)
             else:
-                entries = _average(given, about, held, everyone, tensors, transport)
+                entries = _averaged_share(given, about, held, everyone, tensors, transport)
     return path, {**entries, **as_bytes({**rest, "about": about.write()})}
 
 
@@ -168,7 +169,17 @@ def averaged_state(optimizer: Decentralized, kept: bool) -> dict[str, Any]:
     return state
 
 
-def _share(about: About, held: Held, everyone: Sequence[Held], tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+def to_all(process_group: dist.ProcessGroup | None) -> Transport:
+    """Connect to all ranks that save or load a checkpoint.
+
+    The transport uses the timeout of the program's own process group, because writing can take a long time.
+    """
+    return connect(process_group, time_limit(process_group) if dist.is_initialized() else None)
+
+
+def _share_to_write(
+    about: About, held: Held, everyone: Sequence[Held], tensors: dict[str, Tensor]
+) -> dict[str, Tensor]:
     """Return the tensors that this rank writes, and record in `about` where the others are stored."""
     places = deal_out(everyone, held)
     about.zeros = {name: zeros for name, kind in held.kinds.items() if (zeros := kind.zeros()) is not None}
@@ -176,7 +187,7 @@ def _share(about: About, held: Held, everyone: Sequence[Held], tensors: dict[str
     return {name: tensors[name] for name, place in places.items() if place == (held.rank, name)}
 
 
-def _average(
+def _averaged_share(
     given: Given,
     about: About,
     held: Held,
@@ -186,28 +197,30 @@ def _average(
 ) -> dict[str, Tensor]:
     """Return CPU copies of this rank's share of the averaged state, and record in `about` where the rest is stored."""
     after, names = with_averages(everyone, _may_be_averaged(given.optimizer), held.shard)
-    alike = [other for other in everyone if other.shard == held.shard]
+    same_shard = [other for other in everyone if other.shard == held.shard]
     (held,) = (other for other in after if other.rank == held.rank)
-    entries = _share(about, held, after, tensors)
+    entries = _share_to_write(about, held, after, tensors)
     across = given.optimizer.rounds.transport if isinstance(given.optimizer, Decentralized) else transport
-    found = averages(names, alike, tensors, across, set(entries))
-    return {name: found[name] if name in found else tensor.to("cpu", copy=True) for name, tensor in entries.items()}
+    means = averages(names, same_shard, tensors, across, set(entries))
+    return {name: means[name] if name in means else tensor.to("cpu", copy=True) for name, tensor in entries.items()}
 
 
 def _may_be_averaged(optimizer: torch.optim.Optimizer | None) -> Callable[[str, Kind], bool]:
     """Return a predicate that selects the tensors to average, excluding those that are rank-specific by design."""
     parameters = [p for group in (optimizer.param_groups if optimizer else ()) for p in group["params"]]
-    apart = {f"/optimizer/state/{index}" for index, p in enumerate(parameters) if is_ddp_ignored(p)}
+    ignored = {f"/optimizer/state/{index}" for index, p in enumerate(parameters) if is_ddp_ignored(p)}
     # With a `Decentralized` optimizer, the model already holds the average while it is being saved.
-    beside = ("/extra", "/model") if isinstance(optimizer, Decentralized) else ("/extra",)
+    excluded_prefixes = ("/extra", "/model") if isinstance(optimizer, Decentralized) else ("/extra",)
 
-    def answer(name: str, kind: Kind) -> bool:
-        return kind.dtype in MIXABLE and not name.startswith(beside) and name.rpartition("/")[0] not in apart
+    def should_average(name: str, kind: Kind) -> bool:
+        return (
+            kind.dtype in MIXABLE and not name.startswith(excluded_prefixes) and name.rpartition("/")[0] not in ignored
+        )
 
-    return answer
+    return should_average
 
 
-def _average_shown(optimizer: torch.optim.Optimizer | None) -> AbstractContextManager[None]:
+def _averaged_parameters(optimizer: torch.optim.Optimizer | None) -> AbstractContextManager[None]:
     if not isinstance(optimizer, Decentralized):
         return nullcontext()
     optimizer.state_dict()  # store any round in flight in the state while each worker still has its own parameters
@@ -215,7 +228,9 @@ def _average_shown(optimizer: torch.optim.Optimizer | None) -> AbstractContextMa
 
 
 @contextmanager
-def _everyone(optimizer: torch.optim.Optimizer | None, process_group: dist.ProcessGroup | None) -> Iterator[Transport]:
+def _saving_ranks(
+    optimizer: torch.optim.Optimizer | None, process_group: dist.ProcessGroup | None
+) -> Iterator[Transport]:
     """Yield a transport to all ranks that save, or to the surviving ranks after a peer loss."""
     if isinstance(optimizer, Decentralized) and optimizer.place_among_survivors is not None:
         yield optimizer.rounds.transport
@@ -225,11 +240,3 @@ def _everyone(optimizer: torch.optim.Optimizer | None, process_group: dist.Proce
         yield transport
     finally:
         transport.close()
-
-
-def to_all(process_group: dist.ProcessGroup | None) -> Transport:
-    """Connect to all ranks that save or load a checkpoint.
-
-    The transport uses the timeout of the program's own process group, because writing can take a long time.
-    """
-    return connect(process_group, time_limit(process_group) if dist.is_initialized() else None)

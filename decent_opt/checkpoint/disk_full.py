@@ -11,7 +11,7 @@ from pathlib import Path
 logger = logging.getLogger(__name__)
 
 # torch does not always report why a write failed, so a disk with fewer free bytes than this counts as full.
-_LEAST = 2**20
+_MIN_FREE_BYTES = 2**20
 
 
 def is_full(error: BaseException, folder: Path) -> bool:
@@ -19,8 +19,8 @@ def is_full(error: BaseException, folder: Path) -> bool:
     for cause in _causes(error):
         if getattr(cause, "errno", None) in (errno.ENOSPC, errno.EDQUOT) or "No space left" in str(cause):
             return True
-    there = next(place for place in (folder, *folder.absolute().parents) if place.exists())
-    return shutil.disk_usage(there).free < _LEAST
+    existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+    return shutil.disk_usage(existing).free < _MIN_FREE_BYTES
 
 
 def say_not_saved(folder: Path) -> None:
@@ -32,9 +32,9 @@ def say_not_saved(folder: Path) -> None:
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
     """Yield the error and all of its causes, including those that torch stores in `failures`."""
-    waiting: list[BaseException | None] = [error]
-    while waiting:
-        if (one := waiting.pop()) is not None:
-            yield one
-            waiting += [one.__cause__, one.__context__]
-            waiting += [failure for failure, _ in getattr(one, "failures", {}).values()]
+    stack: list[BaseException | None] = [error]
+    while stack:
+        if (current := stack.pop()) is not None:
+            yield current
+            stack += [current.__cause__, current.__context__]
+            stack += [failure for failure, _ in getattr(current, "failures", {}).values()]

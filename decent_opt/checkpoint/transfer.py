@@ -23,7 +23,7 @@ from decent_opt.checkpoint.layout import About
 from decent_opt.communication import Transport, agreement
 from decent_opt.errors import ConfigError, Disagreement
 
-_PIECE = 32 * 2**20  # maximum bytes per message, so that a file is never held in memory as a whole
+_CHUNK_BYTES = 32 * 2**20  # maximum bytes per message, so that a file is never held in memory as a whole
 
 
 class Found(NamedTuple):
@@ -40,14 +40,6 @@ class Found(NamedTuple):
     about: About
 
 
-class _Seen(NamedTuple):
-    """The checkpoint contents that one rank sees in its local folder."""
-
-    parts: dict[int, list[int]]
-    identities: dict[int, str]
-    about: About | None
-
-
 def find(folder: Path, transport: Transport) -> Found:
     """Locate the checkpoint in `folder` across all machines. This is a collective operation.
 
@@ -55,7 +47,7 @@ def find(folder: Path, transport: Transport) -> Found:
         ConfigError, Disagreement: On every rank, if there is no checkpoint, none of its parts is complete, or the
             machines have different checkpoints.
     """
-    seen = cast("list[_Seen]", transport.gather(_look(folder)))
+    seen = cast("list[_Seen]", transport.gather(_scan_folder(folder)))
     ranks = the_one_number(folder, {size for one in seen for size in one.parts})
     complete = frozenset(rank for one in seen for rank in one.parts.get(ranks, ()))
     abouts = [one.about for one in seen if one.about is not None]
@@ -68,9 +60,9 @@ def find(folder: Path, transport: Transport) -> Found:
 
 def incomplete(folder: Path, ranks: int, missing: Iterable[int], machines: dict[int, str]) -> str:
     """Return the error message for checkpoint parts that no machine has."""
-    there = sorted({machines[rank] for rank in missing if rank in machines})
-    advice = f", which {' and '.join(there)} should have" if there else ""
-    if (folder.parent / "trainer_state.json").is_file():  # the Trainer's own files have the average
+    hostnames = sorted({machines[rank] for rank in missing if rank in machines})
+    advice = f", which {' and '.join(hostnames)} should have" if hostnames else ""
+    if (folder.parent / "trainer_state.json").is_file():  # the Trainer's own files hold the average
         advice += f"; if they are lost, remove {os.fspath(folder)!r} on all machines, and all start from the average"
     return (
         f"folder: the checkpoint {os.fspath(folder)!r} is not complete: ranks {sorted(missing)} of {ranks} are missing"
@@ -89,19 +81,19 @@ def lend(folder: Path, found: Found, needed: set[int], transport: Transport) -> 
             folder.mkdir(parents=True, exist_ok=True)
         have = set(parts_in(folder).get(found.ranks, ()))
         needed = needed | {other for rank in needed & have for other in _needs_of(folder, rank, found.ranks)}
-        asked = transport.gather((_place(folder), have, needed - have))
-        answers = cast("list[tuple[str, set[int], set[int]]]", asked)
+        gathered = transport.gather((_folder_id(folder), have, needed - have))
+        answers = cast("list[tuple[str, set[int], set[int]]]", gathered)
         lacking = sorted({(part, place) for place, _, parts in answers for part in parts})
         if not lacking:
             return
         if missing := {part for part, _ in lacking if not any(part in parts for _, parts, _ in answers)}:
             raise ConfigError(incomplete(folder, found.ranks, missing, found.about.machines))
-        pairs = list[tuple[Path, int, int]]()
+        transfers = list[tuple[Path, int, int]]()
         for number, (part, place) in enumerate(lacking):
-            owners = [rank for rank, (_, parts, _) in enumerate(answers) if part in parts]
+            holders = [rank for rank, (_, parts, _) in enumerate(answers) if part in parts]
             target = next(rank for rank, (at, _, parts) in enumerate(answers) if at == place and part in parts)
-            pairs.append((part_of(folder, part, found.ranks), owners[number % len(owners)], target))
-        _copy(pairs, transport)
+            transfers.append((part_of(folder, part, found.ranks), holders[number % len(holders)], target))
+        _copy(transfers, transport)
 
 
 def copy_files(folder: Path, last: str, own: str, transport: Transport) -> None:
@@ -114,17 +106,25 @@ def copy_files(folder: Path, last: str, own: str, transport: Transport) -> None:
     with agreement(transport):
         folder.mkdir(parents=True, exist_ok=True)
     names = {path.name for path in folder.iterdir() if path.is_file() and not path.name.startswith(own)}
-    answers = cast("list[tuple[str, set[str]]]", transport.gather((_place(folder), names)))
+    answers = cast("list[tuple[str, set[str]]]", transport.gather((_folder_id(folder), names)))
     whole = max((found for _, found in answers if last in found), key=len, default=set())
-    owner = next((rank for rank, (_, found) in enumerate(answers) if found == whole), 0)
+    source = next((rank for rank, (_, found) in enumerate(answers) if found == whole), 0)
     targets = {place: rank for rank, (place, found) in reversed(list(enumerate(answers))) if not found >= whole}
-    _copy([(folder, owner, target) for target in targets.values()], transport)
+    _copy([(folder, source, target) for target in targets.values()], transport)
 
 
-def _copy(pairs: list[tuple[Path, int, int]], transport: Transport) -> None:
+class _Seen(NamedTuple):
+    """The checkpoint contents that one rank sees in its local folder."""
+
+    parts: dict[int, list[int]]
+    identities: dict[int, str]
+    about: About | None
+
+
+def _copy(transfers: list[tuple[Path, int, int]], transport: Transport) -> None:
     """Copy the files of each (folder, source rank, target rank) entry. All ranks must pass the same list."""
     failures = list[OSError]()
-    for path, source, target in pairs:
+    for path, source, target in transfers:
         if transport.rank == source:
             _send(path, target, transport)
         elif transport.rank == target:
@@ -134,7 +134,7 @@ def _copy(pairs: list[tuple[Path, int, int]], transport: Transport) -> None:
             raise ConfigError(f"folder: files that are missing here cannot be written: {failures[0]}")
 
 
-def _look(folder: Path) -> _Seen:
+def _scan_folder(folder: Path) -> _Seen:
     parts = parts_in(folder)
     ranks = next((size for size, complete in parts.items() if complete), 0)
     known = [rank for rank in sorted({0, *parts.get(ranks, [])[:1]}) if rank in parts.get(ranks, ())]
@@ -165,10 +165,10 @@ def _needs_of(folder: Path, rank: int, ranks: int) -> set[int]:
         return set()
 
 
-def _place(folder: Path) -> str:
+def _folder_id(folder: Path) -> str:
     """Return an identifier of the physical folder. Ranks with the same identifier see the same files."""
-    found = folder.stat()
-    return f"{socket.gethostname()} {found.st_dev} {found.st_ino}"
+    stat = folder.stat()
+    return f"{socket.gethostname()} {stat.st_dev} {stat.st_ino}"
 
 
 # -- point-to-point transfer of one part -------------------------------------------------------------------------------
@@ -177,12 +177,12 @@ def _place(folder: Path) -> str:
 def _send(folder: Path, target: int, transport: Transport) -> None:
     files = sorted((file for file in folder.iterdir() if file.is_file()), key=lambda file: file.stat().st_mtime_ns)
     names = json.dumps([(file.name, file.stat().st_size) for file in files]).encode()
-    _post(torch.tensor([len(names)]).view(torch.uint8), target, transport)
-    _post(torch.frombuffer(bytearray(names), dtype=torch.uint8), target, transport)
+    _send_bytes(torch.tensor([len(names)]).view(torch.uint8), target, transport)
+    _send_bytes(torch.frombuffer(bytearray(names), dtype=torch.uint8), target, transport)
     for file in files:
         with file.open("rb") as stream:
-            while piece := stream.read(_PIECE):
-                _post(torch.frombuffer(bytearray(piece), dtype=torch.uint8), target, transport)
+            while chunk := stream.read(_CHUNK_BYTES):
+                _send_bytes(torch.frombuffer(bytearray(chunk), dtype=torch.uint8), target, transport)
 
 
 def _receive(folder: Path, source: int, transport: Transport, failures: list[OSError]) -> None:
@@ -190,36 +190,36 @@ def _receive(folder: Path, source: int, transport: Transport, failures: list[OSE
 
     A write error is appended to `failures`. The remaining data is still received, because the source sends all of it.
     """
-    length = int(_take(8, source, transport).view(torch.int64))
-    files: list[tuple[str, int]] = json.loads(_take(length, source, transport).numpy().tobytes())
-    pieces = [(name, min(_PIECE, size - first)) for name, size in files for first in range(0, size, _PIECE)]
-    unfinished = folder.with_name(f"{folder.name}.tmp")
+    length = int(_receive_bytes(8, source, transport).view(torch.int64))
+    files: list[tuple[str, int]] = json.loads(_receive_bytes(length, source, transport).numpy().tobytes())
+    chunks = [(name, min(_CHUNK_BYTES, size - first)) for name, size in files for first in range(0, size, _CHUNK_BYTES)]
+    temp_folder = folder.with_name(f"{folder.name}.tmp")
     try:
-        shutil.rmtree(unfinished, ignore_errors=True)
-        unfinished.mkdir()
+        shutil.rmtree(temp_folder, ignore_errors=True)
+        temp_folder.mkdir()
         for name, _ in files:
-            (unfinished / Path(name).name).touch()
-        while pieces:
-            name, size = pieces.pop(0)
-            data = _take(size, source, transport)
-            with (unfinished / Path(name).name).open("ab") as stream:
+            (temp_folder / Path(name).name).touch()
+        while chunks:
+            name, size = chunks.pop(0)
+            data = _receive_bytes(size, source, transport)
+            with (temp_folder / Path(name).name).open("ab") as stream:
                 stream.write(data.numpy().data)
         folder.mkdir(exist_ok=True)
         for name, _ in files:
-            (unfinished / Path(name).name).replace(folder / Path(name).name)
-        unfinished.rmdir()
+            (temp_folder / Path(name).name).replace(folder / Path(name).name)
+        temp_folder.rmdir()
     except OSError as error:
         failures.append(error)
-        shutil.rmtree(unfinished, ignore_errors=True)
-        for _, size in pieces:
-            _take(size, source, transport)
+        shutil.rmtree(temp_folder, ignore_errors=True)
+        for _, size in chunks:
+            _receive_bytes(size, source, transport)
 
 
-def _post(data: Tensor, target: int, transport: Transport) -> None:
+def _send_bytes(data: Tensor, target: int, transport: Transport) -> None:
     transport.post({target: data}, {}, 0).wait()
 
 
-def _take(length: int, source: int, transport: Transport) -> Tensor:
-    room = torch.empty(length, dtype=torch.uint8)
-    transport.post({}, {source: room}, 0).wait()
-    return room
+def _receive_bytes(length: int, source: int, transport: Transport) -> Tensor:
+    buffer = torch.empty(length, dtype=torch.uint8)
+    transport.post({}, {source: buffer}, 0).wait()
+    return buffer

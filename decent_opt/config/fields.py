@@ -50,14 +50,6 @@ EXCHANGE_OPTIONS = ADJUSTING | {
 }
 
 
-def replaces_default(given: Set[str], period: object) -> bool:
-    """Return whether setting the options in `given` replaces the default preset.
-
-    Like the options in `ADJUSTING`, `period="auto"` only adjusts the preset.
-    """
-    return any(name != "period" or not isinstance(period, str) for name in given & EXCHANGE_OPTIONS - ADJUSTING)
-
-
 _COUNT = "from {} to 10**15"
 
 # The accepted values of each option, as worded in error messages.
@@ -100,6 +92,14 @@ ALLOWED = {
 Period = int | list[tuple[int, int]] | str
 BufferRule = Literal["average", "broadcast", "local"]
 Source: TypeAlias = "str | os.PathLike[str] | Mapping[str, Any] | DecentConfig | None"
+
+
+def replaces_default(given: Set[str], period: object) -> bool:
+    """Return whether setting the options in `given` replaces the default preset.
+
+    Like the options in `ADJUSTING`, `period="auto"` only adjusts the preset.
+    """
+    return any(name != "period" or not isinstance(period, str) for name in given & EXCHANGE_OPTIONS - ADJUSTING)
 
 
 class DecentConfig(BaseModel):
@@ -294,25 +294,31 @@ class DecentConfig(BaseModel):
             allowed = f"{ALLOWED['overlap_steps']}, which is {between}"
             raise ConfigError(f"overlap_steps: allowed is {allowed}, got {self.overlap_steps}")
         if self.momentum_sync == "average" and (self.overlap_steps or self.parts > 1 or isinstance(self.period, str)):
-            with_what = "overlap_steps" if self.overlap_steps else "parts" if self.parts > 1 else 'period="auto"'
-            raise ConfigError(f"momentum_sync: allowed is \"local\" with {with_what}, got 'average'")
+            if self.overlap_steps:
+                conflict = "overlap_steps"
+            elif self.parts > 1:
+                conflict = "parts"
+            else:
+                conflict = 'period="auto"'
+            raise ConfigError(f"momentum_sync: allowed is \"local\" with {conflict}, got 'average'")
         if self.shard_state and not self.exact_checkpoints:
             raise ConfigError("exact_checkpoints: allowed is True with shard_state, got False")
-        self._check_owners()
+        self._check_reducer_options()
         self._check_algorithm()
 
-    def _check_owners(self) -> None:
+    def _check_reducer_options(self) -> None:
         """Validate the options of the reducers' step, `outer_rate` and `owner_momentum`.
 
         They require a global model, and exclude options that would feed their extra movement back into the next steps.
         """
-        common = (self.algorithm, str(self.topology).strip()) == ("cpd", "common")
+        has_global_model = (self.algorithm, str(self.topology).strip()) == ("cpd", "common")
         for name, plain, words in (("outer_rate", 1, "an outer_rate above 1"), ("owner_momentum", 0, "owner_momentum")):
-            if (value := getattr(self, name)) != plain and not common:
+            if (value := getattr(self, name)) != plain and not has_global_model:
                 raise ConfigError(f'{name}: allowed is {plain} without algorithm="cpd", topology="common", got {value}')
-            for other in ("momentum_pull", "outer_momentum") if value > plain else ():
-                if getattr(self, other):
-                    raise ConfigError(f"{other}: allowed is 0 with {words}, got {getattr(self, other)}")
+            if value > plain:
+                for other in ("momentum_pull", "outer_momentum"):
+                    if getattr(self, other):
+                        raise ConfigError(f"{other}: allowed is 0 with {words}, got {getattr(self, other)}")
 
     def _check_algorithm(self) -> None:
         """Reject options that the selected algorithm does not support."""
@@ -320,12 +326,14 @@ class DecentConfig(BaseModel):
             return  # the preset selects the algorithm once the optimizer is known
         if self.algorithm == "pd" and self.overlap_steps and isinstance(self.gamma, str):
             raise ConfigError(f"gamma: allowed with overlap_steps is None or a number > 0 and <= 1, got {self.gamma!r}")
-        foreign = ["compressor", "order", "dense", "seed", *([] if self.overlap_steps else ["gamma"])]
-        elsewhere: dict[str, dict[str, tuple[object, str]]] = {
-            "pd": dict.fromkeys(foreign, (None, "nothing")),
+        cpd_options = ["compressor", "order", "dense", "seed"]
+        if not self.overlap_steps:
+            cpd_options.append("gamma")
+        unsupported: dict[str, dict[str, tuple[object, str]]] = {
+            "pd": dict.fromkeys(cpd_options, (None, "nothing")),
             "cpd": {"overlap_steps": (0, "0"), "message_dtype": (None, "None"), "momentum_sync": ("local", '"local"')},
         }
-        for name, (value, allowed) in elsewhere[self.algorithm].items():
+        for name, (value, allowed) in unsupported[self.algorithm].items():
             if name in self.model_fields_set and getattr(self, name) != value:
                 got = short_repr(getattr(self, name))
                 if self.algorithm == "pd":
@@ -355,8 +363,8 @@ class DecentConfig(BaseModel):
             try:
                 cls(**values)
             except ConfigError as error:
-                sentence = str(error) if isinstance(source, Mapping) else as_written(str(error))
-                raise ConfigError(f"{sentence} (in {origin})" if origin else sentence) from None
+                message = str(error) if isinstance(source, Mapping) else as_written(str(error))
+                raise ConfigError(f"{message} (in {origin})" if origin else message) from None
         return cls(**{**defaults, **values, **overrides})
 
     def to_dict(self) -> dict[str, Any]:

@@ -27,81 +27,12 @@ from decent_opt.worker.clip_grad import clip_grad_norm_
 from decent_opt.worker.local_step import Scaling, called, is_state_probe
 from decent_opt.worker.worker import Worker
 
-
-class AroundBase(torch.optim.Optimizer):
-    """Optimizer that delegates everything except `step` to a base optimizer.
-
-    It does not call torch's constructor, which would create separate parameter groups and state.
-    """
-
-    base: torch.optim.Optimizer
-
-    @property
-    def state(self) -> Any:
-        """The base optimizer's state, including this library's entries, whose keys start with "decent_"."""
-        return self.base.state
-
-    @state.setter
-    def state(self, value: Any) -> None:
-        self.base.state = value
-
-    @property
-    def param_groups(self) -> list[dict[str, Any]]:
-        """The base optimizer's parameter groups, which also hold this library's hyperparameters and counters."""
-        return self.base.param_groups
-
-    @param_groups.setter
-    def param_groups(self, value: list[dict[str, Any]]) -> None:
-        self.base.param_groups = value
-
-    @property
-    def defaults(self) -> dict[str, Any]:
-        """The base optimizer's default hyperparameters."""
-        return self.base.defaults
-
-    @defaults.setter
-    def defaults(self, value: dict[str, Any]) -> None:
-        self.base.defaults = value
-
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear the gradients of all parameters."""
-        self.base.zero_grad(set_to_none)
-
-    def before_change(self) -> None:
-        """Prepare for the base optimizer to modify the parameters outside a step."""
-
-    def train(self) -> None:
-        """Switch the base optimizer to training mode, if it has one, as Schedule-Free optimizers do."""
-        if hasattr(self.base, "train"):
-            self.before_change()
-            self.base.train()
-
-    def eval(self) -> None:
-        """Switch the base optimizer to evaluation mode, if it has one, as Schedule-Free optimizers do."""
-        if hasattr(self.base, "eval"):
-            self.before_change()
-            self.base.eval()
-
-    # The base optimizer runs these hooks, but they receive the wrapper, on which the user registered them.
-    def register_state_dict_pre_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
-        return self.base.register_state_dict_pre_hook(lambda _: hook(self), prepend)
-
-    def register_state_dict_post_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
-        return self.base.register_state_dict_post_hook(lambda _, saved: hook(self, saved), prepend)
-
-    def register_load_state_dict_pre_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
-        return self.base.register_load_state_dict_pre_hook(lambda _, saved: hook(self, saved), prepend)
-
-    def register_load_state_dict_post_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
-        return self.base.register_load_state_dict_post_hook(lambda _: hook(self), prepend)
-
-
 Closure = Callable[[], Any]
 # These optimizers share work or parameters across ranks and require identical gradients.
 _COMMUNICATING = {"ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "_DistributedOptimizer"}
 
 
-class Decentralized(AroundBase):
+class Decentralized(torch.optim.Optimizer):
     """Wrap a torch optimizer so that it takes local steps and runs a communication round every `period` steps.
 
         optimizer = Decentralized(torch.optim.AdamW(model.parameters()), period=8, topology="ring")
@@ -139,6 +70,7 @@ class Decentralized(AroundBase):
     # Called after the parameters are modified outside a step, for models that keep copies of them.
     after_change: Callable[[], object] = staticmethod(lambda: None)
 
+    base: torch.optim.Optimizer
     monitor: Monitor
     _config: DecentConfig | ConfigError
     _model: torch.nn.Module | None
@@ -196,12 +128,16 @@ class Decentralized(AroundBase):
                 "process_group: made for one, or for a transport, so after copying or unpickling call "
                 "connect(process_group) or connect(transport=...)"
             )
-        timeout, intra_node = getattr(self._config, "timeout", None), None
+        timeout = getattr(self._config, "timeout", None)
+        intra_node = None
         sharded = isinstance(process_group, ShardedHosts)
         if isinstance(process_group, Hosts):
-            intra_node, process_group = connect(process_group.intra_node, timeout), process_group.inter_node
-        transport = connect(process_group, timeout) if transport is None else transport
-        self._model = self._model if model is None else model
+            intra_node = connect(process_group.intra_node, timeout)
+            process_group = process_group.inter_node
+        if transport is None:
+            transport = connect(process_group, timeout)
+        if model is not None:
+            self._model = model
         self._rounds = Worker(
             self.mixed,
             self._config,
@@ -230,6 +166,37 @@ class Decentralized(AroundBase):
 
     # -- torch.optim.Optimizer interface -------------------------------------------------------------------------
 
+    @property
+    def state(self) -> Any:
+        """The base optimizer's state, including this library's entries, whose keys start with "decent_"."""
+        return self.base.state
+
+    @state.setter
+    def state(self, value: Any) -> None:
+        self.base.state = value
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The base optimizer's parameter groups, which also hold this library's hyperparameters and counters."""
+        return self.base.param_groups
+
+    @param_groups.setter
+    def param_groups(self, value: list[dict[str, Any]]) -> None:
+        self.base.param_groups = value
+
+    @property
+    def defaults(self) -> dict[str, Any]:
+        """The base optimizer's default hyperparameters."""
+        return self.base.defaults
+
+    @defaults.setter
+    def defaults(self, value: dict[str, Any]) -> None:
+        self.base.defaults = value
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Clear the gradients of all parameters."""
+        self.base.zero_grad(set_to_none)
+
     def __getstate__(self) -> dict[str, Any]:
         # The transport and process group are specific to a process, so a copy reconnects. Monitoring records are not
         # copied. The model is included so that, when both are copied together, the new optimizer uses the new model.
@@ -242,8 +209,11 @@ class Decentralized(AroundBase):
     def __setstate__(self, state: dict[str, Any]) -> None:
         # The constructor calls this instead of Optimizer.__init__, which would create separate parameter groups and
         # state. Optimizer.__setstate__ sets up everything else (hooks, profiling) and leaves those two alone.
-        self._rounds = self._model = None
-        self._buffers, self._at_start, self._subset = [], {}, False
+        self._rounds = None
+        self._model = None
+        self._buffers = []
+        self._at_start = {}
+        self._subset = False
         self.equal_at = 0  # the last step at which all replicas are known to be identical
         self.monitor = Monitor()
         super().__setstate__(state)
@@ -293,6 +263,19 @@ class Decentralized(AroundBase):
         if self._rounds is not None:
             self._rounds.enter_loaded()
 
+    # The base optimizer runs these hooks, but they receive the wrapper, on which the user registered them.
+    def register_state_dict_pre_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
+        return self.base.register_state_dict_pre_hook(lambda _: hook(self), prepend)
+
+    def register_state_dict_post_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
+        return self.base.register_state_dict_post_hook(lambda _, saved: hook(self, saved), prepend)
+
+    def register_load_state_dict_pre_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
+        return self.base.register_load_state_dict_pre_hook(lambda _, saved: hook(self, saved), prepend)
+
+    def register_load_state_dict_post_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
+        return self.base.register_load_state_dict_post_hook(lambda _: hook(self), prepend)
+
     # -- training ------------------------------------------------------------------------------------------------
 
     def step(self, closure: Closure | None = None) -> Any:
@@ -337,12 +320,12 @@ class Decentralized(AroundBase):
         for it. During the warm-up, the mean gradient of the other workers is still applied.
         """
 
-        def nothing() -> torch.Tensor:
+        def empty_closure() -> torch.Tensor:
             self.zero_grad()
             return torch.zeros((), device=self.rounds.replica.device)
 
         self.zero_grad()
-        self.step(nothing if needs_closure(self.base) else None)
+        self.step(empty_closure if needs_closure(self.base) else None)
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> torch.Tensor:
         """Clip gradients by the norm of the workers' mean gradient, as `torch.nn.utils.clip_grad_norm_` does under DDP.
@@ -353,7 +336,20 @@ class Decentralized(AroundBase):
         """
         return clip_grad_norm_(self.rounds, parameters, max_norm, *args, **kwargs)
 
+    def train(self) -> None:
+        """Switch the base optimizer to training mode, if it has one, as Schedule-Free optimizers do."""
+        if hasattr(self.base, "train"):
+            self.before_change()
+            self.base.train()
+
+    def eval(self) -> None:
+        """Switch the base optimizer to evaluation mode, if it has one, as Schedule-Free optimizers do."""
+        if hasattr(self.base, "eval"):
+            self.before_change()
+            self.base.eval()
+
     def before_change(self) -> None:
+        """Prepare for the base optimizer to modify the parameters outside a step."""
         if self._rounds is not None:
             self._rounds.wait_until_read()
 
@@ -374,14 +370,14 @@ class Decentralized(AroundBase):
 
         Use it for evaluation. Each worker's own parameters are restored on exit. This is a collective operation.
         """
-        before = self.equal_at
+        previous_equal_at = self.equal_at
         try:
             with self.rounds.averaged():
                 self.equal_at = self.decent_step
                 self.after_change()
                 yield
         finally:
-            self.equal_at = before
+            self.equal_at = previous_equal_at
             self.after_change()
 
     def consensus_distance(self) -> float:

@@ -54,6 +54,8 @@ MEAN_LEVEL = OWN_PREFIX + "mean_level"  # a during the warm-up, c afterwards
 FLOOR = OWN_PREFIX + "floor"  # f / n, or 1 for a tensor that has no warm-up statistics
 _LEVEL_MEMORY = 0.9  # b: a short memory, so that the levels follow the current gradient norm
 _FLOOR = 0.2  # f: scales the floor u^ / n, which protects coordinates whose V is close to 0
+_MIN_MOMENT_SUM = 1e-38  # lower bound of sum(V), which avoids a division by zero
+_DEFAULT_OUTER_MOMENTUM = 0.5  # for uncompressed rounds only; see `LocalAdamW._resolve`
 
 
 class WarmupMomentAdamW(torch.optim.AdamW):
@@ -75,13 +77,13 @@ class WarmupMomentAdamW(torch.optim.AdamW):
             refresh_every=refresh_every,
             refresh_memory=refresh_memory,
         )
-        self._enter_own_defaults()
+        self._add_missing_hyperparameters()
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
-        self._enter_own_defaults()
+        self._add_missing_hyperparameters()
 
-    def _enter_own_defaults(self) -> None:
+    def _add_missing_hyperparameters(self) -> None:
         """Add this class's hyperparameters to groups that lack them, such as those loaded from a plain AdamW."""
         for group in self.param_groups:
             for name in self.HYPERPARAMETERS:
@@ -98,7 +100,8 @@ class WarmupMomentAdamW(torch.optim.AdamW):
     def fingerprint(self, config: DecentConfig) -> dict[str, str]:
         """Validate the options of `LocalAdamW` and return those that must be identical on all ranks."""
         group = self.param_groups[0]
-        every, memory = group["refresh_every"], group["refresh_memory"]
+        every = group["refresh_every"]
+        memory = group["refresh_memory"]
         if self._rule not in RULES:
             raise ConfigError(f"second_moment: allowed are {', '.join(RULES)}, got {group['second_moment']!r}")
         if self._rule != "local" and not config.warmup_steps:
@@ -125,10 +128,10 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         if self._fixed:
             return
         for group in self.param_groups:
-            entries, _, gradients = self._stepped(group)
+            entries, _, gradients = self._init_states(group)
             if entries and self._rule != "local":
-                _follow_squares([e[OWN_SQUARE] for e in entries], gradients, group["betas"][1])
-                _follow_levels([e[OWN_LEVEL] for e in entries], gradients)
+                _update_squares([e[OWN_SQUARE] for e in entries], gradients, group["betas"][1])
+                _update_levels([e[OWN_LEVEL] for e in entries], gradients)
 
     def observe_mean_gradients(self) -> None:
         """Update the statistics of the averaged gradients.
@@ -136,11 +139,11 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         Computes a <- b a + (1 - b) ||gbar||^2 during the warm-up, and V <- r V + (1 - r) gbar^2 at a refresh.
         """
         for group in self.param_groups:
-            entries, _, gradients = self._stepped(group)
+            entries, _, gradients = self._init_states(group)
             if entries and not self._fixed:
-                _follow_levels([e[MEAN_LEVEL] for e in entries], gradients)
+                _update_levels([e[MEAN_LEVEL] for e in entries], gradients)
             elif entries:
-                _follow_squares([e["exp_avg_sq"] for e in entries], gradients, group["refresh_memory"])
+                _update_squares([e["exp_avg_sq"] for e in entries], gradients, group["refresh_memory"])
 
     def end_warmup(self, workers: int) -> None:
         """Fix the second moment at the end of the warm-up.
@@ -157,17 +160,17 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         if self._rule == "local":
             return
         for group in self.param_groups:
-            for own in (self.state.get(parameter, {}) for parameter in group["params"]):
-                if "exp_avg_sq" not in own or not (steps := own["step"].item()):
+            for state in (self.state.get(parameter, {}) for parameter in group["params"]):
+                if "exp_avg_sq" not in state or not (steps := state["step"].item()):
                     continue  # this parameter has not had a gradient yet
-                V = own["exp_avg_sq"]
-                if self._fixed and (own[FLOOR] != 1 or not V.any()):
+                V = state["exp_avg_sq"]
+                if self._fixed and (state[FLOOR] != 1 or not V.any()):
                     continue
                 V.div_(1 - group["betas"][1] ** steps)
-                share = torch.where(own[OWN_LEVEL] > 0, own[MEAN_LEVEL] / own[OWN_LEVEL], 1.0)
-                own[MEAN_LEVEL].copy_(share / V.sum(dtype=_wide(V)).clamp(min=1e-38))
-                own[OWN_LEVEL].div_(1 - _LEVEL_MEMORY**steps)
-                own[FLOOR] = _FLOOR / workers
+                share = torch.where(state[OWN_LEVEL] > 0, state[MEAN_LEVEL] / state[OWN_LEVEL], 1.0)
+                state[MEAN_LEVEL].copy_(share / V.sum(dtype=_compute_dtype(V)).clamp(min=_MIN_MOMENT_SUM))
+                state[OWN_LEVEL].div_(1 - _LEVEL_MEMORY**steps)
+                state[FLOOR] = _FLOOR / workers
         for group in self.param_groups:
             group["second_moment_fixed"] = 1
 
@@ -178,7 +181,7 @@ class WarmupMomentAdamW(torch.optim.AdamW):
             if not self.state:
                 # Create all entries at once: checkpoint tools assume that the first step creates every key.
                 for group in self.param_groups:
-                    self._stepped(group)
+                    self._init_states(group)
             return super().step(closure)
         loss = None
         if closure is not None:
@@ -193,67 +196,52 @@ class WarmupMomentAdamW(torch.optim.AdamW):
 
         Computes m <- b1 m + (1 - b1) g and x <- (1 - lr decay) x - lr m^ / (sqrt(v^) + eps).
         """
-        entries, parameters, gradients = self._stepped(group)
+        entries, parameters, gradients = self._init_states(group)
         if not entries:
             return
-        lr, (beta1, beta2) = float(group["lr"]), group["betas"]
+        lr = float(group["lr"])
+        beta1, beta2 = group["betas"]
         steps = [e["step"] for e in entries]
         torch._foreach_add_(steps, 1)
-        first = [e["exp_avg"] for e in entries]
-        torch._foreach_lerp_(first, gradients, 1 - beta1)
+        exp_avgs = [e["exp_avg"] for e in entries]
+        torch._foreach_lerp_(exp_avgs, gradients, 1 - beta1)
         counts = [t.item() for t in steps]
-        own_squares, moments = [e[OWN_SQUARE] for e in entries], [e["exp_avg_sq"] for e in entries]
-        _follow_squares(own_squares, gradients, beta2)
+        own_squares = [e[OWN_SQUARE] for e in entries]
+        moments = [e["exp_avg_sq"] for e in entries]
+        _update_squares(own_squares, gradients, beta2)
         roots = list(
             torch._foreach_mul(own_squares, [e[FLOOR] / (1 - beta2**t) for e, t in zip(entries, counts, strict=True)])
         )
         if self._rule == "trend":
             own_levels = [e[OWN_LEVEL] for e in entries]
-            _follow_levels(own_levels, gradients)
+            _update_levels(own_levels, gradients)
             scale = torch._foreach_mul([e[MEAN_LEVEL] for e in entries], own_levels)
             moments = [V * c for V, c in zip(moments, scale, strict=True)]
         torch._foreach_maximum_(roots, moments)
         torch._foreach_sqrt_(roots)
         torch._foreach_add_(roots, group["eps"])
         torch._foreach_mul_(parameters, 1 - lr * group["weight_decay"])
-        torch._foreach_addcdiv_(parameters, first, roots, [-lr / (1 - beta1**t) for t in counts])
+        torch._foreach_addcdiv_(parameters, exp_avgs, roots, [-lr / (1 - beta1**t) for t in counts])
 
-    def _stepped(self, group: dict[str, Any]) -> tuple[list[dict[str, Any]], list[Tensor], list[Tensor]]:
+    def _init_states(self, group: dict[str, Any]) -> tuple[list[dict[str, Any]], list[Tensor], list[Tensor]]:
         """Return the states, parameters and gradients of the group's parameters that have a gradient.
 
         Missing state entries are created, including torch's own.
         """
         parameters = [p for p in group["params"] if p.grad is not None]
         for parameter in parameters:
-            own = self.state[parameter]
-            if "exp_avg" not in own:
-                own["step"] = torch.tensor(0.0)
+            state = self.state[parameter]
+            if "exp_avg" not in state:
+                state["step"] = torch.tensor(0.0)
                 for name in ("exp_avg", "exp_avg_sq"):
-                    own[name] = torch.zeros_like(parameter, memory_format=torch.preserve_format)
-            if OWN_SQUARE not in own and self._rule != "local":
-                own[OWN_SQUARE] = torch.zeros_like(parameter, memory_format=torch.preserve_format)
-                own[FLOOR] = 1.0
+                    state[name] = torch.zeros_like(parameter, memory_format=torch.preserve_format)
+            if OWN_SQUARE not in state and self._rule != "local":
+                state[OWN_SQUARE] = torch.zeros_like(parameter, memory_format=torch.preserve_format)
+                state[FLOOR] = 1.0
             for name in (OWN_LEVEL, MEAN_LEVEL):
-                if name not in own:
-                    own[name] = torch.zeros((), dtype=_wide(parameter), device=parameter.device)
+                if name not in state:
+                    state[name] = torch.zeros((), dtype=_compute_dtype(parameter), device=parameter.device)
         return [self.state[p] for p in parameters], parameters, [p.grad for p in parameters]
-
-
-def _follow_squares(squares: list[Tensor], gradients: list[Tensor], memory: float) -> None:
-    """Update moving averages of squared gradients: square <- memory square + (1 - memory) g^2, elementwise."""
-    torch._foreach_mul_(squares, memory)
-    torch._foreach_addcmul_(squares, gradients, gradients, value=1 - memory)
-
-
-def _follow_levels(levels: list[Tensor], gradients: list[Tensor]) -> None:
-    """Update moving averages of squared gradient norms, one per tensor: level <- b level + (1 - b) ||g||^2."""
-    norms = torch._foreach_norm(gradients, 2, _wide(gradients[0]))
-    torch._foreach_lerp_(levels, torch._foreach_mul(norms, norms), 1 - _LEVEL_MEMORY)
-
-
-def _wide(tensor: Tensor) -> torch.dtype:
-    """Return the dtype for sums over a whole tensor, which need at least float32."""
-    return torch.promote_types(tensor.dtype, torch.float32)
 
 
 class LocalAdamW(Decentralized):
@@ -304,15 +292,15 @@ class LocalAdamW(Decentralized):
             refresh_every=refresh_every,
             refresh_memory=refresh_memory,
         )
-        own = drop_none(warmup_steps=warmup_steps, period=period, topology=topology, outer_momentum=outer_momentum)
-        super().__init__(base, **own, **options)
+        explicit = drop_none(warmup_steps=warmup_steps, period=period, topology=topology, outer_momentum=outer_momentum)
+        super().__init__(base, **explicit, **options)
 
     def _resolve(self, config: Source, options: dict[str, Any]) -> DecentConfig | ConfigError:
-        found = resolve(config, options)
-        if isinstance(found, ConfigError) or found.algorithm != "pd":
+        resolved = resolve(config, options)
+        if isinstance(resolved, ConfigError) or resolved.algorithm != "pd":
             # Compressed rounds get no outer momentum by default: it acts like a larger gamma (docs/compression.md).
-            return found
-        return resolve(config, options, {"outer_momentum": 0.5})
+            return resolved
+        return resolve(config, options, {"outer_momentum": _DEFAULT_OUTER_MOMENTUM})
 
     def plain_state_dict(self) -> dict[str, Any]:
         """Return a state dict for `torch.optim.AdamW`, with V rescaled for its bias correction."""
@@ -327,3 +315,20 @@ class LocalAdamW(Decentralized):
                     scale = 1 - group["betas"][1] ** float(entries["step"])
                     plain["state"][index] = {**entries, "exp_avg_sq": entries["exp_avg_sq"] * scale}
         return plain
+
+
+def _update_squares(squares: list[Tensor], gradients: list[Tensor], memory: float) -> None:
+    """Update moving averages of squared gradients: square <- memory square + (1 - memory) g^2, elementwise."""
+    torch._foreach_mul_(squares, memory)
+    torch._foreach_addcmul_(squares, gradients, gradients, value=1 - memory)
+
+
+def _update_levels(levels: list[Tensor], gradients: list[Tensor]) -> None:
+    """Update moving averages of squared gradient norms, one per tensor: level <- b level + (1 - b) ||g||^2."""
+    norms = torch._foreach_norm(gradients, 2, _compute_dtype(gradients[0]))
+    torch._foreach_lerp_(levels, torch._foreach_mul(norms, norms), 1 - _LEVEL_MEMORY)
+
+
+def _compute_dtype(tensor: Tensor) -> torch.dtype:
+    """Return the dtype for sums over a whole tensor, which need at least float32."""
+    return torch.promote_types(tensor.dtype, torch.float32)

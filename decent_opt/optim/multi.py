@@ -78,7 +78,9 @@ class Earlier(Decentralized):
 
     def __init__(self, base: torch.optim.Optimizer, last: Last) -> None:
         self.__setstate__({"base": base, "_config": last._config})
-        self.monitor, self._rounds, self._last = last.monitor, last.rounds, last
+        self.monitor = last.monitor
+        self._rounds = last.rounds
+        self._last = last
 
     @contextmanager
     def join(self) -> Iterator[None]:
@@ -112,7 +114,7 @@ class JoinedState(MutableMapping[Tensor, dict[str, Any]]):
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self._optimizers = optimizers
 
-    def _of(self, parameter: Tensor) -> dict[Tensor, dict[str, Any]]:
+    def _state_holding(self, parameter: Tensor) -> dict[Tensor, dict[str, Any]]:
         for optimizer in self._optimizers:
             if parameter in optimizer.state or any(p is parameter for g in optimizer.param_groups for p in g["params"]):
                 state: dict[Tensor, dict[str, Any]] = optimizer.state
@@ -120,13 +122,13 @@ class JoinedState(MutableMapping[Tensor, dict[str, Any]]):
         raise KeyError(parameter)
 
     def __getitem__(self, parameter: Tensor) -> dict[str, Any]:
-        return self._of(parameter)[parameter]
+        return self._state_holding(parameter)[parameter]
 
     def __setitem__(self, parameter: Tensor, entries: dict[str, Any]) -> None:
-        self._of(parameter)[parameter] = entries
+        self._state_holding(parameter)[parameter] = entries
 
     def __delitem__(self, parameter: Tensor) -> None:
-        del self._of(parameter)[parameter]
+        del self._state_holding(parameter)[parameter]
 
     def __contains__(self, parameter: object) -> bool:
         return any(parameter in optimizer.state for optimizer in self._optimizers)
@@ -139,8 +141,8 @@ class JoinedState(MutableMapping[Tensor, dict[str, Any]]):
 
     def get(self, parameter: Tensor, default: Any = None) -> Any:
         """Return the parameter's state, or `default` if it has none, without creating an entry."""
-        return self._of(parameter)[parameter] if parameter in self else default
+        return self._state_holding(parameter)[parameter] if parameter in self else default
 
     def pop(self, parameter: Tensor, default: Any = None) -> Any:
         """Remove and return the parameter's state, or return `default` if it has none."""
-        return self._of(parameter).pop(parameter) if parameter in self else default
+        return self._state_holding(parameter).pop(parameter) if parameter in self else default

@@ -43,6 +43,9 @@ from decent_opt.theory import late_weight
 
 logger = logging.getLogger(__name__)
 
+HEADER = 8  # size in bytes of the int64 that precedes the values, in both directions
+PAUSE = -1  # sent instead of t to signal that the worker has stopped sending
+
 
 class AsynchronousISGD(torch.optim.Optimizer):
     """SGD in which every worker runs at its own speed.
@@ -106,12 +109,13 @@ class AsynchronousISGD(torch.optim.Optimizer):
             share = 1 / self._transport.size if tau is None else tau
             self._numel = sum(parameter.numel() for parameter in self._params)
             self._sampler = BlockSampler.over(self._numel, share, block=block, seed=seed)
-            fingerprint.update(describe({str(place): p for place, p in enumerate(self._params)}))
+            fingerprint.update(describe({str(index): p for index, p in enumerate(self._params)}))
             fingerprint.update(tau=repr(share), estimator=repr(estimator), block=repr(block), seed=repr(seed))
-        self._agreed, self.estimator = True, estimator
+        self._agreed = True
+        self.estimator = estimator
         self._dtype = reduce(torch.promote_types, (p.dtype for p in self._params), torch.float32)
         self._master: Master | None = None
-        self._share()
+        self._broadcast_params()
 
     @property
     def messages(self) -> int:
@@ -155,18 +159,18 @@ class AsynchronousISGD(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        self._check_untouched()
+        self._check_params_unchanged()
         message = message_of(self.messages, self._blocks_to_send())
         if self._transport.rank == 0:
-            answer = self._serving().take(0, message)
+            answer = self._get_master().take(0, message)
             self._transport.post({}, {}, self.messages).wait()  # yield, so that virtual ranks can run
         else:
             answer = torch.empty(HEADER + self._numel * self._dtype.itemsize, dtype=torch.uint8)
             self._transport.post({0: message}, {0: answer}, self.messages).wait()
         messages, x = contents(answer, self._dtype)
         if messages < 0:
-            self._stop(lost=-messages)
-        self._take_over(messages, x)
+            self._raise_peer_lost(lost=-messages)
+        self._load_params(messages, x)
         return loss
 
     @torch.no_grad()
@@ -176,29 +180,29 @@ class AsynchronousISGD(torch.optim.Optimizer):
         This is a collective operation. Afterward, the parameters may be modified or loaded, identically on all workers,
         and the next step continues from the new values.
         """
-        self._check_untouched()
+        self._check_params_unchanged()
         if self._transport.rank > 0:
-            silence = torch.zeros(self._sampler.max_message_numel(0, 1), dtype=self._dtype)
-            self._transport.post({0: message_of(PAUSE, silence)}, {}, self.messages).wait()
-        master = self._serving() if self._transport.rank == 0 else None
+            padding = torch.zeros(self._sampler.max_message_numel(0, 1), dtype=self._dtype)
+            self._transport.post({0: message_of(PAUSE, padding)}, {}, self.messages).wait()
+        master = self._get_master() if self._transport.rank == 0 else None
         self._transport.gather("all pause")  # meanwhile, rank 0's threads serve the workers that are still training
         if master is not None:
             if lost := master.finish():
-                self._stop(lost)
-            self._take_over(master.messages, master.x)
+                self._raise_peer_lost(lost)
+            self._load_params(master.messages, master.x)
             self._master = None
-        self._share()
+        self._broadcast_params()
 
-    def _share(self) -> None:
+    def _broadcast_params(self) -> None:
         """Broadcast the parameters and the message count of rank 0."""
         self._transport.broadcast_([parameter.detach() for parameter in self._params])
         self.param_groups[0]["messages"] = self._transport.gather(self.messages)[0]
         self._x: Tensor | None = None  # the parameters most recently received from rank 0
 
-    def _serving(self) -> Master:
+    def _get_master(self) -> Master:
         """Return the master of rank 0, starting it on first use so that parameters can be loaded until then."""
         if self._master is None:
-            self._master = Master(self._transport, self._sampler, _flat(self._params, self._dtype), self.messages)
+            self._master = Master(self._transport, self._sampler, _flatten(self._params, self._dtype), self.messages)
         return self._master
 
     def _blocks_to_send(self) -> Tensor:
@@ -210,61 +214,50 @@ class AsynchronousISGD(torch.optim.Optimizer):
             for group in self.param_groups
             for p in group["params"]
         ]
-        v = _flat(steps, self._dtype)
+        v = _flatten(steps, self._dtype)
         if not v.isfinite().all():
             logger.warning("rank %d: its gradient is not finite; nothing of it is sent", self._transport.rank)
             v.zero_()
         if feedback:
-            v += _flat([self.state[p].get("residual", torch.zeros_like(p)) for p in self._params], self._dtype)
-        blocks, chosen = self._sampler.blocks, self._sampler.chosen(self.messages, self._transport.rank)
+            v += _flatten([self.state[p].get("residual", torch.zeros_like(p)) for p in self._params], self._dtype)
+        blocks = self._sampler.blocks
+        chosen = self._sampler.chosen(self.messages, self._transport.rank)
         values = v.new_empty(blocks.room(chosen))
         blocks.pack(v, chosen, values)
         if feedback:
             blocks.add_(v, chosen, values, -1.0)
-            for p, rest in self._pieces(v):
-                self.state[p]["residual"] = rest.to(p.device)
+            for p, residual_part in self._unflatten(v):
+                self.state[p]["residual"] = residual_part.to(p.device)
         return values
 
-    def _take_over(self, messages: int, x: Tensor) -> None:
+    def _load_params(self, messages: int, x: Tensor) -> None:
         """Load the parameters and the message count that rank 0 has sent."""
-        for parameter, new in self._pieces(x):
+        for parameter, new in self._unflatten(x):
             parameter.copy_(new)
-        self.param_groups[0]["messages"], self._x = messages, x
+        self.param_groups[0]["messages"] = messages
+        self._x = x
         self._versions = [parameter._version for parameter in self._params]
 
-    def _check_untouched(self) -> None:
+    def _check_params_unchanged(self) -> None:
         """Raise if the parameters were modified since the last step, because the change would be silently lost."""
         if self._x is None or self._versions == [parameter._version for parameter in self._params]:
             return
-        for place, (parameter, known) in enumerate(self._pieces(self._x)):
+        for index, (parameter, known) in enumerate(self._unflatten(self._x)):
             if not torch.equal(parameter.cpu(), known.to(parameter.dtype)):
                 raise ConfigError(
-                    f"params: number {place} was changed since the last step, but parameters come from rank 0; "
+                    f"params: number {index} was changed since the last step, but parameters come from rank 0; "
                     "call consensus_() on all workers first, and change it on all of them"
                 )
 
-    def _pieces(self, vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    def _unflatten(self, vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Pair each parameter with its slice of a flat vector of shape (d,), viewed in the parameter's shape."""
         parts = vector.split([parameter.numel() for parameter in self._params])
         return ((parameter, part.view(parameter.shape)) for parameter, part in zip(self._params, parts, strict=True))
 
-    def _stop(self, lost: int) -> NoReturn:
+    def _raise_peer_lost(self, lost: int) -> NoReturn:
         failure = self._master.failure if self._master is not None else None
         rank = self._transport.rank
         raise PeerLost(f"rank {rank}: rank 0 has lost rank {lost}", rank=lost, round=self.messages) from failure
-
-
-def _flat(tensors: Iterable[Tensor], dtype: torch.dtype) -> Tensor:
-    """Concatenate tensors into one flat CPU tensor."""
-    return torch.cat([tensor.detach().reshape(-1).to("cpu", dtype) for tensor in tensors])
-
-
-def _is_number(value: object) -> bool:
-    return isinstance(value, (int, float, Tensor)) and not isinstance(value, bool) and isfinite(value)
-
-
-HEADER = 8  # size in bytes of the int64 that precedes the values, in both directions
-PAUSE = -1  # sent instead of t to signal that the worker has stopped sending
 
 
 def message_of(number: int, values: Tensor) -> Tensor:
@@ -294,7 +287,10 @@ class Master:
     """
 
     def __init__(self, transport: Transport, sampler: BlockSampler, x: Tensor, messages: int) -> None:
-        self.transport, self.sampler, self.x, self.messages = transport, sampler, x, messages
+        self.transport = transport
+        self.sampler = sampler
+        self.x = x
+        self.messages = messages
         self.failure: Exception | None = None
         self._lost = 0
         self._lock = threading.Lock()
@@ -309,7 +305,8 @@ class Master:
         Once worker k is lost, the header of every reply is -k, which makes all other workers stop.
         """
         t, values = contents(message, self.x.dtype)
-        blocks, chosen = self.sampler.blocks, self.sampler.chosen(t, worker)
+        blocks = self.sampler.blocks
+        chosen = self.sampler.chosen(t, worker)
         with self._lock:
             if self._lost:
                 return message_of(-self._lost, self.x)
@@ -338,4 +335,14 @@ class Master:
         except Exception as error:  # reported later, in rank 0's training thread
             with self._lock:
                 if not self._lost:
-                    self._lost, self.failure = worker, error
+                    self._lost = worker
+                    self.failure = error
+
+
+def _flatten(tensors: Iterable[Tensor], dtype: torch.dtype) -> Tensor:
+    """Concatenate tensors into one flat CPU tensor."""
+    return torch.cat([tensor.detach().reshape(-1).to("cpu", dtype) for tensor in tensors])
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, (int, float, Tensor)) and not isinstance(value, bool) and isfinite(value)

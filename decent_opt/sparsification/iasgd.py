@@ -115,10 +115,10 @@ def _step(z: list[Tensor], g: list[Tensor], v: list[Tensor], c: NesterovConstant
 
 
 def _check(group: dict[str, Any]) -> None:
-    for name, least, allowed in (("lr", 0.0, "from 0 on"), ("mu", 0.0, "above 0"), ("growth", 1.0, "from 1 on")):
+    for name, minimum, allowed in (("lr", 0.0, "from 0 on"), ("mu", 0.0, "above 0"), ("growth", 1.0, "from 1 on")):
         value = group[name]
-        number = isinstance(value, (int, float, Tensor)) and not isinstance(value, bool) and isfinite(value)
-        if not number or value < least or (name == "mu" and value == 0):
+        is_number = isinstance(value, (int, float, Tensor)) and not isinstance(value, bool) and isfinite(value)
+        if not is_number or value < minimum or (name == "mu" and value == 0):
             raise ConfigError(f"{name}: must be a finite number {allowed}, got {value!r}")
     if group["mu"] * group["lr"] > group["growth"]:
         raise ConfigError(

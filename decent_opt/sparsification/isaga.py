@@ -43,6 +43,7 @@ from decent_opt.theory import isaga_step
 Loss = Literal["squared", "logistic"]
 Data = Literal["distributed", "shared"]
 _SAMPLES = 1  # tensor index in the random key that draws samples; the key that draws blocks uses 0
+_LOGISTIC_CURVATURE = 0.25  # the maximum of the logistic loss's second derivative
 
 
 class ISAGA:
@@ -104,25 +105,31 @@ class ISAGA:
         transport: Transport | None = None,
     ) -> None:
         self._transport = connect() if transport is None else transport
-        self.loss, self.l2, self.data, self.seed = loss, l2, data, seed
+        self.loss = loss
+        self.l2 = l2
+        self.data = data
+        self.seed = seed
         with agreement(self._transport) as fingerprint:
             self._exchange = BlockExchange(self._transport, aggregation)
             _check(features, labels, loss, l2, lr, data, x0)
             share = 1 / self._transport.size if tau is None else tau
             dimension = features.shape[1]
             self.sampler = BlockSampler.over(dimension, share, block=block, masks=masks, seed=seed)
-            own: dict[str, object] = {"loss": loss, "l2": l2, "lr": lr, "tau": share, "data": data, "masks": masks}
-            own["block"] = block if isinstance(block, int) else tuple(block)
-            own.update(aggregation=aggregation, seed=seed, columns=dimension, dtype=features.dtype)
+            settings: dict[str, object] = {"loss": loss, "l2": l2, "lr": lr, "tau": share, "data": data, "masks": masks}
+            settings["block"] = block if isinstance(block, int) else tuple(block)
+            settings.update(aggregation=aggregation, seed=seed, columns=dimension, dtype=features.dtype)
             if data == "shared":
-                own["rows"] = f"{len(labels)} of digest {_digest(features, labels)}"
-            fingerprint.update({name: repr(value) for name, value in own.items()})
-        self.features, self.labels = features.detach(), labels.detach().to(features)
+                settings["rows"] = f"{len(labels)} of digest {_digest(features, labels)}"
+            fingerprint.update({name: repr(value) for name, value in settings.items()})
+        self.features = features.detach()
+        self.labels = labels.detach().to(features)
         self.lr = self._default_lr() if lr is None else float(lr)
         self.x = self.features.new_zeros(dimension) if x0 is None else x0.detach().to(self.features, copy=True)
         self._transport.broadcast_([self.x])
-        self.table, self._mean = self.labels.new_zeros(len(labels)), torch.zeros_like(self.x)
-        self.steps, self._compared = 0, False
+        self.table = self.labels.new_zeros(len(labels))
+        self._mean = torch.zeros_like(self.x)
+        self.steps = 0
+        self._compared = False
 
     @property
     def traffic(self) -> Traffic:
@@ -143,17 +150,19 @@ class ISAGA:
             PeerLost: If a worker does not take part in time. The state is unchanged in that case.
         """
         self._compare_steps()
-        rank, n = self._transport.rank, self._transport.size
-        own = self.drawn(self.steps, rank)
-        row = self.features[own]
-        slope = self._slope(row @ self.x, self.labels[own])
-        v = (self._mean + self.l2 * self.x).add_(row * (slope - self.table[own]))
+        rank = self._transport.rank
+        n = self._transport.size
+        index = self.drawn(self.steps, rank)
+        row = self.features[index]
+        slope = self._slope(row @ self.x, self.labels[index])
+        v = (self._mean + self.l2 * self.x).add_(row * (slope - self.table[index]))
         if self.data == "shared":
             total, slopes = self._exchange.sum_and_gather(self.sampler, v, self.steps, slope.view(1))
             samples = [self.drawn(self.steps, worker) for worker in range(n)]
         else:
-            total, slopes = self._exchange.sum(self.sampler, v, self.steps), slope.view(1, 1)
-            samples = [own]
+            total = self._exchange.sum(self.sampler, v, self.steps)
+            slopes = slope.view(1, 1)
+            samples = [index]
         # Update sequentially in rank order, because two workers may have drawn the same sample.
         for sample, new in zip(samples, slopes.view(-1), strict=True):
             self._mean.add_(self.features[sample] * ((new - self.table[sample]) / len(self.table)))
@@ -170,9 +179,9 @@ class ISAGA:
         return z - b if self.loss == "squared" else -b * torch.sigmoid(-b * z)
 
     def _default_lr(self) -> float:
-        bend = 1.0 if self.loss == "squared" else 0.25
-        own = bend * float(self.features.square().sum(dim=1).max()) + self.l2
-        smoothness = max(cast(list[float], self._transport.gather(own)))
+        curvature = 1.0 if self.loss == "squared" else _LOGISTIC_CURVATURE
+        local_smoothness = curvature * float(self.features.square().sum(dim=1).max()) + self.l2
+        smoothness = max(cast(list[float], self._transport.gather(local_smoothness)))
         if not smoothness:
             raise ConfigError("lr: features are zero on all workers, so there is no default; give a number")
         return isaga_step(smoothness, self._transport.size, self.sampler.kept / self.sampler.blocks.count)
@@ -191,7 +200,7 @@ class ISAGA:
 
     def _identity(self) -> dict[str, float]:
         blocks = {"columns": len(self.x), "blocks": self.sampler.blocks.count, "kept": self.sampler.kept}
-        own = {
+        settings = {
             "workers": self._transport.size,
             "rows": len(self.table),
             "seed": self.seed,
@@ -199,7 +208,7 @@ class ISAGA:
             "l2": self.l2,
         }
         # With shared data all workers have the same state, so it is not tied to a rank.
-        return {**own, **blocks, **({} if self.data == "shared" else {"rank": self._transport.rank})}
+        return {**settings, **blocks, **({} if self.data == "shared" else {"rank": self._transport.rank})}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as tensors and numbers. With distributed data it differs by worker, so save one per rank."""
@@ -217,7 +226,8 @@ class ISAGA:
             if state_dict.get(name) != value:
                 raise ConfigError(f"state_dict: {name} is {state_dict.get(name)}, but here it is {value}")
         self.x, self.table, self._mean = (state_dict[name].to(self.x, copy=True) for name in ("x", "table", "mean"))
-        self.steps, self._compared = state_dict["steps"], False
+        self.steps = state_dict["steps"]
+        self._compared = False
 
 
 def _check(features: Tensor, labels: Tensor, loss: str, l2: float, lr: float | None, data: str, x0: object) -> None:

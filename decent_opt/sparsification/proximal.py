@@ -128,16 +128,16 @@ def proximal(
     Raises:
         ConfigError: If a tensor in `params` is not a parameter of the optimizer.
     """
-    only = None if params is None else {id(parameter) for parameter in params}
-    if only is not None and not only <= {id(p) for group in optimizer.param_groups for p in group["params"]}:
+    param_ids = None if params is None else {id(parameter) for parameter in params}
+    if param_ids is not None and not param_ids <= {id(p) for group in optimizer.param_groups for p in group["params"]}:
         raise ConfigError("params: a tensor among them is no parameter of the optimizer")
 
     @torch.no_grad()
     def after_step(stepped: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         for group in stepped.param_groups:
-            mine = [p for p in group["params"] if p.grad is not None and (only is None or id(p) in only)]
-            if mine:
-                regularizer.prox_(mine, float(group["lr"]))
+            selected = [p for p in group["params"] if p.grad is not None and (param_ids is None or id(p) in param_ids)]
+            if selected:
+                regularizer.prox_(selected, float(group["lr"]))
 
     return optimizer.register_step_post_hook(after_step)
 
