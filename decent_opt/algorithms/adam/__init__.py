@@ -1,1 +1,1 @@
-"""Adam's moments in any optimizer's state, for all algorithms."""
+"""Utilities, shared by all algorithms, that find and correct Adam's moments in the state of any optimizer."""

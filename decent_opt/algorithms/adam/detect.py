@@ -16,46 +16,57 @@ from decent_opt.state.replica import Replica
 
 @runtime_checkable
 class LearnsFromAverages(Protocol):
-    """A base optimizer that learns something from averaged gradients and uses it later, as `WarmupMomentAdamW`."""
+    """A base optimizer that learns statistics from averaged gradients for later use, such as `WarmupMomentAdamW`."""
 
     def fingerprint(self, config: DecentConfig) -> dict[str, str]:
-        """What must be equal on all ranks (name -> value as text); raises `ConfigError` if something is not allowed."""
+        """Return the settings that must be equal on all ranks, as a mapping from name to value as text.
+
+        Raises:
+            ConfigError: If the configuration is not supported.
+        """
         ...
 
     def observe_own_gradients(self) -> None:
-        """Called just before this worker's gradients are averaged."""
+        """Observe this worker's local gradients, just before they are averaged."""
 
     def observe_mean_gradients(self) -> None:
-        """Called just after, when they are the workers' mean."""
+        """Observe the workers' mean gradients, just after they have been averaged."""
 
     def wants_average(self, round: int) -> bool:
-        """Should the step after this many rounds average gradients, too?"""
+        """Return whether the step that follows `round` completed rounds should also average its gradients."""
 
     def end_warmup(self, workers: int) -> None:
-        """Called after the last step of the warm-up, in which `workers` took part."""
+        """Finish the warm-up after its last step, in which `workers` workers took part."""
 
 
 def is_adam(optimizer: Any) -> bool:
-    """Do its parameter groups look like Adam's? Then its second moment is corrected, as far as its steps confirm it.
+    """Return whether an optimizer has Adam-like parameter groups and needs its second moment corrected.
 
-    Not if it learns that moment from averaged gradients.
+    The correction applies only as far as the optimizer's steps confirm Adam's update rule. An optimizer that learns its
+    second moment from averaged gradients needs no correction.
     """
     optimizer = stepping_optimizer(optimizer)
     return any(map(has_betas, optimizer.param_groups)) and not isinstance(optimizer, LearnsFromAverages)
 
 
 def stepping_optimizer(optimizer: Any) -> Any:
-    """The optimizer that steps: with DeepSpeed another one than that whose groups the rounds use."""
+    """Return the optimizer that performs the step.
+
+    With DeepSpeed, this differs from the optimizer whose parameter groups the worker uses.
+    """
     return getattr(optimizer, "stands_for", optimizer)
 
 
 def on_accelerator(number: float | Tensor) -> bool:
-    """Would the host have to wait to read it?"""
+    """Return whether `number` is a tensor on an accelerator, so that reading it would synchronize with the host."""
     return isinstance(number, Tensor) and not number.is_cpu
 
 
 def adam_steps(replica: Replica, parameter: Tensor) -> float:
-    """How often Adam has stepped it. If the count is on an accelerator, the number of this worker's steps is taken."""
+    """Return the number of steps that Adam has taken for a parameter.
+
+    If the optimizer's count is missing or on an accelerator, this worker's step count is used instead.
+    """
     count = replica.optimizer.state.get(parameter, {}).get("step")
     if count is None or on_accelerator(count):
         count = replica.earlier_steps + replica.optimizer.param_groups[0][STEP]
@@ -63,18 +74,21 @@ def adam_steps(replica: Replica, parameter: Tensor) -> float:
 
 
 def steps_as_adam(optimizer: torch.optim.Optimizer) -> bool:
-    """Is its step -lr m / sqrt(v)?"""
+    """Return whether the optimizer's update is -lr m / sqrt(v)."""
     return isinstance(stepping_optimizer(optimizer), torch.optim.Adam) or getattr(optimizer, "steps_as_adam", False)
 
 
 def has_plain_parameters(replica: Replica) -> bool:
-    """Are the parameters plain tensors, and no DTensors?"""
+    """Return whether all parameters of a replica are plain tensors rather than DTensors."""
     parameters = [p for one in replica.stepping for group in one.param_groups for p in group["params"]]
     return not any(hasattr(p, "to_local") for p in parameters)
 
 
 def groups_of_adam(optimizer: torch.optim.Optimizer) -> Iterator[tuple[dict[str, Any], GroupMoments]]:
-    """The groups whose v is a mean of the gradients' squares alone."""
+    """Yield each parameter group whose v averages only squared gradients, together with its moments.
+
+    This excludes groups that add weight decay to the gradient.
+    """
     stepping = stepping_optimizer(optimizer)
     own = dict(zip(map(id, stepping.param_groups), optimizer.param_groups, strict=True))
     decoupled = getattr(stepping, "adam_w_mode", True)  # as DeepSpeed's optimizers say it

@@ -1,16 +1,17 @@
-"""Finds Adam's moments in the state of any optimizer.
+"""Find Adam's moments in the state of any optimizer, and verify that they follow Adam's update rule.
 
-The first two entries that have a parameter's shape are taken for its moments, whatever their names. The first steps
-show whether they are:
+The first two state entries that have the parameter's shape are assumed to be its moments, regardless of their names.
+`GroupMoments` checks this assumption during the first steps, where g is the gradient as it is after the step:
 
-    m <- b1 m + (1 - b1) g        v <- b2 v + (1 - b2) g^2        g: the gradient, as it is after the step
+    m <- b1 m + (1 - b1) g
+    v <- b2 v + (1 - b2) g^2
 
-They are not if weight decay goes into the gradient, or if another rule keeps something else under Adam's names.
+The assumption fails if weight decay is added to the gradient, or if the optimizer stores other quantities under Adam's
+names.
 
-Notices an optimizer that changes gradients in its step, as by clipping or centring them.
-
-It adds other squares to its second moment than `mean_square.py` has taken away, and would take the root of a negative
-number.
+`GradientWatch` detects an optimizer that modifies gradients during its step, for example by clipping or centering them.
+Such an optimizer adds different squares to its second moment than `algorithms/onebit/second_moment.py` has subtracted,
+and would take the square root of a negative number.
 """
 
 from __future__ import annotations
@@ -29,20 +30,23 @@ from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.replica import OWN_PREFIX
 
-_AT_ONCE = 2**26  # elements that are corrected together, which takes copies of them
-_LOOKS = 10  # steps that are checked at most; a step with gradients of 0 decides nothing
-_SAMPLE = 1024  # elements of a parameter that are checked
-_TOLERANCE = 0.05  # of what a step adds; (g - m)^2 in the place of g^2 is 19 % less in the first step, with b1 = 0.9
+_AT_ONCE = 2**26  # Elements per batch, which limits the size of the temporary copies.
+_LOOKS = 10  # Maximum number of steps to check. One is not enough, because zero gradients are inconclusive.
+_SAMPLE = 1024  # Number of elements to check per parameter.
+
+# Allowed error, relative to what a step adds. It must catch a rule that accumulates (g - m)^2 instead of g^2, which
+# adds 19% less in the first step with b1 = 0.9.
+_TOLERANCE = 0.05
 
 
 def has_betas(group: dict[str, Any]) -> bool:
-    """Are a parameter group's hyperparameters those of Adam?"""
+    """Return whether a parameter group has Adam's hyperparameters: two `betas` and `eps`."""
     betas = group.get("betas")
     return isinstance(betas, (tuple, list)) and len(betas) == 2 and "eps" in group
 
 
 def mark_of(count: Any) -> Any:
-    """A value that changes whenever the count does, without waiting for the device."""
+    """Return a value that changes whenever a step count changes, without synchronizing with the device."""
     if not isinstance(count, Tensor):
         return count
     if count.device.type == "cpu":
@@ -51,9 +55,10 @@ def mark_of(count: Any) -> Any:
 
 
 class EqualCounts:
-    """Which counts on a device are equal, so that one kernel can serve all their parameters.
+    """Group the step counts on a device by value, so that one kernel can process all parameters with the same count.
 
-    The counts are copied to the host when the list is a new one, and read at the next call. Later steps add 1 to each.
+    A new list of counts is copied to the host and read on the next call. Later steps add 1 to every count, so the
+    grouping remains valid.
     """
 
     def __init__(self) -> None:
@@ -62,7 +67,10 @@ class EqualCounts:
         self._groups: list[list[int]] = []
 
     def groups(self, counts: list[Tensor]) -> list[list[int]]:
-        """Groups of indices with equal counts; as long as the host does not know them, each index is a group."""
+        """Return the indices of `counts`, grouped by equal value.
+
+        Until the values have been read on the host, each index forms its own group.
+        """
         if len(counts) != len(self._counts) or any(a is not b for a, b in zip(counts, self._counts, strict=True)):
             self._counts, self._groups = counts, [[index] for index in range(len(counts))]
             self._copy = HostCopy(torch.stack([count.reshape(()) for count in counts]))
@@ -76,13 +84,16 @@ class EqualCounts:
 
 @dataclass
 class SteppedParameters:
-    """Parameters that Adam has just stepped, of one dtype and on one device, and what belongs to them in the same
-    order.
+    """A batch of parameters with the same dtype and device that Adam has just stepped.
+
+    All lists are in the order of `parameters`.
 
     Attributes:
-        counts: of their steps, as numbers, or as tensors on an accelerator.
-        equal: finds out which of those tensors are equal.
-        doubt: true if this step shows that the entries are no moments; None if it was not checked.
+        equal: Groups the step counts by value if they are tensors.
+        first: The first moments.
+        second: The second moments.
+        counts: The step counts, as numbers or as tensors on an accelerator.
+        doubt: True if this step shows that the state entries are not Adam's moments. None if it was not checked.
     """
 
     equal: EqualCounts
@@ -95,11 +106,11 @@ class SteppedParameters:
 
 
 class GroupMoments:
-    """The moments of one parameter group, from step to step.
+    """Track and verify the moments of one parameter group across steps.
 
     Attributes:
-        left: why some second moments cannot be corrected; None if all can.
-        refuted: is it known that they do not follow Adam's rule?
+        left: The reason why some second moments cannot be corrected, or None if all can.
+        refuted: Whether the moments are known not to follow Adam's update rule.
     """
 
     def __init__(self) -> None:
@@ -110,15 +121,15 @@ class GroupMoments:
         self._equal: defaultdict[object, EqualCounts] = defaultdict(EqualCounts)
         self._looks, self.refuted = _LOOKS, False
         self._answers: list[HostCopy] = []
-        self._plain: dict[int, int] = {}  # ids of parameters -> of their v, if that is a plain tensor of enough bits
+        self._plain: dict[int, int] = {}  # Parameter id -> id of its v, if v is a plain tensor with enough precision.
 
     @property
     def checks(self) -> bool:
-        """Have steps to be checked still?"""
+        """Whether steps remain to be checked, or results remain to be read."""
         return bool(self._looks or self._answers)
 
     def before_step(self, state: dict[Tensor, Any], group: dict[str, Any]) -> None:
-        """Remember what the coming step changes."""
+        """Record the step counts and, while steps are being checked, samples of the moments."""
         self.read_answers()
         self._marks = _marks(state, group)
         if self._looks:
@@ -128,7 +139,7 @@ class GroupMoments:
     def after_step(
         self, state: dict[Tensor, Any], group: dict[str, Any], found_inf: Tensor | None
     ) -> list[SteppedParameters]:
-        """The parameters whose second moment can be corrected; none if no step was taken."""
+        """Return the batches of parameters whose second moment can be corrected, or none if no step was taken."""
         self.read_answers()
         marks, self._marks = self._marks, None
         if group.get("weight_decay") and not group.get("decoupled_weight_decay", True):
@@ -143,10 +154,11 @@ class GroupMoments:
         return []
 
     def _stepped(self, state: dict[Tensor, Any], group: dict[str, Any]) -> Iterator[SteppedParameters]:
+        """Yield the correctable parameters in batches, and record in `left` why any others are excluded."""
         found: dict[object, SteppedParameters] = {}
         numel = 0
         for p in group["params"]:
-            # A parameter that each worker has for itself needs no correction: its gradient is never averaged.
+            # A parameter that DDP ignores needs no correction, because its gradient is never averaged.
             moments = [] if p.grad is None or not p.numel() or is_ddp_ignored(p) else self._moments(state, p)
             if not moments:
                 continue
@@ -171,24 +183,24 @@ class GroupMoments:
                 one.counts.append(count)
         for one in found.values():
             if not isinstance(one.counts[0], Tensor):
-                # DeepSpeed's FusedAdam keeps a count for the last parameter of a group only.
+                # DeepSpeed's FusedAdam keeps a step count only for the last parameter of a group.
                 most = max(one.counts)
                 one.counts = [count or most for count in one.counts]
                 if not most:
-                    continue  # no step was taken
+                    continue  # No step was taken.
             yield one
 
     def first_of(self, state: dict[Tensor, Any], parameter: Tensor) -> Tensor:
-        """m, of a parameter that has a `second_of`."""
+        """Return the first moment of a parameter for which `second_of` returns a tensor."""
         return real(state[parameter][self._names[0]])
 
     def second_of(self, state: dict[Tensor, Any], parameter: Tensor) -> Tensor | None:
-        """v as a plain tensor of the parameter's shape; None if there is none, or none of enough bits."""
+        """Return a parameter's second moment as a plain tensor, or None if it is missing, refuted or quantized."""
         if self.refuted:
             return None
         kept = (state.get(parameter) or {}).get(self._names[1]) if self._names else None
         if kept is not None and self._plain.get(id(parameter)) == id(kept):
-            return cast(Tensor, kept)  # found out once, since a model may have thousands of parameters
+            return cast(Tensor, kept)  # Validated only once, because a model may have thousands of parameters.
         moments = [] if parameter.is_complex() else self._moments(state, parameter)
         if not _exact(moments):
             return None
@@ -197,7 +209,7 @@ class GroupMoments:
         return moments[1]
 
     def _moments(self, state: dict[Tensor, Any], parameter: Tensor) -> list[Tensor]:
-        """m and v as plain tensors; empty if they are not there."""
+        """Return `[m, v]` of a parameter as plain tensors, or an empty list if they are missing."""
         entries = state.get(parameter) or {}
         if not self._names:
             shaped = [
@@ -213,14 +225,16 @@ class GroupMoments:
         whole = [value for value in found if isinstance(value, Tensor) and value.shape == parameter.shape]
         return [real(value) for value in whole] if len(whole) == 2 else []
 
-    # -- are they moments? ---------------------------------------------------------------------------------------
+    # -- Checks of Adam's update rule ----------------------------------------------------------------------------
 
     @torch.no_grad()
     def _look(self, stepped: SteppedParameters, group: dict[str, Any], found_inf: Tensor | None, noted: bool) -> None:
-        """Check a sample of each parameter's moments against the rule; the answer is read at the next step.
+        """Check a sample of each parameter's moments against Adam's update rule.
+
+        The result is read at the next step.
 
         Args:
-            noted: was `before_step` called? Otherwise only a parameter's first step can be checked.
+            noted: Whether `before_step` was called. If not, only a parameter's first step can be checked.
         """
         counts = enumerate(stepped.counts)
         places = [place for place, count in counts if noted or (isinstance(count, float) and count == 1)]
@@ -241,11 +255,11 @@ class GroupMoments:
         self._answers.append(HostCopy(answer))
 
     def _old_of(self, parameter: Tensor, which: int, now: Tensor) -> Tensor:
-        """The sample of a moment before the step; 0 if there was none."""
+        """Return the sample of a moment from before the step, or zeros if the moment did not exist yet."""
         return self._old[parameter][which] if parameter in self._old else torch.zeros_like(sample_of(now))
 
     def read_answers(self) -> None:
-        """Set `refuted` by the steps that were checked."""
+        """Read the results of the checked steps, update `refuted`, and stop checking once a result is conclusive."""
         answers, self._answers = [answer.read().tolist() for answer in self._answers], []
         if any(wrong for wrong, _ in answers):
             self.refuted, self.left = True, "it does not follow the squares of the gradients"
@@ -257,13 +271,17 @@ _known: WeakKeyDictionary[torch.optim.Optimizer, defaultdict[int, GroupMoments]]
 
 
 def moments_of(optimizer: torch.optim.Optimizer) -> Iterator[tuple[dict[str, Any], GroupMoments]]:
-    """Each parameter group that may have Adam's moments, and these."""
+    """Yield each parameter group that may have Adam's moments, together with its `GroupMoments`."""
     groups = _known.setdefault(optimizer, defaultdict(GroupMoments))
     return ((group, groups[id(group)]) for group in optimizer.param_groups if has_betas(group))
 
 
 def _compare(new: Tensor, old: Tensor, value: Tensor, beta: float) -> tuple[Tensor, Tensor]:
-    """Is new <- beta old + (1 - beta) value wrong anywhere? And was anywhere enough added to decide that?"""
+    """Compare `new` with the moving average beta old + (1 - beta) value.
+
+    Returns:
+        Whether any element deviates, and whether the step added enough to any element for the check to be conclusive.
+    """
     wide = torch.promote_types(new.dtype, torch.float32)
     added = (1 - beta) * value.to(wide)
     expected = beta * old.to(wide) + added
@@ -273,42 +291,52 @@ def _compare(new: Tensor, old: Tensor, value: Tensor, beta: float) -> tuple[Tens
 
 
 def _marks(state: dict[Tensor, Any], group: dict[str, Any]) -> list[Any]:
-    """Values that change if the group takes a step, and not if the optimizer skips it."""
+    """Return values that change if the group takes a step, but not if the optimizer skips the step."""
     counts = [(state.get(p) or {}).get("step") for p in group["params"]]
     return [mark_of(count) for count in (*counts, group.get("step"))]
 
 
 def real(tensor: Tensor) -> Tensor:
-    """The tensor as real numbers; of a DTensor this rank's shard."""
+    """Return a real-valued view of a tensor, or of this rank's shard if it is a DTensor."""
     if hasattr(tensor, "to_local"):
         tensor = tensor.to_local()
     return torch.view_as_real(tensor) if tensor.is_complex() else tensor
 
 
 def _exact(moments: list[Tensor]) -> bool:
-    """Do they have enough bits for small changes? Not in 8 bits, which a tensor subclass may hide."""
+    """Return whether the moments exist and have enough precision for small changes.
+
+    8-bit moments do not, and a tensor subclass may hide that it stores 8 bits.
+    """
     return bool(moments) and all(m.is_floating_point() and not is_traceable_wrapper_subclass(m) for m in moments)
 
 
 def sample_of(tensor: Tensor) -> Tensor:
-    """The first elements of the first row; a view if possible."""
-    # A rank's shard may be empty, and has no row then.
+    """Return the first elements of a tensor's first row, as a view if possible."""
+    # A rank's shard may be empty, in which case it has no first row.
     row = tensor[(0,) * (tensor.dim() - 1)] if tensor.dim() > 1 and tensor.numel() else tensor.reshape(-1)
     return row[:_SAMPLE]
 
 
 class GradientWatch:
-    """Make it right before a step of this parameter group, and call `after_step` right after."""
+    """Detect whether an optimizer step modifies the gradients of a parameter group.
+
+    Create the watch immediately before the step, and call `after_step` immediately after it.
+    """
 
     def __init__(self, group: dict[str, Any]) -> None:
         found = (p.grad for p in group["params"] if p.grad is not None)
         self._gradients = [g for g in found if g.layout == torch.strided and not g.is_inference()]
-        # Clipping writes also where it changes nothing yet. So does a fused step, which may have to unscale.
+        # Version counters reveal clipping even while it changes no value. They cannot be used with a fused step, which
+        # may write to the gradients to unscale them.
         self._versions = None if group.get("fused") else [g._version for g in self._gradients]
-        self._before = self._samples()  # writes through `.data` are not counted
+        self._before = self._samples()  # Writes through `.data` do not increment the version counter.
 
     def after_step(self) -> HostCopy:
-        """(), true if the step has written to a gradient. The host does not wait for an accelerator."""
+        """Return a host copy of a scalar that is true if the step wrote to a gradient.
+
+        This does not synchronize with the accelerator.
+        """
         written = self._versions not in (None, [g._version for g in self._gradients])
         return HostCopy((self._samples() != self._before).any() | written)
 

@@ -1,13 +1,13 @@
-"""Adam's second moment on a worker that steps alone: what it would be under DDP.
+"""Correct Adam's second moment on a worker that takes local steps, so that it approximates DDP's.
 
-DDP's Adam divides by the root of E gbar^2 = mu^2 + s^2 / n, where s^2 is the variance of one worker's gradient. A
-worker that steps alone has mu^2 + s^2, and the average of such workers moves up to sqrt(n) times too slowly. So its
-second moment gets, in place of g^2,
+Under DDP, Adam divides by the square root of E gbar^2 = mu^2 + s^2 / n, where mu and s^2 are the mean and the variance
+of one worker's gradient g. A worker that takes local steps has mu^2 + s^2 instead, and the average of such workers
+moves up to sqrt(n) times too slowly. In place of g^2, the second moment therefore accumulates
 
-    m^2 + (g - m)^2 / n        m: the first moment, an estimate of mu
+    m^2 + (g - m)^2 / n
 
-by a correction after Adam's own step. This sends nothing and adds no state. `moments.py` finds the moments in the state
-of any optimizer.
+where m is the bias-corrected first moment, an estimate of mu. The correction is applied after Adam's own step. It needs
+no communication and adds no state. `find_moments.py` locates the moments in the state of any optimizer.
 """
 
 from __future__ import annotations
@@ -25,16 +25,17 @@ from decent_opt.algorithms.adam.find_moments import SteppedParameters, moments_o
 
 @untraced
 def note_before_step(optimizer: torch.optim.Optimizer, corrects: bool = True) -> str | None:
-    """Call it right before a step that is followed by `correct_second_moment_`.
+    """Record an optimizer's state immediately before a step that is followed by `correct_second_moment_`.
 
-    That can then notice that the optimizer has skipped the step, and check the moments of a loaded state. Without this
-    call it assumes that a step was taken, and checks only moments that begin.
+    This lets `correct_second_moment_` detect a skipped step and check the moments of a loaded state. Without this call,
+    it assumes that a step was taken, and checks only newly created moments.
 
     Args:
-        corrects: does that call follow? Otherwise the step is noted only while moments have to be checked.
+        corrects: Whether `correct_second_moment_` follows. If not, the state is recorded only while the moments still
+            have to be checked.
 
     Returns:
-        Why the second moment of some parameters is not corrected; None if no reason is known.
+        The reason why the second moment of some parameters is not corrected, or None if no reason is known.
     """
     left = None
     for group, moments in moments_of(optimizer):
@@ -47,15 +48,18 @@ def note_before_step(optimizer: torch.optim.Optimizer, corrects: bool = True) ->
 @untraced
 @torch.no_grad()
 def correct_second_moment_(optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> None:
-    """v <- v + (1 - b2) (m^2 + (g - m)^2 / n - g^2), after a step of Adam on this worker's own gradients.
+    """Correct the second moments in place after an Adam step on this worker's local gradients.
 
-    Nothing else changes, and nothing is sent. Parameters without a gradient or without moments are left out, as are
-    moments that do not follow Adam's rule.
+        v <- v + (1 - b2) (m^2 + (g - m)^2 / n - g^2)
+
+    No other state changes, and nothing is communicated. Parameters without a gradient or without moments are skipped,
+    as are moments that do not follow Adam's update rule.
 
     Args:
-        optimizer: any, with the gradients of the step still in `grad`, unscaled.
-        workers: n, the number of workers that take steps of their own.
-        found_inf: not 0 if the gradients have overflowed, so that the step was none; the host does not wait for it.
+        optimizer: Any optimizer. The unscaled gradients of the step must still be in `grad`.
+        workers: The number of workers that take local steps, n.
+        found_inf: Nonzero if the gradients overflowed and the step was skipped. It is used without synchronizing with
+            the device.
     """
     for group, moments in moments_of(optimizer):
         for stepped in moments.after_step(optimizer.state, group, found_inf):
@@ -63,12 +67,12 @@ def correct_second_moment_(optimizer: torch.optim.Optimizer, workers: int, found
 
 
 def _correct_(stepped: SteppedParameters, group: dict[str, Any], workers: int, skipped: Tensor | None) -> None:
-    """Correct v in a few kernels for all parameters.
+    """Correct v for a batch of parameters in a few kernel launches.
 
-    The change is a product, c (m - g) (m + k g) with k = (n - 1) / (n + 1) and c = (1 - b2) (1 + 1/n).
+    The change factors into c (m - g) (m + k g), with k = (n - 1) / (n + 1) and c = (1 - b2) (1 + 1/n).
     """
     beta1, beta2 = map(float, group["betas"])
-    root = math.sqrt((1 - beta2) * (1 + 1 / workers))  # of c, half of which is in each factor
+    root = math.sqrt((1 - beta2) * (1 + 1 / workers))  # Each of the two factors is scaled by sqrt(c).
     sign = -root if group.get("maximize") else root
     m = _unbiased(stepped, beta1, root)
     change = torch._foreach_add(m, stepped.gradients, alpha=-sign)
@@ -80,11 +84,11 @@ def _correct_(stepped: SteppedParameters, group: dict[str, Any], workers: int, s
     else:
         add_unless_(v, change, skipped)
     if v[0].dtype.itemsize < 4:
-        torch._foreach_clamp_min_(v, 0.0)  # rounding
+        torch._foreach_clamp_min_(v, 0.0)  # Rounding in 16 bits can make v negative.
 
 
 def _unbiased(stepped: SteppedParameters, beta1: float, factor: float) -> list[Tensor]:
-    """factor m / (1 - b1^t)"""
+    """Return the scaled, bias-corrected first moments: factor m / (1 - b1^t)."""
     first, counts = stepped.first, stepped.counts
     if not isinstance(counts[0], Tensor):
         return list(torch._foreach_mul(first, [factor / (1 - beta1**count) for count in counts]))
@@ -101,14 +105,18 @@ def _unbiased(stepped: SteppedParameters, beta1: float, factor: float) -> list[T
 
 
 def _either(found_inf: Tensor | None, doubt: Tensor | None, device: torch.device) -> Tensor | None:
-    """1 if either is not 0, else 0; None if there is neither."""
+    """Return a scalar that is 1 if either flag is nonzero and 0 otherwise, or None if both flags are None."""
     flags = [flag.to(device, non_blocking=True).reshape(()) != 0 for flag in (found_inf, doubt) if flag is not None]
     return torch.stack(flags).any().float() if flags else None
 
 
 def add_unless_(targets: list[Tensor], changes: Sequence[Tensor], skipped: Tensor) -> None:
-    """x <- x + change unless `skipped` is 1, when a change may not be finite: fused SGD then skips its step."""
-    if skipped.device.type == "cpu":  # where fused SGD leaves bfloat16 as it is
+    """Add `changes` to `targets` in place, unless `skipped` is 1.
+
+    The changes may be non-finite when `skipped` is 1. On an accelerator, this uses the fused SGD kernel, which can skip
+    its update without synchronizing with the host.
+    """
+    if skipped.device.type == "cpu":  # On the CPU, fused SGD leaves bfloat16 tensors unchanged.
         if not skipped:
             torch._foreach_add_(targets, list(changes))
         return

@@ -1,4 +1,16 @@
-"""Exact averages of gradients: in every step of the warm-up, and when a base optimizer asks for one."""
+"""Exact gradient all-reduce: replace each worker's gradients with their mean over all workers, as DDP does.
+
+1. Check that all gradients are dense.
+2. Let the base optimizer observe the local gradients, if it learns from them.
+3. Give the gradients the same memory layout on all workers.
+4. Flag which parameters have a gradient and whether the gradients overflowed. Fill missing gradients with zeros.
+5. All-reduce the gradients, g <- mean_k g_k, and then the flags. In each bucket, the mean is taken over the workers
+   whose gradients are finite.
+6. Reset the gradient to None for parameters that had no gradient on any worker.
+7. Let the base optimizer observe the mean gradients, and return whether any worker overflowed.
+
+This runs in every step of the warm-up, and whenever a base optimizer requests it (`LearnsFromAverages`).
+"""
 
 from __future__ import annotations
 
@@ -22,29 +34,40 @@ def average_gradients_(
     found_inf: Tensor | None = None,
     learner: LearnsFromAverages | None = None,
 ) -> tuple[Tensor, int]:
-    """g <- mean of the workers' gradients; collective.
+    """Replace the gradients of `parameters` with their mean over all workers. This is a collective operation.
 
-    A parameter without a gradient counts as zero where another worker has one, and keeps None where none has. The mean
-    is over the workers whose gradients are finite.
+    A missing gradient counts as zero if another worker has one, and stays None if no worker has one. The mean is taken
+    over the workers whose gradients are finite.
 
     Args:
-        parameters: name -> parameter, the same on all ranks.
-        found_inf: not 0 if this worker's gradients have overflowed; None without a GradScaler.
-        learner: observes the gradients before and after, unless they have overflowed.
+        parameters: The parameters by name, which must be the same on all ranks.
+        found_inf: Nonzero if this worker's gradients overflowed. None without a `GradScaler`.
+        learner: A base optimizer that observes the gradients before and after averaging, unless they overflowed.
 
     Returns:
-        1 if any worker's gradients have overflowed, else 0 (0-d, float32), and the bytes sent.
+        A float32 scalar that is 1 if any worker's gradients overflowed and 0 otherwise, and the number of bytes sent.
+
+    Raises:
+        ConfigError: If a gradient is not dense.
     """
     if not parameters:
         return torch.zeros(()), 0
+
+    # 1. Check that all gradients are dense.
     for name, p in parameters.items():
         if p.grad is not None and p.grad.layout != torch.strided:
             raise ConfigError(f"warmup_steps: {name} has a {p.grad.layout} gradient; averaging needs dense ones")
+
+    # 2. Let the base optimizer observe the local gradients.
     if learner is not None and not (found_inf is not None and bool(found_inf)):
         learner.observe_own_gradients()
+
+    # 3. Give the gradients the same memory layout on all workers.
     for p in parameters.values():
         if p.grad is not None and p.grad.stride() != p.stride():
-            p.grad = torch.empty_like(p).copy_(p.grad)  # all ranks need the same memory order
+            p.grad = torch.empty_like(p).copy_(p.grad)
+
+    # 4. Flag the gradients that exist and, in the last entry, an overflow. Fill missing gradients with zeros.
     missing = [p for p in parameters.values() if p.grad is None]
     device = next(iter(parameters.values())).device
     flags = torch.tensor([float(p.grad is not None) for p in parameters.values()] + [0.0]).to(device, non_blocking=True)
@@ -54,6 +77,7 @@ def average_gradients_(
         parameter.grad = torch.zeros_like(parameter)
     gradients = [p.grad for p in parameters.values() if p.grad is not None]
 
+    # 5. All-reduce the gradients, and then the flags.
     def report(bad: list[int]) -> None:
         if bad and found_inf is None:
             logger.warning(
@@ -61,15 +85,19 @@ def average_gradients_(
                 *(global_rank(transport, transport.rank), len(bad), list(parameters)[bad[0]]),
             )
 
-    # On an accelerator the host would have to wait for the answer, in every step.
+    # On an accelerator, the report would force a host-device synchronization in every step.
     told = report if device.type == "cpu" else None
     sent = average_(transport, gradients, bucket_bytes, report=told).sent + transport.average_([flags])
+
+    # 6. Reset the gradients that no worker had to None.
     if missing:
         someone_has = dict(zip(map(id, parameters.values()), flags.tolist(), strict=False))
         for parameter in missing:
             if not someone_has[id(parameter)]:
                 parameter.grad = None
+
+    # 7. Let the base optimizer observe the mean gradients, and return whether any worker overflowed.
     overflow = flags[-1] > 0
     if learner is not None and not (found_inf is not None and bool(overflow)):
         learner.observe_mean_gradients()
-    return overflow.float(), sent  # fused optimizers skip on exactly 1
+    return overflow.float(), sent  # Fused optimizers skip the step only if the flag is exactly 1.

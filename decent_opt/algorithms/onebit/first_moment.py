@@ -1,29 +1,39 @@
-"""Finds the moments that `gossip/momentum_pull.py` works on.
+"""Momentum correction for Adam in 1-bit sync: move each worker's first moment toward the mean over all workers.
 
-Only those of Adam and AdamW, torch's or DeepSpeed's: the pull needs to know the step that follows from them. Other
-optimizers keep the same moments and take steps of another length, as LAMB does, and the pull would overshoot.
+A worker's first moment m_k contains the noise of its last ten batches, and whatever distinguishes its data from that of
+the other workers. Its steps are therefore sqrt(n) times as long as DDP's, and it computes its next gradient that far
+from the mean of the n workers.
 
-With a common model, Adam's first moments are pulled to their mean. Nothing is sent for it.
-
-A worker's own first moment holds the noise of its last ten batches, and whatever its data have that the others' have
-not. So its steps are sqrt(n) times as long as DDP's, and the next gradient is taken that far from the workers' mean.
-But late_k = b - q_k says how far the mean step was from the own one, and a step is -lr m / sqrt(v). In p steps:
+The correction needs no communication. The pending correction late_k = b - q_k (`exchange.py`) is the difference between
+the mean update and the worker's own, and an Adam step is -lr m / sqrt(v). Over a period of p steps, this gives
 
     mbar - m_k = -sqrt(v) late_k / (p lr)
 
-    move = pull clamp(late_k / (p lr), bound);    m_k <- m_k - sqrt(v) move            after late_k is added to x_k
+After late_k has been added to the parameters x_k, the worker therefore applies
 
-While messages travelled the worker has taken another step, with a moment that was not pulled yet. It would take its
-next gradient that far off, and hear of it a step late again. So x goes where the pulled moment would have led it:
+    move = pull clamp(late_k / (p lr), bound)
+    m_k <- m_k - sqrt(v) move
 
-    x_k <- x_k + AHEAD beta1 lr move            not where x is 0 (`passes.py`); in rounds that wait see `ahead`
+In an overlapped round, the worker has taken another step with the uncorrected moment while the messages were in flight.
+It would compute its next gradient that far off, and the correction would again arrive one step late. The parameters
+therefore move to where the corrected moment would have taken them:
 
-The late_k sum to 0 over the workers, but for what owners owe, so their mean moment stays that of DDP. Some late_k no
-step has made: of weights that were set by hand, or of rounding where the learning rate is nearly 0. So no pull makes
-|m_k| grow beyond `longest` sqrt(v), the size of one gradient, and the bound is BOUND times that many steps.
+    x_k <- x_k + AHEAD beta1 lr move
 
-Adam does not step a parameter that has no gradient, so what is handed to such a worker would be missing from the mean
-step. Its message says so (`message.flag_idle`), and in this round nobody pulls in that bucket.
+Elements of x_k that are 0 stay 0 (`buckets/fused_ops.py`). For blocking rounds, see `lookahead_factor`.
+
+The late_k sum to 0 over the workers, apart from the reducers' error-feedback residuals, so the mean first moment
+remains that of DDP. Not every late_k comes from a step, however: it can also come from weights that were set manually,
+or from rounding when the learning rate is nearly 0. The correction therefore never grows |m_k| beyond
+`longest(n)` sqrt(v), the size of one gradient, and the bound is BOUND * `longest(n)` steps.
+
+Adam does not step a parameter that has no gradient, so momentum transferred to such a worker would be missing from the
+mean update. The worker marks this in its message (`flag_idle` in `buckets/message.py`), and no worker corrects that
+bucket in that round.
+
+Only Adam and AdamW from PyTorch or DeepSpeed are corrected, because the correction must know which step follows from
+the moments. Other optimizers, such as LAMB, keep the same moments but take steps of a different length, and the
+correction would overshoot.
 """
 
 from __future__ import annotations
@@ -51,44 +61,60 @@ from decent_opt.native.cpu import Moments
 from decent_opt.state.param_groups import period_now
 from decent_opt.state.replica import Replica
 
+# Lookahead factor in overlapped rounds. A value of 1 makes up for the step that was already taken. Larger values also
+# cancel some of the next step's noise, and gave a lower final loss. At the largest `pull`, a value of 2 would move
+# workers back by twice their distance from the mean, so they would oscillate indefinitely.
 AHEAD = 1.7
-"""1 makes good the step that was taken. The loss ended lower with more, which takes some of the next step's noise, too.
-With the largest pull, 2 would send workers back by twice their distance from the mean, so that they swing for good."""
 
+# Bound on the correction, in multiples of `longest`. Where a reducer's signs overshoot, late_k usually points slightly
+# forward and occasionally 2.35 steps back. A bound that clipped the latter would leave a net forward push, which keeps
+# the steps long permanently and makes training diverge.
 BOUND = 3.0
-"""Where an owner's signs overshoot, late_k is mostly a little ahead, and now and then 2.35 steps back. A bound that cut
-this off would leave a push forward, by which steps stay long for good, and the training runs away."""
 
+# With more workers than this, local steps are so long that sign compression needs different settings. Those settings
+# were tuned on a small GPT with 8 and 16 workers.
 FEW_WORKERS = 4
-"""With more, own steps are so long that signs need other settings. These were chosen on a small GPT with 8 and 16."""
 
 
 def max_reducer_gain(workers: int) -> float:
-    """Of owners. With 4 workers the default's 1.35 ended lower than 1.25, with 16 higher."""
+    """Return the upper limit on the gain that reducers apply to their sign-compressed messages.
+
+    The default gain of 1.35 gave a lower final loss than 1.25 with 4 workers, and a higher one with 16.
+    """
     return math.inf if workers <= FEW_WORKERS else 1.25
 
 
 def uses_lookahead(workers: int, hidden: bool) -> bool:
-    """Do workers (`ahead`) and owners (`owners.py`) make up for what signs fall behind? Hidden ones gained nothing."""
+    """Return whether workers and reducers compensate for the lag of sign compression.
+
+    Workers do so through `lookahead_factor`, and reducers in `buckets/compressed_allreduce.py`. Overlapped rounds
+    (`hidden`) did not benefit from it.
+    """
     return not hidden and workers > FEW_WORKERS
 
 
 def lookahead_factor(workers: int, hidden: bool, signs: bool) -> float:
-    """AHEAD, or what takes its place in a round that waits.
+    """Return how far the parameters move along the momentum correction.
 
-    There is no step to make good then. But a worker's next step goes on in the direction of its last one, and signs
-    fall behind a move that keeps its direction. With exact messages it would cost loss.
+    The factor is AHEAD in an overlapped round (`hidden`). A blocking round has no uncorrected step to make up for. But
+    a worker's next step continues in the direction of its last one, and sign compression (`signs`) lags behind a steady
+    direction. With exact messages, a lookahead would increase the loss.
     """
     return AHEAD if hidden else 0.7 if signs and uses_lookahead(workers, hidden) else 0.0
 
 
 def longest(workers: int) -> float:
-    """The longest step that a pull may lead to, over the learning rate."""
+    """Return the longest step that the correction may cause, in units of the learning rate."""
     return max(2.0, math.sqrt(workers))
 
 
 def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Bucket) -> None:
-    """Pull m and move x ahead, piece by piece; one at least has moments."""
+    """Correct the first moments of a bucket and apply the lookahead to its parameters, in place.
+
+    Args:
+        moments: The moments of each piece of the bucket, or None to skip a piece. At least one must not be None.
+        late: The pending correction of each piece.
+    """
     if bucket.is_native:
         cpu.pull_moments_(moments, late, bucket.pieces)
     elif bucket.is_plain and has_kernels(bucket.device):
@@ -98,11 +124,15 @@ def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Buc
 
 
 def has_kernels(device: torch.device) -> bool:
-    """Triton's. The first call compiles them, and waits for the device."""
+    """Return whether the Triton kernel for `pull_` is usable on `device`.
+
+    The first call compiles the kernel and synchronizes with the device.
+    """
     return gpu.usable(device, _alike)
 
 
 def _alike(device: torch.device) -> bool:
+    """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
     (x, m, v, late), (same_x, same_m, _, _) = (gpu.samples(4, device) for _ in range(2))
     for factor in (None, x[0].new_full((), 0.5)):
         numbers = 2.0, 1.5, factor, 0.3, 0.8
@@ -113,6 +143,7 @@ def _alike(device: torch.device) -> bool:
 
 
 def _pull_in_torch_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Bucket) -> None:
+    """Implement `pull_` with PyTorch operations."""
     found = [(*one, piece) for one, piece in zip(moments, late, strict=True) if one is not None]
     m, v, rates, bounds, factors, aheads, mosts, pieces = (list(column) for column in zip(*found, strict=True))
     moves = list(torch._foreach_mul(pieces, rates))
@@ -121,7 +152,7 @@ def _pull_in_torch_(moments: Sequence[Moments | None], late: Sequence[Tensor], b
     torch._foreach_clamp_max_(moves, bounds)
     torch._foreach_clamp_min_(moves, [-bound for bound in bounds])
     narrow = moves
-    if m[0].dtype != moves[0].dtype:  # with two dtypes an accelerator would take a kernel for each piece
+    if m[0].dtype != moves[0].dtype:  # Mixed dtypes would launch one kernel per piece on an accelerator.
         narrow = torch.cat(moves).to(m[0].dtype).split([len(piece) for piece in m])
     roots = torch._foreach_abs(v)
     torch._foreach_sqrt_(roots)
@@ -140,45 +171,54 @@ def _pull_in_torch_(moments: Sequence[Moments | None], late: Sequence[Tensor], b
 
 
 def _by_factor(factors: list[Tensor | None], moves: list[Tensor]) -> Iterator[tuple[Tensor, list[Tensor]]]:
+    """Yield each distinct factor tensor with the moves that it applies to."""
     for factor in {id(one): one for one in factors if one is not None}.values():
         yield factor, [move for move, its in zip(moves, factors, strict=True) if its is factor]
 
 
-LEAST_RATE = 1e-30  # a learning rate below counts as 0: an exponential decay comes to some whose inverse is no float32
+# Smaller learning rates count as 0, because an exponential decay reaches values whose inverse overflows float32.
+LEAST_RATE = 1e-30
 
+# Upper limit on `pull`, applied to the bias-corrected first moment. Larger values make the moments oscillate. The
+# bias correction matters because the initial bias lasts long with a large beta1.
 MOST = 0.5
-"""Of the first moment without the bias of its start, which lasts long with a large beta1. With more moments swing."""
 
-Numbers = tuple[float, float, Tensor | None, float, float]  # of `Moments`, after m and v
+Numbers = tuple[float, float, Tensor | None, float, float]  # The fields of `Moments` after m and v.
 
 _PLAIN = (Tensor,)
 
 
 class FirstMomentCorrection:
-    """`gossip.momentum_pull.FirstMoments` of a replica.
+    """Look up Adam's moments in a replica and compute the coefficients that `pull_` applies to them.
 
     Args:
-        pull: the share of the way to the workers' mean that m goes in a round.
-        workers: n.
+        replica: The parameters and the optimizers that step them.
+        pull: The fraction of the distance to the workers' mean that m moves in one round.
+        workers: The number of workers, n.
     """
 
     def __init__(self, replica: Replica, pull: float, workers: int) -> None:
         self._replica, self._pull, self._workers = replica, pull, workers
         self._mixed: list[tuple[Tensor, dict[str, Any] | None]] = []
-        self._left_out: dict[int, bool] = {}  # by the parameter's id
-        self._rates: dict[object, tuple[float, Tensor | None]] = {}  # of this round, by group and device
-        self._numbers: dict[object, Numbers | None] = {}  # of this round, by all that they depend on
+        self._left_out: dict[int, bool] = {}  # Whether a parameter had no gradient, by parameter id.
+        self._rates: dict[object, tuple[float, Tensor | None]] = {}  # Cached per round, by group and device.
+        self._numbers: dict[object, Numbers | None] = {}  # Cached per round, by all of their inputs.
         self._hidden = False
 
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Note what has no gradient. Of several optimizers the first may have cleared its own when the round comes."""
+        """Record which parameters of `optimizer` have no gradient.
+
+        This cannot wait until the round: with several optimizers, the first may have cleared its gradients by then.
+        """
         self._left_out |= {id(p): p.grad is None for group in optimizer.param_groups for p in group["params"]}
 
     def begin_round(self, hidden: bool = False) -> None:
-        """Call it at the start of a round: parameters, and after loading their groups, may be others.
+        """Refresh the parameters and their groups at the start of a round.
+
+        The parameters may have changed since the last round, and loading a state replaces the groups.
 
         Args:
-            hidden: did the worker step while the messages that it mixes now were sent?
+            hidden: Whether the worker took a step while the messages that it now applies were in flight.
         """
         self._hidden = hidden
         group_of = {id(p): group for group in corrected_groups(self._replica) for p in group["params"]}
@@ -186,16 +226,17 @@ class FirstMomentCorrection:
         self._rates, self._numbers = {}, {}
 
     def for_bucket(self, state: BucketState) -> list[Moments | None]:
-        """For each piece of a bucket; None where there is nothing to pull."""
+        """Return the moments and coefficients for each piece of a bucket, or None if a piece is not corrected."""
         lead = lookahead_factor(self._workers, self._hidden, isinstance(state.compressor, Sign))
         return [self._moments(*span, lead) for span in state.bucket.spans]
 
     def is_idle(self, state: BucketState) -> bool:
-        """Has the last step left out a parameter of this bucket?"""
+        """Return whether the last step skipped a corrected parameter of this bucket because it had no gradient."""
         parameters = (self._mixed[index] for index, _, _ in state.bucket.spans)
         return any(group is not None and self._left_out.get(id(p), False) for p, group in parameters)
 
     def _moments(self, index: int, start: int, stop: int, lead: float) -> Moments | None:
+        """Return the moments and coefficients for elements `start:stop` of parameter `index`, if it is corrected."""
         parameter, group = self._mixed[index]
         entries, steps = self._replica.optimizer.state.get(parameter, {}), adam_steps(self._replica, parameter)
         m, v = entries.get("exp_avg"), entries.get("exp_avg_sq")
@@ -207,6 +248,7 @@ class FirstMomentCorrection:
         return None if numbers is None else Moments(piece_of(m, start, stop), piece_of(v, start, stop), *numbers)
 
     def _numbers_of(self, group: dict[str, Any], device: torch.device, steps: float, lead: float) -> Numbers | None:
+        """Compute the coefficients of `Moments` for a parameter group, or return None if its learning rate is 0."""
         lr, factor = self._rate(group, device)
         rate = lr * period_now(self._replica.optimizer.param_groups[0])
         if rate <= LEAST_RATE:
@@ -219,7 +261,10 @@ class FirstMomentCorrection:
         return pull / rate, bound, factor, lead, most
 
     def _rate(self, group: dict[str, Any], device: torch.device) -> tuple[float, Tensor | None]:
-        """(lr, None); or (1, 1 / lr) if lr is on this accelerator, so that the host does not wait for it."""
+        """Return a group's learning rate as `(lr, None)`, or as `(1, 1 / lr)` if it is a tensor on this accelerator.
+
+        The second form avoids a host-device synchronization.
+        """
         lr, key = group["lr"], (id(group), device)
         if key not in self._rates:
             if on_accelerator(lr) and lr.device == device:
@@ -231,13 +276,13 @@ class FirstMomentCorrection:
 
 
 def corrected_groups(replica: Replica) -> list[dict[str, Any]]:
-    """The parameter groups whose first moments can be pulled."""
+    """Return the parameter groups whose first moments can be corrected."""
     adams = filter(steps_as_adam, replica.stepping)
     return [group for one in adams for group, _ in groups_of_adam(one)] if has_plain_parameters(replica) else []
 
 
 def is_like(moment: Any, parameter: Tensor) -> bool:
-    """Is it a plain tensor of real numbers that lie in memory as the parameter's do?"""
+    """Return whether `moment` is a plain, real tensor with the dtype, device, shape and layout of `parameter`."""
     if type(moment) not in _PLAIN or moment.dtype != parameter.dtype or moment.dtype.is_complex:
         return False
     if moment.shape != parameter.shape or moment.device != parameter.device:

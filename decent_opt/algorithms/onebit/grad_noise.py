@@ -1,4 +1,4 @@
-"""How gradients g lie to first moments m, tensor by tensor; `clipping.py` judges by it."""
+"""Per-tensor inner products and norms of gradients g and first moments m, for `worker/clip_grad.py`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from decent_opt.native import gpu
 
 
 def products(g: list[Tensor], m: list[Tensor], device: torch.device) -> tuple[Tensor, Tensor, Tensor]:
-    """<g, m>, ||g|| and ||m||, each (tensors,), on this device. The host does not wait for an accelerator."""
+    """Return <g, m>, ||g|| and ||m|| on `device`, each as a vector with one entry per tensor.
+
+    This does not synchronize with the accelerator.
+    """
     if has_kernels(device) and all(are_plain(pair, device) for pair in zip(m, g, strict=True)):
         dots, of_g, of_m = gpu.products(g, m).unbind(1)
         return dots, of_g.sqrt(), of_m.sqrt()
@@ -20,18 +23,26 @@ def products(g: list[Tensor], m: list[Tensor], device: torch.device) -> tuple[Te
 
 
 def are_plain(tensors: Sequence[Tensor], device: torch.device) -> bool:
-    """Can compiled code for this device work on these tensors of one parameter?"""
+    """Return whether the compiled kernels for `device` can operate on these tensors of one parameter.
+
+    The tensors must be float32, on that device, and dense in memory with the same strides.
+    """
     last = tensors[-1]
     alike = all(t.dtype == torch.float32 and t.device == device and t.stride() == last.stride() for t in tensors)
     return alike and (last.is_contiguous() or not flatten(last)[1])
 
 
 def has_kernels(device: torch.device) -> bool:
-    """Triton's. The first call compiles them, and waits for the device."""
+    """Return whether the Triton kernel for `products` is usable on `device`.
+
+    The first call compiles the kernel and synchronizes with the device.
+    """
     return gpu.usable(device, _alike)
 
 
 def _in_torch(g: list[Tensor], m: list[Tensor], device: torch.device) -> tuple[Tensor, Tensor, Tensor]:
+    """Implement `products` with PyTorch operations."""
+
     def stacked(numbers: Iterable[Tensor]) -> Tensor:
         found = torch.stack([number.to(device) for number in numbers])
         return found.to(torch.promote_types(found.dtype, torch.float32))
@@ -41,6 +52,7 @@ def _in_torch(g: list[Tensor], m: list[Tensor], device: torch.device) -> tuple[T
 
 
 def _alike(device: torch.device) -> bool:
+    """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
     g, m = gpu.samples(2, device)
     dots, of_g, of_m = _in_torch(g, m, device)
     expected = torch.stack([dots, of_g.square(), of_m.square()], dim=1)

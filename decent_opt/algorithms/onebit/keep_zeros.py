@@ -1,7 +1,8 @@
-"""Elements that are 0 on all workers, as pruned weights are, have to be 0 in their exact average.
+"""Preserve elements that are 0 on all workers, such as pruned weights, across an exact average.
 
-With a common model that average takes in what is still on its way, and signs are never 0. Workers compare checksums of
-where their zeros are, piece by piece. Masks are the same on all; a piece in which zeros lie elsewhere is being trained.
+In 1-bit sync, an exact average includes the updates that are still in flight, and a sign is never 0. Workers therefore
+compare checksums of the positions of their zeros, piece by piece. A pruning mask is the same on all workers, so a piece
+whose zeros differ between workers is being trained and is left unchanged.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from torch import Tensor
 from decent_opt.buckets.bucket import Bucket, make_buckets
 from decent_opt.communication import Transport
 
-PIECE = 2**22  # bytes; so few that a weight is seldom 0 by chance, on one worker
+PIECE = 2**22  # Bytes per piece: small enough that a piece rarely has a weight that is 0 by chance on one worker.
 
 Span = tuple[int, int, int]
 
@@ -27,7 +28,10 @@ Span = tuple[int, int, int]
 def keep_shared_zeros(
     transport: Transport, tensors: Sequence[Tensor], remainders: Sequence[Tensor | None]
 ) -> Iterator[None]:
-    """Set the elements to 0 again after the block that all workers have at 0 before it. Collective."""
+    """On exit, reset to 0 the zeros of each piece that had the same zeros on all workers on entry.
+
+    Entering the context is a collective operation.
+    """
     buckets = make_buckets(tensors, PIECE, remainders)
     masks = {span: mask for bucket in buckets for span, mask in _packed_zeros(bucket)}
     own = {span: zlib.crc32(mask) for span, mask in masks.items()}
@@ -45,7 +49,7 @@ def keep_shared_zeros(
 
 
 def _packed_zeros(bucket: Bucket) -> Iterator[tuple[Span, bytes]]:
-    """A bit for each element of the pieces that have a 0."""
+    """Yield the span and a bit mask of the zeros for each piece of a bucket that contains a 0."""
     zeros = (torch.cat(bucket.pieces) == 0).cpu()
     for span, piece in zip(bucket.spans, bucket.split(zeros), strict=True):
         if piece.any():

@@ -1,33 +1,41 @@
-"""Adam's second moments on a worker with a common model.
+"""Estimate DDP's second moment for Adam on each worker in 1-bit sync.
 
-Before each step they take in an estimate of the mean gradient's square (`mean_square.py`), and now and then they are
-averaged (`gossip/common_moment.py`). This file finds them in the optimizers for both.
+Under DDP, Adam's second moment v accumulates gbar^2, the square of the mean gradient of the n workers. Here, each
+worker accumulates a local estimate of gbar^2 in every step, and the workers periodically average their v
+(`second_moment_sync.py`).
 
-With a common model a worker's Adam takes in an estimate of gbar^2, the square of the workers' mean gradient.
-
-E gbar^2 = mu^2 + s^2 / n, where s^2 is the variance of one worker's gradient g. The first moment m has mu, and the
-share `noise` of s^2. So in place of g^2 the second moment gets
+The estimate. E gbar^2 = mu^2 + s^2 / n, where mu and s^2 are the mean and the variance of one worker's gradient g. The
+first moment m contains mu and the fraction `noise` of s^2. In place of g^2, the second moment therefore accumulates
 
     c m^2 + (w - c noise) g^2          w = n^-POWER,    c = min(1 - w, w / (2 noise))
 
-which is w s^2 if gradients are noise. With many workers c is below 1: m's noise must not outweigh g^2, which alone
-answers at once where gradients grow. They may grow a thousand times within a hundred steps, and a second moment that
-waits for messages then lets steps become several times as long as DDP's.
+which is w s^2 in expectation if the gradients are pure noise. This estimate uses m without bias correction. It is
+applied by modifying v before Adam's own step, such that the step ends at the intended value.
 
-The weights do not depend on g. One that points against m may tell of steps that overshoot on all workers; but the
-gradients of a classifier have few directions, and do so by chance. Counting these for more held fine-tuning back.
+With many workers, c is below 1: the noise in m must not outweigh g^2, the only term that responds immediately when
+gradients grow. They can grow a thousandfold within a hundred steps, and a second moment that waited for messages would
+then allow steps several times as long as DDP's.
 
-At first nobody can tell noise from mu, so w falls from 1 in RAMP steps, and what v has taken in is weighed anew.
-Without a warm-up of the learning rate it takes LONG_RAMP: gradients turn faster than m follows, and pass for noise.
-Not so if the first ones are noise indeed (`first_gradients.py`).
+The weights do not depend on g. A gradient that points against m can indicate that the steps overshoot on all workers.
+But the gradients of a classifier have few directions and point against m by chance, and giving such gradients more
+weight slowed down fine-tuning.
 
-v is changed before Adam's own step, by so much that this step ends at the estimate.
+The ramp. At the start, noise cannot be distinguished from mu, so w decays from 1 to n^-POWER over RAMP steps. At each
+step of the ramp, the history in v is reweighted to the new w. Unlike the estimate, the reweighting uses the
+bias-corrected first moment. After t steps,
 
-Do the workers' first gradients have anything in common? Adam's second moment begins by that (`mean_square.py`).
+    v <- r v + (1 - r) (1 - beta2^t) c (m / (1 - beta1^t))^2          r = w_t / w_(t-1)
 
-    alike = mean over a sample of the elements of  (mean_k m_k)^2 / mean_k m_k^2
+Without a learning-rate warm-up, the ramp takes LONG_RAMP steps, because the gradients change direction faster than m
+can follow and are mistaken for noise. If a warm-up is detected late, w jumps from the long ramp to the short one, and v
+is not reweighted for that jump: r takes both of its values from the current ramp.
 
-m is Adam's first moment before the first round. That is 1 if all workers have the same, and 1/n if they have noise.
+The short ramp is also used if the first gradients really are noise. `are_noise` decides this from how much the workers'
+first moments m_k agree before the first round:
+
+    agreement = mean over a sample of the elements of  (mean_k m_k)^2 / mean_k m_k^2
+
+The agreement is 1 if all workers have the same first moment, and 1/n if they have independent noise.
 """
 
 from __future__ import annotations
@@ -60,12 +68,13 @@ from decent_opt.state.replica import Replica
 
 
 class ParameterSlice(NamedTuple):
-    """The elements of one parameter in a span of a bucket.
+    """The elements of one parameter that lie within a span of a bucket.
 
     Attributes:
-        place: in the span.
-        v: a flat view.
-        steps: the number of steps that Adam has taken.
+        place: The position of the elements within the span.
+        v: A flat view of their second moment.
+        steps: The number of steps that Adam has taken for the parameter.
+        beta2: The decay rate of the second moment.
     """
 
     place: slice
@@ -75,35 +84,44 @@ class ParameterSlice(NamedTuple):
 
 
 class SecondMomentEstimator:
-    """Keeps v of one worker; `gossip.common.SecondMoments`.
+    """Maintain one worker's estimate of DDP's second moment in the state of its Adam optimizers.
+
+    This class also encodes and applies the messages of the second-moment sync for `exchange.py`.
 
     Args:
-        replica: the parameters, and the optimizers that step them.
-        pull: `momentum_pull`.
+        replica: The parameters and the optimizers that step them.
+        pull: The option `momentum_pull`.
     """
 
     def __init__(self, replica: Replica, pull: float = 0.0) -> None:
         self._replica, self._pull = replica, pull
         self._trainable: dict[str, Tensor] = {}
-        self._groups: dict[int, tuple[dict[str, Any], GroupMoments]] = {}  # by the parameter's id
-        self._beta2: dict[int, float] = {}  # by the group's id; a schedule may change it while the thread encodes
+        self._groups: dict[int, tuple[dict[str, Any], GroupMoments]] = {}  # By parameter id.
+        # By group id. A scheduler may change the group's own value while the message thread is encoding.
+        self._beta2: dict[int, float] = {}
         self._workers = 1
-        self._watches: dict[GroupMoments, GradientWatch] = {}  # during a step
-        self._written: dict[GroupMoments, HostCopy] = {}  # what they have found
+        self._watches: dict[GroupMoments, GradientWatch] = {}  # Active during a step.
+        self._written: dict[GroupMoments, HostCopy] = {}  # The results of the watches.
 
     def on_load(self) -> None:
-        """Call it when the state may be another one. The host waits for one count that is on an accelerator."""
+        """Reset cached lookups and recover Adam's step count after the optimizer state may have been replaced.
+
+        If the step counts are on an accelerator, this synchronizes with the device to read one of them.
+        """
         optimizer, self._trainable, self._beta2 = self._replica.optimizer, {}, {}
         counts = (entries.get("step") for entries in optimizer.state.values())
         count = float(next(filter(on_accelerator, counts), 0))
         self._replica.earlier_steps = max(0.0, count - optimizer.param_groups[0][STEP])
 
-    # -- around a step of Adam -----------------------------------------------------------------------------------
+    # -- Optimizer step hooks ------------------------------------------------------------------------------------
 
     @untraced
     @torch.no_grad()
     def before_step(self, optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> None:
-        """Change v for the next step. Gradients are unscaled; `found_inf`: is it skipped?"""
+        """Modify v so that the next step of `optimizer` accumulates the estimate instead of g^2.
+
+        The gradients must already be unscaled. A nonzero `found_inf` means that the step will be skipped.
+        """
         self._workers, replica = workers, self._replica
         self._watch_learning_rate()
         mixed = {id(p) for p in replica.trainable().values()}
@@ -129,19 +147,26 @@ class SecondMomentEstimator:
                 prepare_(second, first, gradients, found, found_inf)
 
     def _watch_learning_rate(self) -> None:
-        """Keep the first one until a warm-up shows. Schedulers are of too many makers to ask them."""
+        """Detect a learning-rate warm-up by comparing the current learning rate with the first one.
+
+        The first rate stays in the parameter group, where it selects the long ramp, until a higher rate is seen.
+        Schedulers come from too many libraries to be queried directly.
+        """
         group = self._replica.optimizer.param_groups[0]
         step, lr = group[STEP], group.get("lr")
-        if lr is None or step > 2 * LONG_RAMP:  # Adam may have skipped some
+        if lr is None or step > 2 * LONG_RAMP:  # The margin allows for steps that Adam skipped.
             group.pop(FIRST_LR, None)
         elif step == 0 and lr:
             group[FIRST_LR] = float(lr)
-        # The host waits for a rate on an accelerator, so that is read twice only.
+        # Reading a learning rate from an accelerator synchronizes with the host, so it is read only in steps 0 and 1.
         elif FIRST_LR in group and (step == 1 or not on_accelerator(lr)) and float(lr) > group[FIRST_LR]:
             del group[FIRST_LR]
 
     def compare_first_gradients(self, transport: Transport, shards: Transport | None) -> None:
-        """Take the short ramp if they are noise, which has nothing to turn; collective, before the first round."""
+        """Select the short ramp if the workers' first gradients are noise, which has no direction that could change.
+
+        This is a collective operation. Call it before the first round.
+        """
         state, parameters = self._replica.optimizer.state, self._parameters()
         first = [None if self._v_of(p) is None else self._groups[id(p)][1].first_of(state, p) for p in parameters]
         if are_noise(parameters, first, transport, shards):
@@ -149,10 +174,11 @@ class SecondMomentEstimator:
 
     @property
     def _ramp(self) -> int:
+        """The current length of the ramp, in steps."""
         return LONG_RAMP if FIRST_LR in self._replica.optimizer.param_groups[0] else RAMP
 
     def after_step(self, optimizer: torch.optim.Optimizer, found_inf: Tensor | None) -> None:
-        """In the first steps: check that v follows Adam's rule."""
+        """Check that v follows Adam's update rule. Only the first steps are checked."""
         for group, moments in groups_of_adam(optimizer):
             if (watch := self._watches.pop(moments, None)) is not None:
                 self._written[moments] = watch.after_step()
@@ -160,16 +186,20 @@ class SecondMomentEstimator:
                 moments.after_step(optimizer.state, group, found_inf)
 
     def save_checks(self) -> None:
-        """Call it before a state is saved: after loading, v is changed before any step could be checked."""
+        """Record the results of the checks in the parameter groups.
+
+        Call this before saving a state: after loading, v is modified before any step could be checked.
+        """
         for optimizer in self._replica.stepping:
             for group, moments in groups_of_adam(optimizer):
                 self._judge(group, moments)
 
     def _judge(self, group: dict[str, Any], moments: GroupMoments) -> None:
-        """Leave v alone for good if a step may add less to it than is taken away before."""
+        """Permanently disable the estimate for a group whose step may add less to v than `before_step` subtracts."""
         moments.read_answers()
         written = self._written.pop(moments, None)
-        if group.get("max_grad_norm"):  # perhaps a copy, and only above that norm, which no first step would show
+        # Such an optimizer may clip a copy of the gradients, and only above that norm, so the checks could miss it.
+        if group.get("max_grad_norm"):
             group[OWN_MOMENT] = "it clips gradients in its step (max_grad_norm)"
         elif written is not None and written.read():
             group[OWN_MOMENT] = "it changes gradients in its step"
@@ -180,21 +210,24 @@ class SecondMomentEstimator:
 
     @torch.no_grad()
     def restore_local_scale(self) -> None:
-        """v <- v / w: Adam goes on with about the second moment that it would have alone."""
+        """Rescale v to approximately the second moment that Adam would have on a single worker: v <- v / w."""
         for p in self._parameters():
             if (v := self._v_of(p)) is not None:
                 v.div_(share(self._workers, adam_steps(self._replica, p) - 1, self._ramp))
 
     def by_name(self) -> dict[str, Tensor]:
-        """v by the name of each parameter that is mixed, if it has one."""
+        """Return v by parameter name, for each exchanged parameter that has one."""
         found = zip(self._replica.mixed, map(self._v_of, self._parameters()), strict=True)
         return {name: v for name, v in found if v is not None}
 
-    # -- messages ------------------------------------------------------------------------------------------------
+    # -- Second-moment sync --------------------------------------------------------------------------------------
 
     @torch.no_grad()
     def encode(self, state: BucketState, turn: int, out: Tensor) -> None:
-        """Fill `out` with v, without the bias of its start; 0 where there is none."""
+        """Encode the bias-corrected v of the part of a bucket that this pass averages into `out`.
+
+        Elements that have no second moment are encoded as 0.
+        """
         span = second_moment_sync.span(turn, state.bucket.numel)
         values = torch.zeros(span.stop - span.start, dtype=torch.float32, device=state.bucket.device)
         for one in self._slices(state, span):
@@ -203,13 +236,19 @@ class SecondMomentEstimator:
 
     @torch.no_grad()
     def receive(self, state: BucketState, turn: int, sent: Tensor, mean: Tensor, since: int) -> None:
-        """v <- v + mean - sent, of what was sent `since` steps ago."""
+        """Replace the second moments that this worker sent `since` steps ago with the workers' mean.
+
+            v <- v + (beta2^since - beta2^t) (mean - sent)
+
+        Here t is Adam's current step count. The factor, which is clamped at 0, undoes the bias correction of `encode`
+        and applies the decay of the last `since` steps.
+        """
         for one in self._slices(state, second_moment_sync.span(turn, state.bucket.numel)):
             weight = max(0.0, one.beta2**since - one.beta2**one.steps)
             second_moment_sync.average_(one.v, sent[one.place], mean[one.place], weight)
 
     def _slices(self, state: BucketState, span: slice) -> Iterator[ParameterSlice]:
-        """Of the parameters in a span of a bucket that have a v."""
+        """Yield a slice for each parameter that overlaps a span of a bucket and has a second moment."""
         parameters, at = self._parameters(), 0
         for index, start, stop in state.bucket.spans:
             begin, end, p = max(span.start, at), min(span.stop, at + stop - start), parameters[index]
@@ -221,10 +260,12 @@ class SecondMomentEstimator:
             at += stop - start
 
     def _v_of(self, parameter: Tensor) -> Tensor | None:
+        """Return the second moment of a parameter, or None if it has none that can be modified."""
         found = self._groups.get(id(parameter))
         return None if found is None else found[1].second_of(self._replica.optimizer.state, parameter)
 
     def _parameters(self) -> list[Tensor]:
+        """Return the exchanged parameters, and refresh the lookup of their groups if they have changed."""
         trainable = self._replica.mixed
         if trainable is not self._trainable:
             groups = (found for optimizer in self._replica.stepping for found in groups_of_adam(optimizer))
@@ -233,18 +274,20 @@ class SecondMomentEstimator:
         return list(trainable.values())
 
 
-RAMP, LONG_RAMP = 8, 24  # steps
+# Steps over which w decays from 1, because noise cannot be distinguished from the mean gradient at first. The long ramp
+# applies without a learning-rate warm-up, when gradients change direction faster than m can follow.
+RAMP, LONG_RAMP = 8, 24
 
+# Exponent in w = n^-POWER. A value of 1 would be exact on average. But a worker's large gradients shorten its own
+# steps, so those steps count least in the mean. With 1, runs ended as if their learning rate were lower than DDP's.
 POWER = 1.125
-"""1 would be exact on average. But a worker's large gradients shorten its own steps, which are then those that count
-least in the mean; with 1 runs ended as if their learning rate were lower than DDP's."""
 
-_LEAST = 1e-37  # a float32 that no processor takes for 0; as in kernels.c
-_AT_ONCE = 2**26  # elements that are changed together, which takes a copy of them
+_LEAST = 1e-37  # A small float32 value that no processor flushes to 0, as in `native/kernels.c`.
+_AT_ONCE = 2**26  # Elements per batch, which limits the size of the temporary copy.
 
 
 class Weights(NamedTuple):
-    """v <- of_v v + of_m m^2 + of_g g^2, before Adam's step."""
+    """Coefficients of the update v <- of_v v + of_m m^2 + of_g g^2, which precedes Adam's step."""
 
     of_v: float
     of_m: float
@@ -252,18 +295,18 @@ class Weights(NamedTuple):
 
 
 def share(workers: int, steps: float, ramp: int = RAMP) -> float:
-    """w in the step that follows so many."""
+    """Return the weight w for the step that follows `steps` completed steps."""
     return float(workers ** (-POWER * min(1, steps / ramp)))
 
 
 def weights(
     workers: int, steps: float, betas: tuple[float, float], pull: float, dtype: torch.dtype, ramp: int = RAMP
 ) -> Weights:
-    """For a parameter that Adam has stepped `steps` times, once at least.
+    """Compute the coefficients for a parameter that Adam has stepped `steps` times, where `steps` is at least 1.
 
     Args:
-        pull: the share of the way to the workers' mean that m goes in a step.
-        dtype: of v. Adam adds again what is taken away here, and rounding must not leave less than 0.
+        pull: The fraction of the distance to the workers' mean that m moves per step.
+        dtype: The dtype of v. Adam adds back what is subtracted here, and rounding must not make the result negative.
     """
     (b1, b2), w = betas, share(workers, steps, ramp)
     of_mean, of_own = ((1 - b1) ** 2 / (1 - kept**2) for kept in (b1, b1 * (1 - pull)))
@@ -277,21 +320,27 @@ def weights(
 
 
 def prepare_(v: list[Tensor], m: list[Tensor], g: list[Tensor], weights: Weights, found_inf: Tensor | None) -> None:
-    """Change these v, of one dtype and device, unless `found_inf` says that the step is skipped."""
+    """Apply `weights` to the second moments `v` in place, unless `found_inf` indicates that the step is skipped.
+
+    All tensors in `v` must have the same dtype and device.
+    """
     device = v[0].device
     plain = all(are_plain(tensors, device) for tensors in zip(v, m, g, strict=True))
     skipped = None if found_inf is None else (found_inf.to(device, non_blocking=True).reshape(()) != 0).float()
     if plain and device.type == "cpu" and skipped is None and cpu.available():
         cpu.add_squares_(v, m, g, weights)
         return
-    # Near 0 rounding errors are not relative, so a little less is taken away.
+    # Rounding errors near 0 are absolute rather than relative, so subtract slightly less.
     least = 4 * torch.finfo(v[0].dtype).eps * torch.finfo(v[0].dtype).tiny + _LEAST
     add_squares_ = gpu.add_squares_ if plain and has_kernels(device) else _add_squares_
     add_squares_(v, m, g, *weights, least, skipped)
 
 
 def has_kernels(device: torch.device) -> bool:
-    """Triton's. The first call compiles them, and waits for the device."""
+    """Return whether the Triton kernel for `prepare_` is usable on `device`.
+
+    The first call compiles the kernel and synchronizes with the device.
+    """
     return gpu.usable(device, _alike)
 
 
@@ -299,7 +348,7 @@ def _add_squares_(
     v: list[Tensor], m: list[Tensor], g: list[Tensor], of_v: float, of_m: float, of_g: float, least: float,
     skipped: Tensor | None,
 ) -> None:  # fmt: skip
-    """v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless `skipped`, (), is 1."""
+    """Apply v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless the scalar tensor `skipped` is 1."""
     for some in _batches(v):
         change = list(torch._foreach_mul(g[some], of_g))
         torch._foreach_mul_(change, g[some])
@@ -315,6 +364,7 @@ def _add_squares_(
 
 
 def _alike(device: torch.device) -> bool:
+    """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
     found = []
     for add_squares_ in (gpu.add_squares_, _add_squares_):
         v, m, g = gpu.samples(3, device)
@@ -325,6 +375,7 @@ def _alike(device: torch.device) -> bool:
 
 
 def _batches(tensors: list[Tensor]) -> Iterator[slice]:
+    """Split a list of tensors into consecutive slices, each of which ends as soon as it has `_AT_ONCE` elements."""
     first = numel = 0
     for end, tensor in enumerate(tensors, 1):
         numel += tensor.numel()
@@ -333,33 +384,38 @@ def _batches(tensors: list[Tensor]) -> Iterator[slice]:
             first, numel = end, 0
 
 
-SAMPLE = 1024  # elements
+SAMPLE = 1024  # Number of elements that `are_noise` compares.
+
+# Gradients count as noise if the agreement is less than this fraction of the way from 1/n to 1. Freshly initialized
+# language models and classifiers reached a quarter of the way, and preference tuning (DPO) stayed at 1/n.
 NOISE = 0.1
-"""Of the way from 1/n to 1. New language models and classifiers had a quarter of it, preferences (DPO) none."""
 
 
 def are_noise(
     parameters: Sequence[Tensor], moments: Sequence[Tensor | None], transport: Transport, shards: Transport | None
 ) -> bool:
-    """The same answer on all ranks; collective, and the host waits for an accelerator.
+    """Return whether the workers' first moments agree so little that their gradients count as noise.
+
+    This is a collective operation that returns the same result on all ranks. It synchronizes with the accelerator.
 
     Args:
-        moments: of each parameter; None if this worker has none.
-        shards: to the ranks that hold the other shards of this replica.
+        moments: The first moment of each parameter, or None where this worker has none.
+        shards: The transport to the ranks that hold the other shards of this replica.
     """
     own = _sample(parameters, moments)
     means = torch.cat([own, own.square(), own.any().float()[None]])
     transport.average_([means])
     mean, squares, present = means.split(SAMPLE)
-    alike = mean.square() / squares / present  # over the workers that have stepped
-    alike, n = alike[alike.isfinite()], round(float(present) * transport.size)  # not where none has a gradient
+    alike = mean.square() / squares / present  # Count only the workers that have taken a step.
+    # Drop the elements for which no worker has a gradient.
+    alike, n = alike[alike.isfinite()], round(float(present) * transport.size)
     excess = float((alike - NOISE - (1 - NOISE) / n).sum()) if n > 1 else 0.0
     return sum([excess] if shards is None else cast("list[float]", shards.gather(excess))) < 0
 
 
 def _sample(parameters: Sequence[Tensor], moments: Sequence[Tensor | None]) -> Tensor:
-    """(SAMPLE,), evenly spread over all elements."""
-    stride = sum(p.numel() for p in parameters) // SAMPLE + 1 | 1  # odd, or it would stay in few columns
+    """Return `SAMPLE` elements of the moments, evenly spaced over all parameters, with 0 where there is no moment."""
+    stride = sum(p.numel() for p in parameters) // SAMPLE + 1 | 1  # An even stride would hit only a few columns.
     sample, begin = torch.zeros(SAMPLE, device=parameters[0].device if parameters else None), 0
     for parameter, moment in zip(parameters, moments, strict=True):
         if moment is not None and moment.shape == parameter.shape:

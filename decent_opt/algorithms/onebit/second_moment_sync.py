@@ -1,14 +1,21 @@
-"""Adam's second moments with a common model: what is sent to average them, at the end of a bucket's message.
+"""Average Adam's second moments across workers in 1-bit sync, using a payload appended to each bucket's message.
 
-Each worker estimates DDP's second moment alone (`rounds/mean_square.py`). That is noisy, and tied to its own
-gradients: a rare word would shorten the steps of the one worker that has seen it. So once in EVERY turns all send their
-v_k to the owner, which sends back the mean. Workers step on meanwhile, and keep what they have added since:
+Each worker estimates DDP's second moment locally (`second_moment.py`). The estimate is noisy and correlated with the
+worker's own gradients: a rare token would shorten the steps of only the worker that saw it. Once every EVERY passes,
+all workers therefore send their bias-corrected v_k to the reducer, which returns the mean. A pass is one exchange of
+the whole model. Workers continue to step in the meantime, and keep what they have accumulated since sending:
 
-    v_k <- v_k + mean_j sent_j - sent_k
+    v_k <- v_k + (beta2^since - beta2^t) (mean_j sent_j - sent_k)
 
-Each turn is about another part of the bucket, so that all messages have one length. At the start, when little is known,
-a few turns are about all of it. Numbers are sent as logarithms in 8 bits: at most 4.5 % too large or too small, half of
-that after the root. v changes by less between two turns, so the grid is shifted each time, or v would stick to it.
+Here t is Adam's step count, and `since` is the number of steps taken since sending. The factor equals
+beta2^since (1 - beta2^(t - since)): it undoes the bias correction of the sent values and applies their decay.
+
+Each pass covers a different part of the bucket, so that all messages have the same length. At the start, when the
+estimates are still poor, a few passes cover the whole bucket.
+
+Values are sent as 8-bit logarithms, with a relative error of at most 4.5%, or half of that after the square root. v
+changes by less than this between two syncs, so the quantization grid is shifted each time. Otherwise, v would stick to
+the grid points.
 """
 
 from __future__ import annotations
@@ -20,16 +27,17 @@ from torch import Tensor
 
 from decent_opt.native import cpu, gpu
 
-EVERY = 64  # turns
-WHOLE = (4, 8, 16, 32)  # counted from 1
-STEPS = 8  # codes for a factor of 2
-_HEAD = 8  # bytes for the largest value
-_GOLDEN = (5**0.5 - 1) / 2
-_SHARES = (0.0, *(2 ** ((code - 255) / STEPS) for code in range(1, 256)))  # of the largest value
+EVERY = 64  # Passes between two averages of the same element.
+WHOLE = (4, 8, 16, 32)  # Passes, counted from 1, that cover the whole bucket while the estimates are still poor.
+STEPS = 8  # Codes per factor of 2, which limits the relative error to 4.5%.
+_HEAD = 8  # Bytes in the header, which holds the largest value.
+_GOLDEN = (5**0.5 - 1) / 2  # Multiples of the golden ratio modulo 1 spread the grid shifts evenly.
+# The value of each code, as a fraction of the largest value.
+_SHARES = (0.0, *(2 ** ((code - 255) / STEPS) for code in range(1, 256)))
 
 
 def span(turn: int, numel: int) -> slice:
-    """The elements of a bucket that its turn, counted from 0, is about."""
+    """Return the elements of a bucket whose second moments are averaged in pass `turn`, counted from 0."""
     count = turn + 1
     if count < EVERY:
         return slice(0, numel if count in WHOLE else 0)
@@ -38,12 +46,18 @@ def span(turn: int, numel: int) -> slice:
 
 
 def nbytes(span: slice) -> int:
-    """Bytes of a message about these elements."""
+    """Return the size in bytes of the payload for the elements in `span`."""
     return _HEAD + span.stop - span.start if span.stop > span.start else 0
 
 
 def encode(values: Tensor, out: Tensor, grid: float = 0) -> None:
-    """Fill `out` with numbers >= 0, rounded to the grid of this number; what is not finite counts as 0."""
+    """Encode non-negative values into `out` as 8-bit logarithms.
+
+    Args:
+        values: The values to encode. Non-finite values are encoded as 0.
+        out: A uint8 tensor with the size that `nbytes` returns.
+        grid: A number that selects the shift of the quantization grid.
+    """
     if not values.numel():
         return
     shift = 2 ** ((grid * _GOLDEN % 1 - 0.5) / STEPS)
@@ -58,7 +72,7 @@ def encode(values: Tensor, out: Tensor, grid: float = 0) -> None:
 
 
 def decode(message: Tensor) -> Tensor:
-    """The numbers, float32."""
+    """Decode a payload into float32 values."""
     if not message.numel():
         return torch.zeros(0, dtype=torch.float32, device=message.device)
     shares = gpu.table(_SHARES, torch.float32, message.device)
@@ -66,21 +80,25 @@ def decode(message: Tensor) -> Tensor:
         cpu.logs_decode(message, shares, values := shares.new_empty(message.numel() - _HEAD))
         return values
     most, codes = message[:_HEAD].clone().view(torch.float32)[0], message[_HEAD:]
-    return (shares * most).index_select(0, codes.int())  # int64 would take twice the room
+    return (shares * most).index_select(0, codes.int())  # int64 indices would take twice the memory.
 
 
 def encode_mean(messages: Sequence[Tensor], out: Tensor, grid: int) -> None:
-    """An owner's answer. A mean of 0, also that of no message, tells the workers to keep what they have."""
+    """Encode the mean of the workers' payloads into `out`, as the reducer's reply.
+
+    A mean of 0, which also results if there are no payloads, tells the workers to keep their own values.
+    """
     mean = torch.zeros(len(out) - _HEAD, dtype=torch.float32, device=out.device)
     for message in messages:
         mean.add_(decode(message), alpha=1 / len(messages))
-    encode(mean, out, grid * 2**0.5)  # which is not tied to the grid of the workers
+    encode(mean, out, grid * 2**0.5)  # The irrational factor decouples this grid from the workers' grid.
 
 
 def average_(v: Tensor, sent: Tensor, mean: Tensor, weight: float) -> None:
-    """v <- v + weight (mean - sent), but where the mean is 0; `sent` and `mean` are as `decode` returns them.
+    """Apply v <- v + weight (mean - sent) in place, except where the mean is 0.
 
-    Where v is far above the mean, what rounding has added to `sent` may be more than the mean. So v keeps half of that.
+    `sent` and `mean` are results of `decode`. Where v is far above the mean, the quantization error in `sent` can
+    exceed the mean itself. The result is therefore clamped from below at min(v, weight mean / 2).
     """
     if _is_native(v) and v.dtype == torch.float32:
         cpu.average_squares_(v, sent, mean, weight)
@@ -90,4 +108,5 @@ def average_(v: Tensor, sent: Tensor, mean: Tensor, weight: float) -> None:
 
 
 def _is_native(tensor: Tensor) -> bool:
+    """Return whether the compiled CPU kernels can operate on `tensor`."""
     return tensor.is_cpu and tensor.is_contiguous() and cpu.available()

@@ -1,19 +1,23 @@
-"""Keeps the drifts that `gossip/drift.py` works on, for the parameters that torch's SGD steps with a momentum.
+"""Momentum correction for SGD in 1-bit sync: offset the part of the momentum that only this worker has.
 
-With a common model, a worker with SGD makes up for the part of its momentum that is its own. Nothing is sent for it.
+A worker's momentum contains the noise of its last ten batches, and would lead it away from the other workers step after
+step. The correction would always arrive one round late, and sign compression lags behind a steady direction.
 
-A worker's momentum holds the noise of its last ten batches, and would lead it away from the others step after step.
-Each time it would hear of that a round late, and signs fall behind a move that keeps its direction. But late_k says
-how far the mean step was from the own one, and with a momentum beta that goes on. So after late_k is added to x_k:
+The pending correction late_k (`exchange.py`) is the difference between the mean update and the worker's own, and with
+momentum beta that difference persists. Each worker keeps a decaying sum u_k of its past corrections, called the drift.
+After late_k has been added to the parameters x_k, p steps after the previous round, the worker applies
 
-    x_k <- x_k + pull beta^p (u_k + AHEAD late_k);    u_k <- beta^p u_k + late_k        p steps after the last round
+    x_k <- x_k + pull beta^p (u_k + AHEAD late_k)
+    u_k <- beta^p u_k + late_k
 
-The late_k sum to 0 over the workers, but for what owners owe, so their average moves as before, but is a few times
-that far off. As in `passes.py`, x stays where it is 0.
+This needs no communication, and applies to the parameters that `torch.optim.SGD` steps with momentum. Elements of x_k
+that are 0 stay 0 (`buckets/fused_ops.py`). The late_k sum to 0 over the workers, apart from the reducers'
+error-feedback residuals. The workers' average therefore moves as before, but is offset by a few times those residuals.
 
-`momentum_pull.py` does the same for Adam inside its moment, which takes no memory but divides by the learning rate.
-Adam's second moment bounds that. SGD has none: what was pulled at a rate of nearly 0 would be far too large after a
-warm-up. The drift u is in the parameters' units, so rates may be what they like.
+`first_moment.py` does the same for Adam inside its first moment, which takes no extra memory but divides by the
+learning rate. Adam's second moment bounds the result. SGD has no such bound, so a correction made at a learning rate of
+nearly 0 would be far too large after a warm-up. The drift is in the units of the parameters, so it works with any
+learning-rate schedule.
 """
 
 from __future__ import annotations
@@ -35,13 +39,18 @@ from decent_opt.state.optimizer_state import COPY, DRIFT, like
 from decent_opt.state.param_groups import ROUND, period_now
 from decent_opt.state.replica import Replica
 
+# Weight of the latest correction. Weights that are set manually after each step, for example by a mask, have already
+# lost the step that late_k takes back. At 1 / (1 + beta) or more, they would oscillate with growing amplitude.
 AHEAD = 0.4
-"""Weights that are set by hand after each step, as by a mask, lose the step that late_k takes back. From
-1 / (1 + beta) on they would swing wider and wider."""
 
 
 def follow_(drifts: Sequence[Drift | None], late: Sequence[Tensor], bucket: Bucket) -> None:
-    """Move x and u, piece by piece; one at least has a drift."""
+    """Apply the momentum correction to the parameters of a bucket and update their drifts, in place.
+
+    Args:
+        drifts: The drift of each piece of the bucket, or None to skip a piece. At least one must not be None.
+        late: The pending correction of each piece.
+    """
     if bucket.is_native:
         cpu.pull_moments_(drifts, late, bucket.pieces)
     elif bucket.is_plain and has_kernels(bucket.device):
@@ -51,11 +60,15 @@ def follow_(drifts: Sequence[Drift | None], late: Sequence[Tensor], bucket: Buck
 
 
 def has_kernels(device: torch.device) -> bool:
-    """Triton's. The first call compiles them, and waits for the device."""
+    """Return whether the Triton kernel for `follow_` is usable on `device`.
+
+    The first call compiles the kernel and synchronizes with the device.
+    """
     return gpu.usable(device, _alike)
 
 
 def _alike(device: torch.device) -> bool:
+    """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
     (x, u, late), (same_x, same_u, _) = (gpu.samples(3, device) for _ in range(2))
     ours, theirs = ([Drift(piece, 0.9, 0.5, 0.2) for piece in pieces] for pieces in (u, same_u))
     gpu.follow_(ours, late, x)
@@ -64,6 +77,7 @@ def _alike(device: torch.device) -> bool:
 
 
 def _follow_in_torch_(drifts: Sequence[Drift | None], late: Sequence[Tensor], bucket: Bucket) -> None:
+    """Implement `follow_` with PyTorch operations."""
     found = [(*one, piece) for one, piece in zip(drifts, late, strict=True) if one is not None]
     u, decays, rates, aheads, pieces = (list(column) for column in zip(*found, strict=True))
     moves = list(torch._foreach_mul(u, rates))
@@ -77,18 +91,22 @@ logger = logging.getLogger(__name__)
 
 
 class SGDMomentumCorrection:
-    """Of a replica.
+    """Keep the drifts of a replica in its optimizer state and compute the coefficients that `follow_` applies.
 
     Args:
-        pull: `momentum_pull`.
+        replica: The parameters and the optimizers that step them.
+        pull: The option `momentum_pull`.
     """
 
     def __init__(self, replica: Replica, pull: float) -> None:
         self._replica, self._pull = replica, pull
-        self._mixed: list[tuple[Tensor, float] | None] = []  # u and beta^p
+        self._mixed: list[tuple[Tensor, float] | None] = []  # (u, beta^p) for each exchanged parameter.
 
     def begin_round(self) -> None:
-        """Call it before a round mixes: parameters may be others, and a schedule may have changed the momentum."""
+        """Create or drop drifts and refresh their decay rates before a round applies its correction.
+
+        The parameters may have changed since the last round, and a scheduler may have changed the momentum.
+        """
         optimizer = self._replica.optimizer
         period = period_now(optimizer.param_groups[0])
         decays = {id(p): beta**period for group, beta in groups_with_momentum(self._replica) for p in group["params"]}
@@ -102,7 +120,11 @@ class SGDMomentumCorrection:
             self._mixed.append((entries[DRIFT], decays[id(p)]) if DRIFT in entries else None)
 
     def warn_if_lost(self) -> None:
-        """Call it after loading. A new optimizer has no drifts, since runs with neighbours would not fit its state."""
+        """Log a warning if the state that was just loaded lacks the drifts.
+
+        A loader that reads only the entries of a new optimizer drops them. A new optimizer has no drifts, because
+        checkpoints of runs that gossip with neighbors would not match its state otherwise.
+        """
         optimizer = self._replica.optimizer
         keys = {key for entries in optimizer.state.values() for key in entries}
         if optimizer.param_groups[0][ROUND] > 1 and COPY in keys and DRIFT not in keys:
@@ -113,7 +135,7 @@ class SGDMomentumCorrection:
             )
 
     def for_bucket(self, state: BucketState) -> list[Drift | None]:
-        """For each piece of a bucket; None where there is no momentum."""
+        """Return the drift and coefficients for each piece of a bucket, or None for a piece without momentum."""
         return [self._drift(*span) for span in state.bucket.spans]
 
     def _drift(self, index: int, start: int, stop: int) -> Drift | None:
@@ -124,7 +146,10 @@ class SGDMomentumCorrection:
 
 
 def groups_with_momentum(replica: Replica) -> list[tuple[dict[str, Any], float]]:
-    """The parameter groups that have a beta between 0 and 1, each with it; none unless all optimizers are SGD."""
+    """Return `(group, beta)` for each parameter group whose momentum beta is strictly between 0 and 1.
+
+    The list is empty unless all optimizers are SGD and no parameter is a DTensor.
+    """
     stepping = list(map(stepping_optimizer, replica.stepping))
     if not (all(isinstance(one, torch.optim.SGD) for one in stepping) and has_plain_parameters(replica)):
         return []
