@@ -80,7 +80,7 @@ def steps_as_adam(optimizer: torch.optim.Optimizer) -> bool:
 
 def has_plain_parameters(replica: Replica) -> bool:
     """Return whether all parameters of a replica are plain tensors rather than DTensors."""
-    parameters = [p for one in replica.stepping for group in one.param_groups for p in group["params"]]
+    parameters = [p for optimizer in replica.stepping for group in optimizer.param_groups for p in group["params"]]
     return not any(hasattr(p, "to_local") for p in parameters)
 
 
@@ -90,8 +90,8 @@ def groups_of_adam(optimizer: torch.optim.Optimizer) -> Iterator[tuple[dict[str,
     This excludes groups that add weight decay to the gradient.
     """
     stepping = stepping_optimizer(optimizer)
-    own = dict(zip(map(id, stepping.param_groups), optimizer.param_groups, strict=True))
-    decoupled = getattr(stepping, "adam_w_mode", True)  # as DeepSpeed's optimizers say it
+    outer_groups = dict(zip(map(id, stepping.param_groups), optimizer.param_groups, strict=True))
+    decoupled = getattr(stepping, "adam_w_mode", True)  # The name of this setting in DeepSpeed's optimizers.
     for group, moments in moments_of(stepping):
         if not group.get("weight_decay") or group.get("decoupled_weight_decay", decoupled):
-            yield own[id(group)], moments
+            yield outer_groups[id(group)], moments

@@ -31,12 +31,13 @@ from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.replica import OWN_PREFIX
 
 _AT_ONCE = 2**26  # Elements per batch, which limits the size of the temporary copies.
-_LOOKS = 10  # Maximum number of steps to check. One is not enough, because zero gradients are inconclusive.
+_MAX_CHECKS = 10  # Maximum number of steps to check. One is not enough, because zero gradients are inconclusive.
 _SAMPLE = 1024  # Number of elements to check per parameter.
 
 # Allowed error, relative to what a step adds. It must catch a rule that accumulates (g - m)^2 instead of g^2, which
 # adds 19% less in the first step with b1 = 0.9.
 _TOLERANCE = 0.05
+_ROUNDING_MARGIN = 4  # Additional allowed error, in machine epsilons, for rounding in the optimizer's own update.
 
 
 def has_betas(group: dict[str, Any]) -> bool:
@@ -72,13 +73,15 @@ class EqualCounts:
         Until the values have been read on the host, each index forms its own group.
         """
         if len(counts) != len(self._counts) or any(a is not b for a, b in zip(counts, self._counts, strict=True)):
-            self._counts, self._groups = counts, [[index] for index in range(len(counts))]
+            self._counts = counts
+            self._groups = [[index] for index in range(len(counts))]
             self._copy = HostCopy(torch.stack([count.reshape(()) for count in counts]))
         elif self._copy is not None:
-            found: dict[float, list[int]] = {}
+            by_count: dict[float, list[int]] = {}
             for index, count in enumerate(self._copy.read().tolist()):
-                found.setdefault(count, []).append(index)
-            self._groups, self._copy = list(found.values()), None
+                by_count.setdefault(count, []).append(index)
+            self._groups = list(by_count.values())
+            self._copy = None
         return self._groups
 
 
@@ -119,7 +122,8 @@ class GroupMoments:
         self._marks: list[Any] | None = None
         self._old: dict[Tensor, list[Tensor]] = {}
         self._equal: defaultdict[object, EqualCounts] = defaultdict(EqualCounts)
-        self._looks, self.refuted = _LOOKS, False
+        self._looks = _MAX_CHECKS  # Number of steps that remain to be checked.
+        self.refuted = False
         self._answers: list[HostCopy] = []
         self._plain: dict[int, int] = {}  # Parameter id -> id of its v, if v is a plain tensor with enough precision.
 
@@ -133,39 +137,42 @@ class GroupMoments:
         self.read_answers()
         self._marks = _marks(state, group)
         if self._looks:
-            found = ((p, self._moments(state, p)) for p in group["params"])
-            self._old = {p: [sample_of(m).clone() for m in moments] for p, moments in found if _exact(moments)}
+            pairs = ((p, self._moments(state, p)) for p in group["params"])
+            self._old = {p: [sample_of(m).clone() for m in moments] for p, moments in pairs if _has_precision(moments)}
 
     def after_step(
         self, state: dict[Tensor, Any], group: dict[str, Any], found_inf: Tensor | None
     ) -> list[SteppedParameters]:
         """Return the batches of parameters whose second moment can be corrected, or none if no step was taken."""
         self.read_answers()
-        marks, self._marks = self._marks, None
+        marks = self._marks
+        self._marks = None
         if group.get("weight_decay") and not group.get("decoupled_weight_decay", True):
             self.left = "weight decay goes into it"
         elif not self.refuted and marks != _marks(state, group):
-            found = list(self._stepped(state, group))
-            if self._looks and found:
+            batches = list(self._stepped(state, group))
+            if self._looks and batches:
                 self._looks -= 1
-                for stepped in found:
-                    self._look(stepped, group, found_inf, noted=marks is not None)
-            return found
+                for stepped in batches:
+                    self._check_step(stepped, group, found_inf, has_snapshot=marks is not None)
+            return batches
         return []
 
     def _stepped(self, state: dict[Tensor, Any], group: dict[str, Any]) -> Iterator[SteppedParameters]:
         """Yield the correctable parameters in batches, and record in `left` why any others are excluded."""
-        found: dict[object, SteppedParameters] = {}
+        batches: dict[object, SteppedParameters] = {}
         numel = 0
         for p in group["params"]:
             # A parameter that DDP ignores needs no correction, because its gradient is never averaged.
-            moments = [] if p.grad is None or not p.numel() or is_ddp_ignored(p) else self._moments(state, p)
+            if p.grad is None or not p.numel() or is_ddp_ignored(p):
+                continue
+            moments = self._moments(state, p)
             if not moments:
                 continue
             count = state[p].get("step", group.get("step"))
             if p.grad.layout != torch.strided:
                 self.left = "gradients are sparse"
-            elif not _exact(moments):
+            elif not _has_precision(moments):
                 self.left = "it is kept in fewer bits than small changes need"
             elif count is None:
                 self.left = "no count of steps is kept beside it"
@@ -174,21 +181,21 @@ class GroupMoments:
                     count = float(count)
                 m, v = moments
                 numel += v.numel()
-                place = v.device, v.dtype, isinstance(count, Tensor), numel // _AT_ONCE
-                one = found.setdefault(place, SteppedParameters(self._equal[place]))
-                one.parameters.append(p)
-                one.gradients.append(real(p.grad))
-                one.first.append(m)
-                one.second.append(v)
-                one.counts.append(count)
-        for one in found.values():
-            if not isinstance(one.counts[0], Tensor):
+                key = v.device, v.dtype, isinstance(count, Tensor), numel // _AT_ONCE
+                batch = batches.setdefault(key, SteppedParameters(self._equal[key]))
+                batch.parameters.append(p)
+                batch.gradients.append(real(p.grad))
+                batch.first.append(m)
+                batch.second.append(v)
+                batch.counts.append(count)
+        for batch in batches.values():
+            if not isinstance(batch.counts[0], Tensor):
                 # DeepSpeed's FusedAdam keeps a step count only for the last parameter of a group.
-                most = max(one.counts)
-                one.counts = [count or most for count in one.counts]
-                if not most:
+                max_count = max(batch.counts)
+                batch.counts = [count or max_count for count in batch.counts]
+                if not max_count:
                     continue  # No step was taken.
-            yield one
+            yield batch
 
     def first_of(self, state: dict[Tensor, Any], parameter: Tensor) -> Tensor:
         """Return the first moment of a parameter for which `second_of` returns a tensor."""
@@ -198,14 +205,14 @@ class GroupMoments:
         """Return a parameter's second moment as a plain tensor, or None if it is missing, refuted or quantized."""
         if self.refuted:
             return None
-        kept = (state.get(parameter) or {}).get(self._names[1]) if self._names else None
-        if kept is not None and self._plain.get(id(parameter)) == id(kept):
-            return cast(Tensor, kept)  # Validated only once, because a model may have thousands of parameters.
+        stored = (state.get(parameter) or {}).get(self._names[1]) if self._names else None
+        if stored is not None and self._plain.get(id(parameter)) == id(stored):
+            return cast(Tensor, stored)  # Validated only once, because a model may have thousands of parameters.
         moments = [] if parameter.is_complex() else self._moments(state, parameter)
-        if not _exact(moments):
+        if not _has_precision(moments):
             return None
-        if moments[1] is kept:
-            self._plain[id(parameter)] = id(kept)
+        if moments[1] is stored:
+            self._plain[id(parameter)] = id(stored)
         return moments[1]
 
     def _moments(self, state: dict[Tensor, Any], parameter: Tensor) -> list[Tensor]:
@@ -221,34 +228,37 @@ class GroupMoments:
             if len(shaped) < 2:
                 return []
             self._names = shaped[:2]
-        found = [entries.get(name) for name in self._names]
-        whole = [value for value in found if isinstance(value, Tensor) and value.shape == parameter.shape]
-        return [real(value) for value in whole] if len(whole) == 2 else []
+        values = [entries.get(name) for name in self._names]
+        moments = [value for value in values if isinstance(value, Tensor) and value.shape == parameter.shape]
+        return [real(value) for value in moments] if len(moments) == 2 else []
 
     # -- Checks of Adam's update rule ----------------------------------------------------------------------------
 
     @torch.no_grad()
-    def _look(self, stepped: SteppedParameters, group: dict[str, Any], found_inf: Tensor | None, noted: bool) -> None:
+    def _check_step(
+        self, stepped: SteppedParameters, group: dict[str, Any], found_inf: Tensor | None, has_snapshot: bool
+    ) -> None:
         """Check a sample of each parameter's moments against Adam's update rule.
 
         The result is read at the next step.
 
         Args:
-            noted: Whether `before_step` was called. If not, only a parameter's first step can be checked.
+            has_snapshot: Whether `before_step` was called. If not, only a parameter's first step can be checked.
         """
         counts = enumerate(stepped.counts)
-        places = [place for place, count in counts if noted or (isinstance(count, float) and count == 1)]
-        if not places:
+        indices = [index for index, count in counts if has_snapshot or (isinstance(count, float) and count == 1)]
+        if not indices:
             return
-        g = torch.cat([sample_of(stepped.gradients[place]) for place in places])
+        g = torch.cat([sample_of(stepped.gradients[index]) for index in indices])
         g = g.to(torch.promote_types(g.dtype, torch.float32)) * (-1 if group.get("maximize") else 1)
         answers = []
         for which, (moments, beta) in enumerate(zip((stepped.first, stepped.second), group["betas"], strict=True)):
-            new = torch.cat([sample_of(moments[place]) for place in places])
-            old = torch.cat([self._old_of(stepped.parameters[place], which, moments[place]) for place in places])
+            new = torch.cat([sample_of(moments[index]) for index in indices])
+            old = torch.cat([self._old_of(stepped.parameters[index], which, moments[index]) for index in indices])
             answers.append(_compare(new, old, g.square() if which else g, float(beta)))
-        (wrong, _), (wrong_too, told) = answers
-        answer = torch.stack([wrong | wrong_too, told])
+        m_deviates, _ = answers[0]
+        v_deviates, conclusive = answers[1]
+        answer = torch.stack([m_deviates | v_deviates, conclusive])
         if found_inf is not None:
             answer &= found_inf.to(g.device).reshape(()) == 0
         stepped.doubt = answer[0]
@@ -260,11 +270,14 @@ class GroupMoments:
 
     def read_answers(self) -> None:
         """Read the results of the checked steps, update `refuted`, and stop checking once a result is conclusive."""
-        answers, self._answers = [answer.read().tolist() for answer in self._answers], []
-        if any(wrong for wrong, _ in answers):
-            self.refuted, self.left = True, "it does not follow the squares of the gradients"
-        if self.refuted or any(told for _, told in answers):
-            self._looks, self._old = 0, {}
+        answers = [answer.read().tolist() for answer in self._answers]
+        self._answers = []
+        if any(deviates for deviates, _ in answers):
+            self.refuted = True
+            self.left = "it does not follow the squares of the gradients"
+        if self.refuted or any(conclusive for _, conclusive in answers):
+            self._looks = 0
+            self._old = {}
 
 
 _known: WeakKeyDictionary[torch.optim.Optimizer, defaultdict[int, GroupMoments]] = WeakKeyDictionary()
@@ -276,39 +289,11 @@ def moments_of(optimizer: torch.optim.Optimizer) -> Iterator[tuple[dict[str, Any
     return ((group, groups[id(group)]) for group in optimizer.param_groups if has_betas(group))
 
 
-def _compare(new: Tensor, old: Tensor, value: Tensor, beta: float) -> tuple[Tensor, Tensor]:
-    """Compare `new` with the moving average beta old + (1 - beta) value.
-
-    Returns:
-        Whether any element deviates, and whether the step added enough to any element for the check to be conclusive.
-    """
-    wide = torch.promote_types(new.dtype, torch.float32)
-    added = (1 - beta) * value.to(wide)
-    expected = beta * old.to(wide) + added
-    rounding = 4 * torch.finfo(new.dtype).eps * expected.abs() + torch.finfo(new.dtype).tiny
-    allowed = _TOLERANCE * added.abs()
-    return ((new - expected).abs() > rounding + allowed).any(), (allowed > rounding).any()
-
-
-def _marks(state: dict[Tensor, Any], group: dict[str, Any]) -> list[Any]:
-    """Return values that change if the group takes a step, but not if the optimizer skips the step."""
-    counts = [(state.get(p) or {}).get("step") for p in group["params"]]
-    return [mark_of(count) for count in (*counts, group.get("step"))]
-
-
 def real(tensor: Tensor) -> Tensor:
     """Return a real-valued view of a tensor, or of this rank's shard if it is a DTensor."""
     if hasattr(tensor, "to_local"):
         tensor = tensor.to_local()
     return torch.view_as_real(tensor) if tensor.is_complex() else tensor
-
-
-def _exact(moments: list[Tensor]) -> bool:
-    """Return whether the moments exist and have enough precision for small changes.
-
-    8-bit moments do not, and a tensor subclass may hide that it stores 8 bits.
-    """
-    return bool(moments) and all(m.is_floating_point() and not is_traceable_wrapper_subclass(m) for m in moments)
 
 
 def sample_of(tensor: Tensor) -> Tensor:
@@ -325,8 +310,8 @@ class GradientWatch:
     """
 
     def __init__(self, group: dict[str, Any]) -> None:
-        found = (p.grad for p in group["params"] if p.grad is not None)
-        self._gradients = [g for g in found if g.layout == torch.strided and not g.is_inference()]
+        gradients = (p.grad for p in group["params"] if p.grad is not None)
+        self._gradients = [g for g in gradients if g.layout == torch.strided and not g.is_inference()]
         # Version counters reveal clipping even while it changes no value. They cannot be used with a fused step, which
         # may write to the gradients to unscale them.
         self._versions = None if group.get("fused") else [g._version for g in self._gradients]
@@ -343,3 +328,31 @@ class GradientWatch:
     def _samples(self) -> Tensor:
         samples = [sample_of(g).to(self._gradients[0].device) for g in self._gradients]
         return torch.cat(samples).nan_to_num() if samples else torch.zeros(0)
+
+
+def _compare(new: Tensor, old: Tensor, value: Tensor, beta: float) -> tuple[Tensor, Tensor]:
+    """Compare `new` with the moving average beta old + (1 - beta) value.
+
+    Returns:
+        Whether any element deviates, and whether the step added enough to any element for the check to be conclusive.
+    """
+    compute_dtype = torch.promote_types(new.dtype, torch.float32)
+    added = (1 - beta) * value.to(compute_dtype)
+    expected = beta * old.to(compute_dtype) + added
+    rounding = _ROUNDING_MARGIN * torch.finfo(new.dtype).eps * expected.abs() + torch.finfo(new.dtype).tiny
+    allowed = _TOLERANCE * added.abs()
+    return ((new - expected).abs() > rounding + allowed).any(), (allowed > rounding).any()
+
+
+def _marks(state: dict[Tensor, Any], group: dict[str, Any]) -> list[Any]:
+    """Return values that change if the group takes a step, but not if the optimizer skips the step."""
+    counts = [(state.get(p) or {}).get("step") for p in group["params"]]
+    return [mark_of(count) for count in (*counts, group.get("step"))]
+
+
+def _has_precision(moments: list[Tensor]) -> bool:
+    """Return whether the moments exist and have enough precision for small changes.
+
+    8-bit moments do not, and a tensor subclass may hide that it stores 8 bits.
+    """
+    return bool(moments) and all(m.is_floating_point() and not is_traceable_wrapper_subclass(m) for m in moments)

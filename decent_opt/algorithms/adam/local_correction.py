@@ -37,12 +37,12 @@ def note_before_step(optimizer: torch.optim.Optimizer, corrects: bool = True) ->
     Returns:
         The reason why the second moment of some parameters is not corrected, or None if no reason is known.
     """
-    left = None
+    reason = None
     for group, moments in moments_of(optimizer):
         if corrects or moments.checks:
             moments.before_step(optimizer.state, group)
-        left = left or moments.left
-    return left
+        reason = reason or moments.left
+    return reason
 
 
 @untraced
@@ -63,51 +63,7 @@ def correct_second_moment_(optimizer: torch.optim.Optimizer, workers: int, found
     """
     for group, moments in moments_of(optimizer):
         for stepped in moments.after_step(optimizer.state, group, found_inf):
-            _correct_(stepped, group, workers, _either(found_inf, stepped.doubt, stepped.second[0].device))
-
-
-def _correct_(stepped: SteppedParameters, group: dict[str, Any], workers: int, skipped: Tensor | None) -> None:
-    """Correct v for a batch of parameters in a few kernel launches.
-
-    The change factors into c (m - g) (m + k g), with k = (n - 1) / (n + 1) and c = (1 - b2) (1 + 1/n).
-    """
-    beta1, beta2 = map(float, group["betas"])
-    root = math.sqrt((1 - beta2) * (1 + 1 / workers))  # Each of the two factors is scaled by sqrt(c).
-    sign = -root if group.get("maximize") else root
-    m = _unbiased(stepped, beta1, root)
-    change = torch._foreach_add(m, stepped.gradients, alpha=-sign)
-    torch._foreach_add_(m, stepped.gradients, alpha=sign * (workers - 1) / (workers + 1))
-    torch._foreach_mul_(change, m)
-    v = stepped.second
-    if skipped is None:
-        torch._foreach_add_(v, change)
-    else:
-        add_unless_(v, change, skipped)
-    if v[0].dtype.itemsize < 4:
-        torch._foreach_clamp_min_(v, 0.0)  # Rounding in 16 bits can make v negative.
-
-
-def _unbiased(stepped: SteppedParameters, beta1: float, factor: float) -> list[Tensor]:
-    """Return the scaled, bias-corrected first moments: factor m / (1 - b1^t)."""
-    first, counts = stepped.first, stepped.counts
-    if not isinstance(counts[0], Tensor):
-        return list(torch._foreach_mul(first, [factor / (1 - beta1**count) for count in counts]))
-    groups = stepped.equal.groups(counts)
-    scales = torch._foreach_pow(beta1, [counts[equal[0]] for equal in groups])
-    torch._foreach_neg_(scales)
-    torch._foreach_add_(scales, 1.0)
-    torch._foreach_reciprocal_(scales)
-    torch._foreach_mul_(scales, factor)
-    found: dict[int, Tensor] = {}
-    for equal, scale in zip(groups, scales, strict=True):
-        found.update(zip(equal, torch._foreach_mul([first[index] for index in equal], scale), strict=True))
-    return [found[index] for index in range(len(first))]
-
-
-def _either(found_inf: Tensor | None, doubt: Tensor | None, device: torch.device) -> Tensor | None:
-    """Return a scalar that is 1 if either flag is nonzero and 0 otherwise, or None if both flags are None."""
-    flags = [flag.to(device, non_blocking=True).reshape(()) != 0 for flag in (found_inf, doubt) if flag is not None]
-    return torch.stack(flags).any().float() if flags else None
+            _correct_(stepped, group, workers, _skip_flag(found_inf, stepped.doubt, stepped.second[0].device))
 
 
 def add_unless_(targets: list[Tensor], changes: Sequence[Tensor], skipped: Tensor) -> None:
@@ -133,3 +89,48 @@ def add_unless_(targets: list[Tensor], changes: Sequence[Tensor], skipped: Tenso
         is_first_step=False,
         found_inf=skipped,
     )
+
+
+def _correct_(stepped: SteppedParameters, group: dict[str, Any], workers: int, skipped: Tensor | None) -> None:
+    """Correct v for a batch of parameters in a few kernel launches.
+
+    The change factors into c (m - g) (m + k g), with k = (n - 1) / (n + 1) and c = (1 - b2) (1 + 1/n).
+    """
+    beta1, beta2 = map(float, group["betas"])
+    root = math.sqrt((1 - beta2) * (1 + 1 / workers))  # Each of the two factors is scaled by sqrt(c).
+    sign = -root if group.get("maximize") else root
+    m = _unbiased(stepped, beta1, root)
+    change = torch._foreach_add(m, stepped.gradients, alpha=-sign)
+    torch._foreach_add_(m, stepped.gradients, alpha=sign * (workers - 1) / (workers + 1))
+    torch._foreach_mul_(change, m)
+    v = stepped.second
+    if skipped is None:
+        torch._foreach_add_(v, change)
+    else:
+        add_unless_(v, change, skipped)
+    if v[0].dtype.itemsize < 4:
+        torch._foreach_clamp_min_(v, 0.0)  # Rounding in 16 bits can make v negative.
+
+
+def _unbiased(stepped: SteppedParameters, beta1: float, factor: float) -> list[Tensor]:
+    """Return the scaled, bias-corrected first moments: factor m / (1 - b1^t)."""
+    first = stepped.first
+    counts = stepped.counts
+    if not isinstance(counts[0], Tensor):
+        return list(torch._foreach_mul(first, [factor / (1 - beta1**count) for count in counts]))
+    groups = stepped.equal.groups(counts)
+    scales = torch._foreach_pow(beta1, [counts[equal[0]] for equal in groups])
+    torch._foreach_neg_(scales)
+    torch._foreach_add_(scales, 1.0)
+    torch._foreach_reciprocal_(scales)
+    torch._foreach_mul_(scales, factor)
+    scaled: dict[int, Tensor] = {}
+    for equal, scale in zip(groups, scales, strict=True):
+        scaled.update(zip(equal, torch._foreach_mul([first[index] for index in equal], scale), strict=True))
+    return [scaled[index] for index in range(len(first))]
+
+
+def _skip_flag(found_inf: Tensor | None, doubt: Tensor | None, device: torch.device) -> Tensor | None:
+    """Return a scalar that is 1 if either flag is nonzero and 0 otherwise, or None if both flags are None."""
+    flags = [flag.to(device, non_blocking=True).reshape(()) != 0 for flag in (found_inf, doubt) if flag is not None]
+    return torch.stack(flags).any().float() if flags else None

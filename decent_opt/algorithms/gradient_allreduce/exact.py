@@ -78,22 +78,25 @@ def average_gradients_(
     gradients = [p.grad for p in parameters.values() if p.grad is not None]
 
     # 5. All-reduce the gradients, and then the flags.
-    def report(bad: list[int]) -> None:
-        if bad and found_inf is None:
+    def warn_non_finite(indices: list[int]) -> None:
+        if indices and found_inf is None:
             logger.warning(
                 "rank %d: gradients of %d parameters are not finite, the first is %s; they are left out of the mean",
-                *(global_rank(transport, transport.rank), len(bad), list(parameters)[bad[0]]),
+                global_rank(transport, transport.rank),
+                len(indices),
+                list(parameters)[indices[0]],
             )
 
     # On an accelerator, the report would force a host-device synchronization in every step.
-    told = report if device.type == "cpu" else None
-    sent = average_(transport, gradients, bucket_bytes, report=told).sent + transport.average_([flags])
+    report = warn_non_finite if device.type == "cpu" else None
+    sent = average_(transport, gradients, bucket_bytes, report=report).sent
+    sent += transport.average_([flags])
 
     # 6. Reset the gradients that no worker had to None.
     if missing:
-        someone_has = dict(zip(map(id, parameters.values()), flags.tolist(), strict=False))
+        has_gradient = dict(zip(map(id, parameters.values()), flags.tolist(), strict=False))
         for parameter in missing:
-            if not someone_has[id(parameter)]:
+            if not has_gradient[id(parameter)]:
                 parameter.grad = None
 
     # 7. Let the base optimizer observe the mean gradients, and return whether any worker overflowed.

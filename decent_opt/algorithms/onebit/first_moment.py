@@ -75,13 +75,28 @@ BOUND = 3.0
 # were tuned on a small GPT with 8 and 16 workers.
 FEW_WORKERS = 4
 
+_MANY_WORKERS_MAX_GAIN = 1.25  # Gave a lower final loss than the default gain with 16 workers.
+_BLOCKING_AHEAD = 0.7  # Lookahead factor in blocking rounds, where sign compression lags behind a steady direction.
+_MIN_LONGEST = 2.0  # Lower limit on `longest`. It equals sqrt(FEW_WORKERS), so it applies only with few workers.
+
+# Smaller learning rates count as 0, because an exponential decay reaches values whose inverse overflows float32.
+LEAST_RATE = 1e-30
+
+# Upper limit on `pull`, applied to the bias-corrected first moment. Larger values make the moments oscillate. The
+# bias correction matters because the initial bias lasts long with a large beta1.
+MOST = 0.5
+
+Numbers = tuple[float, float, Tensor | None, float, float]  # The fields of `Moments` after m and v.
+
+_PLAIN = (Tensor,)
+
 
 def max_reducer_gain(workers: int) -> float:
     """Return the upper limit on the gain that reducers apply to their sign-compressed messages.
 
     The default gain of 1.35 gave a lower final loss than 1.25 with 4 workers, and a higher one with 16.
     """
-    return math.inf if workers <= FEW_WORKERS else 1.25
+    return math.inf if workers <= FEW_WORKERS else _MANY_WORKERS_MAX_GAIN
 
 
 def uses_lookahead(workers: int, hidden: bool) -> bool:
@@ -100,12 +115,16 @@ def lookahead_factor(workers: int, hidden: bool, signs: bool) -> float:
     a worker's next step continues in the direction of its last one, and sign compression (`signs`) lags behind a steady
     direction. With exact messages, a lookahead would increase the loss.
     """
-    return AHEAD if hidden else 0.7 if signs and uses_lookahead(workers, hidden) else 0.0
+    if hidden:
+        return AHEAD
+    if signs and uses_lookahead(workers, hidden):
+        return _BLOCKING_AHEAD
+    return 0.0
 
 
 def longest(workers: int) -> float:
     """Return the longest step that the correction may cause, in units of the learning rate."""
-    return max(2.0, math.sqrt(workers))
+    return max(_MIN_LONGEST, math.sqrt(workers))
 
 
 def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Bucket) -> None:
@@ -131,63 +150,6 @@ def has_kernels(device: torch.device) -> bool:
     return gpu.usable(device, _alike)
 
 
-def _alike(device: torch.device) -> bool:
-    """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
-    (x, m, v, late), (same_x, same_m, _, _) = (gpu.samples(4, device) for _ in range(2))
-    for factor in (None, x[0].new_full((), 0.5)):
-        numbers = 2.0, 1.5, factor, 0.3, 0.8
-        ours, theirs = ([Moments(one, other, *numbers) for one, other in zip(ms, v, strict=True)] for ms in (m, same_m))
-        gpu.pull_(ours, late, x)
-        _pull_in_torch_(theirs, late, Bucket(torch.float32, device, same_x, numel=sum(map(len, x))))
-    return torch.allclose(torch.cat(x + m), torch.cat(same_x + same_m), atol=1e-5)
-
-
-def _pull_in_torch_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Bucket) -> None:
-    """Implement `pull_` with PyTorch operations."""
-    found = [(*one, piece) for one, piece in zip(moments, late, strict=True) if one is not None]
-    m, v, rates, bounds, factors, aheads, mosts, pieces = (list(column) for column in zip(*found, strict=True))
-    moves = list(torch._foreach_mul(pieces, rates))
-    for factor, its_moves in _by_factor(factors, moves):
-        torch._foreach_mul_(its_moves, factor)
-    torch._foreach_clamp_max_(moves, bounds)
-    torch._foreach_clamp_min_(moves, [-bound for bound in bounds])
-    narrow = moves
-    if m[0].dtype != moves[0].dtype:  # Mixed dtypes would launch one kernel per piece on an accelerator.
-        narrow = torch.cat(moves).to(m[0].dtype).split([len(piece) for piece in m])
-    roots = torch._foreach_abs(v)
-    torch._foreach_sqrt_(roots)
-    limits = torch._foreach_abs(m)
-    torch._foreach_addcmul_(m, roots, narrow, value=-1)
-    torch._foreach_mul_(roots, mosts)
-    torch._foreach_maximum_(limits, roots)
-    torch._foreach_minimum_(m, limits)
-    torch._foreach_neg_(limits)
-    torch._foreach_maximum_(m, limits)
-    if any(aheads):
-        torch._foreach_mul_(moves, aheads)
-        for factor, its_moves in _by_factor(factors, moves):
-            torch._foreach_div_(its_moves, factor.masked_fill(factor == 0, 1))
-        add_but_to_zeros_(bucket, moves, [one is not None for one in moments])
-
-
-def _by_factor(factors: list[Tensor | None], moves: list[Tensor]) -> Iterator[tuple[Tensor, list[Tensor]]]:
-    """Yield each distinct factor tensor with the moves that it applies to."""
-    for factor in {id(one): one for one in factors if one is not None}.values():
-        yield factor, [move for move, its in zip(moves, factors, strict=True) if its is factor]
-
-
-# Smaller learning rates count as 0, because an exponential decay reaches values whose inverse overflows float32.
-LEAST_RATE = 1e-30
-
-# Upper limit on `pull`, applied to the bias-corrected first moment. Larger values make the moments oscillate. The
-# bias correction matters because the initial bias lasts long with a large beta1.
-MOST = 0.5
-
-Numbers = tuple[float, float, Tensor | None, float, float]  # The fields of `Moments` after m and v.
-
-_PLAIN = (Tensor,)
-
-
 class FirstMomentCorrection:
     """Look up Adam's moments in a replica and compute the coefficients that `pull_` applies to them.
 
@@ -198,7 +160,9 @@ class FirstMomentCorrection:
     """
 
     def __init__(self, replica: Replica, pull: float, workers: int) -> None:
-        self._replica, self._pull, self._workers = replica, pull, workers
+        self._replica = replica
+        self._pull = pull
+        self._workers = workers
         self._mixed: list[tuple[Tensor, dict[str, Any] | None]] = []
         self._left_out: dict[int, bool] = {}  # Whether a parameter had no gradient, by parameter id.
         self._rates: dict[object, tuple[float, Tensor | None]] = {}  # Cached per round, by group and device.
@@ -212,42 +176,48 @@ class FirstMomentCorrection:
         """
         self._left_out |= {id(p): p.grad is None for group in optimizer.param_groups for p in group["params"]}
 
-    def begin_round(self, hidden: bool = False) -> None:
+    def begin_round(self, overlapped: bool = False) -> None:
         """Refresh the parameters and their groups at the start of a round.
 
         The parameters may have changed since the last round, and loading a state replaces the groups.
 
         Args:
-            hidden: Whether the worker took a step while the messages that it now applies were in flight.
+            overlapped: Whether the worker took a step while the messages that it now applies were in flight.
         """
-        self._hidden = hidden
+        self._hidden = overlapped
         group_of = {id(p): group for group in corrected_groups(self._replica) for p in group["params"]}
         self._mixed = [(p, group_of.get(id(p))) for p in self._replica.mixed.values()]
-        self._rates, self._numbers = {}, {}
+        self._rates = {}
+        self._numbers = {}
 
     def for_bucket(self, state: BucketState) -> list[Moments | None]:
         """Return the moments and coefficients for each piece of a bucket, or None if a piece is not corrected."""
-        lead = lookahead_factor(self._workers, self._hidden, isinstance(state.compressor, Sign))
-        return [self._moments(*span, lead) for span in state.bucket.spans]
+        lookahead = lookahead_factor(self._workers, self._hidden, isinstance(state.compressor, Sign))
+        return [self._moments(*span, lookahead) for span in state.bucket.spans]
 
     def is_idle(self, state: BucketState) -> bool:
         """Return whether the last step skipped a corrected parameter of this bucket because it had no gradient."""
         parameters = (self._mixed[index] for index, _, _ in state.bucket.spans)
         return any(group is not None and self._left_out.get(id(p), False) for p, group in parameters)
 
-    def _moments(self, index: int, start: int, stop: int, lead: float) -> Moments | None:
+    def _moments(self, index: int, start: int, stop: int, lookahead: float) -> Moments | None:
         """Return the moments and coefficients for elements `start:stop` of parameter `index`, if it is corrected."""
         parameter, group = self._mixed[index]
-        entries, steps = self._replica.optimizer.state.get(parameter, {}), adam_steps(self._replica, parameter)
-        m, v = entries.get("exp_avg"), entries.get("exp_avg_sq")
+        entries = self._replica.optimizer.state.get(parameter, {})
+        steps = adam_steps(self._replica, parameter)
+        m = entries.get("exp_avg")
+        v = entries.get("exp_avg_sq")
         if group is None or not steps or not (is_like(m, parameter) and is_like(v, parameter)):
             return None
-        if (key := (id(group), parameter.device, steps, lead)) not in self._numbers:
-            self._numbers[key] = self._numbers_of(group, parameter.device, steps, lead)
+        key = (id(group), parameter.device, steps, lookahead)
+        if key not in self._numbers:
+            self._numbers[key] = self._coefficients(group, parameter.device, steps, lookahead)
         numbers = self._numbers[key]
         return None if numbers is None else Moments(piece_of(m, start, stop), piece_of(v, start, stop), *numbers)
 
-    def _numbers_of(self, group: dict[str, Any], device: torch.device, steps: float, lead: float) -> Numbers | None:
+    def _coefficients(
+        self, group: dict[str, Any], device: torch.device, steps: float, lookahead: float
+    ) -> Numbers | None:
         """Compute the coefficients of `Moments` for a parameter group, or return None if its learning rate is 0."""
         lr, factor = self._rate(group, device)
         rate = lr * period_now(self._replica.optimizer.param_groups[0])
@@ -256,16 +226,17 @@ class FirstMomentCorrection:
         bias_of_m, bias_of_v = (1 - float(beta) ** steps for beta in group["betas"])
         pull = min(self._pull, MOST * bias_of_m) / math.sqrt(bias_of_v)
         bound = pull * (BOUND * longest(self._workers))
-        lead *= float(group["betas"][0]) * lr * math.sqrt(bias_of_v)
+        lookahead *= float(group["betas"][0]) * lr * math.sqrt(bias_of_v)
         most = longest(self._workers) / math.sqrt(bias_of_v)
-        return pull / rate, bound, factor, lead, most
+        return pull / rate, bound, factor, lookahead, most
 
     def _rate(self, group: dict[str, Any], device: torch.device) -> tuple[float, Tensor | None]:
         """Return a group's learning rate as `(lr, None)`, or as `(1, 1 / lr)` if it is a tensor on this accelerator.
 
         The second form avoids a host-device synchronization.
         """
-        lr, key = group["lr"], (id(group), device)
+        lr = group["lr"]
+        key = (id(group), device)
         if key not in self._rates:
             if on_accelerator(lr) and lr.device == device:
                 lr = lr.float().reshape(())
@@ -277,8 +248,10 @@ class FirstMomentCorrection:
 
 def corrected_groups(replica: Replica) -> list[dict[str, Any]]:
     """Return the parameter groups whose first moments can be corrected."""
+    if not has_plain_parameters(replica):
+        return []
     adams = filter(steps_as_adam, replica.stepping)
-    return [group for one in adams for group, _ in groups_of_adam(one)] if has_plain_parameters(replica) else []
+    return [group for optimizer in adams for group, _ in groups_of_adam(optimizer)]
 
 
 def is_like(moment: Any, parameter: Tensor) -> bool:
@@ -288,3 +261,56 @@ def is_like(moment: Any, parameter: Tensor) -> bool:
     if moment.shape != parameter.shape or moment.device != parameter.device:
         return False
     return bool(moment.stride() == parameter.stride() or (moment.is_contiguous() and parameter.is_contiguous()))
+
+
+def _alike(device: torch.device) -> bool:
+    """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
+    x, m, v, late = gpu.samples(4, device)
+    expected_x, expected_m, _, _ = gpu.samples(4, device)
+    for factor in (None, x[0].new_full((), 0.5)):
+        coefficients = 2.0, 1.5, factor, 0.3, 0.8
+        moments = [Moments(*pair, *coefficients) for pair in zip(m, v, strict=True)]
+        expected_moments = [Moments(*pair, *coefficients) for pair in zip(expected_m, v, strict=True)]
+        gpu.pull_(moments, late, x)
+        _pull_in_torch_(expected_moments, late, Bucket(torch.float32, device, expected_x, numel=sum(map(len, x))))
+    return torch.allclose(torch.cat(x + m), torch.cat(expected_x + expected_m), atol=1e-5)
+
+
+def _pull_in_torch_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Bucket) -> None:
+    """Implement `pull_` with PyTorch operations."""
+    rows = [(*entry, piece) for entry, piece in zip(moments, late, strict=True) if entry is not None]
+    m, v, rates, bounds, factors, aheads, max_ratios, pieces = (list(column) for column in zip(*rows, strict=True))
+
+    # move = clamp(rate late, bound)
+    moves = list(torch._foreach_mul(pieces, rates))
+    for factor, factor_moves in _by_factor(factors, moves):
+        torch._foreach_mul_(factor_moves, factor)
+    torch._foreach_clamp_max_(moves, bounds)
+    torch._foreach_clamp_min_(moves, [-bound for bound in bounds])
+
+    # m <- clamp(m - sqrt(v) move, max(|m|, most sqrt(v)))
+    cast_moves = moves
+    if m[0].dtype != moves[0].dtype:  # Mixed dtypes would launch one kernel per piece on an accelerator.
+        cast_moves = torch.cat(moves).to(m[0].dtype).split([len(piece) for piece in m])
+    roots = torch._foreach_abs(v)
+    torch._foreach_sqrt_(roots)
+    limits = torch._foreach_abs(m)
+    torch._foreach_addcmul_(m, roots, cast_moves, value=-1)
+    torch._foreach_mul_(roots, max_ratios)
+    torch._foreach_maximum_(limits, roots)
+    torch._foreach_minimum_(m, limits)
+    torch._foreach_neg_(limits)
+    torch._foreach_maximum_(m, limits)
+
+    # x <- x + ahead move
+    if any(aheads):
+        torch._foreach_mul_(moves, aheads)
+        for factor, factor_moves in _by_factor(factors, moves):
+            torch._foreach_div_(factor_moves, factor.masked_fill(factor == 0, 1))
+        add_but_to_zeros_(bucket, moves, [entry is not None for entry in moments])
+
+
+def _by_factor(factors: list[Tensor | None], moves: list[Tensor]) -> Iterator[tuple[Tensor, list[Tensor]]]:
+    """Yield each distinct factor tensor with the moves that it applies to."""
+    for factor in {id(tensor): tensor for tensor in factors if tensor is not None}.values():
+        yield factor, [move for move, move_factor in zip(moves, factors, strict=True) if move_factor is factor]

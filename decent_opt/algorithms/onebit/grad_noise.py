@@ -17,8 +17,8 @@ def products(g: list[Tensor], m: list[Tensor], device: torch.device) -> tuple[Te
     This does not synchronize with the accelerator.
     """
     if has_kernels(device) and all(are_plain(pair, device) for pair in zip(m, g, strict=True)):
-        dots, of_g, of_m = gpu.products(g, m).unbind(1)
-        return dots, of_g.sqrt(), of_m.sqrt()
+        dots, g_squares, m_squares = gpu.products(g, m).unbind(1)
+        return dots, g_squares.sqrt(), m_squares.sqrt()
     return _in_torch(g, m, device)
 
 
@@ -28,8 +28,8 @@ def are_plain(tensors: Sequence[Tensor], device: torch.device) -> bool:
     The tensors must be float32, on that device, and dense in memory with the same strides.
     """
     last = tensors[-1]
-    alike = all(t.dtype == torch.float32 and t.device == device and t.stride() == last.stride() for t in tensors)
-    return alike and (last.is_contiguous() or not flatten(last)[1])
+    uniform = all(t.dtype == torch.float32 and t.device == device and t.stride() == last.stride() for t in tensors)
+    return uniform and (last.is_contiguous() or not flatten(last)[1])
 
 
 def has_kernels(device: torch.device) -> bool:
@@ -44,16 +44,16 @@ def _in_torch(g: list[Tensor], m: list[Tensor], device: torch.device) -> tuple[T
     """Implement `products` with PyTorch operations."""
 
     def stacked(numbers: Iterable[Tensor]) -> Tensor:
-        found = torch.stack([number.to(device) for number in numbers])
-        return found.to(torch.promote_types(found.dtype, torch.float32))
+        result = torch.stack([number.to(device) for number in numbers])
+        return result.to(torch.promote_types(result.dtype, torch.float32))
 
-    dots = (torch.dot(one.flatten().to(other.dtype), other.flatten()) for one, other in zip(g, m, strict=True))
+    dots = (torch.dot(grad.flatten().to(moment.dtype), moment.flatten()) for grad, moment in zip(g, m, strict=True))
     return stacked(dots), stacked(torch._foreach_norm(g)), stacked(torch._foreach_norm(m))
 
 
 def _alike(device: torch.device) -> bool:
     """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
     g, m = gpu.samples(2, device)
-    dots, of_g, of_m = _in_torch(g, m, device)
-    expected = torch.stack([dots, of_g.square(), of_m.square()], dim=1)
+    dots, g_norms, m_norms = _in_torch(g, m, device)
+    expected = torch.stack([dots, g_norms.square(), m_norms.square()], dim=1)
     return torch.allclose(gpu.products(g, m), expected, rtol=1e-4, atol=1e-2)

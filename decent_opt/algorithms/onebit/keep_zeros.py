@@ -34,15 +34,17 @@ def keep_shared_zeros(
     """
     buckets = make_buckets(tensors, PIECE, remainders)
     masks = {span: mask for bucket in buckets for span, mask in _packed_zeros(bucket)}
-    own = {span: zlib.crc32(mask) for span, mask in masks.items()}
-    everyone = cast("list[dict[Span, int]]", transport.gather(own))
+    checksums = {span: zlib.crc32(mask) for span, mask in masks.items()}
+    gathered = cast("list[dict[Span, int]]", transport.gather(checksums))
     yield
-    alike = {span for span, checksum in own.items() if all(found.get(span) == checksum for found in everyone)}
-    for bucket in (bucket for bucket in buckets if alike.intersection(bucket.spans)):
+    shared = {span for span, checksum in checksums.items() if all(other.get(span) == checksum for other in gathered)}
+    for bucket in buckets:
+        if not shared.intersection(bucket.spans):
+            continue
         values = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
         bucket.read(values)
         for span, piece in zip(bucket.spans, bucket.split(values), strict=True):
-            if span in alike:
+            if span in shared:
                 mask = np.unpackbits(np.frombuffer(masks[span], np.uint8), count=len(piece))
                 piece.masked_fill_(torch.from_numpy(mask).bool().to(piece.device), 0)
         bucket.write(values)

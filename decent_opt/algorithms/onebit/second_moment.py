@@ -66,6 +66,25 @@ from decent_opt.native import cpu, gpu
 from decent_opt.state.param_groups import FIRST_LR, OWN_MOMENT, STEP, period_now
 from decent_opt.state.replica import Replica
 
+# Steps over which w decays from 1, because noise cannot be distinguished from the mean gradient at first. The long ramp
+# applies without a learning-rate warm-up, when gradients change direction faster than m can follow.
+RAMP = 8
+LONG_RAMP = 24
+
+# Exponent in w = n^-POWER. A value of 1 would be exact on average. But a worker's large gradients shorten its own
+# steps, so those steps count least in the mean. With 1, runs ended as if their learning rate were lower than DDP's.
+POWER = 1.125
+
+_LEAST = 1e-37  # A small float32 value that no processor flushes to 0, as in `native/kernels.c`.
+_ROUNDING_MARGIN = 4  # In machine epsilons: subtract this much less from v, so that rounding cannot make it negative.
+_AT_ONCE = 2**26  # Elements per batch, which limits the size of the temporary copy.
+
+SAMPLE = 1024  # Number of elements that `are_noise` compares.
+
+# Gradients count as noise if the agreement is less than this fraction of the way from 1/n to 1. Freshly initialized
+# language models and classifiers reached a quarter of the way, and preference tuning (DPO) stayed at 1/n.
+NOISE = 0.1
+
 
 class ParameterSlice(NamedTuple):
     """The elements of one parameter that lie within a span of a bucket.
@@ -94,7 +113,8 @@ class SecondMomentEstimator:
     """
 
     def __init__(self, replica: Replica, pull: float = 0.0) -> None:
-        self._replica, self._pull = replica, pull
+        self._replica = replica
+        self._pull = pull
         self._trainable: dict[str, Tensor] = {}
         self._groups: dict[int, tuple[dict[str, Any], GroupMoments]] = {}  # By parameter id.
         # By group id. A scheduler may change the group's own value while the message thread is encoding.
@@ -108,7 +128,9 @@ class SecondMomentEstimator:
 
         If the step counts are on an accelerator, this synchronizes with the device to read one of them.
         """
-        optimizer, self._trainable, self._beta2 = self._replica.optimizer, {}, {}
+        optimizer = self._replica.optimizer
+        self._trainable = {}
+        self._beta2 = {}
         counts = (entries.get("step") for entries in optimizer.state.values())
         count = float(next(filter(on_accelerator, counts), 0))
         self._replica.earlier_steps = max(0.0, count - optimizer.param_groups[0][STEP])
@@ -122,29 +144,34 @@ class SecondMomentEstimator:
 
         The gradients must already be unscaled. A nonzero `found_inf` means that the step will be skipped.
         """
-        self._workers, replica = workers, self._replica
+        self._workers = workers
+        replica = self._replica
         self._watch_learning_rate()
         mixed = {id(p) for p in replica.trainable().values()}
         is_pulled = steps_as_adam(optimizer) or steps_as_adam(replica.optimizer)
         pull = is_pulled * self._pull / period_now(replica.optimizer.param_groups[0])
         for group, moments in groups_of_adam(optimizer):
-            self._judge(group, moments)
+            self._apply_checks(group, moments)
             if moments.refuted:
                 continue
             if moments.checks and not type(optimizer).__module__.startswith("torch."):
                 self._watches[moments] = GradientWatch(group)
-            alike = defaultdict[tuple[float, torch.dtype, torch.device], list[tuple[Tensor, ...]]](list)
+
+            # Batch the parameters that share the same coefficients.
+            batches = defaultdict[tuple[float, torch.dtype, torch.device], list[tuple[Tensor, ...]]](list)
             for p in group["params"]:
                 if p.grad is None or p.grad.is_sparse or id(p) not in mixed:
                     continue
                 if (v := moments.second_of(optimizer.state, p)) is not None and (steps := adam_steps(replica, p)):
-                    alike[steps, v.dtype, v.device].append((v, moments.first_of(optimizer.state, p), p.grad))
+                    batches[steps, v.dtype, v.device].append((v, moments.first_of(optimizer.state, p), p.grad))
             b1, b2 = map(float, group["betas"])
             self._beta2[id(group)] = b2
-            for (steps, dtype, _), rows in alike.items() if b2 else ():
+            if not b2:
+                continue
+            for (steps, dtype, _), rows in batches.items():
                 second, first, gradients = map(list, zip(*rows, strict=True))
-                found = weights(workers, steps, (b1, b2), pull, dtype, self._ramp)
-                prepare_(second, first, gradients, found, found_inf)
+                coefficients = weights(workers, steps, (b1, b2), pull, dtype, self._ramp)
+                prepare_(second, first, gradients, coefficients, found_inf)
 
     def _watch_learning_rate(self) -> None:
         """Detect a learning-rate warm-up by comparing the current learning rate with the first one.
@@ -153,7 +180,8 @@ class SecondMomentEstimator:
         Schedulers come from too many libraries to be queried directly.
         """
         group = self._replica.optimizer.param_groups[0]
-        step, lr = group[STEP], group.get("lr")
+        step = group[STEP]
+        lr = group.get("lr")
         if lr is None or step > 2 * LONG_RAMP:  # The margin allows for steps that Adam skipped.
             group.pop(FIRST_LR, None)
         elif step == 0 and lr:
@@ -167,7 +195,8 @@ class SecondMomentEstimator:
 
         This is a collective operation. Call it before the first round.
         """
-        state, parameters = self._replica.optimizer.state, self._parameters()
+        state = self._replica.optimizer.state
+        parameters = self._parameters()
         first = [None if self._v_of(p) is None else self._groups[id(p)][1].first_of(state, p) for p in parameters]
         if are_noise(parameters, first, transport, shards):
             self._replica.optimizer.param_groups[0].pop(FIRST_LR, None)
@@ -192,9 +221,9 @@ class SecondMomentEstimator:
         """
         for optimizer in self._replica.stepping:
             for group, moments in groups_of_adam(optimizer):
-                self._judge(group, moments)
+                self._apply_checks(group, moments)
 
-    def _judge(self, group: dict[str, Any], moments: GroupMoments) -> None:
+    def _apply_checks(self, group: dict[str, Any], moments: GroupMoments) -> None:
         """Permanently disable the estimate for a group whose step may add less to v than `before_step` subtracts."""
         moments.read_answers()
         written = self._written.pop(moments, None)
@@ -206,7 +235,8 @@ class SecondMomentEstimator:
         elif moments.refuted:
             group[OWN_MOMENT] = moments.left
         if OWN_MOMENT in group:
-            moments.refuted, moments.left = True, group[OWN_MOMENT]
+            moments.refuted = True
+            moments.left = group[OWN_MOMENT]
 
     @torch.no_grad()
     def restore_local_scale(self) -> None:
@@ -217,25 +247,25 @@ class SecondMomentEstimator:
 
     def by_name(self) -> dict[str, Tensor]:
         """Return v by parameter name, for each exchanged parameter that has one."""
-        found = zip(self._replica.mixed, map(self._v_of, self._parameters()), strict=True)
-        return {name: v for name, v in found if v is not None}
+        named = zip(self._replica.mixed, map(self._v_of, self._parameters()), strict=True)
+        return {name: v for name, v in named if v is not None}
 
     # -- Second-moment sync --------------------------------------------------------------------------------------
 
     @torch.no_grad()
-    def encode(self, state: BucketState, turn: int, out: Tensor) -> None:
+    def encode(self, state: BucketState, pass_index: int, out: Tensor) -> None:
         """Encode the bias-corrected v of the part of a bucket that this pass averages into `out`.
 
         Elements that have no second moment are encoded as 0.
         """
-        span = second_moment_sync.span(turn, state.bucket.numel)
+        span = second_moment_sync.span(pass_index, state.bucket.numel)
         values = torch.zeros(span.stop - span.start, dtype=torch.float32, device=state.bucket.device)
-        for one in self._slices(state, span):
-            values[one.place].add_(one.v, alpha=1 / (1 - one.beta2**one.steps))
-        second_moment_sync.encode(values, out, turn)
+        for part in self._slices(state, span):
+            values[part.place].add_(part.v, alpha=1 / (1 - part.beta2**part.steps))
+        second_moment_sync.encode(values, out, pass_index)
 
     @torch.no_grad()
-    def receive(self, state: BucketState, turn: int, sent: Tensor, mean: Tensor, since: int) -> None:
+    def receive(self, state: BucketState, pass_index: int, sent: Tensor, mean: Tensor, since: int) -> None:
         """Replace the second moments that this worker sent `since` steps ago with the workers' mean.
 
             v <- v + (beta2^since - beta2^t) (mean - sent)
@@ -243,47 +273,41 @@ class SecondMomentEstimator:
         Here t is Adam's current step count. The factor, which is clamped at 0, undoes the bias correction of `encode`
         and applies the decay of the last `since` steps.
         """
-        for one in self._slices(state, second_moment_sync.span(turn, state.bucket.numel)):
-            weight = max(0.0, one.beta2**since - one.beta2**one.steps)
-            second_moment_sync.average_(one.v, sent[one.place], mean[one.place], weight)
+        for part in self._slices(state, second_moment_sync.span(pass_index, state.bucket.numel)):
+            weight = max(0.0, part.beta2**since - part.beta2**part.steps)
+            second_moment_sync.average_(part.v, sent[part.place], mean[part.place], weight)
 
     def _slices(self, state: BucketState, span: slice) -> Iterator[ParameterSlice]:
         """Yield a slice for each parameter that overlaps a span of a bucket and has a second moment."""
-        parameters, at = self._parameters(), 0
+        parameters = self._parameters()
+        offset = 0
         for index, start, stop in state.bucket.spans:
-            begin, end, p = max(span.start, at), min(span.stop, at + stop - start), parameters[index]
+            begin = max(span.start, offset)
+            end = min(span.stop, offset + stop - start)
+            p = parameters[index]
             if begin < end and (v := self._v_of(p)) is not None and v.stride() == p.stride():
-                elements = piece_of(v, start + begin - at, start + end - at)
-                steps, (group, _) = max(1, adam_steps(self._replica, p)), self._groups[id(p)]
+                elements = piece_of(v, start + begin - offset, start + end - offset)
+                steps = max(1, adam_steps(self._replica, p))
+                group, _ = self._groups[id(p)]
                 beta2 = self._beta2[id(group)] if id(group) in self._beta2 else float(group["betas"][1])
                 yield ParameterSlice(slice(begin - span.start, end - span.start), elements, steps, beta2)
-            at += stop - start
+            offset += stop - start
 
     def _v_of(self, parameter: Tensor) -> Tensor | None:
         """Return the second moment of a parameter, or None if it has none that can be modified."""
-        found = self._groups.get(id(parameter))
-        return None if found is None else found[1].second_of(self._replica.optimizer.state, parameter)
+        if id(parameter) not in self._groups:
+            return None
+        _, moments = self._groups[id(parameter)]
+        return moments.second_of(self._replica.optimizer.state, parameter)
 
     def _parameters(self) -> list[Tensor]:
         """Return the exchanged parameters, and refresh the lookup of their groups if they have changed."""
         trainable = self._replica.mixed
         if trainable is not self._trainable:
-            groups = (found for optimizer in self._replica.stepping for found in groups_of_adam(optimizer))
+            groups = (pair for optimizer in self._replica.stepping for pair in groups_of_adam(optimizer))
             self._groups = {id(p): (group, moments) for group, moments in groups for p in group["params"]}
             self._trainable = trainable
         return list(trainable.values())
-
-
-# Steps over which w decays from 1, because noise cannot be distinguished from the mean gradient at first. The long ramp
-# applies without a learning-rate warm-up, when gradients change direction faster than m can follow.
-RAMP, LONG_RAMP = 8, 24
-
-# Exponent in w = n^-POWER. A value of 1 would be exact on average. But a worker's large gradients shorten its own
-# steps, so those steps count least in the mean. With 1, runs ended as if their learning rate were lower than DDP's.
-POWER = 1.125
-
-_LEAST = 1e-37  # A small float32 value that no processor flushes to 0, as in `native/kernels.c`.
-_AT_ONCE = 2**26  # Elements per batch, which limits the size of the temporary copy.
 
 
 class Weights(NamedTuple):
@@ -308,15 +332,24 @@ def weights(
         pull: The fraction of the distance to the workers' mean that m moves per step.
         dtype: The dtype of v. Adam adds back what is subtracted here, and rounding must not make the result negative.
     """
-    (b1, b2), w = betas, share(workers, steps, ramp)
-    of_mean, of_own = ((1 - b1) ** 2 / (1 - kept**2) for kept in (b1, b1 * (1 - pull)))
+    b1, b2 = betas
+    w = share(workers, steps, ramp)
+
+    # The fraction of s^2 in m. The momentum correction makes the worker's own noise decay faster than the mean's.
+    of_mean, of_own = ((1 - b1) ** 2 / (1 - decay**2) for decay in (b1, b1 * (1 - pull)))
     noise = of_mean / workers + of_own * (1 - 1 / workers)
+
+    # The estimate is c m^2 + of_g g^2.
     c = min(1 - w, w / (2 * noise))
-    of_g = max(w - c * noise, 4 * torch.finfo(dtype).eps)
+    of_g = max(w - c * noise, _ROUNDING_MARGIN * torch.finfo(dtype).eps)
+
+    # During the ramp, part of the history in v is replaced with the square of the bias-corrected m.
     of_v = w / share(workers, steps - 1, ramp)
-    anew = (1 - of_v) * (1 - b2**steps) / (1 - b1**steps) ** 2
-    added = (1 - b2) / b2
-    return Weights(of_v, c * (anew + added), (of_g - 1) * added)
+    history_weight = (1 - of_v) * (1 - b2**steps) / (1 - b1**steps) ** 2
+
+    # Adam's step then multiplies v by b2 and adds (1 - b2) g^2.
+    step_weight = (1 - b2) / b2
+    return Weights(of_v, c * (history_weight + step_weight), (of_g - 1) * step_weight)
 
 
 def prepare_(v: list[Tensor], m: list[Tensor], g: list[Tensor], weights: Weights, found_inf: Tensor | None) -> None:
@@ -331,7 +364,7 @@ def prepare_(v: list[Tensor], m: list[Tensor], g: list[Tensor], weights: Weights
         cpu.add_squares_(v, m, g, weights)
         return
     # Rounding errors near 0 are absolute rather than relative, so subtract slightly less.
-    least = 4 * torch.finfo(v[0].dtype).eps * torch.finfo(v[0].dtype).tiny + _LEAST
+    least = _ROUNDING_MARGIN * torch.finfo(v[0].dtype).eps * torch.finfo(v[0].dtype).tiny + _LEAST
     add_squares_ = gpu.add_squares_ if plain and has_kernels(device) else _add_squares_
     add_squares_(v, m, g, *weights, least, skipped)
 
@@ -342,53 +375,6 @@ def has_kernels(device: torch.device) -> bool:
     The first call compiles the kernel and synchronizes with the device.
     """
     return gpu.usable(device, _alike)
-
-
-def _add_squares_(
-    v: list[Tensor], m: list[Tensor], g: list[Tensor], of_v: float, of_m: float, of_g: float, least: float,
-    skipped: Tensor | None,
-) -> None:  # fmt: skip
-    """Apply v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless the scalar tensor `skipped` is 1."""
-    for some in _batches(v):
-        change = list(torch._foreach_mul(g[some], of_g))
-        torch._foreach_mul_(change, g[some])
-        torch._foreach_add_(change, least)
-        torch._foreach_clamp_max_(change, 0.0)
-        torch._foreach_addcmul_(change, m[some], m[some], value=of_m)
-        if of_v != 1:
-            torch._foreach_add_(change, v[some], alpha=of_v - 1)
-        if skipped is None:
-            torch._foreach_add_(v[some], change)
-        else:
-            add_unless_(v[some], change, skipped)
-
-
-def _alike(device: torch.device) -> bool:
-    """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
-    found = []
-    for add_squares_ in (gpu.add_squares_, _add_squares_):
-        v, m, g = gpu.samples(3, device)
-        for skipped in (None, v[0].new_zeros(()), v[0].new_ones(())):
-            add_squares_(v, m, g, 0.9, 0.3, -0.5, 0.01, skipped)
-        found.append(torch.cat(v))
-    return torch.allclose(found[0], found[1], atol=1e-5)
-
-
-def _batches(tensors: list[Tensor]) -> Iterator[slice]:
-    """Split a list of tensors into consecutive slices, each of which ends as soon as it has `_AT_ONCE` elements."""
-    first = numel = 0
-    for end, tensor in enumerate(tensors, 1):
-        numel += tensor.numel()
-        if numel >= _AT_ONCE or end == len(tensors):
-            yield slice(first, end)
-            first, numel = end, 0
-
-
-SAMPLE = 1024  # Number of elements that `are_noise` compares.
-
-# Gradients count as noise if the agreement is less than this fraction of the way from 1/n to 1. Freshly initialized
-# language models and classifiers reached a quarter of the way, and preference tuning (DPO) stayed at 1/n.
-NOISE = 0.1
 
 
 def are_noise(
@@ -406,17 +392,60 @@ def are_noise(
     means = torch.cat([own, own.square(), own.any().float()[None]])
     transport.average_([means])
     mean, squares, present = means.split(SAMPLE)
-    alike = mean.square() / squares / present  # Count only the workers that have taken a step.
-    # Drop the elements for which no worker has a gradient.
-    alike, n = alike[alike.isfinite()], round(float(present) * transport.size)
-    excess = float((alike - NOISE - (1 - NOISE) / n).sum()) if n > 1 else 0.0
+    agreement = mean.square() / squares / present  # Count only the workers that have taken a step.
+    agreement = agreement[agreement.isfinite()]  # Drop the elements for which no worker has a gradient.
+    n = round(float(present) * transport.size)
+    excess = float((agreement - NOISE - (1 - NOISE) / n).sum()) if n > 1 else 0.0
     return sum([excess] if shards is None else cast("list[float]", shards.gather(excess))) < 0
+
+
+def _add_squares_(
+    v: list[Tensor], m: list[Tensor], g: list[Tensor], of_v: float, of_m: float, of_g: float, least: float,
+    skipped: Tensor | None,
+) -> None:  # fmt: skip
+    """Apply v <- of_v v + of_m m^2 + min(of_g g^2 + least, 0), unless the scalar tensor `skipped` is 1."""
+    for batch in _batches(v):
+        change = list(torch._foreach_mul(g[batch], of_g))
+        torch._foreach_mul_(change, g[batch])
+        torch._foreach_add_(change, least)
+        torch._foreach_clamp_max_(change, 0.0)
+        torch._foreach_addcmul_(change, m[batch], m[batch], value=of_m)
+        if of_v != 1:
+            torch._foreach_add_(change, v[batch], alpha=of_v - 1)
+        if skipped is None:
+            torch._foreach_add_(v[batch], change)
+        else:
+            add_unless_(v[batch], change, skipped)
+
+
+def _alike(device: torch.device) -> bool:
+    """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
+    results = []
+    for add_squares_ in (gpu.add_squares_, _add_squares_):
+        v, m, g = gpu.samples(3, device)
+        for skipped in (None, v[0].new_zeros(()), v[0].new_ones(())):
+            add_squares_(v, m, g, 0.9, 0.3, -0.5, 0.01, skipped)
+        results.append(torch.cat(v))
+    return torch.allclose(results[0], results[1], atol=1e-5)
+
+
+def _batches(tensors: list[Tensor]) -> Iterator[slice]:
+    """Split a list of tensors into consecutive slices, each of which ends as soon as it has `_AT_ONCE` elements."""
+    first = 0
+    numel = 0
+    for end, tensor in enumerate(tensors, 1):
+        numel += tensor.numel()
+        if numel >= _AT_ONCE or end == len(tensors):
+            yield slice(first, end)
+            first = end
+            numel = 0
 
 
 def _sample(parameters: Sequence[Tensor], moments: Sequence[Tensor | None]) -> Tensor:
     """Return `SAMPLE` elements of the moments, evenly spaced over all parameters, with 0 where there is no moment."""
     stride = sum(p.numel() for p in parameters) // SAMPLE + 1 | 1  # An even stride would hit only a few columns.
-    sample, begin = torch.zeros(SAMPLE, device=parameters[0].device if parameters else None), 0
+    sample = torch.zeros(SAMPLE, device=parameters[0].device if parameters else None)
+    begin = 0
     for parameter, moment in zip(parameters, moments, strict=True):
         if moment is not None and moment.shape == parameter.shape:
             elements = flatten(moment)[0][-begin % stride : parameter.numel() : stride]

@@ -31,9 +31,10 @@ EVERY = 64  # Passes between two averages of the same element.
 WHOLE = (4, 8, 16, 32)  # Passes, counted from 1, that cover the whole bucket while the estimates are still poor.
 STEPS = 8  # Codes per factor of 2, which limits the relative error to 4.5%.
 _HEAD = 8  # Bytes in the header, which holds the largest value.
+_MAX_CODE = 255  # The code of the largest value. Code 0 stands for 0.
 _GOLDEN = (5**0.5 - 1) / 2  # Multiples of the golden ratio modulo 1 spread the grid shifts evenly.
 # The value of each code, as a fraction of the largest value.
-_SHARES = (0.0, *(2 ** ((code - 255) / STEPS) for code in range(1, 256)))
+_SHARES = (0.0, *(2 ** ((code - _MAX_CODE) / STEPS) for code in range(1, _MAX_CODE + 1)))
 
 
 def span(turn: int, numel: int) -> slice:
@@ -65,10 +66,10 @@ def encode(values: Tensor, out: Tensor, grid: float = 0) -> None:
         cpu.logs_encode(values, shift, out)
         return
     values = values.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
-    most = values.max() * shift
-    out[:_HEAD].view(2, -1).copy_(most.float().view(1).view(torch.uint8))
-    codes = values.div_(most).log2_().mul_(STEPS).add_(255).round_()
-    out[_HEAD:].copy_(codes.nan_to_num_(nan=0.0, neginf=0.0).clamp_(0, 255))
+    largest = values.max() * shift
+    out[:_HEAD].view(2, -1).copy_(largest.float().view(1).view(torch.uint8))
+    codes = values.div_(largest).log2_().mul_(STEPS).add_(_MAX_CODE).round_()
+    out[_HEAD:].copy_(codes.nan_to_num_(nan=0.0, neginf=0.0).clamp_(0, _MAX_CODE))
 
 
 def decode(message: Tensor) -> Tensor:
@@ -77,10 +78,12 @@ def decode(message: Tensor) -> Tensor:
         return torch.zeros(0, dtype=torch.float32, device=message.device)
     shares = gpu.table(_SHARES, torch.float32, message.device)
     if _is_native(message):
-        cpu.logs_decode(message, shares, values := shares.new_empty(message.numel() - _HEAD))
+        values = shares.new_empty(message.numel() - _HEAD)
+        cpu.logs_decode(message, shares, values)
         return values
-    most, codes = message[:_HEAD].clone().view(torch.float32)[0], message[_HEAD:]
-    return (shares * most).index_select(0, codes.int())  # int64 indices would take twice the memory.
+    largest = message[:_HEAD].clone().view(torch.float32)[0]
+    codes = message[_HEAD:]
+    return (shares * largest).index_select(0, codes.int())  # int64 indices would take twice the memory.
 
 
 def encode_mean(messages: Sequence[Tensor], out: Tensor, grid: int) -> None:
@@ -103,8 +106,8 @@ def average_(v: Tensor, sent: Tensor, mean: Tensor, weight: float) -> None:
     if _is_native(v) and v.dtype == torch.float32:
         cpu.average_squares_(v, sent, mean, weight)
         return
-    least = torch.minimum(v, mean * (weight / 2))
-    v.add_(mean.addcmul(sent, mean.sign(), value=-1), alpha=weight).clamp_(min=least.to(v.dtype))
+    lower_bound = torch.minimum(v, mean * (weight / 2))
+    v.add_(mean.addcmul(sent, mean.sign(), value=-1), alpha=weight).clamp_(min=lower_bound.to(v.dtype))
 
 
 def _is_native(tensor: Tensor) -> bool:

@@ -39,6 +39,8 @@ from decent_opt.state.optimizer_state import COPY, DRIFT, like
 from decent_opt.state.param_groups import ROUND, period_now
 from decent_opt.state.replica import Replica
 
+logger = logging.getLogger(__name__)
+
 # Weight of the latest correction. Weights that are set manually after each step, for example by a mask, have already
 # lost the step that late_k takes back. At 1 / (1 + beta) or more, they would oscillate with growing amplitude.
 AHEAD = 0.4
@@ -67,29 +69,6 @@ def has_kernels(device: torch.device) -> bool:
     return gpu.usable(device, _alike)
 
 
-def _alike(device: torch.device) -> bool:
-    """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
-    (x, u, late), (same_x, same_u, _) = (gpu.samples(3, device) for _ in range(2))
-    ours, theirs = ([Drift(piece, 0.9, 0.5, 0.2) for piece in pieces] for pieces in (u, same_u))
-    gpu.follow_(ours, late, x)
-    _follow_in_torch_(theirs, late, Bucket(torch.float32, device, same_x, numel=sum(map(len, x))))
-    return torch.allclose(torch.cat(x + u), torch.cat(same_x + same_u), atol=1e-5)
-
-
-def _follow_in_torch_(drifts: Sequence[Drift | None], late: Sequence[Tensor], bucket: Bucket) -> None:
-    """Implement `follow_` with PyTorch operations."""
-    found = [(*one, piece) for one, piece in zip(drifts, late, strict=True) if one is not None]
-    u, decays, rates, aheads, pieces = (list(column) for column in zip(*found, strict=True))
-    moves = list(torch._foreach_mul(u, rates))
-    torch._foreach_add_(moves, torch._foreach_mul(pieces, aheads))
-    add_but_to_zeros_(bucket, moves, [one is not None for one in drifts])
-    torch._foreach_mul_(u, decays)
-    torch._foreach_add_(u, pieces)
-
-
-logger = logging.getLogger(__name__)
-
-
 class SGDMomentumCorrection:
     """Keep the drifts of a replica in its optimizer state and compute the coefficients that `follow_` applies.
 
@@ -99,7 +78,8 @@ class SGDMomentumCorrection:
     """
 
     def __init__(self, replica: Replica, pull: float) -> None:
-        self._replica, self._pull = replica, pull
+        self._replica = replica
+        self._pull = pull
         self._mixed: list[tuple[Tensor, float] | None] = []  # (u, beta^p) for each exchanged parameter.
 
     def begin_round(self) -> None:
@@ -139,9 +119,9 @@ class SGDMomentumCorrection:
         return [self._drift(*span) for span in state.bucket.spans]
 
     def _drift(self, index: int, start: int, stop: int) -> Drift | None:
-        if (found := self._mixed[index]) is None:
+        if (entry := self._mixed[index]) is None:
             return None
-        u, decay = found
+        u, decay = entry
         return Drift(piece_of(u, start, stop), decay, self._pull * decay, self._pull * decay * AHEAD)
 
 
@@ -151,8 +131,31 @@ def groups_with_momentum(replica: Replica) -> list[tuple[dict[str, Any], float]]
     The list is empty unless all optimizers are SGD and no parameter is a DTensor.
     """
     stepping = list(map(stepping_optimizer, replica.stepping))
-    if not (all(isinstance(one, torch.optim.SGD) for one in stepping) and has_plain_parameters(replica)):
+    if not (all(isinstance(optimizer, torch.optim.SGD) for optimizer in stepping) and has_plain_parameters(replica)):
         return []
-    groups = (group for one in replica.stepping for group in one.param_groups)
-    betas = (float(group.get("momentum", 0)) for one in stepping for group in one.param_groups)
+    groups = (group for optimizer in replica.stepping for group in optimizer.param_groups)
+    betas = (float(group.get("momentum", 0)) for optimizer in stepping for group in optimizer.param_groups)
     return [(group, beta) for group, beta in zip(groups, betas, strict=True) if 0 < beta < 1]
+
+
+def _alike(device: torch.device) -> bool:
+    """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
+    x, u, late = gpu.samples(3, device)
+    expected_x, expected_u, _ = gpu.samples(3, device)
+    coefficients = 0.9, 0.5, 0.2
+    drifts = [Drift(piece, *coefficients) for piece in u]
+    expected_drifts = [Drift(piece, *coefficients) for piece in expected_u]
+    gpu.follow_(drifts, late, x)
+    _follow_in_torch_(expected_drifts, late, Bucket(torch.float32, device, expected_x, numel=sum(map(len, x))))
+    return torch.allclose(torch.cat(x + u), torch.cat(expected_x + expected_u), atol=1e-5)
+
+
+def _follow_in_torch_(drifts: Sequence[Drift | None], late: Sequence[Tensor], bucket: Bucket) -> None:
+    """Implement `follow_` with PyTorch operations."""
+    rows = [(*drift, piece) for drift, piece in zip(drifts, late, strict=True) if drift is not None]
+    u, decays, rates, aheads, pieces = (list(column) for column in zip(*rows, strict=True))
+    moves = list(torch._foreach_mul(u, rates))
+    torch._foreach_add_(moves, torch._foreach_mul(pieces, aheads))
+    add_but_to_zeros_(bucket, moves, [drift is not None for drift in drifts])
+    torch._foreach_mul_(u, decays)
+    torch._foreach_add_(u, pieces)
