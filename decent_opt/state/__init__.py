@@ -1,1 +1,1 @@
-"""What a worker holds: its parameters and buffers, and our entries in the optimizer's state and groups."""
+"""A worker's local state: its parameters and buffers, and decent_opt's keys in the optimizer's state and groups."""

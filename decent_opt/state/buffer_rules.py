@@ -1,8 +1,8 @@
-"""Whether the workers' buffers are averaged, or replaced by rank 0's, as under DDP.
+"""Rules that decide whether a buffer is averaged across workers or broadcast from rank 0, as in DDP.
 
-They are averaged unless the mean of such buffers makes no sense: unit vectors (those of `spectral_norm`, a queue of
-keys), whole numbers (masks, indices, counters), and a quantiser's scale, which belongs to its zero point. Buffers that
-belong together, as the two vectors of `spectral_norm`, then come from one worker.
+Buffers are averaged unless their mean is meaningless. That is the case for unit vectors (those of `spectral_norm`, a
+queue of keys), integer values (masks, indices, counters) and a quantizer's scale, which must match its zero point.
+Broadcasting ensures that related buffers, such as the two vectors of `spectral_norm`, come from the same worker.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from decent_opt.errors import ConfigError
 
 
 def asked_rule(option: BufferRule | Mapping[str, BufferRule], name: str) -> BufferRule | None:
-    """What the option `buffers` says about this one; None: its values decide."""
+    """Return the rule that the `buffers` option sets for a buffer, or None if the buffer's values decide."""
     if isinstance(option, str):
         return None if option == "average" else option
     return next((rule for pattern, rule in option.items() if fnmatchcase(name, pattern)), None)
 
 
 def check_patterns(option: BufferRule | Mapping[str, BufferRule], names: Collection[str]) -> None:
-    """Raise `ConfigError` if a pattern in the option `buffers` fits none of a model's buffers."""
+    """Raise `ConfigError` if a pattern in the `buffers` option matches none of the model's buffers."""
     for pattern in () if isinstance(option, str) else option:
         if not any(fnmatchcase(name, pattern) for name in names):
             there = f"there is {next(iter(names))!r}, for example" if names else "there is none without model="
@@ -33,21 +33,26 @@ def check_patterns(option: BufferRule | Mapping[str, BufferRule], names: Collect
 
 
 def rule_by_values(name: str, averageable: bool, names: Collection[str]) -> BufferRule:
-    """The rule for a buffer that the option does not name.
+    """Return the rule for a buffer that the `buffers` option does not cover.
 
     Args:
-        averageable: does a mean make sense by the values of any worker? One that has not used it yet may hold zeros.
-        names: of all buffers.
+        name: The buffer's qualified name.
+        averageable: Whether the buffer is averageable on at least one worker. A worker that has not used the buffer
+            yet may still hold zeros.
+        names: The names of all buffers.
     """
     module, _, own = name.rpartition(".")
     if own.startswith("running_"):
-        return "average"  # of a normalisation, whatever its values
+        return "average"  # running statistics of a normalization layer, regardless of their values
     belongs_to_zero_point = own == "scale" and f"{module}.zero_point".lstrip(".") in names
     return "average" if averageable and not belongs_to_zero_point else "broadcast"
 
 
 def is_averageable(tensor: Tensor) -> Tensor:
-    """(), 1 or 0: is a mean of such tensors again one of them? The host does not wait for the answer."""
+    """Return a 0-d tensor that is 1 if averaging `tensor` across workers is meaningful, and 0 otherwise.
+
+    This does not synchronize the host with the device.
+    """
     yes = torch.ones((), dtype=torch.int64, device=tensor.device)
     if tensor.is_complex() or isinstance(tensor, torch.nn.Parameter):
         return yes
@@ -55,14 +60,14 @@ def is_averageable(tensor: Tensor) -> Tensor:
         return yes - 1
     values = tensor.detach().float()
     no = (values == values.round()).all()
-    tolerance = max(1e-3, torch.finfo(tensor.dtype).eps)  # for rounding to this dtype
+    tolerance = max(1e-3, torch.finfo(tensor.dtype).eps)  # allows for rounding to this dtype
     for dim in (dim for dim, size in enumerate(tensor.shape) if size > 1):
         no = no | ((torch.linalg.vector_norm(values, dim=dim) - 1).abs() < tolerance).all()
     return yes - no.long()
 
 
 def persistent_buffers(model: torch.nn.Module) -> dict[str, Tensor]:
-    """Name -> buffer, of all that are saved with the model."""
+    """Return the buffers that are part of the model's state dict, by name."""
     return {
         f"{prefix}{'.' if prefix else ''}{name}": buffer
         for prefix, module in model.named_modules()

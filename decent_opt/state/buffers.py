@@ -1,8 +1,9 @@
-"""The tensors of a model that no optimizer steps: buffers, and parameters that nobody optimizes.
+"""Synchronization of non-optimized tensors: buffers, and parameters that the optimizer does not step.
 
-Most never change: position tables, frozen weights. Training changes others: running means, codebooks, a teacher that
-follows its student. The workers find these together, by checksums of all tensors now and at the start, and average
-them. Buffers without a meaningful mean get rank 0's value (`buffer_rules.py`). Values that are not finite do not count.
+Most of these tensors never change (position tables, frozen weights). Others change during training (running means,
+codebooks, a teacher that tracks its student). The workers detect the latter collectively, by comparing each tensor's
+current checksum with its initial one, and average them. Buffers without a meaningful mean are broadcast from rank 0
+instead (see `buffer_rules.py`). Tensors with non-finite values are left out of the average.
 """
 
 from __future__ import annotations
@@ -31,39 +32,40 @@ logger = logging.getLogger(__name__)
 
 ShapeAndType: TypeAlias = tuple[tuple[int, ...], torch.dtype]
 Mix: TypeAlias = Callable[[list[Tensor]], object]
-"""Overwrites a worker's tensors with a weighted mean of the workers'."""
+"""A function that overwrites a worker's tensors with a weighted mean over the workers."""
 
 _BUFFER = "buffer "
-_PLAIN = (Tensor, torch.nn.Parameter)  # a subclass may have no memory of its own
+_PLAIN = (Tensor, torch.nn.Parameter)  # a tensor subclass may not own any memory
 
 
 class TensorReport(NamedTuple):
-    """What a worker tells the others about a tensor."""
+    """The metadata about one tensor that a worker shares with the other workers."""
 
     checksum: int
     layout: ShapeAndType
-    changed: bool  # since the start
+    changed: bool  # whether it changed since the start
     requires_grad: bool
-    has_grad: bool  # now, or at any time since the start
-    moved: bool  # was it averaged before? Then it is again, also if all are equal now
+    has_grad: bool  # whether it has a gradient now or had one at any time since the start
+    moved: bool  # whether it was averaged before; if so, it still is, even if all workers are equal now
     averageable: bool
 
 
 class NonOptimizedTensors:
-    """The tensors of one worker's model that its optimizer does not step.
+    """Tracks and synchronizes the tensors of a worker's model that its optimizer does not step.
 
     Args:
-        replica: the parameters that it steps.
-        model: None: there are only `buffers`.
-        option: `buffers` of the configuration.
-        inside: to the ranks of the own host, if they hold copies.
+        replica: The parameters that the optimizer does step.
+        model: The model. If None, only `buffers` are tracked.
+        buffers: The buffers to track when there is no model.
+        option: The value of the `buffers` option.
+        intra_node: The transport to the other ranks of this host, if they hold copies of the same replica.
 
     Attributes:
-        at_start: name -> checksum when the workers were equal.
-        is_empty: were there no such tensors at the start, on any worker? Then rounds need not compare any.
-        rounds: since the runner began, or lost a peer.
-        trained: name -> has it a gradient? Of parameters that require one and were changed, as `agree` has found: if
-            they have one, another optimizer steps them.
+        at_start: The checksum of each tensor, by name, from when the workers were identical.
+        is_empty: Whether no worker had non-optimized tensors at the start. If so, rounds skip the comparison.
+        rounds: The number of rounds since the algorithm started or last lost a peer.
+        trained: The parameters that require a gradient and that `agree` found changed, by name. The value is True if
+            the parameter has had a gradient, which means that another optimizer steps it.
     """
 
     def __init__(
@@ -77,17 +79,17 @@ class NonOptimizedTensors:
         self._replica, self._model = replica, model
         self._given = buffers if isinstance(buffers, Mapping) else {str(i): b for i, b in enumerate(buffers)}
         self._option, self._intra_node = option, intra_node
-        self._rules: dict[str, BufferRule] = {}  # of the buffers that training has changed
+        self._rules: dict[str, BufferRule] = {}  # rules for the buffers that training has changed
         self.at_start: dict[str, int] = {}
         self._had_gradient: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._moving: dict[str, ShapeAndType] = {}
         self._told: set[str] = set()
         self.trained: dict[str, bool] = {}
         self.is_empty, self.rounds = True, 0
-        self._looked: Checksums | None = None  # of the last round, to be compared in this one
+        self._looked: Checksums | None = None  # taken in the previous round, to be compared in this one
 
     def buffers(self) -> list[Tensor]:
-        """Every buffer as it is now, since modules may replace theirs."""
+        """Return the current buffers. They are looked up on every call because modules may replace them."""
         if self._model is None:
             return list(self._given.values())
         alone = self._left_alone()
@@ -97,10 +99,12 @@ class NonOptimizedTensors:
         return {id(tensor) for tensor in ddp_ignored_tensors(self._model)}
 
     def fingerprint(self) -> dict[str, str]:
-        """What has to be equal before rank 0's values can be taken; buffers may differ in shape, as caches do.
+        """Return the properties that must match on all workers before rank 0's values are broadcast.
+
+        Buffer shapes are not included because they may differ, as those of caches do.
 
         Raises:
-            ConfigError: the option names buffers that there are not.
+            ConfigError: If the `buffers` option names a buffer that does not exist.
         """
         check_patterns(self._option, self._given if self._model is None else dict(self._model.named_buffers()))
         stepped = {id(p) for p in self._replica.every_parameter().values()} | self._left_alone()
@@ -109,30 +113,41 @@ class NonOptimizedTensors:
         return rest | {"number of buffers": str(len(self.buffers()))}
 
     def begin(self, transport: Transport, at_start: dict[str, int] | None = None) -> None:
-        """Call it when the workers are equal, before training changes anything; collective.
+        """Record the initial checksums. This is a collective call.
+
+        Call it while the workers are identical, before training changes any tensor.
 
         Args:
-            at_start: the attribute of an earlier run, if the workers go on from copies and may differ already.
+            transport: The transport to the other workers.
+            at_start: The `at_start` attribute of an earlier run, if the workers resume from copies and may already
+                differ.
         """
         now = self._tensors()
         self.at_start = checksums(now) if at_start is None else at_start
-        # The same answer on all workers, since they have to compare together.
+        # All workers must reach the same answer because the comparison is collective.
         self.is_empty = not any(ask_everyone(bool(now), transport, self._intra_node))
         for tensor in now.values():
             if tensor.requires_grad and tensor.is_leaf:
                 _note_first_gradient(tensor, self._had_gradient)
 
     def tensors(self) -> list[Tensor]:
-        """The tensors that `make_equal_` changes."""
+        """Return the tensors that `make_equal_` modifies."""
         now = self._tensors()
         return [now[name] for name in self._moving if name in now]
 
     def look(self, exact: bool, hides: bool) -> Checksums | None:
-        """Call it in every round, and then `compare`, which may wait for the device.
+        """Start computing checksums if they are due, and return the ones to compare in this round, if any.
 
-        Tensors that change do so early, so the workers compare them in rounds 1, 2, 4, 8 ... With `hides`, messages are
-        sent during the next steps, and the workers compare in rounds 1 and 2 and in exact averages only: what another
-        optimizer steps after ours has not changed in round 1. They do so one round later, when nothing has to wait.
+        Call it in every round and pass the result to `compare`, which may synchronize with the device.
+
+        Tensors that change at all do so early, so the workers compare them in rounds 1, 2, 4, 8, ... and in exact
+        averages. With overlapped rounds, checksums are taken only in rounds 1 and 2 and in exact averages. Round 2 is
+        needed because a tensor that another optimizer steps after this one has not yet changed in round 1. The
+        checksums of these two rounds are compared one round later, when reading them no longer blocks.
+
+        Args:
+            exact: Whether this round is an exact average.
+            hides: Whether communication overlaps with the following steps.
         """
         self.rounds += 1
         asks = not self.is_empty and self.rounds.bit_count() == 1 and (self.rounds <= 2 or not hides)
@@ -144,10 +159,10 @@ class NonOptimizedTensors:
         return earlier if self.rounds > 1 else None
 
     def compare(self, transport: Transport, looked: Checksums | None, hides: bool) -> None:
-        """`agree` on the checksums that `look` has returned, if it has.
+        """Run `agree` on the checksums that `look` returned, if it returned any.
 
         Raises:
-            ConfigError: rounds hide their messages, and another optimizer steps some parameters; every rank raises.
+            ConfigError: On every rank, if rounds are overlapped and another optimizer steps some parameters.
         """
         if looked is not None:
             self.agree(transport, looked)
@@ -158,7 +173,7 @@ class NonOptimizedTensors:
             )
 
     def agree(self, transport: Transport, looked: Checksums | None = None) -> None:
-        """Find out which tensors training has changed on any worker; collective."""
+        """Determine which tensors training has changed on any worker. This is a collective call."""
         looked = looked or Checksums(self._tensors())
         sums, averageable = looked.read(), looked.averageable()
         mine = {
@@ -174,7 +189,7 @@ class NonOptimizedTensors:
             for (name, checksum), t in zip(sums.items(), looked.tensors.values(), strict=True)
         }
         gathered = cast("list[dict[str, TensorReport]]", ask_everyone(mine, transport, self._intra_node))
-        # From other islands they come as plain tuples.
+        # Reports from other islands arrive as plain tuples.
         answers = [{name: TensorReport(*seen) for name, seen in one.items()} for one in gathered]
         self._moving, self.trained, left = {}, {}, list[str]()
         before, names = dict(self._rules), dict.fromkeys(name for answer in answers for name in answer)
@@ -184,7 +199,7 @@ class NonOptimizedTensors:
             alike = len(seen) == len(answers) and len({one.layout for one in seen}) == 1
             changed = any(one.changed for one in seen)
             if alike and len({one.checksum for one in seen}) == 1 and not any(one.moved for one in seen):
-                continue  # all workers have the same
+                continue  # identical on all workers
             if (own := name.removeprefix(_BUFFER)) != name:
                 by_values = rule_by_values(own, any(one.averageable for one in seen), buffers)
                 self._rules[name] = self._asked_rule(name) or by_values
@@ -213,7 +228,7 @@ class NonOptimizedTensors:
             )
 
     def make_equal_(self, transport: Transport, bucket_bytes: int) -> None:
-        """Replace all that `agree` has found by the workers' average, or by rank 0's buffers; collective."""
+        """Average the tensors that `agree` found, or broadcast them from rank 0. This is a collective call."""
         now = self._tensors()
         taken = [now[name] for name in self._moving if self._broadcasts(name)]
         averaged = [name for name in self._moving if not self._broadcasts(name)]
@@ -223,16 +238,19 @@ class NonOptimizedTensors:
                 self._mix_(averaged, partial(average_, link, bucket_bytes=bucket_bytes))
 
     def mix_(self, mix: Mix) -> None:
-        """In a round: mix buffers, and parameters that another optimizer steps.
+        """Mix the averaged buffers, and the parameters that another optimizer steps, as part of a round.
 
-        Others, such as a teacher, follow the worker's own parameters, and are averaged by `make_equal_` only.
+        Other tensors, such as a teacher's weights, track the local parameters and are averaged only by `make_equal_`.
         """
         buffers = [n for n in self._moving if n.startswith(_BUFFER) and not self._broadcasts(n)]
         self._mix_([*buffers, *self.trained], mix)
 
     @torch.no_grad()
     def _mix_(self, names: list[str], mix: Mix) -> None:
-        """x_k <- sum_j w_kj s_j x_j / sum_j w_kj s_j for each tensor; s_j is 1 where x_j is finite, else 0."""
+        """Replace each named tensor with its weighted mean over the workers on which it is finite.
+
+        x_k <- sum_j w_kj s_j x_j / sum_j w_kj s_j, where s_j is 1 if x_j is finite and 0 otherwise.
+        """
         if not names:
             return
         now, values = self._tensors(), list[Tensor]()
@@ -240,10 +258,10 @@ class NonOptimizedTensors:
         own = {name: now[name] for name in names if name in now and _shape_and_type(now[name]) == self._moving[name]}
         for place, name in enumerate(names):
             shape, dtype = self._moving[name]
-            # If the shape is another one by now, this worker sends zeros with a share of 0.
+            # If the tensor's shape has changed since `agree`, this worker sends zeros with a share of 0.
             value = torch.zeros(shape, dtype=torch.promote_types(dtype, torch.float32), device=self._replica.device)
             if name in own:
-                mine = own[name].to(value.device)  # it may be on the CPU
+                mine = own[name].to(value.device)  # the tensor may be on the CPU
                 shares[place] = finite = mine.isfinite().all()
                 value = torch.where(finite, mine, value)
             values.append(value)
@@ -259,7 +277,7 @@ class NonOptimizedTensors:
         return asked_rule(self._option, name.removeprefix(_BUFFER)) if name.startswith(_BUFFER) else None
 
     def _tensors(self) -> dict[str, Tensor]:
-        """Name -> tensor, of all that are saved with the model and have memory of their own."""
+        """Return the non-optimized tensors that are in the model's state dict and own their memory, by name."""
         buffers = self._given if self._model is None else persistent_buffers(self._model)
         named = [(f"{_BUFFER}{name}", buffer) for name, buffer in buffers.items()]
         named += [] if self._model is None else self._model.named_parameters()
@@ -280,7 +298,7 @@ class NonOptimizedTensors:
 
 
 def _note_first_gradient(tensor: Tensor, noted: WeakIdKeyDictionary) -> None:
-    """Note that a tensor has had a gradient, which may be cleared before anybody looks. The hook runs once."""
+    """Register a one-shot hook that records a tensor's first gradient, which may be cleared before it is checked."""
 
     def note(tensor: Tensor) -> None:
         noted[tensor] = True

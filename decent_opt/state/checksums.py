@@ -1,4 +1,4 @@
-"""Which tensors are equal on all workers, found without sending them; and which ones share memory."""
+"""Checksums for comparing tensors across workers without sending them, and detection of shared memory."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from decent_opt.buckets.bucket import flatten
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.state.buffer_rules import is_averageable
 
-_PIECE, _ODD = 1 << 20, 0x9E3779B97F4A7C1  # words that are summed in one go; an odd number with many bits
+_PIECE, _ODD = 1 << 20, 0x9E3779B97F4A7C1  # 64-bit words summed at a time; a large odd multiplier
 
 
 class Checksums:
-    """For each named tensor 64 bits that change with its values and their order; and whether a mean of it makes sense.
+    """Computes a 64-bit checksum and an `is_averageable` flag for each named tensor.
 
-    Both are computed on the tensor's device, and read together.
+    The checksum depends on the values and on their order. Both results are computed on the tensor's device and copied
+    to the host together.
     """
 
     def __init__(self, tensors: dict[str, Tensor]) -> None:
@@ -29,11 +30,11 @@ class Checksums:
         self._sums = {device: HostCopy(torch.stack(of_device)) for device, of_device in sums.items()}
 
     def read(self) -> dict[str, int]:
-        """Name -> checksum; the host waits once for all."""
+        """Return the checksums by name. The host synchronizes once for all tensors."""
         return self._column(0)
 
     def averageable(self) -> dict[str, bool]:
-        """Name -> is a mean of such tensors again one of them? See `buffer_rules`."""
+        """Return, by name, whether averaging each tensor is meaningful (see `buffer_rules.py`)."""
         return {name: bool(answer) for name, answer in self._column(1).items()}
 
     def _column(self, place: int) -> dict[str, int]:
@@ -42,7 +43,7 @@ class Checksums:
 
 
 def checksums(tensors: dict[str, Tensor]) -> dict[str, int]:
-    """Name -> checksum; the host waits for it."""
+    """Return the checksum of each tensor by name, synchronizing with the device."""
     return Checksums(tensors).read()
 
 
@@ -53,14 +54,18 @@ def _checksum(tensor: Tensor) -> Tensor:
     words = data.numel() // 8 * 8
     total = torch.zeros((), dtype=torch.int64, device=data.device)
     for part in (*data[:words].view(torch.int64).split(_PIECE), data[words:].long()):
-        # Each element has another odd factor, so that their order counts. Folding keeps pairs of signs from cancelling.
+        # Each word gets a different odd factor, so the checksum depends on the order. The xor-shift keeps pairs of sign
+        # flips from canceling.
         factors = (2 * torch.arange(len(part), device=data.device) + 1) * _ODD
         total = total * _ODD + ((part ^ (part >> 29)) * factors).sum()
     return total
 
 
 class MemoryRanges:
-    """The memory of some tensors; `tensor in ranges` tells whether one shares any of it, as a view of one does."""
+    """The address ranges that a set of tensors occupies.
+
+    `tensor in ranges` is True if the tensor overlaps any of them, as a view of one of the tensors does.
+    """
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
         self._begins, self._ends = list[int](), list[int]()
@@ -73,11 +78,11 @@ class MemoryRanges:
 
     def __contains__(self, tensor: Tensor) -> bool:
         begin, end = _span(tensor)
-        place = bisect_left(self._begins, end) - 1  # the last that begins before its end
+        place = bisect_left(self._begins, end) - 1  # the last range that starts before the tensor ends
         return place >= 0 and self._ends[place] > begin
 
 
 def _span(tensor: Tensor) -> tuple[int, int]:
-    """First byte and end."""
+    """Return the address of a tensor's first byte and the address just past its last byte."""
     extent = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True)) + 1
     return tensor.data_ptr(), tensor.data_ptr() + extent * tensor.element_size()

@@ -1,4 +1,7 @@
-"""What has to be equal on all workers, as text that `agreement` compares: options, and the tensors that are mixed."""
+"""Fingerprints of everything that must match across workers: the options and the tensors that are mixed.
+
+A fingerprint maps names to strings. `agreement` compares it across ranks in the configuration handshake.
+"""
 
 from __future__ import annotations
 
@@ -41,11 +44,15 @@ _OPTIONS = {entry: option for option, entry in HYPERPARAMETERS.items()}
 def fingerprint_of(
     config: DecentConfig, matrix: str, compressor: Compressor | None, in_force: dict[str, Any]
 ) -> dict[str, str]:
-    """Option -> value. The first difference is reported, so causes come before their effects.
+    """Return the fingerprint of the configuration, as a map from option name to value.
+
+    The handshake reports the first difference, so an option is listed before the options that depend on it.
 
     Args:
-        matrix: the digest of the graph.
-        in_force: hyperparameters and counters in the parameter groups, which may be loaded ones.
+        config: The configuration.
+        matrix: The digest of the topology, from `digest_of`.
+        compressor: The compressor, or None if messages are uncompressed.
+        in_force: The hyperparameters and counters in the parameter groups, which may come from a checkpoint.
     """
     fingerprint: dict[str, str] = {"algorithm": config.algorithm}
     if compressor is not None:
@@ -57,7 +64,7 @@ def fingerprint_of(
 
 
 def _described(compressor: Compressor) -> str:
-    """Its name and options, and the fields that are no options, as a user's own class may have them."""
+    """Describe a compressor by its name, its options and any other fields, which a user-defined class may have."""
     options = {option.key for option in compressor.options}
     own = [field.name for field in fields(compressor)] if is_dataclass(compressor) else list[str]()
     shown = [f"{name}={getattr(compressor, name)!r}" for name in own if name not in options]
@@ -65,20 +72,21 @@ def _described(compressor: Compressor) -> str:
 
 
 def digest_of(topology: Topology) -> str:
-    """The topology's name, and six digits that depend on its mixing matrices."""
+    """Return the topology's name followed by a six-digit hash of its mixing matrices."""
     matrices = b"".join(topology.matrix(r).tobytes() for r in range(topology.period))
     return f"{topology.name} (matrices {hashlib.sha256(matrices).hexdigest()[:6]})"
 
 
 def ask_everyone(item: object, inter_node: Transport, intra_node: Transport | None) -> list[object]:
-    """Every rank's small picklable item, in the same order on all; collective across hosts, and inside each.
+    """Gather a small picklable item from every rank, in the same order on all ranks.
 
-    The ranks of a host run rounds together, so they must decide by the same answers, and not by those of their
-    counterparts on other hosts alone.
+    This is a collective call, first across hosts and then within each host. The ranks of a host run rounds together, so
+    they must base decisions on the same answers, not only on those of their counterparts on other hosts.
 
     Args:
-        across: to the counterparts.
-        inside: to the ranks of the own host; None: each host has one.
+        item: This rank's contribution.
+        inter_node: The transport to this rank's counterparts on other hosts.
+        intra_node: The transport to the other ranks of this host, or None if each host has one rank.
     """
     answers = inter_node.gather(item)
     if intra_node is None:
@@ -87,13 +95,16 @@ def ask_everyone(item: object, inter_node: Transport, intra_node: Transport | No
 
 
 class LastMixed:
-    """The tensors that were mixed last. Names, shapes, dtypes and memory order are compared again after every change.
+    """Tracks the most recently mixed tensors, so that the workers can compare them again after every change.
+
+    The comparison covers names, shapes, dtypes and memory order.
 
     Args:
-        bucket_bytes: upper limit of the parameters that one message is about, unless a single tensor is longer.
+        tensors: The initial tensors, by name.
+        bucket_bytes: The maximum size of the parameters that one message covers, unless a single tensor is larger.
 
     Attributes:
-        tensors: name -> tensor.
+        tensors: The most recently mixed tensors, by name.
     """
 
     def __init__(self, tensors: dict[str, Tensor], bucket_bytes: int) -> None:
@@ -101,25 +112,30 @@ class LastMixed:
         self._longest = self._most_bytes(tensors)
 
     def differs(self, tensors: dict[str, Tensor]) -> bool:
-        """Are these others, or is one of another shape?"""
+        """Return whether `tensors` differ from the most recently mixed ones in their names or layouts."""
         if tensors is self.tensors:
             return False
         try:
             return describe(tensors) != self._lines
         except ConfigError:
-            return True  # `agree` tells the others what is wrong
+            return True  # `agree` reports the error to the other workers
 
     def agree(
         self, tensors: dict[str, Tensor], anew: Iterable[str], transport: Transport, peers: Peers | None, round: int
     ) -> None:
-        """Compare what is to be mixed with the other workers; collective.
+        """Check that all workers are about to mix the same tensors. This is a collective call.
+
+        The comparison includes the names of the parameters whose public copies are reinitialized.
 
         Args:
-            anew: parameters whose public copies begin again.
-            peers: the neighbours, some of whom may have changed nothing, and do not compare; None: all compare.
+            tensors: The tensors to mix, by name.
+            transport: The transport to the other workers.
+            peers: The neighbors, some of which may have changed nothing and so do not take part in the comparison.
+                None if all workers are known to take part.
+            round: The index of the current round.
 
         Raises:
-            Disagreement: the workers differ, or not all have changed anything.
+            Disagreement: If the tensors differ across workers, or only some workers have changed them.
         """
         if peers is not None:
             all_compare(transport, peers, round, self._longest)
@@ -129,13 +145,13 @@ class LastMixed:
         self._longest = self._most_bytes(tensors)
 
     def _most_bytes(self, tensors: dict[str, Tensor]) -> int:
-        """Bytes that no message about a bucket exceeds: no compressor makes an element more than 8 times as long."""
+        """Return an upper bound on the size of a bucket's message. No compressor expands its input more than 8x."""
         uncut = max((t.nbytes for t in tensors.values() if not _is_dense(t)), default=0)
         bucket = min(self._bucket_bytes, sum(t.nbytes for t in tensors.values()))
         return 4096 + 8 * max(bucket, uncut)
 
 
 def _is_dense(tensor: Tensor) -> bool:
-    """Do its elements lie densely in memory? Otherwise it is never cut."""
+    """Return whether a tensor's elements are dense in memory. Other tensors are never split across buckets."""
     extent = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
     return extent < tensor.numel()

@@ -1,6 +1,7 @@
-"""Tensors that each worker has for itself, such as its own expert: never broadcast, mixed, averaged or compared.
+"""Worker-local tensors, such as a worker's own expert, which are never broadcast, mixed, averaged or compared.
 
-DistributedDataParallel finds their names in an attribute of the model, and marks the tensors. Both count here, too.
+DistributedDataParallel reads the names of such tensors from an attribute of the model and marks the tensors
+themselves. This module honors both the names and the marks.
 """
 
 from __future__ import annotations
@@ -14,17 +15,17 @@ _MARK = "_ddp_ignored"
 
 
 def is_ddp_ignored(tensor: Tensor) -> bool:
-    """Does each worker have its own?"""
+    """Return whether a tensor is marked as worker-local."""
     return bool(getattr(tensor, _MARK, False))
 
 
 def leave_alone(tensor: Tensor) -> None:
-    """Mark it: each worker has its own."""
+    """Mark a tensor as worker-local."""
     setattr(tensor, _MARK, True)
 
 
 def ddp_ignored_tensors(model: nn.Module | None) -> list[Tensor]:
-    """The parameters and buffers of a model that each worker has for itself; those that it names are marked."""
+    """Return a model's worker-local parameters and buffers, marking those that the model lists only by name."""
     if model is None:
         return []
     names, found = set(getattr(model, _NAMES, ())), list[Tensor]()

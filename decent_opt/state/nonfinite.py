@@ -1,4 +1,4 @@
-"""Recovery from values that are not finite: a worker gets its neighbours' parameters, and its moments begin again."""
+"""Recovery from non-finite values: the affected worker takes its neighbors' parameters and resets its moments."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ logger = logging.getLogger(__name__)
 
 
 class NonFiniteRecovery:
-    """What a worker does if its own or others' values are not finite.
+    """Handles non-finite parameters on this worker or on its peers.
 
     Args:
-        replica: the parameters, and their state.
-        raises: raise `NotFinite` instead.
+        replica: The parameters and their optimizer state.
+        raises: Whether to raise `NotFinite` instead of recovering.
 
     Attributes:
-        lost_for: rounds in a row in which neither this worker nor any neighbour had finite values.
+        lost_for: The number of consecutive rounds in which neither this worker nor any neighbor had finite values.
     """
 
     def __init__(self, replica: Replica, raises: bool) -> None:
@@ -37,13 +37,21 @@ class NonFiniteRecovery:
 
     @untraced
     def is_recovering(self) -> bool:
-        """Are some values still not finite? With parts recovery takes several rounds, in which no step may be taken."""
+        """Return whether some parameters are still non-finite.
+
+        When the model is exchanged in fragments, recovery takes several rounds, during which no step may be taken.
+        """
         if self._was_not_finite:
             self._was_not_finite = any(not_finite(list(self._replica.trainable().values())).tolist())
         return self._was_not_finite
 
     def after_mixing(self, bad: list[str], stats: RoundStats, transport: Transport, round: int) -> None:
-        """Raise if no neighbour has finite values either, for as many rounds as there are workers; else `handle`."""
+        """Call `handle` with the outcome of a round, and check that recovery is still possible.
+
+        Raises:
+            NotFinite: If neither this worker nor any neighbor has had finite values for as many rounds as there are
+                workers.
+        """
         self.handle(bad, stats, transport, round, all_used=not stats.empty_from)
         lost = bool(stats.reported) and any(bool(flag) for flag in stats.lost)
         self.lost_for = self.lost_for + 1 if lost else 0
@@ -54,14 +62,17 @@ class NonFiniteRecovery:
     def handle(
         self, bad: list[str], stats: RoundStats, transport: Transport, round: int, all_used: bool = True
     ) -> None:
-        """Begin the moments of these tensors again, and warn.
+        """Reset the optimizer state of non-finite parameters and log a warning.
 
         Args:
-            bad: names of this worker's tensors that are not finite.
-            all_used: did all others have finite values?
+            bad: The names of this worker's non-finite tensors.
+            stats: The round's statistics, in which `bad` is recorded.
+            transport: The transport to the other workers.
+            round: The index of the round.
+            all_used: Whether all peers had finite values.
 
         Raises:
-            NotFinite: with `raises`.
+            NotFinite: If `raises` is set and this worker or a peer has non-finite values.
         """
         stats.reported = stats.reported or bad
         if not bad and all_used:
@@ -85,7 +96,7 @@ class NonFiniteRecovery:
 
 
 def nothing_left(whose: str, stats: RoundStats, transport: Transport, round: int) -> NotFinite:
-    """The error if no worker has finite values."""
+    """Return the error to raise when no worker has finite values."""
     me = global_rank(transport, transport.rank)
     return NotFinite(
         f"rank {me}, round {round}: parameters are finite {whose}; nothing is left to go on from but a checkpoint",
@@ -95,7 +106,7 @@ def nothing_left(whose: str, stats: RoundStats, transport: Transport, round: int
 
 
 def clean_state_(optimizer: torch.optim.Optimizer, parameter: Tensor) -> None:
-    """Replace what is not finite in a parameter's state by 0; outer momentum begins again."""
+    """Zero the non-finite values in a parameter's optimizer state and restart its outer momentum."""
     for value in optimizer.state.get(parameter, {}).values():
         for part in _parts(value):
             if part.is_floating_point() or part.is_complex():
@@ -105,7 +116,10 @@ def clean_state_(optimizer: torch.optim.Optimizer, parameter: Tensor) -> None:
 
 
 def _parts(value: object) -> Iterator[Tensor]:
-    """The plain tensors in an entry. A subclass, as of 8 bits, may consist of several and have few operations."""
+    """Yield the plain tensors in a state entry.
+
+    A tensor subclass, such as an 8-bit moment, may wrap several tensors and support only a few operations.
+    """
     flatten = getattr(value, "__tensor_flatten__", None)
     if flatten is not None:
         for name in flatten()[0]:
@@ -115,7 +129,7 @@ def _parts(value: object) -> Iterator[Tensor]:
 
 
 def restore_from_copies_(optimizer: torch.optim.Optimizer, parameter: Tensor, self_weight: float) -> None:
-    """x <- xhat + z / (1 - w_kk), the weighted mean of the neighbours' public copies."""
+    """Set a parameter to the weighted mean of its neighbors' public copies: x <- xhat + z / (1 - w_kk)."""
     entries = optimizer.state[parameter]
     pulled = CONSENSUS_TERM in entries and self_weight < 1
     value = entries[COPY].add(entries[CONSENSUS_TERM], alpha=1 / (1 - self_weight)) if pulled else entries[COPY]

@@ -1,24 +1,56 @@
-"""Our entries in `optimizer.state[param]`, beside the base optimizer's own.
+"""The keys that decent_opt stores in `optimizer.state[param]`, next to the base optimizer's own.
 
-    decent_x_prev, decent_outer_momentum     outer momentum (outer.py)
-    decent_remainder                         of a 16-bit parameter, the difference to its float32 value
-    decent_correction                        of a round in flight, if the state is saved before it is applied
-    decent_public_copy, decent_pull          CPD-SGDM: xhat, and z = sum_j w_kj (xhat_j - xhat_k). With a common
-                                             model: C, and late_k while that is saved
-    decent_drift                             with a common model, SGD and `momentum_pull`, from the first round on: u
-    decent_owed, decent_second_moments       with a common model, in the first parameter's state while that is saved:
-                                             the owner's residuals; the last round's messages about second moments
-    decent_owner_momentum                    there too: the owner's momentum, cut as its residuals
-    decent_owed_places                       there too: (place, elements) of the buckets in `decent_owed`, if they are
-                                             not the owned ones: before all parts had a turn, or after freezing
-    decent_idle                              there too: the buckets in which the next round pulls no first moment
-    decent_gradient_norm                     of the first parameter that is clipped: the last norm (clipping.py)
+These keys are part of the checkpoint format and never change. `param_groups.py` lists the keys in the parameter groups.
 
-They are made at the first step, together with the base's state. Torch's optimizers make theirs for a parameter if
-`len(state[param]) == 0`, so ours are hidden while the base steps a parameter for the first time.
+Per-parameter tensors (`OF_ROUNDS`) have the parameter's shape and at least float32 precision:
 
-An embedding may get more rows while it trains: a program replaces the parameter by a longer one, and moves its entries,
-which it makes longer as well. Ours are then removed and made again, as for a parameter that was frozen until now.
+    Key                    Present                 Contents
+    ---------------------  ----------------------  ---------------------------------------------------------------------
+    decent_remainder       16-bit parameters       The parameter's float32 value minus its 16-bit value.
+    decent_x_prev          outer momentum          x_prev, the parameter after the last round (`outer_momentum.py`).
+    decent_outer_momentum  outer momentum          v, the outer momentum buffer.
+    decent_correction      overlapped PD-SGDM      The pending correction of the round in flight, if the state is saved
+                                                   before that round is applied.
+    decent_public_copy     CPD-SGDM                xhat, this worker's public copy.
+                           1-bit sync              C, the global model.
+    decent_pull            CPD-SGDM                The consensus term z = sum_j w_kj (xhat_j - xhat_k).
+                           1-bit sync, when saved  This worker's pending correction.
+    decent_drift           1-bit sync with SGD     u, the decaying sum of past corrections that the momentum correction
+                           and `momentum_pull`     uses. It exists from the first round on.
+
+Per-bucket state (`OF_BUCKETS`) exists only with 1-bit sync. It is written to the state of the first mixed parameter
+when the optimizer is saved, and the next round reads it back:
+
+    Key                    Contents
+    ---------------------  ---------------------------------------------------------------------------------------------
+    decent_owed            The error-feedback residuals of the buckets that this worker reduces, concatenated in the
+                           order of their bucket IDs. The shape is (1, total number of elements).
+    decent_owner_momentum  The reducer's momentum (the `owner_momentum` option), concatenated in the same way, as a
+                           1-d tensor.
+    decent_owed_places     One row (bucket ID, number of elements) per bucket in `decent_owed`. It is present only if
+                           those are not exactly the buckets that this worker reduces: before every fragment has been
+                           exchanged once, or after parameters were frozen.
+    decent_second_moments  The last round's messages about second moments, in two rows: sent and received.
+    decent_idle            The IDs of the buckets for which the next round skips the momentum correction of the first
+                           moment, because some worker had not stepped all of their parameters.
+
+Other keys:
+
+    Key                    Contents
+    ---------------------  ---------------------------------------------------------------------------------------------
+    decent_gradient_norm   The last smoothed gradient norm, in the state of the first clipped parameter
+                           (`worker/clip_grad.py`).
+    decent_own_square, decent_own_level, decent_mean_level, decent_floor
+                           The second-moment statistics of `LocalAdamW`, defined in `optim/local_adamw.py`.
+    decent_squares, decent_own_squares, decent_heard
+                           Written only by earlier releases (`RETIRED`), and dropped after loading.
+
+`OwnState` creates per-parameter entries at the first step, together with the base optimizer's state. PyTorch optimizers
+initialize a parameter's state only if `len(state[param]) == 0`, so decent_opt's entries are hidden while the base
+optimizer steps a parameter for the first time.
+
+An embedding may gain rows during training: the script replaces the parameter with a larger one, then moves and enlarges
+its state entries. decent_opt's entries are then removed and recreated, as for a newly unfrozen parameter.
 """
 
 from __future__ import annotations
@@ -53,26 +85,27 @@ OF_ROUNDS = frozenset(
     [REMAINDER, CORRECTION, COPY, CONSENSUS_TERM, DRIFT, outer_momentum.X_PREV, outer_momentum.VELOCITY]
 )
 OF_BUCKETS = frozenset([RESIDUALS, VELOCITIES, RESIDUAL_BUCKETS, MOMENTS, IDLE])
-# From these earlier releases computed Adam's second moment, which is saved beside them and is all that a run needs.
+# Earlier releases computed Adam's second moment from these keys. The moment is saved too and is enough to resume.
 RETIRED = frozenset(OWN_PREFIX + name for name in ("squares", "own_squares", "heard"))
 _NOTHING = nullcontext()
 
 
 class OwnState:
-    """Creates our entries and hides them where the base must not see them yet; `public_copies`: CPD-SGDM's, too."""
+    """Creates decent_opt's per-parameter state entries and hides them while the base optimizer must not see them."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer, keys: Collection[str] = ()) -> None:
-        self.optimizer = optimizer
-        self._keys = keys
-        self._made_for: WeakIdKeyDictionary = WeakIdKeyDictionary()  # parameter -> the shape that it had then
+    keeps_pulls = True
+
+    def __init__(self, optimizer: torch.optim.Optimizer, public_copies: bool = False) -> None:
+        self.optimizer, self.public_copies = optimizer, public_copies
+        self._made_for: WeakIdKeyDictionary = WeakIdKeyDictionary()  # parameter -> its shape at that time
 
     def know(self, parameters: Iterable[Tensor]) -> None:
-        """Note that the present entries of these parameters were made for them, or loaded."""
+        """Record that the current entries of these parameters were created or loaded for them."""
         for parameter in parameters:
             self._made_for[parameter] = parameter.shape
 
     def fit(self, trainable: dict[str, Tensor]) -> None:
-        """Remove entries that were made for another parameter, or for one of another shape, dtype or memory order."""
+        """Remove entries that were created for another parameter, or for another shape, dtype or memory order."""
         for parameter in trainable.values():
             entries = self.optimizer.state.get(parameter, {})
             for key in RETIRED:
@@ -86,13 +119,13 @@ class OwnState:
                     del self.optimizer.state[parameter]
                 continue
             if COPY in ours and parameter.dtype.itemsize == 2 and REMAINDER not in ours:
-                entries[REMAINDER] = like(parameter, torch.float32)  # the parameter had more bits until now
-            if COPY in ours and CONSENSUS_TERM in self._keys and CONSENSUS_TERM not in ours:
-                entries[CONSENSUS_TERM] = like(parameter, entries[COPY].dtype)  # there was a common model until now
+                entries[REMAINDER] = like(parameter, torch.float32)  # the parameter had a wider dtype until now
+            if COPY in ours and self.keeps_pulls and CONSENSUS_TERM not in ours:
+                entries[CONSENSUS_TERM] = like(parameter, entries[COPY].dtype)  # the run used 1-bit sync until now
         self.know(trainable.values())
 
     def create(self, parameters: Iterable[Tensor], with_outer_momentum: bool) -> None:
-        """Make the entries that are missing: x_prev = x, v = 0, remainder = 0; xhat = x, z = 0."""
+        """Create the missing entries, with x_prev = x, v = 0, remainder = 0, xhat = x and z = 0."""
         state = self.optimizer.state
         for parameter in parameters:
             if parameter.dtype.itemsize == 2 and REMAINDER not in state.get(parameter, {}):
@@ -108,7 +141,7 @@ class OwnState:
                     state[parameter][COPY].add_(remainder)
 
     def hidden(self) -> AbstractContextManager[None]:
-        """Hide our entries, while the base steps, of parameters for which it has none of its own."""
+        """Return a context that hides decent_opt's entries for parameters that have no base optimizer state yet."""
         bare = [p for p, entries in self.optimizer.state.items() if _is_bare(entries)]
         return self._hide(bare) if bare else _NOTHING
 
@@ -122,19 +155,19 @@ class OwnState:
                 self.optimizer.state[parameter].update(entries)
 
     def remainders(self, tensors: Sequence[Tensor]) -> list[Tensor | None]:
-        """The remainder of each tensor; None for 32-bit parameters and for what is no parameter."""
-        # `get` with a default never makes an entry, unlike `state[tensor]`.
+        """Return each tensor's remainder, or None for a tensor that is not a 16-bit parameter."""
+        # Unlike `state[tensor]`, `get` never creates an entry.
         return [self.optimizer.state.get(tensor, {}).get(REMAINDER) for tensor in tensors]
 
     def put_corrections(self, parameters: Sequence[Tensor]) -> list[Tensor]:
-        """Make an entry for the correction of each parameter."""
+        """Create a zeroed entry for each parameter's pending correction and return the entries."""
         for parameter in parameters:
             wide = torch.promote_types(parameter.dtype, torch.float32)
             self.optimizer.state[parameter][CORRECTION] = like(parameter, wide)
         return [self.optimizer.state[p][CORRECTION] for p in parameters]
 
     def take_corrections(self) -> dict[Tensor, Tensor]:
-        """Parameter -> correction, of all that are stored; they are removed."""
+        """Remove all stored pending corrections from the state and return them by parameter."""
         state = self.optimizer.state
         found = {p: entries.pop(CORRECTION) for p, entries in state.items() if CORRECTION in entries}
         for parameter in found:
@@ -144,14 +177,14 @@ class OwnState:
 
 
 def like(parameter: Tensor, dtype: torch.dtype) -> Tensor:
-    """Zeros of the parameter's shape, in the memory order of its bucket."""
+    """Return zeros with the parameter's shape, in the memory order that its bucket uses."""
     if flatten(parameter)[1]:
         return torch.zeros(parameter.shape, dtype=dtype, device=parameter.device)
     return torch.zeros_like(parameter, dtype=dtype)
 
 
 def _fits(entry: Tensor, key: str, parameter: Tensor) -> bool:
-    """Does it have the shape, dtype, device and memory order that `like` gives it?"""
+    """Return whether a state entry has the shape, dtype, device and memory order that `like` would give it."""
     if key == REMAINDER and parameter.dtype.itemsize != 2:
         return False
     wide = torch.promote_types(parameter.dtype, torch.float32)
@@ -162,20 +195,27 @@ def _fits(entry: Tensor, key: str, parameter: Tensor) -> bool:
 
 
 def _order(tensor: Tensor) -> list[int]:
-    """The dimensions in memory order, from the outermost on, without those of size 1."""
+    """Return a tensor's dimensions in memory order, outermost first, omitting those of size 1."""
     dims = [d for d in range(tensor.dim()) if tensor.shape[d] > 1]
     return sorted(dims, key=tensor.stride, reverse=True)
 
 
 def for_base(state_dict: dict[str, Any]) -> dict[str, Any]:
-    """What the base may load: Adam reads `step` of every parameter that has entries, also of one without a gradient."""
+    """Return a state dict that the base optimizer can load, omitting parameters that have only decent_opt's entries.
+
+    Adam reads `step` for every parameter that has any state, even one that has never had a gradient.
+    """
     return {**state_dict, "state": {index: own for index, own in state_dict["state"].items() if not _is_bare(own)}}
 
 
 def apart_from_base(base: torch.optim.Optimizer) -> tuple[torch.optim.Optimizer, dict[Tensor, dict[str, Any]]]:
-    """The same for copying and pickling: a base that torch can restore, and the entries to add afterwards."""
+    """Split an optimizer for copying or pickling into one that PyTorch can restore and the entries to add afterward.
+
+    The entries that are split off are those that `for_base` omits from a state dict.
+    """
     bare = {p: entries for p, entries in base.state.items() if _is_bare(entries)}
-    if not bare or isinstance(base, torch.optim.SGD):  # which reads none, and without momentum has ours alone
+    # SGD reads no state on restore, and without momentum it has only decent_opt's entries.
+    if not bare or isinstance(base, torch.optim.SGD):
         return base, {}
     other = object.__new__(type(base))
     rest = defaultdict(dict, {p: entries for p, entries in base.state.items() if p not in bare})
@@ -184,9 +224,10 @@ def apart_from_base(base: torch.optim.Optimizer) -> tuple[torch.optim.Optimizer,
 
 
 def restore_own_entries(optimizer: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
-    """Call it after `load_state_dict`, where torch has cast our entries to the parameter's dtype; they are wider.
+    """Restore the precision of decent_opt's entries after `load_state_dict` has cast them to the parameter's dtype.
 
-    Ours and the base's get the parameter's memory order back, such as channels_last, which a checkpoint does not keep.
+    This also gives all entries, including the base optimizer's, the parameter's memory order (such as channels_last),
+    which a checkpoint does not preserve.
     """
     saved = (index for group in state_dict["param_groups"] for index in group["params"])
     live = (parameter for group in optimizer.param_groups for parameter in group["params"])
@@ -202,7 +243,7 @@ def restore_own_entries(optimizer: torch.optim.Optimizer, state_dict: dict[str, 
 
 
 def without_own_entries(state_dict: dict[str, Any]) -> dict[str, Any]:
-    """A copy of a state dict in which nothing of ours is left."""
+    """Return a copy of a state dict without decent_opt's entries."""
     state = {
         index: {k: v for k, v in entries.items() if not str(k).startswith(OWN_PREFIX)}
         for index, entries in state_dict["state"].items()
@@ -212,4 +253,5 @@ def without_own_entries(state_dict: dict[str, Any]) -> dict[str, Any]:
 
 
 def _is_bare(entries: dict[str, Any]) -> bool:
+    """Return whether a parameter's state is non-empty and holds only decent_opt's entries."""
     return bool(entries) and all(str(key).startswith(OWN_PREFIX) for key in entries)

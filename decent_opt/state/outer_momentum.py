@@ -1,10 +1,11 @@
-"""Outer momentum: slow momentum over gossip, without extra traffic.
+"""Outer momentum: slow momentum on top of gossip, with no extra communication.
 
 After mixing, per parameter:   d = x_prev - x_mixed;   v <- beta v + d;   x <- x_mixed - beta v;   x_prev <- x
 
-x_prev is the parameter after the last round, so d is the change by p local steps and the mixing. This is SlowMo (Wang
-et al. 2020) with one round of gossip in place of the exact average. v = 0 and x_prev = x at the start, and again at the
-end of the warm-up. Both are float32 at least, because they sum up small differences.
+x_prev is the parameter after the previous round, so d is the change caused by p local steps and the mixing. This is
+SlowMo (Wang et al. 2020) with one gossip round in place of the exact average. The state is set to v = 0 and x_prev = x
+at the start, and again at the end of the warm-up. Both have at least float32 precision because they accumulate small
+differences.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ VELOCITY = OWN_PREFIX + "outer_momentum"
 
 
 def create(entries: dict[str, Any], parameter: Tensor) -> None:
-    """v = 0 and x_prev = x."""
+    """Add the outer momentum entries to a parameter's state: v = 0 and x_prev = x."""
     wide = torch.promote_types(parameter.dtype, torch.float32)
     entries[X_PREV] = parameter.detach().to(wide, copy=True)
     entries[VELOCITY] = torch.zeros_like(parameter, dtype=wide)
 
 
 def restart(optimizer: torch.optim.Optimizer, parameters: Iterable[Tensor]) -> None:
-    """v <- 0, x_prev <- x."""
+    """Reset the outer momentum of the given parameters: v <- 0 and x_prev <- x."""
     for parameter in parameters:
         entries = optimizer.state[parameter]
         entries[X_PREV].copy_(parameter.detach())
@@ -37,7 +38,10 @@ def restart(optimizer: torch.optim.Optimizer, parameters: Iterable[Tensor]) -> N
 
 
 def apply_(entries: dict[str, Any], parameter: Tensor, beta: float, remainder: Tensor | None) -> None:
-    """One outer step on a parameter that has just been mixed; its value is x + remainder if it has one."""
+    """Apply one outer momentum step to a parameter that has just been mixed.
+
+    If the parameter has a remainder, its value is x + remainder.
+    """
     x, x_prev, v = parameter.detach(), entries[X_PREV], entries[VELOCITY]
     value = x.to(x_prev.dtype, copy=True)
     if remainder is not None:

@@ -1,12 +1,51 @@
-"""Our entries in `param_groups`: hyperparameters and counters, and after which steps there is a round by them.
+"""The keys that decent_opt stores in `optimizer.param_groups`, and the round schedule that they define.
 
-They are numbers, strings and None, because every framework can save these. A period is a number or text ("0:4,100:8").
+These keys are part of the checkpoint format and never change. `optimizer_state.py` lists the per-parameter keys. All
+values are numbers, strings or None, because every framework can save those.
 
-Every group has a copy, because tools save and load groups one by one. The first group's values are in force. They may
-be edited, on every rank at the same step.
+Hyperparameters (`HYPERPARAMETERS`) hold the current value of the option of the same name:
 
-Their names begin with "decent_", since a base optimizer may have a `warmup_steps` of its own. If it has none, there is
-also an entry under the option's own name, and either can be read and edited: `group["period"] = 4`.
+    Key                    Contents
+    ---------------------  ---------------------------------------------------------------------------------------------
+    decent_period          The number of steps between rounds: an integer, or a schedule of start:period pairs such as
+                           "0:4,100:8".
+    decent_warmup_steps    The number of initial steps without rounds.
+    decent_global_every    H, if every H-th round is an exact average; otherwise None.
+    decent_outer_momentum  The coefficient beta of outer momentum; 0 disables it.
+    decent_momentum_sync   "average" if the optimizer's moments are mixed too; otherwise "local".
+
+Counters and algorithm state:
+
+    Key                    Contents
+    ---------------------  ---------------------------------------------------------------------------------------------
+    decent_step            The number of optimizer steps completed.
+    decent_round           The number of rounds started.
+    decent_due             The step after which the round in flight is applied, or None if no round is in flight.
+    decent_gamma           The consensus step size of CPD-SGDM and of overlapped rounds; otherwise None.
+    decent_auto            What `gamma="auto"` has observed so far, as a string; None without that option.
+    decent_rule            The preset, as JSON, if no option specifies the exchange; otherwise None. See `preset_of` in
+                           `algorithms/presets.py`.
+    decent_matrix          The digest of the mixing matrix W that the public copies were built for; None with PD-SGDM.
+    decent_draws           The generator that random compressors use, `MT19937` or `PHILOX`. See `compression.Key`.
+    decent_shown           A JSON map from each option that has an unprefixed alias (see below) to the value last
+                           written. It is used to detect edits.
+
+Keys that are present only in some runs:
+
+    Key                    Contents
+    ---------------------  ---------------------------------------------------------------------------------------------
+    decent_first_lr        The initial learning rate. It is in the first group only, during the first steps of 1-bit
+                           sync, while `LONG_RAMP` of `algorithms/onebit/second_moment.py` applies.
+    decent_own_moment      The reason why 1-bit sync must not modify this group's second moment, if there is one.
+    decent_shard           With `shard_state`, the shard of the state that this rank holds, such as "2 of 8".
+    decent_keepers         With `shard_state`, the shard owner of each parameter in this group, as ranks within the
+                           host, such as "0 3 1".
+
+Every group holds a copy of the hyperparameters and counters, because some tools save and load groups one at a time. The
+first group's values are the ones in effect. They may be edited, at the same step on every rank.
+
+The keys start with "decent_" because a base optimizer may have its own `warmup_steps`. If it does not use an option's
+name, the hyperparameter also has an alias under that name, and either key can be read or edited: `group["period"] = 4`.
 """
 
 from __future__ import annotations
@@ -28,19 +67,19 @@ WARMUP = "decent_warmup_steps"
 GLOBAL = "decent_global_every"
 OUTER = "decent_outer_momentum"
 SYNC = "decent_momentum_sync"
-STEP = "decent_step"  # optimizer steps finished
-ROUND = "decent_round"  # rounds begun
-DUE = "decent_due"  # the step after which the round in flight is applied; None if there is none
-GAMMA = "decent_gamma"  # the consensus step size of CPD-SGDM and of overlapped rounds; else None
-AUTO = "decent_auto"  # what gamma="auto" has seen so far, as text; None without it
-PRESET = "decent_rule"  # how to exchange if no option says it (`start.preset_of`); else None
-MATRIX = "decent_matrix"  # digest of the W that the public copies in the state were made for; None with PD-SGDM
-DRAWS = "decent_draws"  # how random compressors of CPD-SGDM draw, see `compression.Key`
-FIRST_LR = "decent_first_lr"  # only in the first steps with a common model, while `mean_square.LONG_RAMP` holds
-OWN_MOMENT = "decent_own_moment"  # only in groups whose second moment a common model must not touch: the reason
-SHARD = "decent_shard"  # only with `shard_state`: which part of the state this is, "2 of 8"
-KEEPERS = "decent_keepers"  # with it: for each parameter of this group the rank of a host that keeps it, "0 3 1"
-SHOWN = "decent_shown"  # JSON: option -> what we have written under its own name, if the base does not use that
+STEP = "decent_step"
+ROUND = "decent_round"
+DUE = "decent_due"
+GAMMA = "decent_gamma"
+AUTO = "decent_auto"
+PRESET = "decent_rule"
+MATRIX = "decent_matrix"
+DRAWS = "decent_draws"
+FIRST_LR = "decent_first_lr"
+OWN_MOMENT = "decent_own_moment"
+SHARD = "decent_shard"
+KEEPERS = "decent_keepers"
+SHOWN = "decent_shown"
 
 HYPERPARAMETERS = {
     "period": PERIOD,
@@ -49,14 +88,15 @@ HYPERPARAMETERS = {
     "outer_momentum": OUTER,
     "momentum_sync": SYNC,
 }
-"""Option -> the entry that holds what is in force."""
+"""Maps each option to the key that holds its current value."""
 
 OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, PRESET, DRAWS, SHOWN)
-OURS += (FIRST_LR,)  # not OWN_MOMENT, SHARD and KEEPERS, which have to go wherever the moments go
+# OWN_MOMENT, SHARD and KEEPERS are left out because they must stay with the moments.
+OURS += (FIRST_LR,)
 
 
 def in_force(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """The first group. Edits since the last call, under either name, take effect here."""
+    """Return the first parameter group, after applying any edits made under a key or its alias since the last call."""
     groups = optimizer.param_groups
     if SHOWN not in groups[0]:
         _find_free_names(optimizer)
@@ -66,7 +106,7 @@ def in_force(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
 
 
 def _edited(group: dict[str, Any]) -> dict[str, Any]:
-    """Option -> value, of those that were edited."""
+    """Return the new values of the hyperparameters that were edited in a group, by option name."""
     found = {}
     for option, shown in _shown(group[SHOWN]).items():
         if (value := group.get(HYPERPARAMETERS[option])) != shown or (value := group.get(option, shown)) != shown:
@@ -75,13 +115,13 @@ def _edited(group: dict[str, Any]) -> dict[str, Any]:
 
 
 def write(groups: Sequence[dict[str, Any]], values: dict[str, Any]) -> None:
-    """Write hyperparameters, option -> value, under both names."""
+    """Write hyperparameters, given by option name, to each group under both the key and its alias."""
     for group in groups:
         group.update({HYPERPARAMETERS[option]: value for option, value in values.items()})
         if free := _shown(group.get(SHOWN, "{}")):
             group.update({option: value for option, value in values.items() if option in free})
             shown = {option: group.get(HYPERPARAMETERS[option]) for option in free}
-            group[SHOWN] = json.dumps(shown, default=repr)  # a value that is not allowed is refused where it is used
+            group[SHOWN] = json.dumps(shown, default=repr)  # invalid values are rejected where they are used
 
 
 @lru_cache(maxsize=64)
@@ -91,8 +131,11 @@ def _shown(entry: str) -> dict[str, Any]:
 
 
 def _find_free_names(optimizer: torch.optim.Optimizer) -> None:
-    """For groups that are new, or from a state without `SHOWN`, which had ours under the options' names only."""
-    for one in getattr(optimizer, "optimizers", [optimizer]):  # several of one model are joined
+    """Determine which option names can serve as aliases in the groups that have no `SHOWN` entry.
+
+    Such a group is either new or comes from an older checkpoint, which stored hyperparameters only under option names.
+    """
+    for one in getattr(optimizer, "optimizers", [optimizer]):  # a model may have several joined optimizers
         new = [group for group in one.param_groups if SHOWN not in group]
         if not new:
             continue
@@ -100,7 +143,7 @@ def _find_free_names(optimizer: torch.optim.Optimizer) -> None:
             free = set(_shown(next(group[SHOWN] for group in one.param_groups if SHOWN in group)))
         else:
             free = HYPERPARAMETERS.keys() - getattr(one, "defaults", {}).keys()
-            # Torch's optimizers use none of the names, so whoever has written one into a group means the option.
+            # PyTorch's optimizers use none of these names, so in their groups such a key always means the option.
             if not type(one).__module__.startswith(("torch.", "decent_opt.")):
                 free -= {name for group in new if STEP not in group for name in group}
         for group in new:
@@ -113,19 +156,22 @@ def _find_free_names(optimizer: torch.optim.Optimizer) -> None:
 def enter(
     optimizer: torch.optim.Optimizer, config: DecentConfig, gamma: float | None = None, rule: str | None = None
 ) -> dict[str, Any]:
-    """Write into every group what is in force: the first group's values, or else the config's; return them."""
+    """Write the current hyperparameters and counters to every group and return them.
+
+    The values come from the first group if it has them, and from the config otherwise.
+    """
     _find_free_names(optimizer)
     groups, first = optimizer.param_groups, in_force(optimizer)
     if gamma is not None and config.algorithm == "pd" and STEP in first and PRESET not in first:
-        gamma = 1.0  # overlapped rounds were not damped when this state was saved
+        gamma = 1.0  # this checkpoint predates the damping of overlapped rounds
     if STEP in first and first.get(PRESET) != rule:
-        del first[PERIOD]  # it belongs to the rule that the run was saved with
+        del first[PERIOD]  # the period belongs to the preset that the run was saved with
     period = _entry_of(config, "period")
     defaults: dict[str, Any] = {PERIOD: period, STEP: 0, ROUND: 0, DUE: None, MATRIX: None, AUTO: None}
-    defaults[DRAWS] = MT19937 if STEP in first else PHILOX  # older states have no entry
+    defaults[DRAWS] = MT19937 if STEP in first else PHILOX  # older checkpoints lack this key
     defaults.update({entry: _entry_of(config, option) for option, entry in HYPERPARAMETERS.items()})
     entries = {name: first.setdefault(name, value) for name, value in defaults.items()}
-    # A state of the other algorithm may have been loaded.
+    # The loaded checkpoint may come from a different algorithm.
     entries[GAMMA] = None if gamma is None else first.get(GAMMA) or gamma
     entries[PRESET] = rule
     for group in groups:
@@ -139,10 +185,14 @@ def _entry_of(config: DecentConfig, option: str) -> Any:
 
 
 def ask_again(groups: Sequence[dict[str, Any]], config: DecentConfig) -> dict[str, tuple[Any, Any]]:
-    """Write the options that a config sets over the loaded ones; return what changed: option -> (loaded, asked)."""
+    """Overwrite loaded hyperparameters with the options that the config sets explicitly.
+
+    Returns:
+        A map from each option that changed to (loaded value, requested value).
+    """
     asked = {option: _entry_of(config, option) for option in HYPERPARAMETERS if option in config.model_fields_set}
     if isinstance(config.period, str):
-        asked.pop("period", None)  # "auto" goes on from what it has found
+        asked.pop("period", None)  # "auto" resumes from the period that it has found
     loaded = {option: groups[0][HYPERPARAMETERS[option]] for option in asked}
     changed = {option: (loaded[option], value) for option, value in asked.items() if loaded[option] != value}
     write(groups, {option: value for option, (_, value) in changed.items()})
@@ -150,7 +200,7 @@ def ask_again(groups: Sequence[dict[str, Any]], config: DecentConfig) -> dict[st
 
 
 def check_alike(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:
-    """Raise `ConfigError` if a new group has another value than the first: there is one for all."""
+    """Raise `ConfigError` if a new group's hyperparameters differ from the first group's, which apply to all groups."""
     _find_free_names(optimizer)
     first = optimizer.param_groups[0]
     edited = _edited(first)
@@ -164,16 +214,16 @@ def check_alike(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None
 
 
 def without_ours(group: dict[str, Any]) -> dict[str, Any]:
-    """A copy of a group with nothing but the base optimizer's entries."""
+    """Return a copy of a parameter group without the keys in `OURS`, keeping names that the base optimizer uses."""
     names = set(OURS) - (HYPERPARAMETERS.keys() - _shown(group.get(SHOWN, "{}")).keys())
     return {name: value for name, value in group.items() if name not in names}
 
 
-# -- when there is a round --------------------------------------------------------------------------------------------
+# Round schedule
 
 
 def period_to_entry(period: Period) -> int | str:
-    """The period as it stands in `param_groups`; for "auto" the first one."""
+    """Convert a period to the form stored in `param_groups`. For "auto", return the initial period."""
     if isinstance(period, str):
         return periods_of(period)[0]
     return period if isinstance(period, int) else ",".join(f"{start}:{p}" for start, p in period)
@@ -197,20 +247,21 @@ def _refusal(entry: object) -> ConfigError:
 
 
 def period_now(group: dict[str, Any]) -> int:
-    """p of the last step, also where periods follow a schedule."""
+    """Return the period p that applied to the last step, taking a period schedule into account."""
     if isinstance(entry := group[PERIOD], str):
         return next(p for start, p in reversed(_segments(entry)) if start < max(1, group[STEP]))
-    return max(1, int(entry))  # `round_is_due` refuses less
+    return max(1, int(entry))  # `round_is_due` rejects smaller values
 
 
 def round_is_due(step: int, entry: int | str, warmup_steps: int, parts: int = 1) -> bool:
-    """Is there a round after this step (counted from 1)?  step > warm-up and (step - start) mod p = 0.
+    """Return whether a round follows the given step, counted from 1.
 
-    `start` and p belong to the last segment that begins before the step; an integer period starts at 0. With P parts it
-    is p / P in the place of p.
+    A round is due if step > warmup_steps and (step - start) mod p = 0. `start` and p come from the last segment of the
+    schedule that begins before the step; an integer period starts at 0. With P fragments, p / P takes the place of p.
 
     Raises:
-        ConfigError: the entry is neither; somebody has edited it.
+        ConfigError: If `entry` was edited to something other than a positive integer or a schedule, or if p is not a
+            multiple of `parts`.
     """
     if step <= warmup_steps:
         return False
@@ -226,5 +277,8 @@ def round_is_due(step: int, entry: int | str, warmup_steps: int, parts: int = 1)
 
 
 def is_exact_average(round: int, global_every: int | None, parts: int = 1) -> bool:
-    """Is this round (counted from 0) an exact average in place of a gossip round? Of parts: the last of a pass."""
+    """Return whether a round, counted from 0, is an exact average instead of a gossip round.
+
+    With fragments, only the last round of a pass over the model can be an exact average.
+    """
     return global_every is not None and (round + 1) % (global_every * parts) == 0

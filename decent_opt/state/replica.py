@@ -1,10 +1,9 @@
-"""This worker's replica of the model: the parameters that an optimizer steps, each once.
+"""This worker's replica of the model: the parameters that an optimizer steps, without duplicates.
 
-Which optimizer's rounds mix a parameter, where a model has several optimizers that share some.
-
-An encoder that actor and critic share may be in both optimizers. One of them mixes it, and the others only step it;
-otherwise it would be exchanged several times in a step. The one that was made last mixes it, until another one has
-taken two steps in a row without it.
+A model may have several optimizers that share parameters, such as an encoder that both an actor and a critic use. Only
+one of them, the parameter's mixer, exchanges it in its rounds, and the others only step it. Otherwise the parameter
+would be exchanged several times per step. The most recently created optimizer is the mixer until another one takes two
+consecutive steps without the mixer taking one.
 """
 
 from __future__ import annotations
@@ -31,13 +30,13 @@ _turns = count()
 
 
 def mixer_of(parameter: Tensor) -> Mixer | None:
-    """The optimizer whose rounds mix this parameter; None if there is none."""
+    """Return the mixer whose rounds exchange a parameter, or None if there is none."""
     mixer = _mixers.get(parameter)
     return None if mixer is None else mixer()
 
 
 class Mixer:
-    """An optimizer with rounds of its own."""
+    """Coordinates an optimizer's rounds with those of other optimizers that share some of its parameters."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self.optimizer = optimizer
@@ -46,7 +45,7 @@ class Mixer:
         self._read: Callable[[], Callable[[], object] | None] = lambda: None
 
     def claim(self) -> None:
-        """From here on its rounds mix its parameters."""
+        """Become the mixer of all of the optimizer's parameters."""
         for group in self.optimizer.param_groups:
             for parameter in group["params"]:
                 other = mixer_of(parameter)
@@ -55,24 +54,24 @@ class Mixer:
                 _mixers[parameter] = ref(self)
 
     def release(self) -> None:
-        """Its rounds have ended."""
+        """Stop being the mixer of the optimizer's parameters, after its rounds have ended."""
         for group in self.optimizer.param_groups:
             for parameter in group["params"]:
                 if mixer_of(parameter) is self:
                     del _mixers[parameter]
 
     def wait_with(self, wait: Callable[[], object]) -> None:
-        """`wait`, a method, returns when the parameters may change."""
+        """Register a bound method that blocks until the parameters may be modified."""
         self._read = WeakMethod(wait)
 
     def wait_for_mixers(self) -> None:
-        """Call it before a step: wait for other optimizers' rounds that still read shared parameters."""
+        """Wait for other optimizers' rounds that are still reading shared parameters. Call it before a step."""
         for mixer in {mixer_of(parameter) for parameter in self._shared.values()} - {self, None}:
             if mixer is not None and (wait := mixer._read()) is not None:
                 wait()
 
     def take_turn(self) -> None:
-        """Call it after a step, the same one on all workers: decide which optimizer mixes shared parameters."""
+        """Update which optimizer mixes the shared parameters. Call it after a step, the same one on all workers."""
         for parameter in self._shared.values():
             mixer = mixer_of(parameter)
             if mixer is None or mixer._last_turn < self._last_turn:
@@ -80,53 +79,59 @@ class Mixer:
         self._last_turn = next(_turns)
 
     def mixes(self, parameter: Tensor) -> bool:
-        """Is it this optimizer's rounds that mix the parameter?"""
+        """Return whether this optimizer's rounds exchange a parameter."""
         return id(parameter) not in self._shared or mixer_of(parameter) is self
 
 
-OWN_PREFIX = "decent_"  # our entries in optimizer.state[param] and in param_groups start with this
+OWN_PREFIX = "decent_"  # the prefix of decent_opt's keys in optimizer.state[param] and param_groups
 
 logger = logging.getLogger(__name__)
 
 WEIGHT_LIKE_STATE: dict[str, tuple[str, ...]] = {}
-"""Optimizer class -> entries of its state that are mixed like the parameters. `positions.py` finds them. If it is wrong
-or cannot tell, set them before the optimizer is wrapped: `WEIGHT_LIKE_STATE["MyOptimizer"] = ("z",)`."""
+"""Maps an optimizer's class name to the keys of its state that are mixed like parameters.
+
+By default, `state/weight_like.py` detects these keys. If the detection is wrong or inconclusive, set them before
+wrapping the optimizer: `WEIGHT_LIKE_STATE["MyOptimizer"] = ("z",)`.
+"""
 
 
 class Replica(Mixer):
-    """The parameters of an optimizer's groups. They are read again at every round, so that (un)freezing takes effect.
+    """The parameters in an optimizer's groups, reread at every round so that freezing and unfreezing take effect.
 
-    Parameters that each worker has for itself (`left_alone.py`) are only stepped.
+    Worker-local parameters (see `ddp_ignored.py`) are stepped but never mixed.
 
     Args:
-        optimizer: the base optimizer.
-        model: names the parameters; else the groups' `param_names` do, else their index.
+        optimizer: The base optimizer.
+        model: The source of parameter names. The fallbacks are the groups' `param_names`, then the parameter's index.
 
     Attributes:
-        place: which part of a larger model this one is, as claims.
-        positions: entries of the state that are mixed with the parameters.
-        recomputed: does the optimizer undo what rounds do to the parameters alone?
-        on_change: called with the trainable parameters when these, or the memory of one, have changed.
-        keeps: does this rank step and mix a parameter? With `shard_state` another one of its host may.
-        earlier_steps: those that the optimizer had taken before this run, where it counts on an accelerator.
+        place: A fingerprint of this model's position within a larger model, from `place_in_model`.
+        stepping: The optimizers that take the steps: the base optimizer, or the ones that it joins.
+        kind: The class names of these optimizers, for messages.
+        weight_like: The keys of the optimizer state that are mixed together with the parameters.
+        recomputed: Whether the optimizer's step undoes changes that a round makes to the parameters alone.
+        on_change: A callback that receives the trainable parameters when they, or the memory of one, have changed.
+        keeps: A predicate for whether this rank steps and mixes a parameter. With `shard_state`, another rank of the
+            host may do so instead.
+        earlier_steps: The number of steps that the optimizer took before this run, if its counter is on an accelerator.
     """
 
     earlier_steps = 0.0
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module | None = None) -> None:
         super().__init__(optimizer)
-        ddp_ignored_tensors(model)  # marks tensors that the model only names
+        ddp_ignored_tensors(model)  # marks the tensors that the model lists only by name
         self.place = place_in_model(model)
         self._names = {id(p): name for name, p in model.named_parameters()} if model is not None else {}
-        self._given: WeakIdKeyDictionary = WeakIdKeyDictionary()  # were given a gradient by hand, on this worker
-        self._by_hand: WeakIdKeyDictionary = WeakIdKeyDictionary()  # on any worker, after `agree`
+        self._given: WeakIdKeyDictionary = WeakIdKeyDictionary()  # assigned a gradient manually on this worker
+        self._by_hand: WeakIdKeyDictionary = WeakIdKeyDictionary()  # the same for any worker, as of `agree`
         self._calls = 0
         self._trainable: dict[str, Tensor] = {}
         self._looks: list[object] = []
-        self._seen: list[Tensor] = []  # held, so that no other tensor gets one of their ids
+        self._seen: list[Tensor] = []  # kept alive so that their ids are not reused
         self.on_change: Callable[[dict[str, Tensor]], None] = lambda trainable: None
         self.keeps: Callable[[Tensor], bool] = lambda parameter: True
-        self.stepping = getattr(optimizer, "optimizers", [optimizer])  # several of one model are joined
+        self.stepping = getattr(optimizer, "optimizers", [optimizer])  # a model may have several joined optimizers
         self.kind = " and ".join(type(one).__name__ for one in self.stepping)
         found = [weight_like_state_of(one) for one in self.stepping]
         self.weight_like = [entry for weight_like in found if weight_like is not None for entry in weight_like.steering]
@@ -137,7 +142,7 @@ class Replica(Mixer):
 
     @property
     def device(self) -> torch.device:
-        """Where the parameters are."""
+        """The device of the first parameter."""
         for group in self.optimizer.param_groups:
             for parameter in group["params"]:
                 device: torch.device = parameter.device
@@ -145,7 +150,7 @@ class Replica(Mixer):
         raise ConfigError("optimizer: allowed is one with parameters, on every rank, got none in any group")
 
     def check_not_empty(self) -> None:
-        """Raise `ConfigError` if there is nothing to mix."""
+        """Raise `ConfigError` if there are no parameters to mix."""
         if not self.parameters():
             raise ConfigError(
                 f"optimizer: allowed is one of parameters that the workers have in common, got those on {self.device} "
@@ -153,17 +158,20 @@ class Replica(Mixer):
             )
 
     def note_gradients(self) -> None:
-        """Call it before a step: one that needs no gradient but was given one is stepped; `agree` tells the others."""
+        """Record the parameters that do not require a gradient but were assigned one manually.
+
+        Call it before a step. The optimizer steps such parameters, and `agree` reports them to the other workers.
+        """
         for group in self.optimizer.param_groups:
             for parameter in group["params"]:
                 if not parameter.requires_grad and parameter.grad is not None:
                     self._given[parameter] = True
 
     def agree(self, transport: Transport, now: bool = False) -> None:
-        """Mix from here on what any worker has given a gradient by hand; collective.
+        """Start mixing every parameter that was assigned a gradient manually on any worker. This is a collective call.
 
-        All workers have to mix the same list, so they ask each other: in the calls 1, 2, 4, 8 ..., or with `now`, after
-        which the count begins again.
+        All workers must mix the same parameters, so they exchange the names in calls 1, 2, 4, 8, ... With `now`, they
+        exchange them immediately and the count restarts.
         """
         self._calls = 0 if now else self._calls + 1
         if now or self._calls.bit_count() == 1:
@@ -173,19 +181,19 @@ class Replica(Mixer):
                 self._by_hand[named[name]] = True
 
     def is_stepped(self, parameter: Tensor) -> bool:
-        """Does the optimizer step it, on any worker, and are all to have the same?"""
+        """Return whether the optimizer steps a parameter on any worker and the parameter is not worker-local."""
         return (parameter.requires_grad or parameter in self._by_hand) and not is_ddp_ignored(parameter)
 
     def parameters(self) -> dict[str, Tensor]:
-        """Name -> parameter, also frozen ones, but not those that each worker has for itself.
+        """Return the parameters by name, including frozen ones but excluding worker-local ones.
 
-        Of parameters that share their memory there is one, a trainable one if possible.
+        Of several parameters that share memory, only one is returned, preferably a trainable one.
         """
         found: dict[object, tuple[str, Tensor]] = {}
         for name, parameter in self.every_parameter().items():
             if is_ddp_ignored(parameter):
                 continue
-            # Views of the same memory, also transposed or flat, have the same start, count and extent.
+            # Views of the same memory, even transposed or flattened, have the same address, numel and extent.
             extent = sum((size - 1) * stride for size, stride in zip(parameter.shape, parameter.stride(), strict=True))
             key = (parameter.data_ptr(), parameter.numel(), extent) if parameter.data_ptr() else id(parameter)
             if key not in found or (self.is_stepped(parameter) and not self.is_stepped(found[key][1])):
@@ -193,23 +201,23 @@ class Replica(Mixer):
         return dict(found.values())
 
     def every_parameter(self) -> dict[str, Tensor]:
-        """Name -> parameter, with all that share their memory: each has a gradient of its own."""
+        """Return all parameters by name, including those that share memory, since each has its own gradient."""
         named: dict[str, Tensor] = {}
         for index, group in enumerate(self.optimizer.param_groups):
             known = group.get("param_names")
             for place, parameter in enumerate(group["params"]):
                 fallback = known[place] if known else f"{place} of group {index}"
                 name = self._names.get(id(parameter), fallback)
-                # Two modules in two groups may use the same names.
+                # Modules in different groups may use the same parameter names.
                 named[name if name not in named else f"{name} of group {index}"] = parameter
         return named
 
     def stepped(self) -> dict[str, Tensor]:
-        """Name -> parameter that this rank steps; exact averages are of these."""
+        """Return the parameters that this rank steps, by name. Exact averages cover these parameters."""
         return {name: p for name, p in self.parameters().items() if self.is_stepped(p) and self.keeps(p)}
 
     def trainable(self) -> dict[str, Tensor]:
-        """Name -> parameter that is mixed in rounds. The same dict as before if nothing has changed."""
+        """Return the parameters that rounds mix, by name. The same dict object is returned until something changes."""
         seen = [p for group in self.optimizer.param_groups for p in group["params"]]
         looks: list[object] = [(id(p), p.data_ptr(), p.requires_grad, p.dtype, p.shape, p.stride()) for p in seen]
         looks += [group.get(KEEPERS) for group in self.optimizer.param_groups]
@@ -222,11 +230,11 @@ class Replica(Mixer):
 
     @property
     def mixed(self) -> dict[str, Tensor]:
-        """What `trainable` has returned last, without another look at each parameter."""
+        """The last result of `trainable`, without checking the parameters for changes."""
         return self._trainable
 
     def momenta(self) -> dict[str, Tensor]:
-        """Name -> state tensor of the base optimizer with its parameter's shape (momentum, moments)."""
+        """Return the base optimizer's parameter-shaped state tensors (momentum, moments), keyed by "name:key"."""
         state = self.optimizer.state
         return {
             f"{name}:{key}": value
@@ -236,13 +244,15 @@ class Replica(Mixer):
         }
 
     def shared_entries(self, transport: Transport, momenta: bool = False, following: bool = False) -> dict[str, Tensor]:
-        """Name -> state tensor that is mixed with the parameters, see `positions.py`; collective if there may be any.
+        """Return the state tensors that are mixed together with the parameters (see `weight_like.py`), by name.
 
-        Only those that all workers have: there are no entries for a parameter that has had no gradient yet.
+        This is a collective call if there can be any such tensors. It returns only those that all workers have, since a
+        parameter has no state until its first gradient.
 
         Args:
-            momenta: all entries of a parameter's shape.
-            following: also running means of the parameters.
+            transport: The transport to the other workers.
+            momenta: Whether to include all parameter-shaped entries.
+            following: Whether to include running averages of the parameters.
         """
         if self._unsure:
             self._look_at_state()
@@ -254,7 +264,7 @@ class Replica(Mixer):
         return {name: tensor for name, tensor in found.items() if name in everywhere}
 
     def _look_at_state(self) -> None:
-        """For an optimizer that could not be tried out: warn if its state seems to hold positions."""
+        """Warn if an optimizer that could not be probed appears to hold weight-like state."""
         parameters, entries = self.stepped(), dict[str, list[tuple[Tensor, Tensor]]]()
         for name, tensor in self.momenta().items():
             parameter, _, key = name.rpartition(":")
@@ -269,15 +279,15 @@ class Replica(Mixer):
 
 
 def weight_like_state_of(optimizer: torch.optim.Optimizer) -> WeightLikeState | None:
-    """What `WEIGHT_LIKE_STATE` says of its class, else what a trial shows; None if it cannot be tried."""
+    """Return an optimizer's weight-like state from `WEIGHT_LIKE_STATE` or by probing, or None if probing fails."""
     told = [WEIGHT_LIKE_STATE[kind.__name__] for kind in type(optimizer).__mro__ if kind.__name__ in WEIGHT_LIKE_STATE]
     return WeightLikeState(tuple(chain(*told))) if told else find_weight_like(optimizer)
 
 
 def place_in_model(model: torch.nn.Module | None) -> dict[str, str]:
-    """What modules say of their place, such as `layer_idx` in transformers, as claims to compare.
+    """Return a fingerprint of the module attributes that indicate a position, such as `layer_idx` in transformers.
 
-    Stages of a pipeline often have equal shapes, and must not be mixed.
+    Pipeline stages often have identical shapes but must not be mixed with each other.
     """
     found: dict[str, str] = {}
     for name, module in [] if model is None else model.named_modules():
@@ -288,10 +298,10 @@ def place_in_model(model: torch.nn.Module | None) -> dict[str, str]:
 
 
 def describe(tensors: dict[str, Tensor]) -> dict[str, str]:
-    """One line per tensor that has to be equal on all ranks: shape, dtype, memory order, requires_grad.
+    """Return a fingerprint with one line per tensor: its shape, dtype, memory order and `requires_grad`.
 
     Raises:
-        ConfigError: a tensor that is trained cannot be averaged; the message names it.
+        ConfigError: If a trainable tensor cannot be averaged. The message names the tensor.
     """
     lines = {}
     for name, tensor in tensors.items():

@@ -1,13 +1,15 @@
-"""How a worker's ranks hold its replica: alone, each a copy, or in shards; and which options go with that.
+"""Layouts of a replica over the ranks of a host (one rank, copies or shards), and sharding of optimizer state.
 
-`shard_state`: the ranks of a host divide the optimizer's state and the rounds between them, as in ZeRO stage 1.
+With `shard_state`, the ranks of a host divide the optimizer state and the rounds among themselves, as in ZeRO stage 1
+(arXiv 1910.02054). Every rank of the host has the whole model and, through DDP, the same gradients. Each parameter has
+one shard owner among these ranks, which:
 
-All ranks of a host have the whole model and, from DDP, the same gradients. Each parameter has one keeper among them:
+1. steps the parameter,
+2. mixes it with its shard owners on the other hosts, and
+3. broadcasts it within the host.
 
-    the keeper steps it, and mixes it with the keepers on the other hosts;  then it broadcasts it inside the host
-
-So a rank holds moments, public copies and messages for its own parameters alone. Groups keep all parameters, for
-schedulers, `zero_grad` and a GradScaler. Source: arXiv 1910.02054.
+A rank therefore holds moments, public copies and messages only for the parameters that it owns. The parameter groups
+still list all parameters, for schedulers, `zero_grad` and `GradScaler`.
 """
 
 from __future__ import annotations
@@ -31,13 +33,13 @@ from decent_opt.state.replica import Replica
 
 
 class Transports(NamedTuple):
-    """A worker's transports.
+    """A worker's transports, and the layout of its replica over the ranks of its host.
 
     Attributes:
-        across: to the workers that it mixes with.
-        inside: with hosts, to the ranks of the own host.
-        sharded: do the ranks of a host hold shards of one replica, and not copies of it?
-        shard_state: do they hold copies, of which each steps and mixes a part?
+        inter_node: The transport to the workers that this one mixes with.
+        intra_node: The transport to the other ranks of this host, or None if ranks are not grouped into hosts.
+        sharded: Whether the ranks of a host hold shards of one replica instead of copies of it.
+        shard_state: Whether they hold copies, and each rank steps and mixes only a subset of the parameters.
     """
 
     inter_node: Transport
@@ -47,12 +49,12 @@ class Transports(NamedTuple):
 
     @property
     def have_copies(self) -> bool:
-        """Do the ranks of a host hold the same values?"""
+        """Whether the ranks of a host hold identical copies of the replica."""
         return self.intra_node is not None and not self.sharded
 
     @property
     def shards(self) -> Transport | None:
-        """To the ranks that step and mix the other parts of this replica; None if there are none."""
+        """The transport to the ranks that step and mix the other shards of this replica, or None if there are none."""
         return self.intra_node if self.sharded or self.shard_state else None
 
     @property
@@ -62,7 +64,7 @@ class Transports(NamedTuple):
 
 
 def check_layout(config: DecentConfig, replica: Replica, transports: Transports) -> None:
-    """Raise `ConfigError` for an option about the ranks of a host that cannot be had here."""
+    """Raise `ConfigError` if an option about the ranks of a host is not supported in this setup."""
     if config.shard_group_size is not None:
         raise ConfigError(f"shard_group_size: allowed is None without ZeRO, got {config.shard_group_size}")
     copies = transports.intra_node.size if transports.intra_node and transports.have_copies else 1
@@ -75,7 +77,8 @@ def check_layout(config: DecentConfig, replica: Replica, transports: Transports)
     check_part(replica.optimizer.state, replica.optimizer.param_groups, transports)
     if not config.shard_state:
         return
-    if not transports.have_copies and config.host_size is None:  # which may have found hosts of one rank
+    # `host_size` may have detected hosts with a single rank each.
+    if not transports.have_copies and config.host_size is None:
         raise ConfigError("shard_state: allowed is False without hosts= or host_size, under DDP, got True")
     if any(map(needs_closure, replica.stepping)):
         raise ConfigError(f"shard_state: allowed is False with {replica.kind}, which steps all together, got True")
@@ -84,12 +87,12 @@ def check_layout(config: DecentConfig, replica: Replica, transports: Transports)
 
 
 def name_of_part(intra_node: Transport) -> str:
-    """Of the state that this rank has with `shard_state`."""
+    """Return the label of this rank's shard of the state with `shard_state`, such as "2 of 8"."""
     return f"{intra_node.rank + 1} of {intra_node.size}"
 
 
 def check_part(state: Sized, groups: Sequence[dict[str, Any]], transports: Transports) -> None:
-    """Raise `ConfigError` for an optimizer's state that is another rank's part: moments would begin anew."""
+    """Raise `ConfigError` if the optimizer state is another rank's shard, since the moments would restart."""
     own = name_of_part(transports.intra_node) if transports.intra_node and transports.shard_state else None
     if len(state) and (saved := groups[0].get(SHARD)) not in (None, own):
         raise ConfigError(
@@ -99,58 +102,60 @@ def check_part(state: Sized, groups: Sequence[dict[str, Any]], transports: Trans
 
 
 def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
-    """Does its `step` need a closure, as that of LBFGS?"""
+    """Return whether an optimizer's `step` requires a closure, as that of LBFGS does."""
     closure = signature(optimizer.step).parameters.get("closure")
     return closure is not None and closure.default is closure.empty
 
 
 class ShardedState:
-    """One rank's side of it.
+    """Implements `shard_state` on one rank: assigns shard owners and broadcasts parameters from them.
 
     Args:
-        replica: from here on its rounds are about this rank's parameters alone.
-        inside: to the ranks of the own host.
-        bucket_bytes: upper limit of what is broadcast at once.
+        replica: The replica. From now on, its rounds cover only the parameters that this rank owns.
+        intra_node: The transport to the other ranks of this host.
+        bucket_bytes: The maximum size of one broadcast.
     """
 
     def __init__(self, replica: Replica, intra_node: Transport, bucket_bytes: int) -> None:
         self._replica, self._intra_node = replica, intra_node
         self._by_parameter: WeakIdKeyDictionary = WeakIdKeyDictionary()
-        self._trained: WeakIdKeyDictionary = WeakIdKeyDictionary()  # a round may move one that was frozen since
+        # The parameters that were ever trained. A round may still update one that has since been frozen.
+        self._trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._bucket_bytes = bucket_bytes
         replica.keeps = self.keeps
         self.take_own()
 
     def keeps(self, parameter: Tensor) -> bool:
-        """Is this rank its keeper?"""
+        """Return whether this rank is a parameter's shard owner."""
         return self.keeper(parameter) == self._intra_node.rank
 
     def keeper(self, parameter: Tensor) -> int:
-        """A rank of the host; 0 for a parameter that is not the optimizer's."""
+        """Return a parameter's shard owner as a rank within the host, or 0 if the optimizer does not hold it."""
         if parameter not in self._by_parameter:
             self._deal_out()
         keeper: int = self._by_parameter.get(parameter, 0)
         return keeper
 
     def _deal_out(self) -> None:
-        """Give keepers to the parameters that have none: in turn, the largest first.
+        """Assign shard owners to the parameters that have none, round-robin and largest first.
 
-        So those of one size are spread evenly, whichever of the others are frozen. The groups have the keepers by
-        place: they are saved with the state, and a parameter that replaces another finds its moments.
+        This spreads parameters of the same size evenly, regardless of which others are frozen. The groups store the
+        owners by position, so the owners are saved with the state, and a parameter that replaces another one is
+        assigned to the rank that holds its moments.
         """
         groups = self._replica.optimizer.param_groups
         keepers = {id(g): list(map(int, g.get(KEEPERS, "").split()))[: len(g["params"])] for g in groups}
         known = {id(p): rank for g in groups for p, rank in zip(g["params"], keepers[id(g)], strict=False)}
         for parameter in sorted((p for p in self._all() if id(p) not in known), key=lambda p: -p.numel()):
             known[id(parameter)] = len(known) % self._intra_node.size
-        by_memory = dict[int, int]()  # parameters that share theirs have one keeper
+        by_memory = dict[int, int]()  # parameters that share memory get the same owner
         for group in groups:
             ranks = [by_memory.setdefault(p.data_ptr() or id(p), known[id(p)]) for p in group["params"]]
             self._by_parameter.update(zip(group["params"], ranks, strict=True))
             group[KEEPERS], group[SHARD] = " ".join(map(str, ranks)), name_of_part(self._intra_node)
 
     def others(self) -> list[Tensor]:
-        """The trained parameters that other ranks keep."""
+        """Return the trained parameters that other ranks own."""
         return [p for p in self._replica.parameters().values() if self._is_trained(p) and not self.keeps(p)]
 
     def _is_trained(self, parameter: Tensor) -> bool:
@@ -160,7 +165,7 @@ class ShardedState:
 
     @contextmanager
     def own_gradients(self) -> Iterator[None]:
-        """Inside the block the others' parameters have no gradient: the optimizer skips them."""
+        """Temporarily remove the gradients of parameters that other ranks own, so that the optimizer skips them."""
         hidden = [(p, p.grad) for p in self._all() if p.grad is not None and not self.keeps(p)]
         for parameter, _ in hidden:
             parameter.grad = None
@@ -172,7 +177,7 @@ class ShardedState:
 
     @torch.no_grad()
     def broadcast_(self) -> None:
-        """All ranks of the host take each parameter from its keeper; collective among them."""
+        """Broadcast each trained parameter from its shard owner. This is a collective call within the host."""
         trained = [(self.keeper(p), p) for p in self._replica.parameters().values() if self._is_trained(p)]
         for rank in range(self._intra_node.size):
             broadcast_(
@@ -180,11 +185,14 @@ class ShardedState:
             )
 
     def take_from_keeper_(self, value: Tensor, parameter: Tensor) -> None:
-        """All ranks of the host take the value that the keeper of this parameter has; collective among them."""
+        """Broadcast `value` from the shard owner of `parameter`. This is a collective call within the host."""
         self._intra_node.broadcast_([value], self.keeper(parameter))
 
     def take_own(self) -> None:
-        """Call it when the state is another one: follow its keepers, and of a whole one keep this rank's part."""
+        """Adopt the shard owners recorded in the parameter groups and drop the state that other ranks own.
+
+        Call it whenever the optimizer state has been replaced. A full state is reduced to this rank's shard.
+        """
         for group in self._replica.optimizer.param_groups:
             if not group.get(SHARD, "").endswith(f" of {self._intra_node.size}"):
                 group.pop(KEEPERS, None)
@@ -194,7 +202,7 @@ class ShardedState:
         for parameter in foreign:
             del state[parameter]
         for entries in state.values() if foreign else ():
-            for key in OF_BUCKETS:  # which are other ones now
+            for key in OF_BUCKETS:  # the buckets have changed
                 entries.pop(key, None)
 
     def _all(self) -> Iterable[Tensor]:

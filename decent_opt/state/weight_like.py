@@ -1,14 +1,14 @@
-"""Which entries of an optimizer's state are positions, that is, points like the parameters, and not moments.
+"""Detection of weight-like state: optimizer state that holds points in parameter space instead of moments.
 
-Moments begin at 0; a position begins at the parameter's values. This file tries the optimizer out, on a small copy. It
-moves one such entry in the middle of a run, and looks at what is different at the end:
+Moments start at 0, whereas weight-like state starts at the parameter's values. This module probes a small copy of the
+optimizer. It perturbs one weight-like entry in the middle of a run and classifies it by what differs at the end:
 
-    steering     the parameters: Schedule-Free's z, Lookahead's slow weights, float32 masters. Rounds that mixed the
-                 parameters alone would be undone, or would let the workers drift apart.
-    following    the entry, but not the parameters: a running mean of the weights.
-    neither      nothing: SAM's way back within a step.
+    steering     The parameters differ. Examples are Schedule-Free's z, Lookahead's slow weights and float32 master
+                 weights. A round that mixed only the parameters would be undone, or would let the workers drift apart.
+    following    The entry differs, but the parameters do not. An example is a running average of the weights.
+    neither      Nothing differs. An example is the copy from which SAM restores the weights within a step.
 
-An entry that no step changes is where training began, as Prodigy's p0, and is left as it is.
+An entry that no step changes, such as Prodigy's p0, records where training started and is left untouched.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-_STEPS = 24  # Lookahead goes back after 5 to 10
-_KNOWN = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)  # they have none, and need no trial
-_NEAR = 0.2  # of the parameter's norm
+_STEPS = 24  # steps per trial; Lookahead resets to its slow weights every 5 to 10 steps
+_KNOWN = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)  # these have no weight-like state and need no probe
+_NEAR = 0.2  # an entry within this fraction of the parameters' norm counts as close to them
 _PLAIN = (int, float, complex, str, bytes, type(None), type, torch.dtype, torch.device, torch.Size, BuiltinFunctionType)
 
 
 class WeightLikeState(NamedTuple):
-    """Names of entries in the state.
+    """The keys of an optimizer's weight-like state.
 
     Attributes:
-        steering: mixed whenever the parameters are.
-        following: part of the result, and averaged with it.
-        recomputed: does a step compute the parameters from something else than their present values? Then what a round
-            did to them is lost: from the sum of all gradients (FTRL, MADGRAD), or from copies outside of the state.
+        steering: The keys that are mixed whenever the parameters are.
+        following: The keys that are part of the training result and are averaged with it.
+        recomputed: Whether a step computes the parameters from something other than their current values, such as the
+            sum of all gradients (FTRL, MADGRAD) or copies kept outside the state. If so, a round's update is lost.
     """
 
     steering: tuple[str, ...] = ()
@@ -44,15 +44,19 @@ class WeightLikeState(NamedTuple):
 
 
 def find_weight_like(optimizer: torch.optim.Optimizer) -> WeightLikeState | None:
-    """Try the optimizer out; None if that cannot be done, for example because it holds more than its parameters."""
+    """Probe an optimizer for weight-like state.
+
+    Returns:
+        The result, or None if the optimizer cannot be probed, for example because it holds more than its parameters.
+    """
     if type(optimizer) in _KNOWN:
         return WeightLikeState()
     devices = {p.device for group in optimizer.param_groups for p in group["params"] if p.device.type == "cuda"}
-    for begun in (False, True):  # a step may need the state that the constructor has made, as Lookahead's does
+    for begun in (False, True):  # a step may need state that the constructor created, as in Lookahead
         try:
             with torch.random.fork_rng(devices=devices), torch.no_grad():
                 return _find(optimizer, begun)
-        except Exception:  # anything: unknown code, on parameters that it was not made for
+        except Exception:  # unknown code may raise anything on parameters that it was not designed for
             continue
     return None
 
@@ -61,7 +65,7 @@ def _find(optimizer: torch.optim.Optimizer, begun: bool) -> WeightLikeState:
     plain, steering, following = _Trial(optimizer, begun), list[str](), list[str]()
     positions = list(filter(plain.moves, plain.positions))
     if positions:
-        # A moment of few elements may be parallel to the parameter by chance, but not to its negative as well.
+        # A moment with few elements may be parallel to the parameter by chance, but not also to its negative.
         mirrored = _Trial(optimizer, begun, side=-1).positions
         positions = [key for key in positions if key in mirrored]
     for key in positions:
@@ -74,27 +78,29 @@ def _find(optimizer: torch.optim.Optimizer, begun: bool) -> WeightLikeState:
 
 
 class _Trial:
-    """Some steps of a small copy, always with the same gradients.
+    """A short run of a small copy of an optimizer, with the same gradients in every trial.
 
     Args:
-        moved: an entry to which 1 is added half-way.
-        side: 1 or -1, a factor for the parameters' initial values.
+        optimizer: The optimizer to copy.
+        begun: Whether the copy starts with state modeled on the original's.
+        moved: The key of an entry to perturb by adding 1 halfway through the run.
+        side: The factor for the parameters' initial values, 1 or -1.
 
     Attributes:
-        positions: entries that began at the parameters' values.
+        positions: The keys of the entries that started at the parameters' values.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, begun: bool, moved: str | None = None, side: int = 1) -> None:
         self._draw, self._side = torch.Generator().manual_seed(0), side
         self._copy = copy = SmallCopy(self._small, begun).of(optimizer)
         self._parameters = [p for group in copy.param_groups for p in group["params"]]
-        # Not torch.manual_seed, which would also seed devices that `fork_rng` does not restore.
+        # Avoid torch.manual_seed, which would also seed devices that `fork_rng` does not restore.
         torch.random.default_generator.manual_seed(0)
         for device in {p.device for p in self._parameters if p.is_cuda}:
             torch.cuda.default_generators[device.index].manual_seed(0)
         self._begins = dict[str, list[Tensor]]()
         self.positions: list[str] = []
-        getattr(copy, "train", lambda: None)()  # Schedule-Free's optimizers refuse to step before it
+        getattr(copy, "train", lambda: None)()  # Schedule-Free optimizers refuse to step before `train()`
         self._look()
         for step in range(_STEPS):
             self._step()
@@ -115,6 +121,7 @@ class _Trial:
         step(self._copy, *([closure] if len(signature(step).parameters) > 1 else []))
 
     def _look(self) -> None:
+        """Record the initial values of new state entries, and which of them are parallel to the parameters."""
         for key in sorted(self._keys() - self._begins.keys()):
             entries = self._entries(key)
             self._begins[key] = [entry.clone() for entry, _ in entries]
@@ -122,17 +129,17 @@ class _Trial:
                 self.positions.append(key)
 
     def moves(self, key: str) -> bool:
-        """Has it changed since it appeared?"""
+        """Return whether a state entry has changed since it first appeared."""
         return not _equal([entry for entry, _ in self._entries(key)], self._begins[key])
 
     def differs(self, other: _Trial, key: str | None = None) -> bool:
-        """Has it ended with other parameters than the other trial, or with another entry?"""
+        """Return whether two trials ended with different parameters or, if `key` is given, different entries."""
         if key is None:
             return not _equal(self._parameters, other._parameters)
         return not _equal([e for e, _ in self._entries(key)], [e for e, _ in other._entries(key)])
 
     def keeps_changes(self) -> bool:
-        """Do steps go on from the parameters' present values, as a round has left them?"""
+        """Return whether steps continue from the parameters' current values, so that a round's update persists."""
         before, moves = [p.clone() for p in self._parameters], [self._random(p) for p in self._parameters]
         for parameter, move in zip(self._parameters, moves, strict=True):
             parameter.add_(move)
@@ -151,7 +158,7 @@ class _Trial:
         return [(value, p) for value, p in found if fits(value, p)]
 
     def _small(self, parameter: Tensor) -> torch.nn.Parameter:
-        """A small parameter of as many dimensions, with values far from 0, where moments begin."""
+        """Return a small parameter with the same number of dimensions and values far from 0, where moments start."""
         like = parameter.new_empty([min(size, 4) for size in parameter.shape])
         values = self._random(like)
         return torch.nn.Parameter(self._side * (values + 3 * values.sgn()))
@@ -161,7 +168,10 @@ class _Trial:
 
 
 def _parallel(entries: list[tuple[Tensor, Tensor]]) -> bool:
-    """Is the entry parallel to the parameter? It may be shorter, as a running mean that began at 0."""
+    """Return whether a state entry is parallel to the parameters.
+
+    Its norm may be smaller, as that of a running average that started at 0 is.
+    """
     lengths = sum(_dot(e, e) for e, _ in entries) * sum(_dot(p, p) for _, p in entries)
     return sum(_dot(e, p) for e, p in entries) > 0.95 * lengths**0.5
 
@@ -176,22 +186,24 @@ def _equal(ones: list[Tensor], others: list[Tensor]) -> bool:
 
 
 class SmallCopy:
-    """Copies an optimizer, with few and small parameters. The copy shares nothing with it that could change.
+    """Copies an optimizer with a few small parameters. The copy shares no mutable objects with the original.
 
     Args:
-        small: makes a small parameter from one of the optimizer's. One stands for all of its kind.
-        begun: does the copy have a state like the optimizer's?
+        small: A function that makes a small parameter from one of the optimizer's. One small parameter represents all
+            parameters of its kind.
+        begun: Whether the copy gets state modeled on the original's, instead of an empty state.
 
     Raises:
-        TypeError: the optimizer holds something whose copy might do more than compute.
+        TypeError: If the optimizer holds an object whose copy might have side effects.
     """
 
     def __init__(self, small: Callable[[Tensor], Tensor], begun: bool) -> None:
         self._small, self._begun = small, begun
-        self._known: dict[int, tuple[Any, Any]] = {}  # id -> (original, held so that the id stays its own, copy)
+        # Maps id(original) to (original, copy). The original is kept alive so that its id is not reused.
+        self._known: dict[int, tuple[Any, Any]] = {}
 
     def of(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-        """Copy this optimizer, and those that it holds."""
+        """Copy an optimizer and any optimizers that it wraps."""
         kind = type(optimizer)
         if hasattr(kind, "__del__"):
             raise TypeError("what it holds outside is released with the copy")
@@ -202,7 +214,7 @@ class SmallCopy:
             self._know(groups, self._groups(groups))
         if id(state) not in self._known:
             self._know(state, defaultdict(dict, self._entries(state) if self._begun else {}))
-        # Without torch's hooks, and without the `step` that a scheduler has set on the instance: it steps the original.
+        # Omit PyTorch's hooks, and the `step` that a scheduler sets on the instance, which would step the original.
         own = {k: v for k, v in vars(optimizer).items() if not k.startswith("_optimizer_") and k != "step"}
         rest = {name: self._copied(value) for name, value in own.items()}
         copy.__setstate__({"defaults": dict(optimizer.defaults), **rest})
@@ -227,7 +239,7 @@ class SmallCopy:
                     self._know(one, its_copy)
                 self._know(group["params"], small)
                 copy = {name: self._copied(value) for name, value in options.items()} | {"params": small}
-                if "lr" in copy:  # a schedule may begin at 0
+                if "lr" in copy:  # a schedule may start at 0
                     copy["lr"] = copy["lr"] * 0 + 0.01
                 self._know(group, copy)
                 copies.append(copy)
@@ -271,13 +283,17 @@ class SmallCopy:
 
 
 def fits(value: Any, parameter: Tensor) -> bool:
-    """Is this entry of the state a floating-point tensor of the parameter's shape?"""
+    """Return whether a state entry is a floating-point or complex tensor with the parameter's shape."""
     numbers = isinstance(value, Tensor) and (value.is_floating_point() or value.is_complex())
     return numbers and value.shape == parameter.shape
 
 
 @torch.no_grad()
 def near(entries: Iterable[tuple[Tensor, Tensor]]) -> bool:
-    """Is an entry close to the parameter's values? Given as (entry, parameter) for all parameters that have it."""
+    """Return whether a state entry is close to the parameters' values.
+
+    Args:
+        entries: One (entry, parameter) pair for each parameter that has the entry.
+    """
     apart = [(float((e - p).norm()), float(p.norm())) for e, p in entries]
     return sum(a for a, _ in apart) < _NEAR * sum(size for _, size in apart)
