@@ -16,6 +16,8 @@ from torch import Tensor
 from decent_opt.config import BufferRule
 from decent_opt.errors import ConfigError
 
+_UNIT_NORM_TOLERANCE = 1e-3  # a vector whose norm is this close to 1 counts as a unit vector
+
 
 def asked_rule(option: BufferRule | Mapping[str, BufferRule], name: str) -> BufferRule | None:
     """Return the rule that the `buffers` option sets for a buffer, or None if the buffer's values decide."""
@@ -26,10 +28,12 @@ def asked_rule(option: BufferRule | Mapping[str, BufferRule], name: str) -> Buff
 
 def check_patterns(option: BufferRule | Mapping[str, BufferRule], names: Collection[str]) -> None:
     """Raise `ConfigError` if a pattern in the `buffers` option matches none of the model's buffers."""
-    for pattern in () if isinstance(option, str) else option:
+    if isinstance(option, str):
+        return
+    for pattern in option:
         if not any(fnmatchcase(name, pattern) for name in names):
-            there = f"there is {next(iter(names))!r}, for example" if names else "there is none without model="
-            raise ConfigError(f"buffers: {pattern!r} is the name of no buffer; {there}")
+            hint = f"there is {next(iter(names))!r}, for example" if names else "there is none without model="
+            raise ConfigError(f"buffers: {pattern!r} is the name of no buffer; {hint}")
 
 
 def rule_by_values(name: str, averageable: bool, names: Collection[str]) -> BufferRule:
@@ -41,10 +45,10 @@ def rule_by_values(name: str, averageable: bool, names: Collection[str]) -> Buff
             yet may still hold zeros.
         names: The names of all buffers.
     """
-    module, _, own = name.rpartition(".")
-    if own.startswith("running_"):
+    module, _, attribute = name.rpartition(".")
+    if attribute.startswith("running_"):
         return "average"  # running statistics of a normalization layer, regardless of their values
-    belongs_to_zero_point = own == "scale" and f"{module}.zero_point".lstrip(".") in names
+    belongs_to_zero_point = attribute == "scale" and f"{module}.zero_point".lstrip(".") in names
     return "average" if averageable and not belongs_to_zero_point else "broadcast"
 
 
@@ -53,17 +57,17 @@ def is_averageable(tensor: Tensor) -> Tensor:
 
     This does not synchronize the host with the device.
     """
-    yes = torch.ones((), dtype=torch.int64, device=tensor.device)
+    one = torch.ones((), dtype=torch.int64, device=tensor.device)
     if tensor.is_complex() or isinstance(tensor, torch.nn.Parameter):
-        return yes
+        return one
     if not tensor.is_floating_point():
-        return yes - 1
+        return one - 1
     values = tensor.detach().float()
-    no = (values == values.round()).all()
-    tolerance = max(1e-3, torch.finfo(tensor.dtype).eps)  # allows for rounding to this dtype
+    not_averageable = (values == values.round()).all()
+    tolerance = max(_UNIT_NORM_TOLERANCE, torch.finfo(tensor.dtype).eps)  # allows for rounding to this dtype
     for dim in (dim for dim, size in enumerate(tensor.shape) if size > 1):
-        no = no | ((torch.linalg.vector_norm(values, dim=dim) - 1).abs() < tolerance).all()
-    return yes - no.long()
+        not_averageable = not_averageable | ((torch.linalg.vector_norm(values, dim=dim) - 1).abs() < tolerance).all()
+    return one - not_averageable.long()
 
 
 def persistent_buffers(model: torch.nn.Module) -> dict[str, Tensor]:

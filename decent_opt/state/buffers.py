@@ -76,26 +76,29 @@ class NonOptimizedTensors:
         option: BufferRule | Mapping[str, BufferRule],
         intra_node: Transport | None = None,
     ) -> None:
-        self._replica, self._model = replica, model
-        self._given = buffers if isinstance(buffers, Mapping) else {str(i): b for i, b in enumerate(buffers)}
-        self._option, self._intra_node = option, intra_node
+        self._replica = replica
+        self._model = model
+        self._explicit_buffers = buffers if isinstance(buffers, Mapping) else {str(i): b for i, b in enumerate(buffers)}
+        self._option = option
+        self._intra_node = intra_node
         self._rules: dict[str, BufferRule] = {}  # rules for the buffers that training has changed
         self.at_start: dict[str, int] = {}
         self._had_gradient: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._moving: dict[str, ShapeAndType] = {}
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
         self.trained: dict[str, bool] = {}
-        self.is_empty, self.rounds = True, 0
-        self._looked: Checksums | None = None  # taken in the previous round, to be compared in this one
+        self.is_empty = True
+        self.rounds = 0
+        self._deferred_checksums: Checksums | None = None  # taken in the previous round, to be compared in this one
 
     def buffers(self) -> list[Tensor]:
         """Return the current buffers. They are looked up on every call because modules may replace them."""
         if self._model is None:
-            return list(self._given.values())
-        alone = self._left_alone()
-        return [buffer for buffer in self._model.buffers() if id(buffer) not in alone]
+            return list(self._explicit_buffers.values())
+        ignored = self._ignored_ids()
+        return [buffer for buffer in self._model.buffers() if id(buffer) not in ignored]
 
-    def _left_alone(self) -> set[int]:
+    def _ignored_ids(self) -> set[int]:
         return {id(tensor) for tensor in ddp_ignored_tensors(self._model)}
 
     def fingerprint(self) -> dict[str, str]:
@@ -106,8 +109,10 @@ class NonOptimizedTensors:
         Raises:
             ConfigError: If the `buffers` option names a buffer that does not exist.
         """
-        check_patterns(self._option, self._given if self._model is None else dict(self._model.named_buffers()))
-        stepped = {id(p) for p in self._replica.every_parameter().values()} | self._left_alone()
+        check_patterns(
+            self._option, self._explicit_buffers if self._model is None else dict(self._model.named_buffers())
+        )
+        stepped = {id(p) for p in self._replica.every_parameter().values()} | self._ignored_ids()
         named = [] if self._model is None else self._model.named_parameters()
         rest = {f"parameter {n}": f"shape {tuple(p.shape)}, {p.dtype}" for n, p in named if id(p) not in stepped}
         return rest | {"number of buffers": str(len(self.buffers()))}
@@ -150,13 +155,14 @@ class NonOptimizedTensors:
             hides: Whether communication overlaps with the following steps.
         """
         self.rounds += 1
-        asks = not self.is_empty and self.rounds.bit_count() == 1 and (self.rounds <= 2 or not hides)
-        looked = Checksums(self._tensors()) if exact or asks else None
-        earlier, self._looked = self._looked, None
+        is_due = not self.is_empty and self.rounds.bit_count() == 1 and (self.rounds <= 2 or not hides)
+        current = Checksums(self._tensors()) if exact or is_due else None
+        previous = self._deferred_checksums
+        self._deferred_checksums = None
         if exact or not hides:
-            return looked
-        self._looked = looked
-        return earlier if self.rounds > 1 else None
+            return current
+        self._deferred_checksums = current
+        return previous if self.rounds > 1 else None
 
     def compare(self, transport: Transport, looked: Checksums | None, hides: bool) -> None:
         """Run `agree` on the checksums that `look` returned, if it returned any.
@@ -175,8 +181,9 @@ class NonOptimizedTensors:
     def agree(self, transport: Transport, looked: Checksums | None = None) -> None:
         """Determine which tensors training has changed on any worker. This is a collective call."""
         looked = looked or Checksums(self._tensors())
-        sums, averageable = looked.read(), looked.averageable()
-        mine = {
+        sums = looked.read()
+        averageable = looked.averageable()
+        local_reports = {
             name: TensorReport(
                 checksum,
                 _shape_and_type(t),
@@ -188,53 +195,57 @@ class NonOptimizedTensors:
             )
             for (name, checksum), t in zip(sums.items(), looked.tensors.values(), strict=True)
         }
-        gathered = cast("list[dict[str, TensorReport]]", ask_everyone(mine, transport, self._intra_node))
+        gathered = cast("list[dict[str, TensorReport]]", ask_everyone(local_reports, transport, self._intra_node))
         # Reports from other islands arrive as plain tuples.
-        answers = [{name: TensorReport(*seen) for name, seen in one.items()} for one in gathered]
-        self._moving, self.trained, left = {}, {}, list[str]()
-        before, names = dict(self._rules), dict.fromkeys(name for answer in answers for name in answer)
+        all_reports = [{name: TensorReport(*fields) for name, fields in answer.items()} for answer in gathered]
+        self._moving = {}
+        self.trained = {}
+        unsynchronized = list[str]()
+        previous_rules = dict(self._rules)
+        names = dict.fromkeys(name for answer in all_reports for name in answer)
         buffers = {name.removeprefix(_BUFFER) for name in names if name.startswith(_BUFFER)}
         for name in names:
-            seen = [answer[name] for answer in answers if name in answer]
-            alike = len(seen) == len(answers) and len({one.layout for one in seen}) == 1
-            changed = any(one.changed for one in seen)
-            if alike and len({one.checksum for one in seen}) == 1 and not any(one.moved for one in seen):
+            reports = [answer[name] for answer in all_reports if name in answer]
+            same_layout = len(reports) == len(all_reports) and len({report.layout for report in reports}) == 1
+            changed = any(report.changed for report in reports)
+            identical = same_layout and len({report.checksum for report in reports}) == 1
+            if identical and not any(report.moved for report in reports):
                 continue  # identical on all workers
-            if (own := name.removeprefix(_BUFFER)) != name:
-                by_values = rule_by_values(own, any(one.averageable for one in seen), buffers)
+            if (buffer_name := name.removeprefix(_BUFFER)) != name:
+                by_values = rule_by_values(buffer_name, any(report.averageable for report in reports), buffers)
                 self._rules[name] = self._asked_rule(name) or by_values
-            if changed and alike and (seen[0].layout[1] in MIXABLE or self._broadcasts(name)):
-                self._moving[name] = seen[0].layout
-                if any(one.requires_grad for one in seen):
-                    self.trained[name] = any(one.has_grad for one in seen)
+            if changed and same_layout and (reports[0].layout[1] in MIXABLE or self._broadcasts(name)):
+                self._moving[name] = reports[0].layout
+                if any(report.requires_grad for report in reports):
+                    self.trained[name] = any(report.has_grad for report in reports)
             else:
-                left.append(name)
+                unsynchronized.append(name)
         if transport.rank == 0:
-            self._log_left(left)
-            self._log_rules([name for name, rule in self._rules.items() if before.get(name) != rule])
+            self._warn_unsynchronized(unsynchronized)
+            self._log_rules([name for name, rule in self._rules.items() if previous_rules.get(name) != rule])
 
     def _log_rules(self, names: list[str]) -> None:
         for rule, what in (("average", "the workers' average"), ("broadcast", "rank 0's value")):
             if found := [n.removeprefix(_BUFFER) for n in names if n in self._moving and self._rules[n] == rule]:
                 logger.info("buffers that training changes: %s is taken of %s", what, ", ".join(found))
 
-    def _log_left(self, left: list[str]) -> None:
-        new = [name for name in left if name not in self._told]
-        self._told.update(new)
+    def _warn_unsynchronized(self, names: list[str]) -> None:
+        new = [name for name in names if name not in self._warned]
+        self._warned.update(new)
         if new:
             logger.warning(
                 "the workers differ in %s, and each keeps its own: these have no average, or differed from the start",
-                _shown(new),
+                _abbreviate(new),
             )
 
     def make_equal_(self, transport: Transport, bucket_bytes: int) -> None:
         """Average the tensors that `agree` found, or broadcast them from rank 0. This is a collective call."""
         now = self._tensors()
-        taken = [now[name] for name in self._moving if self._broadcasts(name)]
+        to_broadcast = [now[name] for name in self._moving if self._broadcasts(name)]
         averaged = [name for name in self._moving if not self._broadcasts(name)]
         for link in (transport, self._intra_node):
             if link is not None:
-                broadcast_(link, taken, bucket_bytes)
+                broadcast_(link, to_broadcast, bucket_bytes)
                 self._mix_(averaged, partial(average_, link, bucket_bytes=bucket_bytes))
 
     def mix_(self, mix: Mix) -> None:
@@ -253,17 +264,19 @@ class NonOptimizedTensors:
         """
         if not names:
             return
-        now, values = self._tensors(), list[Tensor]()
+        now = self._tensors()
+        values = list[Tensor]()
         shares = torch.zeros(len(names), device=self._replica.device)
         own = {name: now[name] for name in names if name in now and _shape_and_type(now[name]) == self._moving[name]}
-        for place, name in enumerate(names):
+        for index, name in enumerate(names):
             shape, dtype = self._moving[name]
             # If the tensor's shape has changed since `agree`, this worker sends zeros with a share of 0.
             value = torch.zeros(shape, dtype=torch.promote_types(dtype, torch.float32), device=self._replica.device)
             if name in own:
-                mine = own[name].to(value.device)  # the tensor may be on the CPU
-                shares[place] = finite = mine.isfinite().all()
-                value = torch.where(finite, mine, value)
+                local_value = own[name].to(value.device)  # the tensor may be on the CPU
+                finite = local_value.isfinite().all()
+                shares[index] = finite
+                value = torch.where(finite, local_value, value)
             values.append(value)
         mix([*values, shares])
         for name, value, share in zip(names, values, shares, strict=True):
@@ -278,10 +291,12 @@ class NonOptimizedTensors:
 
     def _tensors(self) -> dict[str, Tensor]:
         """Return the non-optimized tensors that are in the model's state dict and own their memory, by name."""
-        buffers = self._given if self._model is None else persistent_buffers(self._model)
+        buffers = self._explicit_buffers if self._model is None else persistent_buffers(self._model)
         named = [(f"{_BUFFER}{name}", buffer) for name, buffer in buffers.items()]
-        named += [] if self._model is None else self._model.named_parameters()
-        replica, alone = self._replica, self._left_alone()
+        if self._model is not None:
+            named += self._model.named_parameters()
+        replica = self._replica
+        ignored = self._ignored_ids()
         stepped = MemoryRanges(p for p in replica.every_parameter().values() if replica.is_stepped(p))
         return {
             name: tensor
@@ -291,7 +306,7 @@ class NonOptimizedTensors:
             and not tensor.is_meta
             and tensor.numel()
             and tensor not in stepped
-            and id(tensor) not in alone
+            and id(tensor) not in ignored
             and mixer_of(tensor) in (None, replica)
             and self._asked_rule(name) != "local"
         }
@@ -311,6 +326,6 @@ def _shape_and_type(tensor: Tensor) -> ShapeAndType:
     return tuple(tensor.shape), tensor.dtype
 
 
-def _shown(names: Sequence[str]) -> str:
+def _abbreviate(names: Sequence[str]) -> str:
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     return ", ".join(names[:3]) + more

@@ -12,7 +12,9 @@ from decent_opt.buckets.bucket import flatten
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.state.buffer_rules import is_averageable
 
-_PIECE, _ODD = 1 << 20, 0x9E3779B97F4A7C1  # 64-bit words summed at a time; a large odd multiplier
+_CHUNK_WORDS = 1 << 20  # the number of 64-bit words that are summed at a time
+_ODD_MULTIPLIER = 0x9E3779B97F4A7C1  # an odd number with many bits set
+_FOLD_SHIFT = 29  # folds a word's high bits into its low bits
 
 
 class Checksums:
@@ -37,28 +39,14 @@ class Checksums:
         """Return, by name, whether averaging each tensor is meaningful (see `buffer_rules.py`)."""
         return {name: bool(answer) for name, answer in self._column(1).items()}
 
-    def _column(self, place: int) -> dict[str, int]:
-        found = {device: iter(sums.read()[:, place].tolist()) for device, sums in self._sums.items()}
+    def _column(self, index: int) -> dict[str, int]:
+        found = {device: iter(sums.read()[:, index].tolist()) for device, sums in self._sums.items()}
         return {name: next(found[tensor.device]) for name, tensor in self.tensors.items()}
 
 
 def checksums(tensors: dict[str, Tensor]) -> dict[str, int]:
     """Return the checksum of each tensor by name, synchronizing with the device."""
     return Checksums(tensors).read()
-
-
-def _checksum(tensor: Tensor) -> Tensor:
-    data = flatten(tensor)[0].view(torch.uint8)
-    if data.data_ptr() % 8 or data.storage_offset() % 8:
-        data = data.clone()
-    words = data.numel() // 8 * 8
-    total = torch.zeros((), dtype=torch.int64, device=data.device)
-    for part in (*data[:words].view(torch.int64).split(_PIECE), data[words:].long()):
-        # Each word gets a different odd factor, so the checksum depends on the order. The xor-shift keeps pairs of sign
-        # flips from canceling.
-        factors = (2 * torch.arange(len(part), device=data.device) + 1) * _ODD
-        total = total * _ODD + ((part ^ (part >> 29)) * factors).sum()
-    return total
 
 
 class MemoryRanges:
@@ -68,7 +56,8 @@ class MemoryRanges:
     """
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
-        self._begins, self._ends = list[int](), list[int]()
+        self._begins = list[int]()
+        self._ends = list[int]()
         for begin, end in sorted(map(_span, tensors)):
             if self._ends and begin <= self._ends[-1]:
                 self._ends[-1] = max(end, self._ends[-1])
@@ -78,8 +67,22 @@ class MemoryRanges:
 
     def __contains__(self, tensor: Tensor) -> bool:
         begin, end = _span(tensor)
-        place = bisect_left(self._begins, end) - 1  # the last range that starts before the tensor ends
-        return place >= 0 and self._ends[place] > begin
+        index = bisect_left(self._begins, end) - 1  # the last range that starts before the tensor ends
+        return index >= 0 and self._ends[index] > begin
+
+
+def _checksum(tensor: Tensor) -> Tensor:
+    data = flatten(tensor)[0].view(torch.uint8)
+    if data.data_ptr() % 8 or data.storage_offset() % 8:
+        data = data.clone()
+    aligned_bytes = data.numel() // 8 * 8
+    total = torch.zeros((), dtype=torch.int64, device=data.device)
+    for part in (*data[:aligned_bytes].view(torch.int64).split(_CHUNK_WORDS), data[aligned_bytes:].long()):
+        # Each word gets a different odd factor, so the checksum depends on the order. The xor-shift keeps pairs of sign
+        # flips from canceling.
+        factors = (2 * torch.arange(len(part), device=data.device) + 1) * _ODD_MULTIPLIER
+        total = total * _ODD_MULTIPLIER + ((part ^ (part >> _FOLD_SHIFT)) * factors).sum()
+    return total
 
 
 def _span(tensor: Tensor) -> tuple[int, int]:

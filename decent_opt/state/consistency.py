@@ -21,6 +21,7 @@ from decent_opt.state.param_groups import HYPERPARAMETERS
 from decent_opt.state.replica import describe
 from decent_opt.topology import Peers, Topology
 
+# The options in every fingerprint.
 COMMON = (
     "averaged_moment",
     "momentum_pull",
@@ -37,8 +38,11 @@ COMMON = (
     "on_peer_loss",
     "shard_state",
 )
+# The options that are added to the fingerprint when there is a compressor.
 COMPRESSED = ("order", "dense", "seed", "gamma")
 _OPTIONS = {entry: option for option, entry in HYPERPARAMETERS.items()}
+_MAX_EXPANSION = 8  # no compressor makes an element more than this many times as long
+_MESSAGE_OVERHEAD = 4096  # bytes allowed for a message in addition to its elements
 
 
 def fingerprint_of(
@@ -56,19 +60,11 @@ def fingerprint_of(
     """
     fingerprint: dict[str, str] = {"algorithm": config.algorithm}
     if compressor is not None:
-        fingerprint["compressor"] = _described(compressor)
+        fingerprint["compressor"] = _describe_compressor(compressor)
         fingerprint |= {name: repr(getattr(config, name)) for name in COMPRESSED}
     fingerprint["topology"] = matrix
     fingerprint |= {_OPTIONS.get(name, name): repr(value) for name, value in in_force.items()}
     return fingerprint | {name: repr(getattr(config, name)) for name in COMMON}
-
-
-def _described(compressor: Compressor) -> str:
-    """Describe a compressor by its name, its options and any other fields, which a user-defined class may have."""
-    options = {option.key for option in compressor.options}
-    own = [field.name for field in fields(compressor)] if is_dataclass(compressor) else list[str]()
-    shown = [f"{name}={getattr(compressor, name)!r}" for name in own if name not in options]
-    return " ".join([compressor.spec, *shown])
 
 
 def digest_of(topology: Topology) -> str:
@@ -91,7 +87,8 @@ def ask_everyone(item: object, inter_node: Transport, intra_node: Transport | No
     answers = inter_node.gather(item)
     if intra_node is None:
         return answers
-    return [answer for place in cast("list[list[object]]", intra_node.gather(answers)) for answer in place]
+    by_local_rank = cast("list[list[object]]", intra_node.gather(answers))
+    return [answer for rank_answers in by_local_rank for answer in rank_answers]
 
 
 class LastMixed:
@@ -108,8 +105,10 @@ class LastMixed:
     """
 
     def __init__(self, tensors: dict[str, Tensor], bucket_bytes: int) -> None:
-        self.tensors, self._lines, self._bucket_bytes = tensors, describe(tensors), bucket_bytes
-        self._longest = self._most_bytes(tensors)
+        self.tensors = tensors
+        self._lines = describe(tensors)
+        self._bucket_bytes = bucket_bytes
+        self._max_message_bytes = self._message_size_bound(tensors)
 
     def differs(self, tensors: dict[str, Tensor]) -> bool:
         """Return whether `tensors` differ from the most recently mixed ones in their names or layouts."""
@@ -138,17 +137,25 @@ class LastMixed:
             Disagreement: If the tensors differ across workers, or only some workers have changed them.
         """
         if peers is not None:
-            all_compare(transport, peers, round, self._longest)
+            all_compare(transport, peers, round, self._max_message_bytes)
         with agreement(transport) as fingerprint:
             self._lines = describe(tensors)
             fingerprint.update(self._lines | {f"public copy of {name}": "begins anew" for name in anew})
-        self._longest = self._most_bytes(tensors)
+        self._max_message_bytes = self._message_size_bound(tensors)
 
-    def _most_bytes(self, tensors: dict[str, Tensor]) -> int:
-        """Return an upper bound on the size of a bucket's message. No compressor expands its input more than 8x."""
-        uncut = max((t.nbytes for t in tensors.values() if not _is_dense(t)), default=0)
+    def _message_size_bound(self, tensors: dict[str, Tensor]) -> int:
+        """Return an upper bound on the size of a bucket's message."""
+        largest_unsplit = max((t.nbytes for t in tensors.values() if not _is_dense(t)), default=0)
         bucket = min(self._bucket_bytes, sum(t.nbytes for t in tensors.values()))
-        return 4096 + 8 * max(bucket, uncut)
+        return _MESSAGE_OVERHEAD + _MAX_EXPANSION * max(bucket, largest_unsplit)
+
+
+def _describe_compressor(compressor: Compressor) -> str:
+    """Describe a compressor by its name, its options and any other fields, which a user-defined class may have."""
+    options = {option.key for option in compressor.options}
+    field_names = [field.name for field in fields(compressor)] if is_dataclass(compressor) else list[str]()
+    extras = [f"{name}={getattr(compressor, name)!r}" for name in field_names if name not in options]
+    return " ".join([compressor.spec, *extras])
 
 
 def _is_dense(tensor: Tensor) -> bool:

@@ -28,7 +28,8 @@ def ddp_ignored_tensors(model: nn.Module | None) -> list[Tensor]:
     """Return a model's worker-local parameters and buffers, marking those that the model lists only by name."""
     if model is None:
         return []
-    names, found = set(getattr(model, _NAMES, ())), list[Tensor]()
+    names = set(getattr(model, _NAMES, ()))
+    found = list[Tensor]()
     for name, tensor in chain(model.named_parameters(), model.named_buffers()):
         if name in names:
             leave_alone(tensor)

@@ -32,7 +32,9 @@ class NonFiniteRecovery:
     """
 
     def __init__(self, replica: Replica, raises: bool) -> None:
-        self._replica, self._raises, self.lost_for = replica, raises, 0
+        self._replica = replica
+        self._raises = raises
+        self.lost_for = 0
         self._was_not_finite = False
 
     @untraced
@@ -77,12 +79,13 @@ class NonFiniteRecovery:
         stats.reported = stats.reported or bad
         if not bad and all_used:
             return
-        me, parameters = global_rank(transport, transport.rank), self._replica.parameters()
+        my_rank = global_rank(transport, transport.rank)
+        parameters = self._replica.parameters()
         found = f"{len(bad)} tensors that are not finite, the first is {bad[0]}" if bad else ""
         if self._raises:
             others = [global_rank(transport, rank) for rank in stats.empty_from]
-            whose = f"rank {me} has {found}" if bad else f"ranks {others or 'other than this one'} have some"
-            raise NotFinite(f"rank {me}, round {round}: parameters are not finite: {whose}", bad, round)
+            whose = f"rank {my_rank} has {found}" if bad else f"ranks {others or 'other than this one'} have some"
+            raise NotFinite(f"rank {my_rank}, round {round}: parameters are not finite: {whose}", bad, round)
         for name in bad:
             if name in parameters:
                 clean_state_(self._replica.optimizer, parameters[name])
@@ -91,15 +94,15 @@ class NonFiniteRecovery:
             logger.warning(
                 "rank %d, round %d: %s; they stay here, the other workers' values replace them, and their moments "
                 "begin anew",
-                *(me, round, found),
+                *(my_rank, round, found),
             )
 
 
 def nothing_left(whose: str, stats: RoundStats, transport: Transport, round: int) -> NotFinite:
     """Return the error to raise when no worker has finite values."""
-    me = global_rank(transport, transport.rank)
+    my_rank = global_rank(transport, transport.rank)
     return NotFinite(
-        f"rank {me}, round {round}: parameters are finite {whose}; nothing is left to go on from but a checkpoint",
+        f"rank {my_rank}, round {round}: parameters are finite {whose}; nothing is left to go on from but a checkpoint",
         stats.reported,
         round,
     )
@@ -108,14 +111,25 @@ def nothing_left(whose: str, stats: RoundStats, transport: Transport, round: int
 def clean_state_(optimizer: torch.optim.Optimizer, parameter: Tensor) -> None:
     """Zero the non-finite values in a parameter's optimizer state and restart its outer momentum."""
     for value in optimizer.state.get(parameter, {}).values():
-        for part in _parts(value):
+        for part in _plain_tensors(value):
             if part.is_floating_point() or part.is_complex():
                 part.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
     if outer_momentum.X_PREV in optimizer.state.get(parameter, {}):
         outer_momentum.restart(optimizer, [parameter])
 
 
-def _parts(value: object) -> Iterator[Tensor]:
+def restore_from_copies_(optimizer: torch.optim.Optimizer, parameter: Tensor, self_weight: float) -> None:
+    """Set a parameter to the weighted mean of its neighbors' public copies: x <- xhat + z / (1 - w_kk)."""
+    entries = optimizer.state[parameter]
+    value = entries[COPY]
+    if CONSENSUS_TERM in entries and self_weight < 1:
+        value = value.add(entries[CONSENSUS_TERM], alpha=1 / (1 - self_weight))
+    parameter.detach().copy_(value)
+    if REMAINDER in entries:
+        entries[REMAINDER].copy_(value - parameter.detach())
+
+
+def _plain_tensors(value: object) -> Iterator[Tensor]:
     """Yield the plain tensors in a state entry.
 
     A tensor subclass, such as an 8-bit moment, may wrap several tensors and support only a few operations.
@@ -123,16 +137,6 @@ def _parts(value: object) -> Iterator[Tensor]:
     flatten = getattr(value, "__tensor_flatten__", None)
     if flatten is not None:
         for name in flatten()[0]:
-            yield from _parts(getattr(value, name))
+            yield from _plain_tensors(getattr(value, name))
     elif isinstance(value, Tensor):
         yield value
-
-
-def restore_from_copies_(optimizer: torch.optim.Optimizer, parameter: Tensor, self_weight: float) -> None:
-    """Set a parameter to the weighted mean of its neighbors' public copies: x <- xhat + z / (1 - w_kk)."""
-    entries = optimizer.state[parameter]
-    pulled = CONSENSUS_TERM in entries and self_weight < 1
-    value = entries[COPY].add(entries[CONSENSUS_TERM], alpha=1 / (1 - self_weight)) if pulled else entries[COPY]
-    parameter.detach().copy_(value)
-    if REMAINDER in entries:
-        entries[REMAINDER].copy_(value - parameter.detach())

@@ -162,8 +162,8 @@ class OwnState:
     def put_corrections(self, parameters: Sequence[Tensor]) -> list[Tensor]:
         """Create a zeroed entry for each parameter's pending correction and return the entries."""
         for parameter in parameters:
-            wide = torch.promote_types(parameter.dtype, torch.float32)
-            self.optimizer.state[parameter][CORRECTION] = like(parameter, wide)
+            compute_dtype = torch.promote_types(parameter.dtype, torch.float32)
+            self.optimizer.state[parameter][CORRECTION] = like(parameter, compute_dtype)
         return [self.optimizer.state[p][CORRECTION] for p in parameters]
 
     def take_corrections(self) -> dict[Tensor, Tensor]:
@@ -181,23 +181,6 @@ def like(parameter: Tensor, dtype: torch.dtype) -> Tensor:
     if flatten(parameter)[1]:
         return torch.zeros(parameter.shape, dtype=dtype, device=parameter.device)
     return torch.zeros_like(parameter, dtype=dtype)
-
-
-def _fits(entry: Tensor, key: str, parameter: Tensor) -> bool:
-    """Return whether a state entry has the shape, dtype, device and memory order that `like` would give it."""
-    if key == REMAINDER and parameter.dtype.itemsize != 2:
-        return False
-    wide = torch.promote_types(parameter.dtype, torch.float32)
-    if (entry.shape, entry.dtype, entry.device) != (parameter.shape, wide, parameter.device):
-        return False
-    order = sorted(_order(parameter)) if flatten(parameter)[1] else _order(parameter)
-    return key in (outer_momentum.X_PREV, outer_momentum.VELOCITY) or (_order(entry) == order and not flatten(entry)[1])
-
-
-def _order(tensor: Tensor) -> list[int]:
-    """Return a tensor's dimensions in memory order, outermost first, omitting those of size 1."""
-    dims = [d for d in range(tensor.dim()) if tensor.shape[d] > 1]
-    return sorted(dims, key=tensor.stride, reverse=True)
 
 
 def for_base(state_dict: dict[str, Any]) -> dict[str, Any]:
@@ -250,6 +233,25 @@ def without_own_entries(state_dict: dict[str, Any]) -> dict[str, Any]:
     }
     groups = [without_ours(group) for group in state_dict["param_groups"]]
     return {**state_dict, "state": {i: e for i, e in state.items() if e}, "param_groups": groups}
+
+
+def _fits(entry: Tensor, key: str, parameter: Tensor) -> bool:
+    """Return whether a state entry has the shape, dtype, device and memory order that `like` would give it."""
+    if key == REMAINDER and parameter.dtype.itemsize != 2:
+        return False
+    compute_dtype = torch.promote_types(parameter.dtype, torch.float32)
+    if (entry.shape, entry.dtype, entry.device) != (parameter.shape, compute_dtype, parameter.device):
+        return False
+    order = sorted(_memory_order(parameter)) if flatten(parameter)[1] else _memory_order(parameter)
+    if key in (outer_momentum.X_PREV, outer_momentum.VELOCITY):
+        return True
+    return _memory_order(entry) == order and not flatten(entry)[1]
+
+
+def _memory_order(tensor: Tensor) -> list[int]:
+    """Return a tensor's dimensions in memory order, outermost first, omitting those of size 1."""
+    dims = [d for d in range(tensor.dim()) if tensor.shape[d] > 1]
+    return sorted(dims, key=tensor.stride, reverse=True)
 
 
 def _is_bare(entries: dict[str, Any]) -> bool:

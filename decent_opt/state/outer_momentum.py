@@ -24,9 +24,9 @@ VELOCITY = OWN_PREFIX + "outer_momentum"
 
 def create(entries: dict[str, Any], parameter: Tensor) -> None:
     """Add the outer momentum entries to a parameter's state: v = 0 and x_prev = x."""
-    wide = torch.promote_types(parameter.dtype, torch.float32)
-    entries[X_PREV] = parameter.detach().to(wide, copy=True)
-    entries[VELOCITY] = torch.zeros_like(parameter, dtype=wide)
+    compute_dtype = torch.promote_types(parameter.dtype, torch.float32)
+    entries[X_PREV] = parameter.detach().to(compute_dtype, copy=True)
+    entries[VELOCITY] = torch.zeros_like(parameter, dtype=compute_dtype)
 
 
 def restart(optimizer: torch.optim.Optimizer, parameters: Iterable[Tensor]) -> None:
@@ -42,7 +42,9 @@ def apply_(entries: dict[str, Any], parameter: Tensor, beta: float, remainder: T
 
     If the parameter has a remainder, its value is x + remainder.
     """
-    x, x_prev, v = parameter.detach(), entries[X_PREV], entries[VELOCITY]
+    x = parameter.detach()
+    x_prev = entries[X_PREV]
+    v = entries[VELOCITY]
     value = x.to(x_prev.dtype, copy=True)
     if remainder is not None:
         value.add_(remainder)

@@ -99,58 +99,20 @@ def in_force(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     """Return the first parameter group, after applying any edits made under a key or its alias since the last call."""
     groups = optimizer.param_groups
     if SHOWN not in groups[0]:
-        _find_free_names(optimizer)
-    if edited := _edited(groups[0]):
+        _register_aliases(optimizer)
+    if edited := _edited_options(groups[0]):
         write(groups[:1], edited)
     return groups[0]
-
-
-def _edited(group: dict[str, Any]) -> dict[str, Any]:
-    """Return the new values of the hyperparameters that were edited in a group, by option name."""
-    found = {}
-    for option, shown in _shown(group[SHOWN]).items():
-        if (value := group.get(HYPERPARAMETERS[option])) != shown or (value := group.get(option, shown)) != shown:
-            found[option] = value
-    return found
 
 
 def write(groups: Sequence[dict[str, Any]], values: dict[str, Any]) -> None:
     """Write hyperparameters, given by option name, to each group under both the key and its alias."""
     for group in groups:
         group.update({HYPERPARAMETERS[option]: value for option, value in values.items()})
-        if free := _shown(group.get(SHOWN, "{}")):
+        if free := _parse_aliases(group.get(SHOWN, "{}")):
             group.update({option: value for option, value in values.items() if option in free})
-            shown = {option: group.get(HYPERPARAMETERS[option]) for option in free}
-            group[SHOWN] = json.dumps(shown, default=repr)  # invalid values are rejected where they are used
-
-
-@lru_cache(maxsize=64)
-def _shown(entry: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(entry)
-    return found
-
-
-def _find_free_names(optimizer: torch.optim.Optimizer) -> None:
-    """Determine which option names can serve as aliases in the groups that have no `SHOWN` entry.
-
-    Such a group is either new or comes from an older checkpoint, which stored hyperparameters only under option names.
-    """
-    for one in getattr(optimizer, "optimizers", [optimizer]):  # a model may have several joined optimizers
-        new = [group for group in one.param_groups if SHOWN not in group]
-        if not new:
-            continue
-        if len(new) < len(one.param_groups):
-            free = set(_shown(next(group[SHOWN] for group in one.param_groups if SHOWN in group)))
-        else:
-            free = HYPERPARAMETERS.keys() - getattr(one, "defaults", {}).keys()
-            # PyTorch's optimizers use none of these names, so in their groups such a key always means the option.
-            if not type(one).__module__.startswith(("torch.", "decent_opt.")):
-                free -= {name for group in new if STEP not in group for name in group}
-        for group in new:
-            for option, entry in HYPERPARAMETERS.items():
-                if option in group and (option in free or STEP in group):
-                    group.setdefault(entry, group[option])
-            group[SHOWN] = json.dumps(dict.fromkeys(sorted(free)))
+            last_written = {option: group.get(HYPERPARAMETERS[option]) for option in free}
+            group[SHOWN] = json.dumps(last_written, default=repr)  # invalid values are rejected where they are used
 
 
 def enter(
@@ -160,16 +122,17 @@ def enter(
 
     The values come from the first group if it has them, and from the config otherwise.
     """
-    _find_free_names(optimizer)
-    groups, first = optimizer.param_groups, in_force(optimizer)
+    _register_aliases(optimizer)
+    groups = optimizer.param_groups
+    first = in_force(optimizer)
     if gamma is not None and config.algorithm == "pd" and STEP in first and PRESET not in first:
         gamma = 1.0  # this checkpoint predates the damping of overlapped rounds
     if STEP in first and first.get(PRESET) != rule:
         del first[PERIOD]  # the period belongs to the preset that the run was saved with
-    period = _entry_of(config, "period")
+    period = _config_value(config, "period")
     defaults: dict[str, Any] = {PERIOD: period, STEP: 0, ROUND: 0, DUE: None, MATRIX: None, AUTO: None}
     defaults[DRAWS] = MT19937 if STEP in first else PHILOX  # older checkpoints lack this key
-    defaults.update({entry: _entry_of(config, option) for option, entry in HYPERPARAMETERS.items()})
+    defaults.update({entry: _config_value(config, option) for option, entry in HYPERPARAMETERS.items()})
     entries = {name: first.setdefault(name, value) for name, value in defaults.items()}
     # The loaded checkpoint may come from a different algorithm.
     entries[GAMMA] = None if gamma is None else first.get(GAMMA) or gamma
@@ -180,30 +143,28 @@ def enter(
     return entries
 
 
-def _entry_of(config: DecentConfig, option: str) -> Any:
-    return period_to_entry(config.period) if option == "period" else getattr(config, option)
-
-
 def ask_again(groups: Sequence[dict[str, Any]], config: DecentConfig) -> dict[str, tuple[Any, Any]]:
     """Overwrite loaded hyperparameters with the options that the config sets explicitly.
 
     Returns:
         A map from each option that changed to (loaded value, requested value).
     """
-    asked = {option: _entry_of(config, option) for option in HYPERPARAMETERS if option in config.model_fields_set}
+    explicit = {
+        option: _config_value(config, option) for option in HYPERPARAMETERS if option in config.model_fields_set
+    }
     if isinstance(config.period, str):
-        asked.pop("period", None)  # "auto" resumes from the period that it has found
-    loaded = {option: groups[0][HYPERPARAMETERS[option]] for option in asked}
-    changed = {option: (loaded[option], value) for option, value in asked.items() if loaded[option] != value}
+        explicit.pop("period", None)  # "auto" resumes from the period that it has found
+    loaded = {option: groups[0][HYPERPARAMETERS[option]] for option in explicit}
+    changed = {option: (loaded[option], value) for option, value in explicit.items() if loaded[option] != value}
     write(groups, {option: value for option, (_, value) in changed.items()})
     return changed
 
 
 def check_alike(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None:
     """Raise `ConfigError` if a new group's hyperparameters differ from the first group's, which apply to all groups."""
-    _find_free_names(optimizer)
+    _register_aliases(optimizer)
     first = optimizer.param_groups[0]
-    edited = _edited(first)
+    edited = _edited_options(first)
     for option, entry in HYPERPARAMETERS.items():
         given = group.get(entry)
         if entry in group and (value := edited.get(option, first.get(entry, given))) != given:
@@ -215,11 +176,8 @@ def check_alike(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None
 
 def without_ours(group: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of a parameter group without the keys in `OURS`, keeping names that the base optimizer uses."""
-    names = set(OURS) - (HYPERPARAMETERS.keys() - _shown(group.get(SHOWN, "{}")).keys())
+    names = set(OURS) - (HYPERPARAMETERS.keys() - _parse_aliases(group.get(SHOWN, "{}")).keys())
     return {name: value for name, value in group.items() if name not in names}
-
-
-# Round schedule
 
 
 def period_to_entry(period: Period) -> int | str:
@@ -229,27 +187,10 @@ def period_to_entry(period: Period) -> int | str:
     return period if isinstance(period, int) else ",".join(f"{start}:{p}" for start, p in period)
 
 
-@lru_cache(maxsize=64)
-def _segments(entry: str) -> tuple[tuple[int, int], ...]:
-    try:
-        segments = tuple((int(start), int(p)) for start, _, p in (part.partition(":") for part in entry.split(",")))
-    except ValueError:
-        segments = ()
-    if not segments or segments[0][0] != 0 or min(p for _, p in segments) < 1:
-        raise _refusal(entry)
-    return segments
-
-
-def _refusal(entry: object) -> ConfigError:
-    return ConfigError(
-        f'period: param_groups hold an integer >= 1 or text like "0:4,100:8" (from step 0 every 4th), got {entry!r}'
-    )
-
-
 def period_now(group: dict[str, Any]) -> int:
     """Return the period p that applied to the last step, taking a period schedule into account."""
     if isinstance(entry := group[PERIOD], str):
-        return next(p for start, p in reversed(_segments(entry)) if start < max(1, group[STEP]))
+        return next(p for start, p in reversed(_parse_schedule(entry)) if start < max(1, group[STEP]))
     return max(1, int(entry))  # `round_is_due` rejects smaller values
 
 
@@ -266,11 +207,12 @@ def round_is_due(step: int, entry: int | str, warmup_steps: int, parts: int = 1)
     if step <= warmup_steps:
         return False
     if type(entry) is int and entry > 0:
-        start, p = 0, entry
+        start = 0
+        p = entry
     elif type(entry) is str:
-        start, p = next((s, p) for s, p in reversed(_segments(entry)) if s < step)
+        start, p = next((s, p) for s, p in reversed(_parse_schedule(entry)) if s < step)
     else:
-        raise _refusal(entry)
+        raise _invalid_period_error(entry)
     if p % parts:
         raise ConfigError(f"period: allowed with parts={parts} are its multiples, got {p}")
     return (step - start) % (p // parts) == 0
@@ -282,3 +224,65 @@ def is_exact_average(round: int, global_every: int | None, parts: int = 1) -> bo
     With fragments, only the last round of a pass over the model can be an exact average.
     """
     return global_every is not None and (round + 1) % (global_every * parts) == 0
+
+
+def _edited_options(group: dict[str, Any]) -> dict[str, Any]:
+    """Return the new values of the hyperparameters that were edited in a group, by option name."""
+    found = {}
+    for option, last_written in _parse_aliases(group[SHOWN]).items():
+        # An edit under the prefixed key takes precedence over one under the alias.
+        for value in (group.get(HYPERPARAMETERS[option]), group.get(option, last_written)):
+            if value != last_written:
+                found[option] = value
+                break
+    return found
+
+
+@lru_cache(maxsize=64)
+def _parse_aliases(entry: str) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(entry)
+    return found
+
+
+def _register_aliases(optimizer: torch.optim.Optimizer) -> None:
+    """Determine which option names can serve as aliases in the groups that have no `SHOWN` entry.
+
+    Such a group is either new or comes from an older checkpoint, which stored hyperparameters only under option names.
+    """
+    for member in getattr(optimizer, "optimizers", [optimizer]):  # a model may have several joined optimizers
+        new = [group for group in member.param_groups if SHOWN not in group]
+        if not new:
+            continue
+        if len(new) < len(member.param_groups):
+            free = set(_parse_aliases(next(group[SHOWN] for group in member.param_groups if SHOWN in group)))
+        else:
+            free = HYPERPARAMETERS.keys() - getattr(member, "defaults", {}).keys()
+            # PyTorch's optimizers use none of these names, so in their groups such a key always means the option.
+            if not type(member).__module__.startswith(("torch.", "decent_opt.")):
+                free -= {name for group in new if STEP not in group for name in group}
+        for group in new:
+            for option, entry in HYPERPARAMETERS.items():
+                if option in group and (option in free or STEP in group):
+                    group.setdefault(entry, group[option])
+            group[SHOWN] = json.dumps(dict.fromkeys(sorted(free)))
+
+
+def _config_value(config: DecentConfig, option: str) -> Any:
+    return period_to_entry(config.period) if option == "period" else getattr(config, option)
+
+
+@lru_cache(maxsize=64)
+def _parse_schedule(entry: str) -> tuple[tuple[int, int], ...]:
+    try:
+        segments = tuple((int(start), int(p)) for start, _, p in (part.partition(":") for part in entry.split(",")))
+    except ValueError:
+        segments = ()
+    if not segments or segments[0][0] != 0 or min(p for _, p in segments) < 1:
+        raise _invalid_period_error(entry)
+    return segments
+
+
+def _invalid_period_error(entry: object) -> ConfigError:
+    return ConfigError(
+        f'period: param_groups hold an integer >= 1 or text like "0:4,100:8" (from step 0 every 4th), got {entry!r}'
+    )

@@ -25,6 +25,17 @@ from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
 from decent_opt.state.param_groups import KEEPERS
 from decent_opt.state.weight_like import WeightLikeState, find_weight_like, fits, near
 
+logger = logging.getLogger(__name__)
+
+OWN_PREFIX = "decent_"  # the prefix of decent_opt's keys in optimizer.state[param] and param_groups
+
+WEIGHT_LIKE_STATE: dict[str, tuple[str, ...]] = {}
+"""Maps an optimizer's class name to the keys of its state that are mixed like parameters.
+
+By default, `state/weight_like.py` detects these keys. If the detection is wrong or inconclusive, set them before
+wrapping the optimizer: `WEIGHT_LIKE_STATE["MyOptimizer"] = ("z",)`.
+"""
+
 _mixers: WeakIdKeyDictionary = WeakIdKeyDictionary()
 _turns = count()
 
@@ -42,7 +53,7 @@ class Mixer:
         self.optimizer = optimizer
         self._shared: dict[int, Tensor] = {}
         self._last_turn = next(_turns)
-        self._read: Callable[[], Callable[[], object] | None] = lambda: None
+        self._wait_ref: Callable[[], Callable[[], object] | None] = lambda: None
 
     def claim(self) -> None:
         """Become the mixer of all of the optimizer's parameters."""
@@ -50,7 +61,8 @@ class Mixer:
             for parameter in group["params"]:
                 other = mixer_of(parameter)
                 if other is not None and other is not self:
-                    self._shared[id(parameter)] = other._shared[id(parameter)] = parameter
+                    self._shared[id(parameter)] = parameter
+                    other._shared[id(parameter)] = parameter
                 _mixers[parameter] = ref(self)
 
     def release(self) -> None:
@@ -62,12 +74,12 @@ class Mixer:
 
     def wait_with(self, wait: Callable[[], object]) -> None:
         """Register a bound method that blocks until the parameters may be modified."""
-        self._read = WeakMethod(wait)
+        self._wait_ref = WeakMethod(wait)
 
     def wait_for_mixers(self) -> None:
         """Wait for other optimizers' rounds that are still reading shared parameters. Call it before a step."""
         for mixer in {mixer_of(parameter) for parameter in self._shared.values()} - {self, None}:
-            if mixer is not None and (wait := mixer._read()) is not None:
+            if mixer is not None and (wait := mixer._wait_ref()) is not None:
                 wait()
 
     def take_turn(self) -> None:
@@ -81,18 +93,6 @@ class Mixer:
     def mixes(self, parameter: Tensor) -> bool:
         """Return whether this optimizer's rounds exchange a parameter."""
         return id(parameter) not in self._shared or mixer_of(parameter) is self
-
-
-OWN_PREFIX = "decent_"  # the prefix of decent_opt's keys in optimizer.state[param] and param_groups
-
-logger = logging.getLogger(__name__)
-
-WEIGHT_LIKE_STATE: dict[str, tuple[str, ...]] = {}
-"""Maps an optimizer's class name to the keys of its state that are mixed like parameters.
-
-By default, `state/weight_like.py` detects these keys. If the detection is wrong or inconclusive, set them before
-wrapping the optimizer: `WEIGHT_LIKE_STATE["MyOptimizer"] = ("z",)`.
-"""
 
 
 class Replica(Mixer):
@@ -123,11 +123,12 @@ class Replica(Mixer):
         ddp_ignored_tensors(model)  # marks the tensors that the model lists only by name
         self.place = place_in_model(model)
         self._names = {id(p): name for name, p in model.named_parameters()} if model is not None else {}
-        self._given: WeakIdKeyDictionary = WeakIdKeyDictionary()  # assigned a gradient manually on this worker
-        self._by_hand: WeakIdKeyDictionary = WeakIdKeyDictionary()  # the same for any worker, as of `agree`
+        # The parameters that were assigned a gradient manually: on this worker, and on any worker as of `agree`.
+        self._manual_grad_local: WeakIdKeyDictionary = WeakIdKeyDictionary()
+        self._manual_grad_any: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._calls = 0
         self._trainable: dict[str, Tensor] = {}
-        self._looks: list[object] = []
+        self._signature: list[object] = []
         self._seen: list[Tensor] = []  # kept alive so that their ids are not reused
         self.on_change: Callable[[dict[str, Tensor]], None] = lambda trainable: None
         self.keeps: Callable[[Tensor], bool] = lambda parameter: True
@@ -137,7 +138,7 @@ class Replica(Mixer):
         self.weight_like = [entry for weight_like in found if weight_like is not None for entry in weight_like.steering]
         self._following = [entry for weight_like in found if weight_like is not None for entry in weight_like.following]
         self.recomputed = any(weight_like is not None and weight_like.recomputed for weight_like in found)
-        self._unsure = None in found
+        self._probe_failed = None in found
         self.claim()
 
     @property
@@ -165,7 +166,7 @@ class Replica(Mixer):
         for group in self.optimizer.param_groups:
             for parameter in group["params"]:
                 if not parameter.requires_grad and parameter.grad is not None:
-                    self._given[parameter] = True
+                    self._manual_grad_local[parameter] = True
 
     def agree(self, transport: Transport, now: bool = False) -> None:
         """Start mixing every parameter that was assigned a gradient manually on any worker. This is a collective call.
@@ -176,13 +177,13 @@ class Replica(Mixer):
         self._calls = 0 if now else self._calls + 1
         if now or self._calls.bit_count() == 1:
             named = {name: p for name, p in self.every_parameter().items() if not is_ddp_ignored(p)}
-            known = [name for name, p in named.items() if p in self._given or p in self._by_hand]
+            known = [name for name, p in named.items() if p in self._manual_grad_local or p in self._manual_grad_any]
             for name in chain(*cast("list[list[str]]", transport.gather(known))):
-                self._by_hand[named[name]] = True
+                self._manual_grad_any[named[name]] = True
 
     def is_stepped(self, parameter: Tensor) -> bool:
         """Return whether the optimizer steps a parameter on any worker and the parameter is not worker-local."""
-        return (parameter.requires_grad or parameter in self._by_hand) and not is_ddp_ignored(parameter)
+        return (parameter.requires_grad or parameter in self._manual_grad_any) and not is_ddp_ignored(parameter)
 
     def parameters(self) -> dict[str, Tensor]:
         """Return the parameters by name, including frozen ones but excluding worker-local ones.
@@ -204,9 +205,9 @@ class Replica(Mixer):
         """Return all parameters by name, including those that share memory, since each has its own gradient."""
         named: dict[str, Tensor] = {}
         for index, group in enumerate(self.optimizer.param_groups):
-            known = group.get("param_names")
-            for place, parameter in enumerate(group["params"]):
-                fallback = known[place] if known else f"{place} of group {index}"
+            param_names = group.get("param_names")
+            for position, parameter in enumerate(group["params"]):
+                fallback = param_names[position] if param_names else f"{position} of group {index}"
                 name = self._names.get(id(parameter), fallback)
                 # Modules in different groups may use the same parameter names.
                 named[name if name not in named else f"{name} of group {index}"] = parameter
@@ -219,11 +220,12 @@ class Replica(Mixer):
     def trainable(self) -> dict[str, Tensor]:
         """Return the parameters that rounds mix, by name. The same dict object is returned until something changes."""
         seen = [p for group in self.optimizer.param_groups for p in group["params"]]
-        looks: list[object] = [(id(p), p.data_ptr(), p.requires_grad, p.dtype, p.shape, p.stride()) for p in seen]
-        looks += [group.get(KEEPERS) for group in self.optimizer.param_groups]
-        looks += [len(self._by_hand), *map(self.mixes, self._shared.values())]
-        if looks != self._looks:
-            self._looks, self._seen = looks, seen
+        signature: list[object] = [(id(p), p.data_ptr(), p.requires_grad, p.dtype, p.shape, p.stride()) for p in seen]
+        signature += [group.get(KEEPERS) for group in self.optimizer.param_groups]
+        signature += [len(self._manual_grad_any), *map(self.mixes, self._shared.values())]
+        if signature != self._signature:
+            self._signature = signature
+            self._seen = seen
             self._trainable = {name: p for name, p in self.stepped().items() if self.mixes(p)}
             self.on_change(self._trainable)
         return self._trainable
@@ -254,8 +256,8 @@ class Replica(Mixer):
             momenta: Whether to include all parameter-shaped entries.
             following: Whether to include running averages of the parameters.
         """
-        if self._unsure:
-            self._look_at_state()
+        if self._probe_failed:
+            self._warn_if_weight_like()
         names = [*self.weight_like, *(self._following if following else [])]
         if not momenta and not names:
             return {}
@@ -263,13 +265,14 @@ class Replica(Mixer):
         everywhere = set.intersection(*map(set, cast("list[list[str]]", transport.gather(list(found)))))
         return {name: tensor for name, tensor in found.items() if name in everywhere}
 
-    def _look_at_state(self) -> None:
+    def _warn_if_weight_like(self) -> None:
         """Warn if an optimizer that could not be probed appears to hold weight-like state."""
-        parameters, entries = self.stepped(), dict[str, list[tuple[Tensor, Tensor]]]()
+        parameters = self.stepped()
+        entries = dict[str, list[tuple[Tensor, Tensor]]]()
         for name, tensor in self.momenta().items():
             parameter, _, key = name.rpartition(":")
             entries.setdefault(key, []).append((tensor, parameters[parameter]))
-        self._unsure = not entries
+        self._probe_failed = not entries
         if names := tuple(key for key, found in entries.items() if near(found)):
             logger.warning(
                 "%s keeps %s in its state, close to the parameters' values. If steps go on from there, workers part "
@@ -280,8 +283,10 @@ class Replica(Mixer):
 
 def weight_like_state_of(optimizer: torch.optim.Optimizer) -> WeightLikeState | None:
     """Return an optimizer's weight-like state from `WEIGHT_LIKE_STATE` or by probing, or None if probing fails."""
-    told = [WEIGHT_LIKE_STATE[kind.__name__] for kind in type(optimizer).__mro__ if kind.__name__ in WEIGHT_LIKE_STATE]
-    return WeightLikeState(tuple(chain(*told))) if told else find_weight_like(optimizer)
+    registered = [
+        WEIGHT_LIKE_STATE[kind.__name__] for kind in type(optimizer).__mro__ if kind.__name__ in WEIGHT_LIKE_STATE
+    ]
+    return WeightLikeState(tuple(chain(*registered))) if registered else find_weight_like(optimizer)
 
 
 def place_in_model(model: torch.nn.Module | None) -> dict[str, str]:
@@ -290,7 +295,9 @@ def place_in_model(model: torch.nn.Module | None) -> dict[str, str]:
     Pipeline stages often have identical shapes but must not be mixed with each other.
     """
     found: dict[str, str] = {}
-    for name, module in [] if model is None else model.named_modules():
+    if model is None:
+        return found
+    for name, module in model.named_modules():
         places = {key: value for key, value in vars(module).items() if "layer" in key or "stage" in key}
         if places and not all(map(is_ddp_ignored, module.parameters())):
             found |= {f"{name}.{key} = {value}": "it" for key, value in places.items() if type(value) is int}

@@ -68,8 +68,8 @@ def check_layout(config: DecentConfig, replica: Replica, transports: Transports)
     if config.shard_group_size is not None:
         raise ConfigError(f"shard_group_size: allowed is None without ZeRO, got {config.shard_group_size}")
     copies = transports.intra_node.size if transports.intra_node and transports.have_copies else 1
-    found = config.host_size == "auto" and (copies > 1 or transports.inter_node.size == 1)
-    if config.host_size not in (None, copies) and not found:
+    auto_detected = config.host_size == "auto" and (copies > 1 or transports.inter_node.size == 1)
+    if config.host_size not in (None, copies) and not auto_detected:
         raise ConfigError(
             f"host_size: allowed is None or {copies} here, got {config.host_size!r}; it is for a torch optimizer "
             "under the DDP of the Trainer, Accelerate or decent_opt.run, and decentralize() takes hosts="
@@ -117,8 +117,9 @@ class ShardedState:
     """
 
     def __init__(self, replica: Replica, intra_node: Transport, bucket_bytes: int) -> None:
-        self._replica, self._intra_node = replica, intra_node
-        self._by_parameter: WeakIdKeyDictionary = WeakIdKeyDictionary()
+        self._replica = replica
+        self._intra_node = intra_node
+        self._owners: WeakIdKeyDictionary = WeakIdKeyDictionary()
         # The parameters that were ever trained. A round may still update one that has since been frozen.
         self._trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._bucket_bytes = bucket_bytes
@@ -131,12 +132,12 @@ class ShardedState:
 
     def keeper(self, parameter: Tensor) -> int:
         """Return a parameter's shard owner as a rank within the host, or 0 if the optimizer does not hold it."""
-        if parameter not in self._by_parameter:
-            self._deal_out()
-        keeper: int = self._by_parameter.get(parameter, 0)
+        if parameter not in self._owners:
+            self._assign_owners()
+        keeper: int = self._owners.get(parameter, 0)
         return keeper
 
-    def _deal_out(self) -> None:
+    def _assign_owners(self) -> None:
         """Assign shard owners to the parameters that have none, round-robin and largest first.
 
         This spreads parameters of the same size evenly, regardless of which others are frozen. The groups store the
@@ -146,13 +147,14 @@ class ShardedState:
         groups = self._replica.optimizer.param_groups
         keepers = {id(g): list(map(int, g.get(KEEPERS, "").split()))[: len(g["params"])] for g in groups}
         known = {id(p): rank for g in groups for p, rank in zip(g["params"], keepers[id(g)], strict=False)}
-        for parameter in sorted((p for p in self._all() if id(p) not in known), key=lambda p: -p.numel()):
+        for parameter in sorted((p for p in self._all_parameters() if id(p) not in known), key=lambda p: -p.numel()):
             known[id(parameter)] = len(known) % self._intra_node.size
         by_memory = dict[int, int]()  # parameters that share memory get the same owner
         for group in groups:
             ranks = [by_memory.setdefault(p.data_ptr() or id(p), known[id(p)]) for p in group["params"]]
-            self._by_parameter.update(zip(group["params"], ranks, strict=True))
-            group[KEEPERS], group[SHARD] = " ".join(map(str, ranks)), name_of_part(self._intra_node)
+            self._owners.update(zip(group["params"], ranks, strict=True))
+            group[KEEPERS] = " ".join(map(str, ranks))
+            group[SHARD] = name_of_part(self._intra_node)
 
     def others(self) -> list[Tensor]:
         """Return the trained parameters that other ranks own."""
@@ -166,7 +168,7 @@ class ShardedState:
     @contextmanager
     def own_gradients(self) -> Iterator[None]:
         """Temporarily remove the gradients of parameters that other ranks own, so that the optimizer skips them."""
-        hidden = [(p, p.grad) for p in self._all() if p.grad is not None and not self.keeps(p)]
+        hidden = [(p, p.grad) for p in self._all_parameters() if p.grad is not None and not self.keeps(p)]
         for parameter, _ in hidden:
             parameter.grad = None
         try:
@@ -196,14 +198,15 @@ class ShardedState:
         for group in self._replica.optimizer.param_groups:
             if not group.get(SHARD, "").endswith(f" of {self._intra_node.size}"):
                 group.pop(KEEPERS, None)
-        self._deal_out()
+        self._assign_owners()
         state = self._replica.optimizer.state
-        foreign = [p for p in self._all() if p in state and not self.keeps(p)]
+        foreign = [p for p in self._all_parameters() if p in state and not self.keeps(p)]
         for parameter in foreign:
             del state[parameter]
-        for entries in state.values() if foreign else ():
-            for key in OF_BUCKETS:  # the buckets have changed
-                entries.pop(key, None)
+        if foreign:
+            for entries in state.values():
+                for key in OF_BUCKETS:  # the buckets have changed
+                    entries.pop(key, None)
 
-    def _all(self) -> Iterable[Tensor]:
+    def _all_parameters(self) -> Iterable[Tensor]:
         return (p for group in self._replica.optimizer.param_groups for p in group["params"])
