@@ -337,6 +337,7 @@ NAMES: dict[str, dict[str, str]] = {
     "integrations._internal.hugging_face.averaged_view": {"Shown": "AveragedView"},
     "integrations.fsdp": {"Shard": "integrations._internal.fsdp.shards:Shard"},
     "optim": {"POSITIONS": "WEIGHT_LIKE_STATE"},
+    "optim.decentralized": {"AroundBase": "Decentralized"},
     "optim.local_adamw": {"SharedMomentAdamW": "WarmupMomentAdamW"},
     "recipes.labelled": {"load_split": "recipes.tables:load_split", "read_columns": "recipes.tables:read_columns"},
     "recipes.text": {
@@ -376,6 +377,7 @@ MEMBERS: dict[str, dict[str, dict[str, str]]] = {
     "algorithms.cpd_sgdm.gossip": {"CompressedGossip": {"absorb": "receive", "absorb_in_thread": "receive_in_thread"}},
     "worker.worker": {"Worker": {"runner": "algorithm", "go_on_with": "continue_with"}},
     "communication.hosts": {"Hosts": {"inside": "intra_node", "across": "inter_node"}},
+    "integrations._internal.deepspeed.init": {"ShardGroups": {"inside": "intra_node", "across": "inter_node"}},
     "optim.local_adamw": {"WarmupMomentAdamW": {"claims": "fingerprint"}},
     "sparsification.sampler": {"BlockSampler": {"room": "max_message_numel"}},
 }

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import networkx as nx
 import pytest
+
+from decent_opt.algorithms.base import Algorithm
 
 PACKAGE = Path(__file__).resolve().parents[1] / "decent_opt"
 ROOT = "the package itself"  # `import decent_opt`: its public names, for those who use it as a stranger would
@@ -31,6 +34,7 @@ LAYERS: list[set[str]] = [
     {"probe", "run"},
 ]
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
+ALGORITHMS = ("pd_sgdm", "cpd_sgdm", "onebit", "gradient_allreduce")
 NO_DISTRIBUTED = {"topology", "compression", "errors", "config", "native"}
 
 
@@ -82,23 +86,29 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("module", sorted(sources()))
-def test_a_folder_imports_only_from_lower_layers(module: str) -> None:
-    path = sources()[module]
-    assert folder_of(module) in LAYER_OF, f"{module}: give its folder a layer in {Path(__file__).name}"
-    assert violations(path.read_text("utf-8"), module, path.name == "__init__.py") == []
+def test_a_folder_imports_only_from_lower_layers() -> None:
+    found = []
+    for module, path in sorted(sources().items()):
+        assert folder_of(module) in LAYER_OF, f"{module}: give its folder a layer in {Path(__file__).name}"
+        found += violations(path.read_text("utf-8"), module, path.name == "__init__.py")
+    assert found == []
 
 
-@pytest.mark.parametrize("module", [m for m in sorted(sources()) if folder_of(m) in NO_DISTRIBUTED])
-def test_the_lowest_layers_do_not_touch_torch_distributed(module: str) -> None:
-    tree = ast.parse(sources()[module].read_text("utf-8"))
-    touched = [n.lineno for n in ast.walk(tree) if isinstance(n, ast.Attribute) and n.attr == "distributed"]
-    assert touched == []
+def test_the_lowest_layers_do_not_touch_torch_distributed() -> None:
+    found = [
+        f"{module}:{node.lineno}"
+        for module, path in sources().items()
+        if folder_of(module) in NO_DISTRIBUTED
+        for node in ast.walk(ast.parse(path.read_text("utf-8")))
+        if isinstance(node, ast.Attribute) and node.attr == "distributed"
+    ]
+    assert found == []
 
 
-def test_no_files_import_each_other_in_a_circle() -> None:
-    # Also inside functions and under TYPE_CHECKING. That a package hands on what its files offer is no circle.
-    files, graph = sources(), nx.DiGraph()
+def import_graph() -> nx.DiGraph:
+    """Includes imports inside functions and under TYPE_CHECKING."""
+    files = sources()
+    graph = nx.DiGraph()
     for module, path in files.items():
         for _, name in imports(path.read_text("utf-8"), module, path.name == "__init__.py"):
             other = name.removeprefix("decent_opt").removeprefix(".") if name.startswith("decent_opt") else ""
@@ -106,7 +116,31 @@ def test_no_files_import_each_other_in_a_circle() -> None:
                 other = other.rpartition(".")[0]
             if other and other != module:
                 graph.add_edge(module, other)
-    assert [sorted(circle) for circle in nx.strongly_connected_components(graph) if len(circle) > 1] == []
+    return graph
+
+
+def test_no_files_import_each_other_in_a_circle() -> None:
+    circles = nx.strongly_connected_components(import_graph())
+    assert [sorted(circle) for circle in circles if len(circle) > 1] == []
+
+
+def test_no_algorithm_imports_another_even_indirectly() -> None:
+    graph = import_graph()
+    for name in ALGORITHMS:
+        own = [module for module in graph if module.startswith(f"algorithms.{name}.")]
+        reached = {other for module in own for other in nx.descendants(graph, module)}
+        foreign = tuple(f"algorithms.{other}." for other in ALGORITHMS if other != name)
+        assert own
+        assert [module for module in reached if module.startswith(foreign)] == []
+
+
+def test_algorithms_derive_from_the_interface_alone_and_nothing_asks_for_their_type() -> None:
+    classes = Algorithm.__subclasses__()
+    assert len(classes) == 3
+    assert all(cls.__bases__ == (Algorithm,) and not cls.__subclasses__() for cls in classes)
+    names = "|".join([*(cls.__name__ for cls in classes), r"\w+Gossip", "OneBitExchange"])
+    asks = re.compile(rf"(isinstance|issubclass)\(.*\b({names})\b")
+    assert [module for module, path in sources().items() if asks.search(path.read_text("utf-8"))] == []
 
 
 def test_every_folder_with_modules_is_a_package() -> None:

@@ -91,12 +91,15 @@ _NOTHING = nullcontext()
 
 
 class OwnState:
-    """Creates decent_opt's per-parameter state entries and hides them while the base optimizer must not see them."""
+    """Creates decent_opt's per-parameter state entries and hides them while the base optimizer must not see them.
 
-    keeps_pulls = True
+    Args:
+        keys: the entries that the algorithm keeps for each parameter: none, `COPY`, or `COPY` and `CONSENSUS_TERM`.
+    """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, public_copies: bool = False) -> None:
-        self.optimizer, self.public_copies = optimizer, public_copies
+    def __init__(self, optimizer: torch.optim.Optimizer, keys: Collection[str] = ()) -> None:
+        self.optimizer = optimizer
+        self._keys = keys
         self._made_for: WeakIdKeyDictionary = WeakIdKeyDictionary()  # parameter -> its shape at that time
 
     def know(self, parameters: Iterable[Tensor]) -> None:
@@ -120,7 +123,7 @@ class OwnState:
                 continue
             if COPY in ours and parameter.dtype.itemsize == 2 and REMAINDER not in ours:
                 entries[REMAINDER] = like(parameter, torch.float32)  # the parameter had a wider dtype until now
-            if COPY in ours and self.keeps_pulls and CONSENSUS_TERM not in ours:
+            if COPY in ours and CONSENSUS_TERM in self._keys and CONSENSUS_TERM not in ours:
                 entries[CONSENSUS_TERM] = like(parameter, entries[COPY].dtype)  # the run used 1-bit sync until now
         self.know(trainable.values())
 

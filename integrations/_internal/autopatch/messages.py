@@ -26,13 +26,13 @@ def print_rank0(sentence: str) -> None:
         print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
 
 
-def tell_replaced(what: str, among: int, ddp_ignored_tensors: list[str]) -> None:
+def tell_replaced(what: str, among: int, left_alone: list[str]) -> None:
     """Record and report what now uses decentralized training, how it communicates, and what was left unchanged."""
     replaced.append(what)
     if among == 1:
         print_rank0(f"{what} trains as ever, since there is one worker; torchrun --nproc-per-node 4 starts four")
         return
-    rest = f"; left alone: {', '.join(ddp_ignored_tensors)}" if ddp_ignored_tensors else ""
+    rest = f"; left alone: {', '.join(left_alone)}" if left_alone else ""
     who = f"{among} workers" if DecentConfig.load().host_size in (None, 1) else f"hosts with {among} ranks in all"
     print_rank0(f"{what}: {who} exchange {_how()} in place of the all-reduce of gradients{rest}")
 

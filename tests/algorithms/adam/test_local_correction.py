@@ -84,7 +84,7 @@ def test_every_way_in_corrects_it_and_leaves_out_what_overflowed(ranks: RankPool
         torch.testing.assert_close(found, by_the_formula(drawn[[0, 1, 3, 4]], 2))
 
 
-def ddp_ignored_tensors(rank: int) -> list[bool]:
+def left_alone(rank: int) -> list[bool]:
     """In the warm-up, with a decay that is in the moments, and where nobody asks for it."""
     same = []
     for kind, decay, options in (
@@ -103,7 +103,7 @@ def ddp_ignored_tensors(rank: int) -> list[bool]:
 
 
 def test_is_left_alone() -> None:
-    assert run_ranks(ddp_ignored_tensors, 2, "loopback") == [[True] * 3] * 2
+    assert run_ranks(left_alone, 2, "loopback") == [[True] * 3] * 2
 
 
 def refused(rank: int) -> list[str]:

@@ -118,5 +118,5 @@ def test_bytes_of_the_messages_about_a_transformer(spec: str) -> None:
     parts = gossip.cut(state)
     numel = sum(part.bucket.numel for part in parts)
     assert 25e6 < numel < 26e6
-    messages = [gossip._buffers(part)[0] for part in parts]
+    messages = [gossip._codec.buffers(part, 1)[0] for part in parts]
     assert sum(message.nbytes for message in messages) <= MOST[spec] * numel

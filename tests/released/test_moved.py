@@ -1,0 +1,56 @@
+"""The tables of `_moved.py`: every old path and name leads to its current object."""
+
+import pickle
+import subprocess
+import sys
+from importlib import import_module
+from types import SimpleNamespace
+
+import pytest
+
+from decent_opt import _moved
+from decent_opt.communication import Hosts, ShardedHosts
+from tests.released.interface import horovod
+
+
+def test_old_and_new_paths_give_the_same_module():
+    with horovod():
+        for old, current in _moved.MODULES.items():
+            module = import_module(f"decent_opt.{old}")
+            assert module is import_module(f"decent_opt.{current}")
+            assert module.__spec__.name == f"decent_opt.{current}"
+
+
+def test_every_old_name_is_its_current_object():
+    with horovod():
+        for name, renamed in _moved.NAMES.items():
+            module = import_module(f"decent_opt.{name}")
+            for old, location in renamed.items():
+                source, _, current = location.rpartition(":")
+                assert getattr(module, old) is getattr(import_module(f"decent_opt.{source or name}"), current)
+
+
+def test_a_pickle_finds_a_class_that_was_moved_and_renamed():
+    from decent_opt.optim.local_adamw import WarmupMomentAdamW
+
+    assert pickle.loads(b"cdecent_opt.optim.shared_moment\nSharedMomentAdamW\n.") is WarmupMomentAdamW
+
+
+@pytest.mark.parametrize("cls", [Hosts, ShardedHosts])
+def test_hosts_take_and_show_their_groups_by_the_old_names(cls):
+    hosts = cls(inside="own host", across="other hosts")
+    assert hosts == cls("own host", "other hosts") == cls(intra_node="own host", inter_node="other hosts")
+    assert (hosts.inside, hosts.across) == ("own host", "other hosts")
+
+
+def test_the_shard_groups_of_deepspeed_keep_their_old_names():
+    module = import_module("decent_opt.integrations.inside.deepspeed.start")
+    groups = SimpleNamespace(intra_node="own host", inter_node="other hosts")
+    assert module.ShardGroups.inside.fget(groups) == "own host"
+    assert module.ShardGroups.across.fget(groups) == "other hosts"
+
+
+def test_an_old_path_does_not_replace_the_function_of_the_same_name():
+    # In a new process, because only the first import of a module binds it in its package.
+    program = "import decent_opt.optim.proximal; print(callable(decent_opt.optim.proximal))"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=120).strip() == "True"
