@@ -1,6 +1,6 @@
 """How workers exchange where the user gives no option about it.
 
-A config that does not replace the default (`kinds.py`) gets `DEFAULT_EXCHANGE`; with Adam,
+A config that does not replace the default (`fields.py`) gets `DEFAULT_EXCHANGE`; with Adam,
 `DEFAULT_EXCHANGE_WITH_ADAM`; with SGD that has a momentum, `DEFAULT_EXCHANGE_WITH_SGD`. Of all that was measured these
 come nearest to the loss of plain DDP in the shortest time.
 """
@@ -43,8 +43,8 @@ DEFAULT_EXCHANGE_WITH_SGD: Mapping[str, Any] = {
     "momentum_pull": 0.55,
     "waiting_rounds": 0,
 }
-"""A common model, and workers that make up for their own momentum (`gossip/drift.py`). Runs whose first rounds waited
-ended no lower."""
+"""1-bit sync with the momentum correction of `algorithms/onebit/sgd_momentum.py`. Blocking in the first rounds did
+not lower the loss."""
 
 SPARSE_EXCHANGE: Mapping[str, Any] = {
     "algorithm": "cpd",

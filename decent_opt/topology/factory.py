@@ -67,7 +67,7 @@ def _hierarchical(size: int, group: int, inner: str, outer: str, links: int) -> 
     return hierarchical(size, group, part("inner", inner), part("outer", outer), links)
 
 
-COMMON = "common"  # the one that is no graph: see gossip/common.py
+COMMON = "common"  # not a graph: it selects 1-bit sync (algorithms/onebit/)
 
 NAMED: dict[str, Named] = {
     "ring": _graph(graphs.ring, "everyone between two neighbours"),

@@ -24,7 +24,7 @@ Start = list[tuple[int, Tensor]]
 
 
 class PaddedTwin(CompressedSimulator):
-    """Padding of shards is 0, and what is 0 stays so in rounds of signs while it hears little: the rule of passes.py.
+    """Padding of shards is 0, and what is 0 stays so in rounds of signs while it hears little: see fused_ops.py.
 
     Args:
         sizes: of the tensors that a row consists of, none longer than the elements whose mean the rule takes.
