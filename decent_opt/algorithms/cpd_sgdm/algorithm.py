@@ -1,7 +1,8 @@
 """CPD-SGDM: PD-SGDM with compressed messages (arXiv 2008.10435), based on Choco-SGD.
 
 Each worker k has a public copy xhat_k of its parameters, which its neighbors track from its messages, and a consensus
-term z_k = sum_j w_kj (xhat_j - xhat_k). After p local steps, one round does the following, with the compressor Q:
+term z_k = sum_j w_kj (xhat_j - xhat_k). After p local steps, one round does the following, with the compressor Q
+and the consensus step size gamma:
 
     1. Mix:      x_k <- x_k + gamma z_k, then outer momentum if the run uses it.
     2. Send:     q_k = Q(x_k - xhat_k) goes to the neighbors;  xhat_k <- xhat_k + q_k.
@@ -117,6 +118,7 @@ class CPDSGDMAlgorithm(Algorithm):
         if self.config.gamma == "auto" or not self.gossip.can_run_in_thread(buckets):
             self._send(buckets, round, draws, gamma)
         elif not self.gossip.run_in_thread(buckets, round, gamma, draws):
+            # Mixing is done and found non-finite values, which only this thread can restore.
             self._send(buckets, round, draws)
 
     def _send(self, buckets: list[BucketState], round: int, draws: str, gamma: float = 0.0) -> None:
@@ -133,7 +135,7 @@ class CPDSGDMAlgorithm(Algorithm):
         if round is None:
             return
         stats = self.gossip.receive()
-        stats.spread = stats.spread * self.parts**0.5
+        stats.spread = stats.spread * self.parts**0.5  # extrapolate from one fragment to the whole model
         self._observe_norms(stats, round)
         self._recover(stats, round)
         self.warn_if_identical(stats)

@@ -3,15 +3,19 @@
 All n workers hold the same global model C next to their own parameters x_k. After its local step, worker k runs one
 round, with the compressor Q (by default one sign bit per element):
 
-    1. Correct:  x_k <- x_k + (b - q_k), with b and q_k of the previous round. The same term corrects the momentum.
+    1. Correct:  x_k <- x_k + (b - q_k), with b and q_k of the previous round. From this pending correction, the worker
+                 also derives a correction of its optimizer's momentum.
     2. Encode:   q_k = Q(x_k - C).
-    3. Reduce:   b = Q(mean_j q_j + s). One worker per bucket computes this, keeps the error as its residual s, and
-                 broadcasts b.
+    3. Reduce:   s <- s + mean_j q_j;  b = Q(s);  s <- s - b. One worker per bucket, its reducer, computes this, keeps
+                 the error-feedback residual s, and broadcasts b.
     4. Update:   C <- C + b.
 
-Steps 3 and 4 overlap with the next local step. The first rounds block instead: they wait for b and apply their own
-correction at once. What Q leaves out stays in x_k - C and is sent later, which is error feedback. So the workers'
-average moves by their steps alone, with the reducers' rate and momentum, up to the residuals.
+What Q leaves out in step 2 stays in x_k - C and is sent later, so no update is lost on either side. Step 3 is shown in
+its basic form: reducers also apply a gain to their signs, and optionally a learning rate and momentum of their own. Two
+workers without reducer momentum skip it: they swap their q_k and use the exact mean as b.
+
+Steps 3 and 4 overlap with the next local step. The first rounds block instead (`waiting_rounds`, by default at least
+64 with Adam and none with SGD): they run steps 2, 3 and 4, and then step 1 with their own b.
 
 `OneBitSync.exchange` follows these steps. Their parts are in:
 
@@ -21,6 +25,9 @@ average moves by their steps alone, with the reducers' rate and momentum, up to 
     second_moment.py                   the correction of Adam's second moment, before each local step
     second_moment_sync.py              the occasional averaging of second moments
     saved_state.py                     what a checkpoint stores of a round in flight
+
+Options and stored keys keep their earlier names: "common" for the global model, "owner" for a reducer, "owed" for its
+residual, and "pull" for a correction.
 """
 
 from __future__ import annotations
@@ -196,9 +203,10 @@ class OneBitSync(Algorithm):
             if self.replica.device.type == "cpu":  # on an accelerator this would synchronize; `finish_round` does it
                 self._recover(stats, round)
 
-        # 3. and 4. Reduce, and update C. The next round completes an overlapped one in `finish_round`.
+        # 3. and 4. Reduce to b, and apply C <- C + b. The next round completes an overlapped one.
         if blocking:
             self.finish_round()
+            # 1. Apply this round's own correction.
             self._correct(buckets, tensors, round)
             self.messages.pending = {}
             self._average_second_moments(round, steps_since=0)
@@ -212,7 +220,7 @@ class OneBitSync(Algorithm):
         if round is None:
             return
         stats = self.messages.receive()
-        stats.spread = stats.spread * self.parts**0.5
+        stats.spread = stats.spread * self.parts**0.5  # extrapolate from one fragment to the whole model
         self._errors.observe(stats, self.fragment_of(round))
         self._recover(stats, round)
         self.warn_if_identical(stats)
