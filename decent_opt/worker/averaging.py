@@ -1,4 +1,4 @@
-"""The workers' exact average, for good or for the length of a block, and the distance to it."""
+"""Average the workers' replicas exactly, either permanently or inside a block, and measure the consensus distance."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ Remainders = Sequence[Tensor | None]
 
 
 class Consensus:
-    """The average of all that the workers of a runner have in common; all calls are collective.
+    """Computes exact averages of everything that the workers share. All methods are collective.
 
     Args:
-        surviving: see `survival.Surviving`.
-        sharded: with `shard_state` a rank averages its own parameters, and gets the others inside its host.
+        surviving: returns the context that handles the loss of a peer (`Surviving` in `peer_loss.py`).
+        sharded: with `shard_state`, a rank averages the parameters that it owns, and receives the rest from the other
+            ranks of its host.
     """
 
     def __init__(self, algorithm: Algorithm, surviving: Surviving, sharded: ShardedState | None = None) -> None:
@@ -33,9 +34,10 @@ class Consensus:
 
     @torch.no_grad()
     def reach_(self) -> None:
-        """x_k <- (1/n) sum_j x_j on every rank, buffers too; a round in flight is completed first.
+        """Replace parameters and buffers by the workers' average: x_k <- (1/n) sum_j x_j.
 
-        Outer momentum is averaged, too: with different x_prev the workers would differ again after the next round.
+        The round in flight is completed first. Outer momentum is averaged as well, because workers with different
+        x_prev would diverge again in the next round.
         """
         algorithm = self.algorithm
         with self._surviving():
@@ -60,10 +62,10 @@ class Consensus:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Hold the workers' average inside the block, and every worker's own values again after it.
+        """Hold the workers' average inside the block, and restore every worker's own values after it.
 
-        The corrections of a round in flight sum to zero over the workers, so the average does not need them. With a
-        common model that is not quite so, and `include_pending_` adds them.
+        The pending corrections of a round in flight sum to zero over the workers, so the average does not need them.
+        With a global model that is not exactly true, and `Algorithm.apply_pending` adds them.
         """
         entered = False
         with ExitStack() as block:
@@ -92,7 +94,7 @@ class Consensus:
             yield
 
     def distance(self) -> float:
-        """Return sqrt((1/n) sum_k ||x_k - xbar||^2) of the parameters, exactly."""
+        """Return the exact consensus distance of the parameters, sqrt((1/n) sum_k ||x_k - xbar||^2)."""
         while True:
             with self._surviving():
                 return self._distance()
@@ -123,7 +125,7 @@ def averaged(
     bucket_bytes: int,
     broadcast: Sequence[Tensor] = (),
 ) -> Iterator[None]:
-    """Hold the workers' average inside the block, and every worker's own values again after it. Collective.
+    """Hold the workers' average of these tensors inside the block, and restore the local values after it. Collective.
 
     Args:
         broadcast: tensors that hold rank 0's values inside the block.
@@ -137,7 +139,7 @@ def averaged(
 
 @contextmanager
 def restored(tensors: Sequence[Tensor]) -> Iterator[None]:
-    """Give these tensors, at the end of the block, the values that they have now."""
+    """Restore the current values of these tensors at the end of the block."""
     own = [t.detach().clone() for t in tensors]
     try:
         yield
@@ -149,7 +151,10 @@ def restored(tensors: Sequence[Tensor]) -> Iterator[None]:
 
 @torch.no_grad()
 def distance(transport: Transport, tensors: Sequence[Tensor], remainders: Remainders, bucket_bytes: int) -> float:
-    """Return sqrt((1/n) sum_k ||x_k - xbar||^2), exactly. Collective; costs one all-reduce of the model."""
+    """Return the exact consensus distance of these tensors, sqrt((1/n) sum_k ||x_k - xbar||^2).
+
+    This is collective, and costs one all-reduce of the tensors.
+    """
     square = torch.zeros(1, dtype=torch.float64)
     for bucket in make_buckets(tensors, bucket_bytes, remainders):
         values = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)

@@ -1,20 +1,24 @@
-"""Clips a worker's gradient by the norm that the mean of all workers' would have, as DDP does. Nothing is sent for it.
+"""Clip a worker's gradient by an estimate of the mean gradient's norm, which is the norm that DDP clips by.
 
-A worker's own gradient has n times the variance of the mean, so it would be clipped where DDP's is not: batches with
-large gradients would count for less, and Adam's steps would not grow with the gradients. What all workers' gradients
-have in common lies along m: Adam's first moment, which they nearly share (`gossip/momentum_pull.py`), or SGD's
-momentum. The rest is taken for noise, tensor by tensor:
+The estimate needs no communication between workers. A local gradient has n times the variance of the mean, so its own
+norm would trigger clipping where DDP's does not. Batches with large gradients would then count for less, and Adam's
+steps would not grow with the gradients.
+
+The component that all workers' gradients share lies along a momentum m: Adam's first moment, which is nearly equal on
+all workers (`algorithms/onebit/first_moment.py`), or SGD's momentum. The rest is treated as noise, tensor by tensor:
 
     noise = sum ||g||^2 - <g, m>^2 / ||m||^2
     e^2   = ||g||^2 - (1 - 1/n) (1 - DOUBT^t) noise                  between ||g||^2 / n and ||g||^2
     norm <- min(norm + (e - norm) / 4,  2 e);    e itself in the first steps, and if e > SPIKE norm
 
-At the start gradients turn faster than m follows, so the own norm counts. Under DDP all batches of a step get one
-factor, and hard ones keep their weight: in the last line a worker's earlier batches stand for those of the others.
-A spike may be one of all workers, which no mean would make smaller.
+Early in training, gradients change direction faster than m follows, so the estimate starts at the local norm. The last
+line smooths it. DDP scales all batches of a step by one factor, so hard batches keep their weight; here a worker's
+earlier batches stand in for those of the other workers. A spike is not smoothed, because it may occur on all workers,
+and then averaging would not reduce it.
 
-Steps that overshoot on all workers pass for noise, too, and SGD has no second moment that would shorten them. With few
-workers, whose own norms are at most twice the mean's, that cost more than the estimate gained: there SGD takes the own.
+`Algorithm.shared_momentum` chooses m, or decides that the local norm is used. It does the latter for SGD with few
+workers: steps that overshoot on all workers also look like noise, and SGD has no second moment to shorten them. With
+few workers, whose local norms are at most twice the mean's, that cost more than the estimate gained.
 """
 
 from __future__ import annotations
@@ -38,15 +42,18 @@ from decent_opt.state.optimizer_state import NORM
 from decent_opt.state.param_groups import STEP
 from decent_opt.worker.worker import Worker
 
-FIRST_STEPS = 32
-DOUBT = 0.95
-SPIKE = 3.0
+FIRST_STEPS = 32  # steps without smoothing: at the start, gradients change faster than a running mean follows
+DOUBT = 0.95  # DOUBT^t of the noise is not subtracted, because early gradients turn faster than m follows
+SPIKE = 3.0  # a jump by more than this factor is not smoothed: it may be on all workers, and so in their mean
 
-_clip_own = utils.clip_grad_norm_  # `decent_opt.run` puts another function in its place
+_clip_own = utils.clip_grad_norm_  # saved here because `decent_opt.run` patches it
 
 
 def estimates_mean(rounds: Worker, parameters: Iterable[Tensor]) -> bool:
-    """Are any of these parameters clipped by the norm of the mean? The same on all ranks of a replica."""
+    """Return whether any of these parameters is clipped by the estimated norm of the mean gradient.
+
+    The result is the same on all ranks of a replica.
+    """
     momentum = _shared_momentum(rounds)
     return momentum is not None and bool(_pulled(rounds, momentum, parameters))
 
@@ -61,13 +68,16 @@ def clip_grad_norm_(
     error_if_nonfinite: bool = False,
     foreach: bool | None = None,
 ) -> Tensor:
-    """As torch's; return the norm that was compared with `max_norm`, as a plain tensor if it is an estimate.
+    """Clip gradients in place by the estimated norm of the mean gradient, or by the local norm if there is no estimate.
 
-    Collective among the shards of a replica.
+    The other arguments are those of `torch.nn.utils.clip_grad_norm_`. Collective among the shards of a replica.
+
+    Returns:
+        The norm that was compared with `max_norm`. An estimate is always a plain tensor, not a DTensor.
     """
     parameters, by_mesh = listed(parameters), defaultdict[object, list[Any]](list)
     for parameter in parameters:
-        if parameter.grad is not None:  # torch takes DTensors of one mesh at a time
+        if parameter.grad is not None:  # torch accepts DTensors of only one mesh per call
             by_mesh[getattr(parameter, "device_mesh", None)].append(parameter)
     momentum = _shared_momentum(rounds) if float(norm_type) == 2 and by_mesh else None
     pulled = {} if momentum is None else _pulled(rounds, momentum, parameters)
@@ -80,12 +90,12 @@ def clip_grad_norm_(
         own * (1 - averaged_away * _share_of_noise(rounds, momentum.key, parameters, pulled).to(own.device)).sqrt()
     )
     state = rounds.optimizer.state
-    # With an infinite `max_norm` the caller only wants to know the norm.
+    # With an infinite `max_norm` the caller only queries the norm, so the running norm is not updated.
     if rounds.group[STEP] >= FIRST_STEPS and max_norm < math.inf:
         with_m = (state[p] for p in pulled.values() if momentum.key in state.get(p, {}))
         if (entries := next(with_m, None)) is not None:
             norm = _smoothed(norm, entries)
-        if rounds.sharded_state is not None:  # a rank that keeps none of them knows no earlier norm
+        if rounds.sharded_state is not None:  # a rank that owns none of these parameters has no running norm
             rounds.sharded_state.take_from_keeper_(norm, next(iter(pulled.values())))
     for some in by_mesh.values():
         utils.clip_grads_with_norm_(some, max_norm, norm, foreach)
@@ -93,12 +103,12 @@ def clip_grad_norm_(
 
 
 def listed(parameters: Tensor | Iterable[Tensor]) -> list[Tensor]:
-    """What torch takes for parameters, as a list."""
+    """Return a single tensor or an iterable of tensors as a list."""
     return [parameters] if isinstance(parameters, Tensor) else list(parameters)
 
 
 def _shared_momentum(rounds: Worker) -> SharedMomentum | None:
-    """Return the momentum m; None if the next step is clipped by the local norm."""
+    """Return the momentum m, or None if the next step is clipped by the local norm."""
     workers = rounds.local_step.workers()
     if workers == 1 or rounds.averages_gradients:
         return None
@@ -106,17 +116,20 @@ def _shared_momentum(rounds: Worker) -> SharedMomentum | None:
 
 
 def _pulled(rounds: Worker, momentum: SharedMomentum, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
-    """Id -> what the optimizer steps for it, of those whose first moments are pulled; under FSDP2 that is a shard."""
+    """Return those of the parameters that get a momentum correction.
+
+    The result maps a parameter's id to the tensor that the optimizer updates for it, which under FSDP2 is a shard.
+    """
     replica, wanted = rounds.replica, set(map(id, parameters))
     mixed = set(map(id, replica.mixed.values()))
-    if rounds.sharded_state is not None:  # all ranks of the host have to find the same
+    if rounds.sharded_state is not None:  # all ranks of the host must get the same result
         mixed = {id(p) for p in replica.parameters().values() if replica.is_stepped(p)}
     stepped = (p for group in momentum.groups for p in group["params"] if id(p) in mixed)
     return {key: p for p in stepped if (key := id(getattr(p, "whole", p))) in wanted}
 
 
 def _smoothed(estimate: Tensor, entries: dict[str, Any]) -> Tensor:
-    """The last line above. An overflow shows in the result, and is not kept."""
+    """Smooth the estimate over steps, as in the module docstring. An overflow is returned but not stored."""
     last = entries.get(NORM, estimate).to(estimate)
     norm = torch.where(estimate > SPIKE * last, estimate, last.lerp(estimate, 1 / 4).minimum(2 * estimate))
     entries[NORM] = torch.where(norm.isfinite(), norm, last.nan_to_num(nan=0.0, posinf=0.0))
@@ -124,7 +137,7 @@ def _smoothed(estimate: Tensor, entries: dict[str, Any]) -> Tensor:
 
 
 def _share_of_noise(rounds: Worker, key: str, parameters: list[Tensor], pulled: dict[int, Tensor]) -> Tensor:
-    """noise / ||g||^2, (), from 0 to 1. The host does not wait for an accelerator."""
+    """Return noise / ||g||^2 as a scalar tensor in [0, 1], without synchronizing with the accelerator."""
     device = rounds.replica.device
     gradients, moments, others = [], [], []
     for parameter in parameters:

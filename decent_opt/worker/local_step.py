@@ -1,6 +1,7 @@
-"""The base optimizer's step: on this worker's gradients, or on the mean of all workers' where one is due.
+"""Take the base optimizer's step, on this worker's own gradients or on the mean of all workers' gradients.
 
-A mean is due in the warm-up, and where the base learns from averages (`gradients.LearnsFromAverages`).
+The mean is used during the warm-up, and whenever a base optimizer that learns from averaged gradients asks for it
+(`LearnsFromAverages` in `algorithms/adam/detect.py`).
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ Closure = Callable[[], Any]
 
 
 def called(closure: Closure) -> Closure:
-    """Call it now, and return one that gives this loss the first time. `LocalStep.prepare` needs the gradients."""
+    """Evaluate a closure now, and return a closure whose first call returns that loss without evaluating again.
+
+    `LocalStep.prepare` needs the gradients before the base optimizer would call the closure.
+    """
     with torch.enable_grad():
         losses = [closure()]
     return lambda: losses.pop() if losses else closure()
@@ -36,11 +40,11 @@ def called(closure: Closure) -> Closure:
 
 @untraced
 def is_state_probe(optimizer: torch.optim.Optimizer, closure: Callable[[], Any] | None) -> bool:
-    """Is this call of `step` only meant to create the optimizer's state, and no training step?
+    """Return whether this call of `step` only creates the optimizer's state, and is not a training step.
 
-    torch.distributed.checkpoint (`get_optimizer_state_dict`, `set_optimizer_state_dict`) steps an optimizer without
-    state once, with lr 0 and zero gradients, on one rank or on all. The first step of a warm-up from lr 0 on an empty
-    batch looks the same, so this function looks for the caller.
+    If an optimizer has no state, `get_optimizer_state_dict` and `set_optimizer_state_dict` of
+    torch.distributed.checkpoint step it once, with a learning rate of 0 and zero gradients, on one rank or on all. The
+    first step of a learning rate warm-up on an empty batch looks the same, so this function inspects the call stack.
     """
     if closure is not None or optimizer.state:
         return False
@@ -49,22 +53,22 @@ def is_state_probe(optimizer: torch.optim.Optimizer, closure: Callable[[], Any] 
         frame = frame.f_back
     if frame.f_code.co_name != "_init_optim_state":
         return False
-    # Last, because the host waits for a rate on an accelerator.
+    # This check comes last, because reading a learning rate from an accelerator synchronizes with it.
     rates = [group.get("lr") for group in optimizer.param_groups]
     return all(lr is not None and not float(lr) for lr in rates)
 
 
 @dataclass
 class Scaling:
-    """What the GradScaler says about the current step.
+    """The loss scale and the overflow flag that a GradScaler has set for the current step.
 
-    It may find an overflow on one rank only, and that rank has to skip its update and still count the step. Torch's
-    GradScaler calls `step` in every case if the optimizer has `_step_supports_amp_scaling`, and sets `found_inf` on it
-    and, if the gradients are still scaled, `grad_scale`.
+    An overflow may occur on one rank only, which must then skip its update but still count the step. If an optimizer
+    has `_step_supports_amp_scaling`, the GradScaler always calls its `step`. Before that it sets `found_inf` on the
+    optimizer, and also `grad_scale` if the gradients are still scaled.
 
     Attributes:
-        grad_scale: gradients have to be divided by it; None if they are unscaled already.
-        found_inf: not 0 if a gradient of this rank is not finite; None without a GradScaler.
+        grad_scale: the factor to divide the gradients by; None if they are already unscaled.
+        found_inf: nonzero if a gradient of this rank is not finite; None without a GradScaler.
     """
 
     grad_scale: Tensor | None
@@ -72,16 +76,16 @@ class Scaling:
 
     @classmethod
     def of(cls, optimizer: torch.optim.Optimizer) -> Scaling:
-        """Read what the GradScaler has set."""
+        """Read the attributes that the GradScaler has set on an optimizer."""
         return cls(getattr(optimizer, "grad_scale", None), getattr(optimizer, "found_inf", None))
 
     @property
     def overflowed(self) -> bool:
-        """Must the update be skipped? This waits for the accelerator, as GradScaler.step itself does."""
+        """Whether the update must be skipped. This synchronizes with the accelerator, as `GradScaler.step` does."""
         return self.found_inf is not None and bool(self.found_inf)
 
     def unscale_(self, parameters: Iterable[Tensor]) -> None:
-        """g <- g / scale, once."""
+        """Divide the gradients by the loss scale in place, unless they are already unscaled."""
         if self.grad_scale is None:
             return
         inverse = self.grad_scale.double().reciprocal().float()
@@ -92,9 +96,9 @@ class Scaling:
 
 
 def scaled_step(optimizer: torch.optim.Optimizer, scaling: Scaling, parameters: Iterable[Tensor]) -> Any:
-    """Step an optimizer on gradients that may be scaled; skip the step if they have overflowed."""
+    """Step an optimizer on gradients that may be scaled, and skip the update if they have overflowed."""
     if getattr(optimizer, "_step_supports_amp_scaling", False):
-        # Fused optimizers divide and skip in their kernel, and the host does not wait.
+        # Fused optimizers unscale and skip inside their kernel, without a host synchronization.
         optimizer.grad_scale, optimizer.found_inf = scaling.grad_scale, scaling.found_inf  # type: ignore[attr-defined]
         try:
             return optimizer.step()
@@ -105,16 +109,16 @@ def scaled_step(optimizer: torch.optim.Optimizer, scaling: Scaling, parameters: 
 
 
 class LocalStep:
-    """Steps a base optimizer of a runner's replica: there may be several.
+    """Takes the step of a base optimizer. A replica may have several, so the methods take it as an argument.
 
     Args:
-        learner: the base, if it learns from averaged gradients.
-        data: says whether any worker still has batches.
-        surviving: see `survival.Surviving`.
+        learner: the base optimizer if it learns from averaged gradients, else None.
+        data: tracks whether any worker still has batches.
+        surviving: returns the context that handles the loss of a peer (`Surviving` in `peer_loss.py`).
 
     Attributes:
-        workers: returns how many workers take steps of their own. It has to be the same on ranks with copies of one
-            model, or their moments would differ.
+        workers: returns the number of workers that take steps of their own. Ranks that hold copies of one model must
+            get the same number, or their moments would diverge.
     """
 
     def __init__(
@@ -126,7 +130,7 @@ class LocalStep:
 
     @property
     def averages_gradients(self) -> bool:
-        """Does the next step use the workers' mean gradient?"""
+        """Whether the next step uses the mean of the workers' gradients."""
         group = self.algorithm.group
         if self.algorithm.transport.size == 1 or group[STEP] < self.algorithm.no_exchange_before:
             return False
@@ -137,17 +141,21 @@ class LocalStep:
         )
 
     def end_learning(self) -> None:
-        """Tell the learner that the warm-up is over, if it is; also on a worker that has joined the others later."""
+        """Notify the learner if the warm-up is over. This also applies to a worker that joined the run later."""
         group = self.algorithm.group
         if self._learner is not None and group[STEP] >= group[WARMUP]:
             self._learner.end_warmup(self.algorithm.transport.size)
 
     def corrects(self, base: torch.optim.Optimizer) -> bool:
-        """Is its second moment corrected in steps on own gradients?"""
+        """Return whether this optimizer's second moment is corrected in steps on local gradients."""
         return self.algorithm.config.averaged_moment and self.workers() > 1 and is_adam(base)
 
     def prepare(self, base: torch.optim.Optimizer, scaling: Scaling) -> bool:
-        """Call it right before a step on own gradients, which it unscales. True: call `complete` after the step."""
+        """Prepare the correction of the second moment. Call this right before a step on local gradients.
+
+        Returns:
+            Whether a correction applies. If so, the gradients are now unscaled, and `complete` must follow the step.
+        """
         if not self.corrects(base):
             return False
         scaling.unscale_(p for group in base.param_groups for p in group["params"])
@@ -162,11 +170,11 @@ class LocalStep:
         return True
 
     def complete(self, base: torch.optim.Optimizer, found_inf: Tensor | None) -> None:
-        """Correct the second moment, after the step, to what it would be with averaged gradients."""
+        """Correct the second moment after the step, to the value that averaged gradients would have given."""
         self.algorithm.after_step(base, self.workers(), found_inf)
 
     def __call__(self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None) -> Any:
-        """Take the step, unless the gradients have overflowed."""
+        """Take the base optimizer's step, unless the gradients have overflowed."""
         averages = self._mean_gradient_is_due()
         if averages or self.algorithm.recovery.is_recovering() or not self.corrects(base):
             return self._stepped(base, scaling, closure, averages)
@@ -177,7 +185,7 @@ class LocalStep:
         return result
 
     def _prepared(self, base: torch.optim.Optimizer, scaling: Scaling) -> AbstractContextManager[object]:
-        """`prepare`; if the base has hooks, which may change gradients, then after the last of them."""
+        """Call `prepare` now, or after the optimizer's step pre-hooks if it needs the gradients that they leave."""
         if not self.algorithm.estimates_second_moment or not getattr(base, "_optimizer_step_pre_hooks", None):
             return nullcontext(self.prepare(base, scaling))
         scaling.unscale_(self._parameters(base).values())
@@ -195,7 +203,7 @@ class LocalStep:
                 return self._step(base, self._averaging(base, closure))
             scaling.unscale_(self._parameters(base).values())
             anyone_overflowed = self._average_gradients(base, scaling.found_inf)
-            # Who has no batch left has no scaler either, and skips what the others skip.
+            # A worker that has run out of batches has no GradScaler, but must skip the same steps as the others.
             if scaling.found_inf is not None or self._data.has_batches is False:
                 scaling.found_inf = anyone_overflowed
         if scaling.found_inf is None or self.algorithm.recovery.is_recovering():
@@ -203,35 +211,35 @@ class LocalStep:
         return scaled_step(base, scaling, self._parameters(base).values())
 
     def _step(self, base: torch.optim.Optimizer, closure: Closure | None) -> Any:
-        """Step, unless this worker is still recovering from values that were not finite."""
+        """Step the base optimizer, unless this worker is still recovering from non-finite values."""
         if not self.algorithm.recovery.is_recovering():
             return base.step(closure)
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        if hasattr(base, "sit_out"):  # its step is collective among the ranks of a replica, as Muon's on shards
+        if hasattr(base, "sit_out"):  # its step is collective among the ranks of a replica, as in sharded Muon
             base.sit_out()
         return loss
 
     @untraced
     def _mean_gradient_is_due(self) -> bool:
-        """Is a mean gradient due, and has any worker still batches? Collective with uneven data."""
+        """Return whether averaging is due and any worker still has batches. Collective with uneven data."""
         if not self.averages_gradients:
             return False
-        # True also if a peer is lost meanwhile: others may have the answer already, and wait with their gradients.
+        # If a peer is lost here, assume True: other workers may already have the answer and be waiting to average.
         goes_on = True
         with self._surviving():
             goes_on = self._data.anyone_goes_on()
         return goes_on and self.averages_gradients
 
     def _averaging(self, base: torch.optim.Optimizer, closure: Closure) -> Closure:
-        """The closure, followed by an average of its gradients."""
+        """Return a closure that calls the given one and then averages the gradients and the loss."""
 
         def averaged_closure() -> Any:
             with torch.enable_grad():
                 loss = closure()
             self._average_gradients(base)
             if isinstance(loss, Tensor):
-                # A line search calls the closure as often as the loss demands, which has to be the same on all workers.
+                # The loss determines how often a line search calls the closure, so it must be equal on all workers.
                 loss = loss.detach().clone().reshape(1)
                 self.algorithm.transport.average_([loss])
                 loss = loss[0]
@@ -241,7 +249,10 @@ class LocalStep:
 
     @untraced
     def _average_gradients(self, base: torch.optim.Optimizer, found_inf: Tensor | None = None) -> Tensor:
-        """g <- mean of the workers' gradients; if one is lost, of those who are left. See `average_gradients_`."""
+        """Replace the gradients by their mean over the workers, or over the survivors if a peer is lost.
+
+        Returns the overflow flag; see `average_gradients_`.
+        """
         while self.algorithm.group[STEP] >= self.algorithm.no_exchange_before:
             with self._surviving():
                 return self._exchange(base, found_inf)
