@@ -22,7 +22,7 @@ import logging
 import math
 import statistics
 import time
-from typing import cast
+from typing import NamedTuple, cast
 
 import torch
 
@@ -45,11 +45,33 @@ LONGEST = 1000  # the longest period, in steps; a link that needs more is unusab
 SELDOM = 256  # rounds between measurements, after the initial ones in rounds 2, 4, 8, ... of a process
 WORTH = 0.8  # hysteresis: a shorter period is adopted only if it is at most this fraction of the current one
 
-TO_SLOW, BACK_TO_SIGNS = 5.5, 4.0
-"""Thresholds for switching to the slow-link preset and back, in steps that a 1-bit exchange of the whole model takes.
+# Both thresholds count the steps that a 1-bit exchange of the whole model takes. At 3 steps the default reached a lower
+# final loss than `slow_exchange`, and at 6 steps a higher one.
+TO_SLOW = 5.5  # above this, switch to the slow-link preset
+BACK_TO_SIGNS = 4.0  # at or below this, switch back; the gap keeps the preset from alternating
 
-At 3 steps the default reached a lower final loss than `slow_exchange`, and at 6 steps a higher one.
-"""
+_USUAL_SIZE = 1.1  # only rounds with a smaller relative message size update the minimum of c
+_OUTLIER = 3  # a step that takes more than this many medians is assumed to include an evaluation or a checkpoint
+
+
+class _Measurement(NamedTuple):
+    """One rank's timing of a round.
+
+    Attributes:
+        step_seconds: the time of a step without its exchange.
+        codec_seconds: the time spent encoding and decoding.
+        transfer_seconds: the time spent waiting for messages.
+        latency_seconds: the time of a round without a payload; 0 unless messages overlap with compute.
+        relative_size: the size of the round's messages, relative to their size in steady state.
+        shard: the index of this rank's shard with `shard_state`, else 0.
+    """
+
+    step_seconds: float
+    codec_seconds: float
+    transfer_seconds: float
+    latency_seconds: float
+    relative_size: float
+    shard: int
 
 
 class AutoPeriod:
@@ -57,32 +79,38 @@ class AutoPeriod:
 
     Args:
         share: the fraction of training time that exchanges may take.
-        hides: whether messages overlap with the next steps.
-        asked: the user's options if the preset may be chosen too, else None.
+        overlaps: whether messages overlap with the next steps.
+        requested: the user's options if the preset may be chosen too, else None.
     """
 
-    def __init__(self, share: float, hides: bool, asked: DecentConfig | None = None) -> None:
-        self._share, self._hides, self._asked = share, hides, asked
+    def __init__(self, share: float, overlaps: bool, requested: DecentConfig | None = None) -> None:
+        self._share = share
+        self._overlaps = overlaps
+        self._requested = requested
         self._rounds = 0
         self._advised = ""
-        self._since, self._steps = 0.0, list[float]()  # start of this step; step times since the last measurement
-        self._latency = self._codec = math.inf  # the minima so far; the second is c
+        self._step_began = 0.0
+        self._step_times: list[float] = []  # since the last measurement
+        self._min_latency = math.inf
+        self._min_codec = math.inf  # the smallest c so far
         self._measured = True  # whether this step had a measurement; if so, timing restarts with the next
 
     @classmethod
-    def of(cls, config: DecentConfig, asked: DecentConfig | None = None) -> AutoPeriod | None:
+    def of(cls, config: DecentConfig, requested: DecentConfig | None = None) -> AutoPeriod | None:
         """Create the tuner for these options, or return None if they specify a fixed period."""
         share = share_of_pace(config.period)
-        hides = config.algorithm == "cpd" and (asked or config).order == "paper"  # a preset's order is chosen here
-        return None if share is None else cls(share, hides, asked)
+        overlaps = (
+            config.algorithm == "cpd" and (requested or config).order == "paper"
+        )  # a preset's order is chosen here
+        return None if share is None else cls(share, overlaps, requested)
 
     @staticmethod
-    def _measures(round: int) -> bool:
+    def _is_measuring_round(round: int) -> bool:
         return round.bit_count() == 1 or round % SELDOM == 0
 
     def end_step(self, device: torch.device) -> float:
         """Return the time at which the local step ended. Before a measuring round, synchronize the device first."""
-        if device.type == "cuda" and self._measures(self._rounds + 1):
+        if device.type == "cuda" and self._is_measuring_round(self._rounds + 1):
             torch.cuda.synchronize(device)
         return time.perf_counter()
 
@@ -92,8 +120,9 @@ class AutoPeriod:
         Args:
             step_ended: the result of `end_step` for this step.
         """
-        self._steps = [] if self._measured else [*self._steps[-SELDOM:], step_ended - self._since]
-        self._since, self._measured = time.perf_counter(), False
+        self._step_times = [] if self._measured else [*self._step_times[-SELDOM:], step_ended - self._step_began]
+        self._step_began = time.perf_counter()
+        self._measured = False
 
     def after_round(self, algorithm: Algorithm, step_ended: float) -> None:
         """Take a measurement if one is due, then set the period and possibly the preset. Collective.
@@ -102,34 +131,49 @@ class AutoPeriod:
             step_ended: the result of `end_step` before the round.
         """
         self._rounds += 1
-        if not self._measures(self._rounds):
+        if not self._is_measuring_round(self._rounds):
             return
         algorithm.finish_round()
         intra_node = algorithm.transports.intra_node  # the ranks of a host must choose the same period
         # The first round is not representative, because it allocates and compiles.
-        asked = self._rounds > 1 and not self._measured
-        part = intra_node.rank if intra_node is not None and algorithm.config.shard_state else 0
-        answers = (
-            ask_everyone(self._seconds(algorithm, step_ended, part), algorithm.transport, intra_node) if asked else []
-        )
-        if everyone := cast("list[tuple[float, ...]]", list(filter(None, answers))):
-            steps, codecs, ways, latencies, lengths, parts = zip(*everyone, strict=True)
-            self._latency = latency = min(self._latency, *latencies)
-            # With reducers every worker waits for the slowest link, and the last to arrive waits for nothing else.
-            shortest = (min(way for way, its in zip(ways, parts, strict=True) if its == one) for one in set(parts))
-            way = max(0.0, max(shortest if algorithm.uses_reducers else ways) - latency) / max(lengths)
-            step, codec = max(*steps, 1e-9), max(codecs) / max(lengths)
-            # Each fragment also has a fixed cost, which would make c appear to grow with every longer period.
-            codec = min(codec, self._codec / algorithm.parts)
-            if max(lengths) < 1.1:
-                self._codec = algorithm.parts * codec
-            self._advise(algorithm, step, algorithm.parts * codec, algorithm.parts * way, intra_node, max(lengths))
-            waiting = with_rounds(step, latency + algorithm.parts * way, algorithm.parts * codec, 1, hides=False)
-            # The payload has what latency leaves of a step. If that is little, smaller fragments save little time.
-            self._choose(algorithm, step, codec, way * step / max(step - latency, latency), 1 - step / waiting)
+        if self._rounds > 1 and not self._measured:
+            shard = intra_node.rank if intra_node is not None and algorithm.config.shard_state else 0
+            own = self._seconds(algorithm, step_ended, shard)
+            # Exchange plain tuples, because the transport between islands does not preserve named ones.
+            answers = ask_everyone(None if own is None else tuple(own), algorithm.transport, intra_node)
+            measurements = [_Measurement._make(cast("tuple[float, ...]", answer)) for answer in answers if answer]
+            if measurements:
+                self._adapt(algorithm, measurements)
         self._measured = True
 
-    def _seconds(self, algorithm: Algorithm, step_ended: float, part: int) -> tuple[float, ...] | None:
+    def _adapt(self, algorithm: Algorithm, measurements: list[_Measurement]) -> None:
+        """Derive the times of one round from all ranks' measurements, and choose the period and preset for them."""
+        latency = min(self._min_latency, *(m.latency_seconds for m in measurements))
+        self._min_latency = latency
+        size = max(m.relative_size for m in measurements)
+        if algorithm.uses_reducers:
+            # Every worker waits for the slowest link, and the last one to arrive waits for nothing else.
+            shards = {m.shard for m in measurements}
+            slowest = max(min(m.transfer_seconds for m in measurements if m.shard == shard) for shard in shards)
+        else:
+            slowest = max(m.transfer_seconds for m in measurements)
+        transfer_seconds = max(0.0, slowest - latency) / size
+        step = max(*(m.step_seconds for m in measurements), 1e-9)
+        codec = max(m.codec_seconds for m in measurements) / size
+
+        # Each fragment also has a fixed cost, which would make c appear to grow with every longer period.
+        parts = algorithm.parts
+        codec = min(codec, self._min_codec / parts)
+        if size < _USUAL_SIZE:
+            self._min_codec = parts * codec
+
+        self._advise(algorithm, step, parts * codec, parts * transfer_seconds, algorithm.transports.intra_node, size)
+        blocking_step = with_rounds(step, latency + parts * transfer_seconds, parts * codec, 1, hides=False)
+        # The payload has what latency leaves of a step. If that is little, smaller fragments save little time.
+        effective_transfer = transfer_seconds * step / max(step - latency, latency)
+        self._choose(algorithm, step, codec, effective_transfer, 1 - step / blocking_step)
+
+    def _seconds(self, algorithm: Algorithm, step_ended: float, shard: int) -> _Measurement | None:
         """Return this rank's measurement of the last round.
 
         Returns None after an exact average, and on a rank whose shard of the model is frozen.
@@ -137,68 +181,83 @@ class AutoPeriod:
         records = algorithm.monitor.records
         if not records or records[-1].kind != "gossip" or not algorithm.replica.mixed:
             return None
-        step, record = usual([*self._steps, step_ended - self._since]), records[-1]
+        record = records[-1]
+        step = usual([*self._step_times, step_ended - self._step_began])
         if algorithm.replica.device.type != "cpu":  # in unsynchronized steps the host may have run ahead
-            step = max(step, step_ended - self._since)
-        codec, way = record.encode_seconds + record.decode_seconds, sum(record.wait_seconds.values())
-        length = algorithm.relative_message_size()
-        return step, codec, way, empty_round(algorithm) if self._hides else 0.0, length, part
+            step = max(step, step_ended - self._step_began)
+        codec = record.encode_seconds + record.decode_seconds
+        transfer_seconds = sum(record.wait_seconds.values())
+        size = algorithm.relative_message_size()
+        latency = empty_round(algorithm) if self._overlaps else 0.0
+        return _Measurement(step, codec, transfer_seconds, latency, size, shard)
 
-    def _choose(self, algorithm: Algorithm, step: float, codec: float, way: float, waiting: float) -> None:
+    def _choose(
+        self, algorithm: Algorithm, step: float, codec: float, transfer_seconds: float, blocking_share: float
+    ) -> None:
         """Choose the period and the preset, and write them into `param_groups`. The times are those of one round.
 
         Args:
-            waiting: the fraction of training time that a blocking exchange of the whole model at every step would take.
+            blocking_share: the fraction of training time that exchanging the whole model in a blocking round at every
+                step would take.
         """
-        now, rule = algorithm.parts, algorithm.group[PRESET]
-        better, length = self._rule_for(algorithm, step, now * codec, now * way)
-        period = self.period(step, now * codec, now * way * length)
-        if algorithm.gains_from_blocking and better is not None and self._chooses_order:
-            most = self._share * (1 if algorithm.config.order == "fresh" else WORTH)
-            better = with_order(better, waits=period == 1 and waiting <= most)
+        parts = algorithm.parts
+        preset = algorithm.group[PRESET]
+        chosen, relative_size = self._preset_for(algorithm, step, parts * codec, parts * transfer_seconds)
+        period = self.period(step, parts * codec, parts * transfer_seconds * relative_size)
+        if algorithm.gains_from_blocking and chosen is not None and self._chooses_order:
+            max_share = self._share * (1 if algorithm.config.order == "fresh" else WORTH)
+            chosen = with_order(chosen, blocking=period == 1 and blocking_share <= max_share)
         # If fragments of the current size fit, keep them: smaller ones would have the same fixed cost.
-        if better == rule and (period == now or (self.period(step, codec, way) == 1 and period > WORTH * now)):
+        if chosen == preset and (
+            period == parts or (self.period(step, codec, transfer_seconds) == 1 and period > WORTH * parts)
+        ):
             return
         algorithm.before_repartition()
-        was_slow, slow = is_slow_link_preset(rule), is_slow_link_preset(better)
+        was_slow = is_slow_link_preset(preset)
+        slow = is_slow_link_preset(chosen)
         if slow:
             algorithm.release_second_moment()
         write(algorithm.optimizer.param_groups, {"period": period})
-        if self._asked is not None and slow and better != SPARSE:
-            better = json.dumps(slow_exchange(algorithm.transport.size, period))
-        algorithm.group[PRESET] = better
+        if self._requested is not None and slow and chosen != SPARSE:
+            chosen = json.dumps(slow_exchange(algorithm.transport.size, period))
+        algorithm.group[PRESET] = chosen
         if global_rank(algorithm.transport, algorithm.transport.rank) == 0:
             how = ", with a momentum of the common model" if slow and not was_slow else ""
-            how += ", and wait for it" if "order" in json.loads(better or "{}") else ""
+            how += ", and wait for it" if "order" in json.loads(chosen or "{}") else ""
             logger.log(
                 logging.INFO if slow == was_slow else logging.WARNING,
                 'period="auto": after step %d workers exchange %s of the model at every step%s',
-                *(algorithm.group[STEP], "all" if period == 1 else f"1/{period}", how),
+                algorithm.group[STEP],
+                "all" if period == 1 else f"1/{period}",
+                how,
             )
 
     @property
     def _chooses_order(self) -> bool:
-        return self._asked is not None and "order" not in self._asked.model_fields_set
+        return self._requested is not None and "order" not in self._requested.model_fields_set
 
-    def _rule_for(self, algorithm: Algorithm, step: float, codec: float, way: float) -> tuple[str | None, float]:
+    def _preset_for(
+        self, algorithm: Algorithm, step: float, codec: float, transfer_seconds: float
+    ) -> tuple[str | None, float]:
         """Return the preset for this link, and its message size relative to that of the current preset.
 
         The times are those of the whole model, as in `period`.
         """
-        rule = algorithm.group[PRESET]
-        if self._asked is None or rule is None or not leaves_moments_open(self._asked):
-            return rule, 1.0
-        longer = sign_bits(adam=True) / (SPARSE_BITS if rule == SPARSE else sign_bits(adam=False))
-        if is_slow_link_preset(rule) and self.period(step, codec, way * longer) <= BACK_TO_SIGNS:
-            return default_preset(self._asked, algorithm.replica), longer
-        if algorithm.estimates_second_moment and way > TO_SLOW * step:
-            return json.dumps(slow_exchange(algorithm.transport.size, math.ceil(way / step))), 1 / longer
-        return rule, 1.0
+        preset = algorithm.group[PRESET]
+        if self._requested is None or preset is None or not leaves_moments_open(self._requested):
+            return preset, 1.0
+        size_ratio = sign_bits(adam=True) / (SPARSE_BITS if preset == SPARSE else sign_bits(adam=False))
+        if is_slow_link_preset(preset) and self.period(step, codec, transfer_seconds * size_ratio) <= BACK_TO_SIGNS:
+            return default_preset(self._requested, algorithm.replica), size_ratio
+        if algorithm.estimates_second_moment and transfer_seconds > TO_SLOW * step:
+            options = slow_exchange(algorithm.transport.size, math.ceil(transfer_seconds / step))
+            return json.dumps(options), 1 / size_ratio
+        return preset, 1.0
 
-    def period(self, step: float, codec: float, way: float) -> int:
+    def period(self, step: float, codec: float, transfer_seconds: float) -> int:
         """Return the smallest period whose exchanges fit into the share, given the times t, c and e."""
         for p in range(1, LONGEST):
-            seconds = with_rounds(step, way, codec, p, self._hides)
+            seconds = with_rounds(step, transfer_seconds, codec, p, self._overlaps)
             if seconds - step <= self._share * seconds * (1 + 1e-9):  # tolerate rounding errors
                 return p
         return LONGEST
@@ -208,9 +267,9 @@ class AutoPeriod:
         algorithm: Algorithm,
         step: float,
         codec: float,
-        way: float,
+        transfer_seconds: float,
         intra_node: Transport | None = None,
-        length: float = 1,
+        relative_size: float = 1,
     ) -> None:
         """Log once if another method would reach DDP's loss sooner.
 
@@ -224,32 +283,39 @@ class AutoPeriod:
         parameters = numel if have_copies else numel * ranks  # otherwise the ranks of a host hold shards
         adam = any(map(is_adam, algorithm.replica.stepping))
         job = Job(ranks * algorithm.transport.size, parameters, max(step, 1e-6), ranks, "adamw" if adam else "sgd")
-        sent = sum(algorithm.monitor.records[-1].bytes_sent.values()) * algorithm.parts * ranks / length
+        sent = sum(algorithm.monitor.records[-1].bytes_sent.values()) * algorithm.parts * ranks / relative_size
         if not sent:
             return  # the ranks of a host take turns sending, and it was not this rank's turn
         processor = Processor(CPU_COPIES if algorithm.replica.device.type == "cpu" else GPU_COPIES)
         signs = codec * processor.copies / (FLOAT32 * numel)
-        key = "common" if algorithm.uses_reducers else "signs" if self._hides else "parameters"
-        if key == "common" and is_slow_link_preset(algorithm.group[PRESET]):
-            key = "sparse" if algorithm.group[PRESET] == SPARSE else "momentum"
-        better = sooner(job, Link(sent / max(way, 1e-9), latency=0.0), processor, signs, key)
-        if better is not None and better[0] != self._advised:
-            self._advised = better[0]
+        key = self._planner_key(algorithm)
+        advice = sooner(job, Link(sent / max(transfer_seconds, 1e-9), latency=0.0), processor, signs, key)
+        if advice is not None and advice[0] != self._advised:
+            self._advised = advice[0]
             logger.info(
                 "on this link %s would be at DDP's loss %.2g times sooner; `decent-opt plan` says more about it",
-                *better,
+                *advice,
             )
 
+    def _planner_key(self, algorithm: Algorithm) -> str:
+        """Return the planner's name for the method in use."""
+        if not algorithm.uses_reducers:
+            return "signs" if self._overlaps else "parameters"
+        preset = algorithm.group[PRESET]
+        if not is_slow_link_preset(preset):
+            return "common"
+        return "sparse" if preset == SPARSE else "momentum"
 
-def with_order(rule: str, waits: bool) -> str:
+
+def with_order(preset: str, blocking: bool) -> str:
     """Return the preset, as JSON, with blocking or overlapped rounds. Slow-link presets always overlap."""
-    options = {name: value for name, value in json.loads(rule).items() if name != "order"}
-    return json.dumps({**options, "order": "fresh"} if waits and not is_slow_link_preset(rule) else options)
+    options = {name: value for name, value in json.loads(preset).items() if name != "order"}
+    return json.dumps({**options, "order": "fresh"} if blocking and not is_slow_link_preset(preset) else options)
 
 
 def usual(steps: list[float]) -> float:
     """Return the mean of these step times, ignoring steps that an evaluation or a checkpoint has prolonged."""
-    limit = 3 * statistics.median_low(steps)
+    limit = _OUTLIER * statistics.median_low(steps)
     return statistics.fmean(seconds for seconds in steps if seconds <= limit)
 
 
@@ -263,6 +329,7 @@ def empty_round(algorithm: Algorithm) -> float:
     peers = others if neighbors is None else neighbors.send
     began = time.perf_counter()
     for _ in range(2):  # a round trip, because messages that the peers sent earlier arrive immediately
-        out, back = ({peer: torch.zeros(8, dtype=torch.uint8) for peer in peers} for _ in range(2))
+        out = {peer: torch.zeros(8, dtype=torch.uint8) for peer in peers}
+        back = {peer: torch.zeros(8, dtype=torch.uint8) for peer in peers}
         transport.post(out, back, algorithm.group[ROUND] - 1).wait()
     return (time.perf_counter() - began) / (1 if algorithm.uses_reducers else 2)

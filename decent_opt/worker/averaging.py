@@ -30,7 +30,9 @@ class Consensus:
     """
 
     def __init__(self, algorithm: Algorithm, surviving: Surviving, sharded: ShardedState | None = None) -> None:
-        self.algorithm, self._surviving, self._sharded = algorithm, surviving, sharded
+        self.algorithm = algorithm
+        self._surviving = surviving
+        self._sharded = sharded
 
     @torch.no_grad()
     def reach_(self) -> None:
@@ -44,17 +46,17 @@ class Consensus:
             algorithm.finish_round()
             algorithm.replica.agree(algorithm.transport, now=True)
             algorithm.non_optimized.agree(algorithm.transport)
-            tensors, remainders = self._shared()
+            tensors, remainders = self._shared_tensors()
             state = algorithm.optimizer.state
-            outers = [
+            outer_state = [
                 state[t][k]
                 for t in tensors
                 for k in (outer_momentum.X_PREV, outer_momentum.VELOCITY)
                 if k in state.get(t, {})
             ]
-            everything = [*remainders, *[None] * len(outers)]
+            all_remainders = [*remainders, *[None] * len(outer_state)]
             algorithm.apply_pending(algorithm.group[ROUND] - 1)
-            average_(algorithm.transport, [*tensors, *outers], algorithm.bucket_bytes, everything)
+            average_(algorithm.transport, [*tensors, *outer_state], algorithm.bucket_bytes, all_remainders)
             algorithm.on_synchronized()
             if self._sharded is not None:
                 self._sharded.broadcast_()
@@ -72,23 +74,21 @@ class Consensus:
             while not entered:
                 with self._surviving(), ExitStack() as attempt:  # if a peer is lost, another attempt follows
                     algorithm = self.algorithm
-                    non_optimized, transport, limit = (
-                        algorithm.non_optimized,
-                        algorithm.transport,
-                        algorithm.bucket_bytes,
-                    )
+                    non_optimized = algorithm.non_optimized
+                    transport = algorithm.transport
+                    bucket_bytes = algorithm.bucket_bytes
                     algorithm.replica.agree(transport, now=True)
                     non_optimized.agree(transport)
-                    tensors, remainders = self._shared()
+                    tensors, remainders = self._shared_tensors()
                     attempt.enter_context(restored([*tensors, *(r for r in remainders if r is not None)]))
                     with torch.no_grad():
                         algorithm.apply_pending(algorithm.group[ROUND] - 1)
-                        average_(transport, tensors, limit, remainders)
+                        average_(transport, tensors, bucket_bytes, remainders)
                     if self._sharded is not None:
                         attempt.enter_context(restored(self._sharded.others()))
                         self._sharded.broadcast_()
                     attempt.enter_context(restored(non_optimized.tensors()))
-                    non_optimized.make_equal_(transport, limit)
+                    non_optimized.make_equal_(transport, bucket_bytes)
                     block.push(attempt.pop_all())
                     entered = True
             yield
@@ -99,20 +99,24 @@ class Consensus:
             with self._surviving():
                 return self._distance()
 
-    def _shared(self) -> tuple[list[Tensor], list[Tensor | None]]:
+    def _shared_tensors(self) -> tuple[list[Tensor], list[Tensor | None]]:
+        """Return the tensors to average, and the remainder of each."""
         replica = self.algorithm.replica
-        stepped, weight_like = replica.stepped(), replica.shared_entries(self.algorithm.transport, following=True)
+        stepped = replica.stepped()
+        weight_like = replica.shared_entries(self.algorithm.transport, following=True)
         tensors = [*stepped.values(), *weight_like.values(), *self.algorithm.no_longer_mixed(stepped)]
         return tensors, self.algorithm.own.remainders(tensors)
 
     def _distance(self) -> float:
         algorithm = self.algorithm
         tensors = list(algorithm.replica.stepped().values())
-        found = distance(algorithm.transport, tensors, algorithm.own.remainders(tensors), algorithm.bucket_bytes)
+        shard_distance = distance(
+            algorithm.transport, tensors, algorithm.own.remainders(tensors), algorithm.bucket_bytes
+        )
         shards = algorithm.transports.shards
         if shards is None:
-            return found
-        square = torch.tensor([found**2], device=algorithm.replica.device)
+            return shard_distance
+        square = torch.tensor([shard_distance**2], device=algorithm.replica.device)
         shards.average_([square])
         return float(square * shards.size) ** 0.5
 
@@ -140,12 +144,12 @@ def averaged(
 @contextmanager
 def restored(tensors: Sequence[Tensor]) -> Iterator[None]:
     """Restore the current values of these tensors at the end of the block."""
-    own = [t.detach().clone() for t in tensors]
+    saved = [t.detach().clone() for t in tensors]
     try:
         yield
     finally:
         with torch.no_grad():
-            for tensor, value in zip(tensors, own, strict=True):
+            for tensor, value in zip(tensors, saved, strict=True):
                 tensor.copy_(value)
 
 

@@ -9,7 +9,7 @@ all workers (`algorithms/onebit/first_moment.py`), or SGD's momentum. The rest i
 
     noise = sum ||g||^2 - <g, m>^2 / ||m||^2
     e^2   = ||g||^2 - (1 - 1/n) (1 - DOUBT^t) noise                  between ||g||^2 / n and ||g||^2
-    norm <- min(norm + (e - norm) / 4,  2 e);    e itself in the first steps, and if e > SPIKE norm
+    norm <- min(norm + SMOOTHING (e - norm),  MAX_RATIO e);    e itself in the first steps, and if e > SPIKE norm
 
 Early in training, gradients change direction faster than m follows, so the estimate starts at the local norm. The last
 line smooths it. DDP scales all batches of a step by one factor, so hard batches keep their weight; here a worker's
@@ -42,11 +42,13 @@ from decent_opt.state.optimizer_state import NORM
 from decent_opt.state.param_groups import STEP
 from decent_opt.worker.worker import Worker
 
-FIRST_STEPS = 32  # steps without smoothing: at the start, gradients change faster than a running mean follows
-DOUBT = 0.95  # DOUBT^t of the noise is not subtracted, because early gradients turn faster than m follows
+FIRST_STEPS = 32  # steps without smoothing, because early gradients turn faster than m follows
+DOUBT = 0.95  # a fraction DOUBT^t of the noise is kept, so the local norm counts until m has caught up
 SPIKE = 3.0  # a jump by more than this factor is not smoothed: it may be on all workers, and so in their mean
+SMOOTHING = 1 / 4  # the weight of the newest estimate; earlier batches stand in for those of the other workers
+MAX_RATIO = 2  # caps the smoothed norm at this multiple of the estimate, so that it falls quickly after a spike
 
-_clip_own = utils.clip_grad_norm_  # saved here because `decent_opt.run` patches it
+_torch_clip_grad_norm_ = utils.clip_grad_norm_  # saved here because `decent_opt.run` patches it
 
 
 def estimates_mean(rounds: Worker, parameters: Iterable[Tensor]) -> bool:
@@ -55,7 +57,7 @@ def estimates_mean(rounds: Worker, parameters: Iterable[Tensor]) -> bool:
     The result is the same on all ranks of a replica.
     """
     momentum = _shared_momentum(rounds)
-    return momentum is not None and bool(_pulled(rounds, momentum, parameters))
+    return momentum is not None and bool(_corrected_parameters(rounds, momentum, parameters))
 
 
 @untraced
@@ -75,30 +77,37 @@ def clip_grad_norm_(
     Returns:
         The norm that was compared with `max_norm`. An estimate is always a plain tensor, not a DTensor.
     """
-    parameters, by_mesh = listed(parameters), defaultdict[object, list[Any]](list)
+    parameters = listed(parameters)
+    by_mesh = defaultdict[object, list[Any]](list)
     for parameter in parameters:
         if parameter.grad is not None:  # torch accepts DTensors of only one mesh per call
             by_mesh[getattr(parameter, "device_mesh", None)].append(parameter)
     momentum = _shared_momentum(rounds) if float(norm_type) == 2 and by_mesh else None
-    pulled = {} if momentum is None else _pulled(rounds, momentum, parameters)
-    if momentum is None or not pulled:
-        return _clip_own(parameters, max_norm, norm_type, error_if_nonfinite, foreach)
-    norms = [utils.get_total_norm([p.grad for p in some], 2, error_if_nonfinite, foreach) for some in by_mesh.values()]
-    own = reduce(torch.hypot, ((one.full_tensor() if hasattr(one, "full_tensor") else one).float() for one in norms))
+    corrected = {} if momentum is None else _corrected_parameters(rounds, momentum, parameters)
+    if momentum is None or not corrected:
+        return _torch_clip_grad_norm_(parameters, max_norm, norm_type, error_if_nonfinite, foreach)
+
+    # Estimate the norm of the mean gradient.
+    norms = [
+        utils.get_total_norm([p.grad for p in on_mesh], 2, error_if_nonfinite, foreach) for on_mesh in by_mesh.values()
+    ]
+    full_norms = (part.full_tensor() if hasattr(part, "full_tensor") else part for part in norms)
+    local_norm = reduce(torch.hypot, (part.float() for part in full_norms))
     averaged_away = (1 - 1 / rounds.local_step.workers()) * (1 - DOUBT ** rounds.group[STEP])
-    norm: Tensor = (
-        own * (1 - averaged_away * _share_of_noise(rounds, momentum.key, parameters, pulled).to(own.device)).sqrt()
-    )
+    noise_share = _share_of_noise(rounds, momentum.key, parameters, corrected).to(local_norm.device)
+    norm: Tensor = local_norm * (1 - averaged_away * noise_share).sqrt()
+
     state = rounds.optimizer.state
     # With an infinite `max_norm` the caller only queries the norm, so the running norm is not updated.
     if rounds.group[STEP] >= FIRST_STEPS and max_norm < math.inf:
-        with_m = (state[p] for p in pulled.values() if momentum.key in state.get(p, {}))
-        if (entries := next(with_m, None)) is not None:
+        with_momentum = (state[p] for p in corrected.values() if momentum.key in state.get(p, {}))
+        if (entries := next(with_momentum, None)) is not None:
             norm = _smoothed(norm, entries)
         if rounds.sharded_state is not None:  # a rank that owns none of these parameters has no running norm
-            rounds.sharded_state.take_from_keeper_(norm, next(iter(pulled.values())))
-    for some in by_mesh.values():
-        utils.clip_grads_with_norm_(some, max_norm, norm, foreach)
+            rounds.sharded_state.take_from_keeper_(norm, next(iter(corrected.values())))
+
+    for on_mesh in by_mesh.values():
+        utils.clip_grads_with_norm_(on_mesh, max_norm, norm, foreach)
     return norm
 
 
@@ -115,12 +124,13 @@ def _shared_momentum(rounds: Worker) -> SharedMomentum | None:
     return rounds.algorithm.shared_momentum(workers)
 
 
-def _pulled(rounds: Worker, momentum: SharedMomentum, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
+def _corrected_parameters(rounds: Worker, momentum: SharedMomentum, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
     """Return those of the parameters that get a momentum correction.
 
     The result maps a parameter's id to the tensor that the optimizer updates for it, which under FSDP2 is a shard.
     """
-    replica, wanted = rounds.replica, set(map(id, parameters))
+    replica = rounds.replica
+    wanted = set(map(id, parameters))
     mixed = set(map(id, replica.mixed.values()))
     if rounds.sharded_state is not None:  # all ranks of the host must get the same result
         mixed = {id(p) for p in replica.parameters().values() if replica.is_stepped(p)}
@@ -131,21 +141,23 @@ def _pulled(rounds: Worker, momentum: SharedMomentum, parameters: Iterable[Tenso
 def _smoothed(estimate: Tensor, entries: dict[str, Any]) -> Tensor:
     """Smooth the estimate over steps, as in the module docstring. An overflow is returned but not stored."""
     last = entries.get(NORM, estimate).to(estimate)
-    norm = torch.where(estimate > SPIKE * last, estimate, last.lerp(estimate, 1 / 4).minimum(2 * estimate))
+    norm = torch.where(estimate > SPIKE * last, estimate, last.lerp(estimate, SMOOTHING).minimum(MAX_RATIO * estimate))
     entries[NORM] = torch.where(norm.isfinite(), norm, last.nan_to_num(nan=0.0, posinf=0.0))
     return norm
 
 
-def _share_of_noise(rounds: Worker, key: str, parameters: list[Tensor], pulled: dict[int, Tensor]) -> Tensor:
+def _share_of_noise(rounds: Worker, key: str, parameters: list[Tensor], corrected: dict[int, Tensor]) -> Tensor:
     """Return noise / ||g||^2 as a scalar tensor in [0, 1], without synchronizing with the accelerator."""
     device = rounds.replica.device
-    gradients, moments, others = [], [], []
+    gradients = []
+    moments = []
+    others = []
     for parameter in parameters:
-        stepped = pulled.get(id(parameter), parameter)
+        stepped = corrected.get(id(parameter), parameter)
         if (gradient := stepped.grad) is None or not rounds.replica.keeps(parameter):
             continue
         moment = rounds.optimizer.state.get(stepped, {}).get(key)
-        if id(parameter) in pulled and is_like(moment, gradient):
+        if id(parameter) in corrected and is_like(moment, gradient):
             gradients.append(flatten(gradient)[0])
             moments.append(flatten(moment)[0])
         else:
@@ -154,10 +166,10 @@ def _share_of_noise(rounds: Worker, key: str, parameters: list[Tensor], pulled: 
     noise = torch.zeros((), device=device)
     norms = [torch.stack([norm.to(device) for norm in torch._foreach_norm(others or [noise])])]
     if gradients:
-        dots, of_g, of_m = products(gradients, moments, device)
-        noise = (of_g.square() - (dots / of_m).square()).nan_to_num(nan=0.0).clamp(min=0).sum()
-        norms.append(of_g)
-    sums = torch.stack([noise.float(), torch.cat([some.float() for some in norms]).square().sum()])
+        dots, grad_norms, momentum_norms = products(gradients, moments, device)
+        noise = (grad_norms.square() - (dots / momentum_norms).square()).nan_to_num(nan=0.0).clamp(min=0).sum()
+        norms.append(grad_norms)
+    sums = torch.stack([noise.float(), torch.cat([part.float() for part in norms]).square().sum()])
     if rounds.shards is not None:
         rounds.shards.average_([sums])
     return (sums[0] / sums[1]).nan_to_num(nan=0.0).clamp(max=1)

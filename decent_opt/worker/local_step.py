@@ -99,7 +99,8 @@ def scaled_step(optimizer: torch.optim.Optimizer, scaling: Scaling, parameters: 
     """Step an optimizer on gradients that may be scaled, and skip the update if they have overflowed."""
     if getattr(optimizer, "_step_supports_amp_scaling", False):
         # Fused optimizers unscale and skip inside their kernel, without a host synchronization.
-        optimizer.grad_scale, optimizer.found_inf = scaling.grad_scale, scaling.found_inf  # type: ignore[attr-defined]
+        optimizer.grad_scale = scaling.grad_scale  # type: ignore[attr-defined]
+        optimizer.found_inf = scaling.found_inf  # type: ignore[attr-defined]
         try:
             return optimizer.step()
         finally:
@@ -124,9 +125,12 @@ class LocalStep:
     def __init__(
         self, algorithm: Algorithm, learner: LearnsFromAverages | None, data: UnevenData, surviving: Surviving
     ) -> None:
-        self.algorithm, self._learner, self._data, self._surviving = algorithm, learner, data, surviving
+        self.algorithm = algorithm
+        self._learner = learner
+        self._data = data
+        self._surviving = surviving
         self.workers: Callable[[], int] = lambda: self.algorithm.transport.size
-        self._said_what_is_left = False
+        self._warned_uncorrected = False
 
     @property
     def averages_gradients(self) -> bool:
@@ -159,13 +163,14 @@ class LocalStep:
         if not self.corrects(base):
             return False
         scaling.unscale_(p for group in base.param_groups for p in group["params"])
-        left = self.algorithm.before_step(base, self.workers(), scaling.found_inf)
-        if left is not None and not self._said_what_is_left and self.algorithm.transport.rank == 0:
-            self._said_what_is_left = True
+        reason = self.algorithm.before_step(base, self.workers(), scaling.found_inf)
+        if reason is not None and not self._warned_uncorrected and self.algorithm.transport.rank == 0:
+            self._warned_uncorrected = True
             logger.warning(
                 "averaged_moment: workers do not correct the second moment of all parameters of %s, because %s; they "
                 "may end at a higher loss than with averaged gradients (see docs/local_adamw.md)",
-                *(type(base).__name__, left),
+                type(base).__name__,
+                reason,
             )
         return True
 
@@ -177,40 +182,41 @@ class LocalStep:
         """Take the base optimizer's step, unless the gradients have overflowed."""
         averages = self._mean_gradient_is_due()
         if averages or self.algorithm.recovery.is_recovering() or not self.corrects(base):
-            return self._stepped(base, scaling, closure, averages)
+            return self._run_step(base, scaling, closure, averages)
         closure = closure and called(closure)
-        with self._prepared(base, scaling):
-            result = self._stepped(base, scaling, closure, averages)
+        with self._prepare_after_hooks(base, scaling):
+            result = self._run_step(base, scaling, closure, averages)
         self.complete(base, scaling.found_inf)
         return result
 
-    def _prepared(self, base: torch.optim.Optimizer, scaling: Scaling) -> AbstractContextManager[object]:
+    def _prepare_after_hooks(self, base: torch.optim.Optimizer, scaling: Scaling) -> AbstractContextManager[object]:
         """Call `prepare` now, or after the optimizer's step pre-hooks if it needs the gradients that they leave."""
         if not self.algorithm.estimates_second_moment or not getattr(base, "_optimizer_step_pre_hooks", None):
             return nullcontext(self.prepare(base, scaling))
         scaling.unscale_(self._parameters(base).values())
-        due = [base]  # a subclass that calls its parent's `step` runs the hooks twice
+        unprepared = [base]  # a subclass that calls its parent's `step` runs the hooks twice
 
         def hook(*_: object) -> None:
-            if due:
-                self.prepare(due.pop(), scaling)
+            if unprepared:
+                self.prepare(unprepared.pop(), scaling)
 
         return base.register_step_pre_hook(hook)
 
-    def _stepped(self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None, averages: bool) -> Any:
+    def _run_step(self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None, averages: bool) -> Any:
+        """Average the gradients if `averages` is set, then step."""
         if averages:
             if closure is not None:
-                return self._step(base, self._averaging(base, closure))
+                return self._step_unless_recovering(base, self._averaging_closure(base, closure))
             scaling.unscale_(self._parameters(base).values())
             anyone_overflowed = self._average_gradients(base, scaling.found_inf)
             # A worker that has run out of batches has no GradScaler, but must skip the same steps as the others.
             if scaling.found_inf is not None or self._data.has_batches is False:
                 scaling.found_inf = anyone_overflowed
         if scaling.found_inf is None or self.algorithm.recovery.is_recovering():
-            return self._step(base, closure)
+            return self._step_unless_recovering(base, closure)
         return scaled_step(base, scaling, self._parameters(base).values())
 
-    def _step(self, base: torch.optim.Optimizer, closure: Closure | None) -> Any:
+    def _step_unless_recovering(self, base: torch.optim.Optimizer, closure: Closure | None) -> Any:
         """Step the base optimizer, unless this worker is still recovering from non-finite values."""
         if not self.algorithm.recovery.is_recovering():
             return base.step(closure)
@@ -226,12 +232,12 @@ class LocalStep:
         if not self.averages_gradients:
             return False
         # If a peer is lost here, assume True: other workers may already have the answer and be waiting to average.
-        goes_on = True
+        has_batches = True
         with self._surviving():
-            goes_on = self._data.anyone_goes_on()
-        return goes_on and self.averages_gradients
+            has_batches = self._data.anyone_goes_on()
+        return has_batches and self.averages_gradients
 
-    def _averaging(self, base: torch.optim.Optimizer, closure: Closure) -> Closure:
+    def _averaging_closure(self, base: torch.optim.Optimizer, closure: Closure) -> Closure:
         """Return a closure that calls the given one and then averages the gradients and the loss."""
 
         def averaged_closure() -> Any:
@@ -255,12 +261,13 @@ class LocalStep:
         """
         while self.algorithm.group[STEP] >= self.algorithm.no_exchange_before:
             with self._surviving():
-                return self._exchange(base, found_inf)
+                return self._all_reduce_gradients(base, found_inf)
         return torch.zeros((), device=self.algorithm.replica.device) if found_inf is None else found_inf
 
     @torch.no_grad()
-    def _exchange(self, base: torch.optim.Optimizer, found_inf: Tensor | None) -> Tensor:
-        began, algorithm = time.perf_counter(), self.algorithm
+    def _all_reduce_gradients(self, base: torch.optim.Optimizer, found_inf: Tensor | None) -> Tensor:
+        began = time.perf_counter()
+        algorithm = self.algorithm
         algorithm.replica.agree(algorithm.transport)
         replica = algorithm.replica
         parameters = {n: p for n, p in self._parameters(base).items() if replica.is_stepped(p) and replica.keeps(p)}

@@ -20,7 +20,7 @@ from decent_opt.worker.worker import Worker
 
 
 @pytest.mark.parametrize(
-    ("hides", "step", "codec", "way", "period"),
+    ("overlaps", "step", "codec", "transfer_seconds", "period"),
     [
         (True, 0.1, 0.001, 0.09, 1),  # both fit
         (True, 0.1, 0.001, 0.35, 4),  # the message needs 3.5 steps
@@ -30,8 +30,8 @@ from decent_opt.worker.worker import Worker
         (True, 1e-9, 1.0, 1.0, LONGEST),
     ],
 )
-def test_the_rule(hides: bool, step: float, codec: float, way: float, period: int) -> None:
-    assert AutoPeriod(0.05, hides).period(step, codec, way) == period
+def test_the_rule(overlaps: bool, step: float, codec: float, transfer_seconds: float, period: int) -> None:
+    assert AutoPeriod(0.05, overlaps).period(step, codec, transfer_seconds) == period
 
 
 def test_a_step_ends_when_the_device_has_done_it() -> None:
@@ -108,7 +108,7 @@ def advice(step: float, way: float) -> list[str]:
         replica=replica, uses_reducers=False, parts=1, monitor=SimpleNamespace(records=[record]),
         transport=SimpleNamespace(rank=0, size=4), transports=SimpleNamespace(each_holds_all=False),
     )  # fmt: skip
-    pace = AutoPeriod(0.05, hides=True)
+    pace = AutoPeriod(0.05, overlaps=True)
     with mock.patch("decent_opt.worker.auto_period.logger.info") as info:
         for _ in range(2):
             pace._advise(runner, step, 0.02, way)
