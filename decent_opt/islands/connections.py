@@ -1,4 +1,4 @@
-"""An island's connections: one to each other member, for control messages, messages of rounds, and newcomers' state."""
+"""An island's connections: one to each other member, for control messages, messages of rounds, and joiners' state."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ class Connections:
         raise (MembersChanging if answer["kind"] == "changing" else ConfigError)(str(answer["why"]))
 
     def reach(self, name: str, address: str, hello: Message) -> None:
-        """Connect, in a thread, to another newcomer, which was taken in before this one or together with it."""
+        """Connect, in a thread, to another joiner, which was taken in before this one or together with it."""
 
         def connect() -> None:
             try:

@@ -29,9 +29,9 @@ SILENCE = 15.0  # seconds without a byte after which a member counts as lost, if
 
 
 class StateRequest(NamedTuple):
-    """A newcomer asks for a share of the state."""
+    """A joiner asks for a share of the state."""
 
-    newcomer: str
+    joiner: str
     share: int
     shares: int
 
@@ -44,7 +44,7 @@ class Island:
         claims: option or parameter -> what all islands must have alike.
         timeout: seconds to wait for the others.
         most: bytes of the longest message.
-        first: does it begin the run? Others are newcomers until they are taken in.
+        first: does it begin the run? Others are joiners until they are taken in.
 
     Attributes:
         report: how the training goes, for the others.
@@ -87,7 +87,7 @@ class Island:
         """The view to change to after `steps` steps; None: go on. Waits while the members agree on one."""
         with self._changed:
             while not self._changed.wait_for(lambda: self._members.may_go_on(steps), 2 * self.timeout):
-                self._lose(self._members.eldest, "has not said who belongs to the run")
+                self._lose(self._members.leader, "has not said who belongs to the run")
             view = self._members.view
             return view if view.number > working.number and steps >= view.step else None
 
@@ -114,7 +114,7 @@ class Island:
         return IslandTransport(view, self.me.name, self.connections.inbox, self.connections.send, self.timeout)
 
     def state_requests(self) -> list[StateRequest]:
-        """What newcomers have asked for since the last call."""
+        """What joiners have asked for since the last call."""
         if not self._state_requests:
             return []
         with self._changed:
@@ -251,7 +251,7 @@ class Island:
         """Pass an event to the membership, send its messages, and act on a new view."""
         with self._changed:
             if self._closed:
-                return  # a newcomer that has asked all members, for example, comes too late
+                return  # a joiner that has asked all members, for example, comes too late
             before, members = self._members.view, self._members
             event(members)
             if members.view.number > before.number:

@@ -36,7 +36,7 @@ _HEADER = struct.Struct("!IIi")  # of a frame: length, kind, view
 # With these a thread that waits for a machine that is gone ends after half a minute. Seconds; the last: milliseconds.
 _DEAD_AFTER = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": 30_000}
 LONGEST_JSON = 1 << 24  # bytes: a message with an entry for each parameter of a large model
-# Kinds of frames: JSON; the message of a round; of a collective; a newcomer's state.
+# Kinds of frames: JSON; the message of a round; of a collective; a joiner's state.
 CONTROL, ROUND, COLLECTIVE, STATE = range(4)
 
 

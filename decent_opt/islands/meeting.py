@@ -102,9 +102,9 @@ def decentralize_shards(
     check(address, sharded.rounds.config, several=True)
 
     def begin_or_join() -> IslandTraining:
-        leader = Decentralized(whole.optimizer, model=whole.model, **own)
-        sharded.monitor = leader.monitor
-        leader.rounds.elastic = training = _begin_or_join(whole.model, leader, address)
+        gathered = Decentralized(whole.optimizer, model=whole.model, **own)
+        sharded.monitor = gathered.monitor
+        gathered.rounds.elastic = training = _begin_or_join(whole.model, gathered, address)
         return training
 
     ranks = ShardedIslandRanks(sharded, _to_ranks(None, sharded.rounds), whole, begin_or_join)
@@ -172,7 +172,7 @@ def refuse_to_meet(framework: str) -> None:
 
 
 def hand_over(optimizer: Decentralized, **extra: HasState) -> None:
-    """Name what newcomers get the state of besides model and optimizer: a scheduler, a sampler that knows its place.
+    """Name what joiners get the state of besides model and optimizer: a scheduler, a sampler that knows its place.
 
     On an island that has joined a run each of these loads the state that it has on the others at this step. Call it
     before the first step; where no islands meet it does nothing.

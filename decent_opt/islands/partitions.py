@@ -1,4 +1,4 @@
-"""Merging a run after a network partition. Both sides have trained on; then one joins the other, as newcomers.
+"""Merging a run after a network partition. Both sides have trained on; then one joins the other, as joiners.
 
 both have members of one run      the smaller side joins; of equal ones that which is far behind, as after a pause,
                                   or else that without the oldest member
@@ -51,7 +51,7 @@ class PartitionMerger:
             self._missed.pop(member.address, None)
 
     def missed(self) -> dict[str, float]:
-        """Address of each lost member -> seconds. Newcomers get it: one may be the last that can look for them."""
+        """Address of each lost member -> seconds. Joiners get it: one may be the last that can look for them."""
         now = time.monotonic()
         return {address: now - lost for address, lost in list(self._missed.items())}
 

@@ -121,7 +121,7 @@ class IslandRanks:
         return nullcontext() if self._training is None else self._training.surviving()
 
     def before_step(self) -> None:
-        """Rank 0 takes in newcomers, and all take over what it has changed."""
+        """Rank 0 takes in joiners, and all take over what it has changed."""
         self._termination.begin_step()
         if self._training is not None:
             self._training.before_step()

@@ -70,23 +70,23 @@ class ShardedIslandRanks(IslandRanks):
             _copy_groups(self._training.optimizer, optimizer)
 
     def before_step(self) -> None:
-        """Rank 0 takes in newcomers, and all take over what it has changed."""
+        """Rank 0 takes in joiners, and all take over what it has changed."""
         self._termination.begin_step()
         if self._training is not None:
-            leader = self._training.optimizer
-            _copy_groups(self._optimizer, leader)  # the user may have changed them
-            leader.rounds.before_step()
-            _copy_groups(leader, self._optimizer)
+            gathered = self._training.optimizer
+            _copy_groups(self._optimizer, gathered)  # the user may have changed them
+            gathered.rounds.before_step()
+            _copy_groups(gathered, self._optimizer)
         self._agree()
 
     def _end_step(self) -> None:
-        leader = None if self._training is None else self._training.optimizer
+        gathered = None if self._training is None else self._training.optimizer
         # torch.distributed.checkpoint may take a step that counts for nothing, see `is_state_probe`.
-        if leader is not None and self._optimizer.decent_step > leader.decent_step:
-            if _touches_parameters(leader):
+        if gathered is not None and self._optimizer.decent_step > gathered.decent_step:
+            if _touches_parameters(gathered):
                 self._gather(self._has_weight_like_state)
-            leader.rounds.after_step()
-            _copy_groups(leader, self._optimizer)
+            gathered.rounds.after_step()
+            _copy_groups(gathered, self._optimizer)
         super()._end_step()
 
     def _gather(self, moments: bool) -> None:
@@ -155,9 +155,9 @@ class ShardedOptimizer(Decentralized):
         return self.ranks.consensus_distance()
 
 
-def _touches_parameters(leader: Decentralized) -> bool:
-    """Does the coming `after_step` read or change them?"""
-    rounds, group = leader.rounds, leader.rounds.group
+def _touches_parameters(gathered: Decentralized) -> bool:
+    """Return whether the next `after_step` of the gathered model's optimizer reads or changes the parameters."""
+    rounds, group = gathered.rounds, gathered.rounds.group
     step, due = group[STEP] + 1, group[DUE]
     if rounds.alone:
         return False

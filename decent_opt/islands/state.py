@@ -1,7 +1,7 @@
-"""The state that a newcomer gets from the members of a run.
+"""The state that a joiner gets from the members of a run.
 
 First come the model and the optimizer's moments. Each member sends a share of them, as they are between two of its
-steps, from a thread, while the training goes on. The small state comes at the step at which the newcomer comes in:
+steps, from a thread, while the training goes on. The small state comes at the step at which the joiner comes in:
 counters, hyperparameters and learning rates, and the state of what the user hands over, such as a scheduler.
 """
 
@@ -43,13 +43,13 @@ def share_of(model: nn.Module, optimizer: torch.optim.Optimizer, share: int, sha
 
 
 def send_state(island: Island, request: StateRequest, state: Mapping[str, Any]) -> None:
-    """Send a newcomer the share that it has asked for. The tensors may change when this has returned."""
+    """Send a joiner the share that it has asked for. The tensors may change when this has returned."""
     text, tensors = serialize(state)
     layouts = [(tuple(tensor.shape), tensor.dtype) for tensor in tensors]
     head = serialize((text, layouts))[0].encode()
 
     def send(body: bytes | Tensor) -> Future[None]:
-        return island.connections.send(request.newcomer, STATE, request.share, body)
+        return island.connections.send(request.joiner, STATE, request.share, body)
 
     send(head)
     for tensor in tensors:
@@ -129,7 +129,7 @@ class SmallState:
         self._extra, self._received = dict[str, HasState](), dict[str, Any]()
 
     def hand_over(self, extra: Mapping[str, HasState]) -> None:
-        """Send the state of these to newcomers. If this island is one, load the state that it has received for them.
+        """Send the state of these to joiners. If this island is one, load the state that it has received for them.
 
         Raises:
             ConfigError: one has no state, or a state that cannot be sent.
@@ -139,7 +139,7 @@ class SmallState:
                 raise ConfigError(
                     f"{name}: allowed is what has state_dict() and load_state_dict(), got {type(one).__name__}"
                 )
-            _packed({name: one.state_dict()})  # raises here, and not when a newcomer asks
+            _packed({name: one.state_dict()})  # raises here, and not when a joiner asks
             self._extra[name] = one
         self._load_received()
 

@@ -1,7 +1,7 @@
 """The training of an island: its rounds are with the islands that are members of the run at the time.
 
 Between two steps it changes to the next view of the members: a new graph, an exact average and new public copies, as
-after a loss. A newcomer's own values do not count in that average; it gets the others' counters and hyperparameters.
+after a loss. A joiner's own values do not count in that average; it gets the others' counters and hyperparameters.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ class IslandTraining:
 
     Args:
         optimizer: it exchanges with nobody so far.
-        model: newcomers get its state.
+        model: joiners get its state.
         make_island: see `MakeIsland`.
         address: where this island is to listen.
         link: to a member of the run; None: begin one.
 
     Attributes:
         island: this one.
-        small_state: for newcomers.
+        small_state: for joiners.
         view: the members with whom the rounds are.
         gather: called before the model is read between two steps, with whether the moments are needed, too. For a
             process that has only a part of the model.
@@ -80,7 +80,7 @@ class IslandTraining:
             self._change_over(self._after(error, self.view))
 
     def before_step(self) -> None:
-        """Send newcomers the state, and change to the next view if it is time."""
+        """Send joiners the state, and change to the next view if it is time."""
         self._report()
         if self.island.to_join is not None and self._join_other_side(self.island.to_join):
             return  # the other ranks of this island must get the new state before `gather` asks for theirs
@@ -105,12 +105,12 @@ class IslandTraining:
     # -- changes -------------------------------------------------------------------------------------------------
 
     def _begin(self, address: str, first: bool) -> None:
-        """Begin as the only member of a new run, or as a newcomer that belongs to none yet."""
+        """Begin as the only member of a new run, or as a joiner that belongs to none yet."""
         self.island = self._make_island(address, first)
         self.view, self._has_state = self.island.view, first
 
     def _join_other_side(self, address: str) -> bool:
-        """As a newcomer; this side's steps since the partition are lost. False: the other side is out of reach."""
+        """As a joiner; this side's steps since the partition are lost. False: the other side is out of reach."""
         own, self.island.to_join = self.island.me.address, None
         try:
             if (link := open_link(address)) is None:

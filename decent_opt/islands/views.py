@@ -1,18 +1,19 @@
 """The members of a run agree on a numbered list of themselves, a *view*, and on when to change to the next one.
 
-Members train in a view, and change to the next one between two rounds. The oldest member that is alive, the eldest,
-proposes it. When the eldest dies, the next oldest takes its place.
+Members train in a view, and change to the next one between two rounds. The oldest member that is alive, the leader,
+proposes it. When the leader dies, the next oldest takes its place. The leader is a whole island, not to be confused
+with rank 0 of an island, which runs that island's rounds.
 
     a member is lost, or an island asks to become one
-    eldest -> all      prepare n        n is higher than any number before; urgent after a loss
-    all -> eldest      promise n, h     this member does not go beyond h, its next step, before it knows the view
-    eldest -> all      view n           the members, and the step after which they change: the largest h, or at once
+    leader -> all      prepare n        n is higher than any number before; urgent after a loss
+    all -> leader      promise n, h     this member does not go beyond h, its next step, before it knows the view
+    leader -> all      view n           the members, and the step after which they change: the largest h, or at once
                                         after a loss
 
 Unless it is urgent, members promise only when they have changed to the last view, so no two changes overlap.
 
 Who loses a member tells the others. They take it as lost, too, unless they have lost the one who says so. Every message
-carries its sender's view, so that a view reaches all its members even if the eldest dies while it sends it.
+carries its sender's view, so that a view reaches all its members even if the leader dies while it sends it.
 
 There are no sockets, threads or tensors here: messages come in by `receive`, and go out by `outbox`.
 """
@@ -74,7 +75,7 @@ class Membership:
 
     Args:
         me: this member.
-        first: does it begin the run, alone? Else it is a newcomer, and proposes nothing before it is a member.
+        first: does it begin the run, alone? Else it is a joiner, and proposes nothing before it is a member.
 
     Attributes:
         view: the newest one that this member is in.
@@ -109,10 +110,10 @@ class Membership:
 
     # -- events --------------------------------------------------------------------------------------------------
 
-    def take_in(self, newcomer: Member) -> None:
-        """A newcomer that has the run's state asks to become a member. It asks every member."""
-        if newcomer.name not in self.lost and newcomer.name not in self.view.names:
-            self._applicants[newcomer.name] = newcomer
+    def take_in(self, joiner: Member) -> None:
+        """A joiner that has the run's state asks to become a member. It asks every member."""
+        if joiner.name not in self.lost and joiner.name not in self.view.names:
+            self._applicants[joiner.name] = joiner
             self._react()
 
     def lose(self, name: str, tell: bool = True) -> None:
@@ -148,7 +149,7 @@ class Membership:
             self._asked[sender] = int(message["number"]), bool(message["urgent"])
         elif kind == "promise" and self._answers is not None and message["number"] == self._promised:
             self._answers[sender] = int(message["hold"])
-        elif kind == "higher":  # an earlier eldest has used that number
+        elif kind == "higher":  # an earlier leader has used that number
             self._promised, self._answers = max(self._promised, int(message["than"])), None
         self._react()
 
@@ -162,8 +163,8 @@ class Membership:
     # -- the next view -------------------------------------------------------------------------------------------
 
     @property
-    def eldest(self) -> str:
-        """Who proposes the next view, as far as this member knows."""
+    def leader(self) -> str:
+        """The oldest member that is alive, as far as this member knows. It proposes the next view."""
         return next(name for name in self.view.names if name not in self.lost)
 
     def _others(self) -> list[str]:
@@ -175,7 +176,7 @@ class Membership:
 
     def _learn(self, sender: str, view: View) -> None:
         if self.belongs and self.me.name in view.names and not set(view.names) & set(self.view.names) - {self.me.name}:
-            self.lose(sender, tell=False)  # after a partition both sides may have taken in a newcomer
+            self.lose(sender, tell=False)  # after a partition both sides may have taken in a joiner
             return
         if view.number <= self.view.number or sender not in view.names:
             return
@@ -195,16 +196,16 @@ class Membership:
         """Do what follows from an event."""
         if not self.belongs:
             return
-        eldest, settled = self.eldest, self._entered == self.view.number
-        if eldest != self.me.name:
+        leader, settled = self.leader, self._entered == self.view.number
+        if leader != self.me.name:
             self._answers = None
-            number, urgent = self._asked.get(eldest, (0, False))
+            number, urgent = self._asked.get(leader, (0, False))
             if number and (urgent or settled):
-                del self._asked[eldest]
-                self._answer(eldest, number)
+                del self._asked[leader]
+                self._answer(leader, number)
             return
         urgent = any(name in self.lost for name in self.view.names)
-        # After a promise the members wait for a view, also if the newcomer has died meanwhile.
+        # After a promise the members wait for a view, also if the joiner has died meanwhile.
         wanted = urgent or (settled and (bool(self._applicants) or self._hold is not None))
         if self._answers is None and wanted:
             self._promised += 1
@@ -217,9 +218,9 @@ class Membership:
             self._accept(View(self._promised, (*staying, *self._applicants.values()), step))
             self._say(self._others(), {"kind": "view"})
 
-    def _answer(self, eldest: str, number: int) -> None:
+    def _answer(self, leader: str, number: int) -> None:
         if number <= self._promised:
-            self._say([eldest], {"kind": "higher", "than": self._promised})
+            self._say([leader], {"kind": "higher", "than": self._promised})
             return
         self._promised, self._hold = number, self.steps + 1
-        self._say([eldest], {"kind": "promise", "number": number, "hold": self._hold})
+        self._say([leader], {"kind": "promise", "number": number, "hold": self._hold})

@@ -24,7 +24,7 @@ def side(names: str, known: str, steps: int = 5, address: str = "a:1") -> dict[s
         (side("x", "x", steps=3), side("a", "ab", steps=90)),  # another run, which has just begun
         (side("x", "", address="a:1"), side("a", "", address="a:2")),  # equal in all: by the address
         (side("de", "de", steps=3), side("c", "abc", steps=90)),  # they have met, but only in earlier lives
-        (side("c", "abc", steps=90), side("ade", "ade", steps=3)),  # a newcomer of that side knows less
+        (side("c", "abc", steps=90), side("ade", "ade", steps=3)),  # a joiner of that side knows less
     ],
 )
 def test_one_side_joins_and_the_other_does_not(one: dict[str, Any], other: dict[str, Any]) -> None:

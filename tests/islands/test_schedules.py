@@ -32,7 +32,7 @@ class Run:
     def __init__(self, seed: int) -> None:
         self.random, self.workers = random.Random(seed), list[Worker]()
         self.options = self.random.choice(OPTIONS)
-        self.asked: dict[Worker, Worker] = {}  # newcomer -> who leads it to the others
+        self.asked: dict[Worker, Worker] = {}  # joiner -> the member that introduces it to the others
         self.averages: dict[View, list[torch.Tensor]] = defaultdict(list)
         self.rounds: dict[tuple[View, int], set[int]] = defaultdict(set)  # -> the steps after which it was
 
@@ -76,9 +76,9 @@ class Run:
         return [worker for worker in self.workers if members(worker)]
 
     def happen(self) -> None:
-        """Somebody comes, dies, leaves or loses a connection; one that leads a newcomer to the others stays."""
-        leading = {leads for newcomer, leads in self.asked.items() if not members(newcomer)}
-        free = [worker for worker in self.there() if worker not in leading]
+        """Somebody comes, dies, leaves or loses a connection; one that introduces a joiner to the others stays."""
+        contacts = {contact for joiner, contact in self.asked.items() if not members(joiner)}
+        free = [worker for worker in self.there() if worker not in contacts]
         event = self.random.choice(["comes", "comes", "dies", "leaves", "loses a connection"])
         if event == "comes" or len(free) < 2:
             self.add()

@@ -172,7 +172,7 @@ def test_islands_join_and_die_while_the_others_train(name: str, caplog: pytest.L
     assert "silent for" not in caplog.text and "did not answer within" not in caplog.text
 
 
-def test_a_newcomer_gets_what_was_learned_in_the_warmup(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_joiner_gets_what_was_learned_in_the_warmup(caplog: pytest.LogCaptureFixture) -> None:
     address, options = free_address(), {"period": 2, "local": True, "warmup_steps": 10**6}
     workers = [Worker(address, 0, options)]
     wait_until(lambda: workers[0].steps > 5, workers)
@@ -186,8 +186,8 @@ def test_a_newcomer_gets_what_was_learned_in_the_warmup(caplog: pytest.LogCaptur
     wait_until(lambda: all(members(worker) == 3 for worker in workers), workers)
     end(workers)
     learned = [[w.optimizer.base.state[p]["exp_avg_sq"] for p in w.model.parameters()] for w in workers]
-    for one, other, newcomer in zip(*learned, strict=True):  # each has sent a part of the moments
-        assert torch.equal(newcomer, one) or torch.equal(newcomer, other)
+    for one, other, joiner in zip(*learned, strict=True):  # each has sent a part of the moments
+        assert torch.equal(joiner, one) or torch.equal(joiner, other)
     assert "second_moment" not in caplog.text
 
 
@@ -259,7 +259,7 @@ def test_after_a_cut_both_sides_train_and_the_smaller_one_comes_back(reachable: 
     assert len({worker.scheduler.last_epoch for worker in workers}) == 1
 
 
-def test_a_newcomer_looks_for_those_whom_the_others_have_lost_before_it_came(reachable: threading.Event) -> None:
+def test_a_joiner_looks_for_those_whom_the_others_have_lost_before_it_came(reachable: threading.Event) -> None:
     address = free_address()
     workers = [Worker(address, 0, {})]
     wait_until(lambda: workers[0].steps > 5, workers)
@@ -291,7 +291,7 @@ def test_the_first_machine_is_started_again_and_finds_the_run(monkeypatch: pytes
     end(workers)
 
 
-def test_a_newcomer_tries_again_while_the_members_change(
+def test_a_joiner_tries_again_while_the_members_change(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It calls everybody who belongs to the run, and one of them has just died without anybody's notice."""

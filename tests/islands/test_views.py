@@ -36,7 +36,7 @@ class World:
         self.add(first=True)
 
     def add(self, first: bool = False) -> None:
-        """A newcomer asks all members that one of them names."""
+        """A joiner asks all members that one of them names."""
         self.born += 1
         new = Worker(f"m{self.born}", float(self.born) if first else -1e9, has_values=first)
         if not first:
@@ -159,7 +159,7 @@ def test_whatever_comes_and_goes_the_others_go_on_together(seed: int) -> None:
     assert max(steps) - min(steps) <= len(workers) / 2 + 1  # neighbours on a ring are at most a round apart
     assert world.changes > len(workers)
     assert all(len(values) == 1 for values in world.averages.values())  # all members equal after an exact average
-    assert all(worker.value > 0 for worker in workers)  # a newcomer's own values count for nothing
+    assert all(worker.value > 0 for worker in workers)  # a joiner's own values count for nothing
 
 
 @pytest.mark.parametrize("seed", quick(range(20), range(100)))
@@ -182,12 +182,12 @@ def test_after_cuts_every_side_goes_on_by_itself(seed: int) -> None:
     assert all(len(values) == 1 for values in world.averages.values())
 
 
-def test_after_a_cut_a_newcomer_goes_with_one_side() -> None:
+def test_after_a_cut_a_joiner_goes_with_one_side() -> None:
     """It had asked both, and both have taken it in."""
-    one, other, newcomer = (Member(name, "somewhere:1") for name in ("one", "other", "newcomer"))
-    members = Membership(newcomer, first=False)
-    members.receive("one", {"kind": "view", "view": View(3, (one, newcomer)).as_message()})
-    members.receive("other", {"kind": "view", "view": View(4, (other, newcomer)).as_message()})
+    one, other, joiner = (Member(name, "somewhere:1") for name in ("one", "other", "newcomer"))
+    members = Membership(joiner, first=False)
+    members.receive("one", {"kind": "view", "view": View(3, (one, joiner)).as_message()})
+    members.receive("other", {"kind": "view", "view": View(4, (other, joiner)).as_message()})
     assert members.view.names == ["one", "newcomer"] and members.lost == {"other"}
 
 
