@@ -74,7 +74,7 @@ from decent_opt.native.cpu import Moments
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
 from decent_opt.state.optimizer_state import COPY
-from decent_opt.state.param_groups import OUTER, ROUND, STEP, period_now
+from decent_opt.state.param_groups import GAMMA, OUTER, ROUND, STEP, period_now
 from decent_opt.state.replica import Replica
 from decent_opt.state.sharding import Transports
 from decent_opt.topology import Topology
@@ -383,6 +383,7 @@ class OneBitSync(Algorithm):
         super().on_load(fresh)
         self._copies.on_load(self.matrix, fresh)
         self.messages.clear()
+        self.set_entry(GAMMA, 1.0)  # a state of another algorithm brings its own, which does not apply here
         if self.second_moment is not None:
             self.second_moment.on_load()
         if self.sgd_momentum is not None and self.transport.rank == 0:

@@ -249,3 +249,31 @@ def test_a_compiled_step_leaves_the_second_moment_to_us() -> None:
     run_ranks(steps, 2, "loopback", timeout=120)
     torch.compiler.reset()
     assert operations and not any("clamp_max" in name for name in operations)
+
+
+def after_loading_cpd(rank: int, saved_gamma: float) -> tuple[Tensor, float]:
+    """Train with bfloat16 parameters, for which no fused kernel runs, from a CPD-SGDM state with this gamma."""
+    x = torch.nn.Parameter(torch.ones(64, dtype=torch.bfloat16))
+    noise = torch.Generator().manual_seed(rank)
+
+    def train(optimizer: Decentralized) -> None:
+        for _ in range(4):
+            x.grad = torch.randn(64, generator=noise).bfloat16()
+            optimizer.step()
+
+    options: dict[str, Any] = {"algorithm": "cpd", "period": 1}
+    first = Decentralized(torch.optim.SGD([x], lr=0.1), **options)
+    train(first)
+    state = first.state_dict()
+    state["param_groups"][0]["decent_gamma"] = saved_gamma
+    second = Decentralized(torch.optim.SGD([x], lr=0.1), topology="common", **options)
+    second.load_state_dict(state)
+    train(second)
+    return x.detach(), second.param_groups[0]["decent_gamma"]
+
+
+def test_the_gamma_of_a_loaded_cpd_state_has_no_effect() -> None:
+    damped, undamped = (run_ranks(after_loading_cpd, 3, "loopback", (gamma,), timeout=60) for gamma in (0.1, 1.0))
+    for (x, gamma), (expected, _) in zip(damped, undamped, strict=True):
+        assert torch.equal(x, expected)
+        assert gamma == 1.0
