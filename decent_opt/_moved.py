@@ -7,14 +7,14 @@ a line to one of the tables:
     PACKAGES   packages that no longer exist; each is imported as an empty package
     NAMES      classes, functions and constants that were renamed, or that left their module
     MEMBERS    methods and attributes that were renamed
+    KEYWORDS   arguments that were renamed
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
-from dataclasses import fields, is_dataclass
-from functools import wraps
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
@@ -374,24 +374,46 @@ NAMES: dict[str, dict[str, str]] = {
 # Current module -> class -> {old member: current member}.
 MEMBERS: dict[str, dict[str, dict[str, str]]] = {
     "algorithms.base": {"Algorithm": {"settle": "finish_round", "store_corrections": "flush_state"}},
-    "algorithms.cpd_sgdm.gossip": {"CompressedGossip": {"absorb": "receive", "absorb_in_thread": "receive_in_thread"}},
-    "worker.worker": {"Worker": {"runner": "algorithm", "go_on_with": "continue_with"}},
+    "algorithms.cpd_sgdm.gossip": {
+        "CompressedGossip": {
+            "absorb": "receive",
+            "absorb_in_thread": "receive_in_thread",
+            "complete_pulls": "complete_consensus_terms",
+        }
+    },
+    "algorithms.pd_sgdm.gossip": {"HostGossip": {"inside": "intra_node"}},
+    "buckets.bucket": {"Bucket": {"wide": "compute_dtype"}},
+    "buckets.stats": {"RoundStats": {"waited_only": "limit_wait"}},
     "communication.hosts": {"Hosts": {"inside": "intra_node", "across": "inter_node"}},
     "integrations._internal.deepspeed.init": {"ShardGroups": {"inside": "intra_node", "across": "inter_node"}},
     "optim.local_adamw": {"WarmupMomentAdamW": {"claims": "fingerprint"}},
     "sparsification.sampler": {"BlockSampler": {"room": "max_message_numel"}},
+    "worker.worker": {"Worker": {"runner": "algorithm", "go_on_with": "continue_with"}},
 }
+
+# Current module -> "Class.method" -> {old argument: current argument}.
+KEYWORDS: dict[str, dict[str, dict[str, str]]] = {
+    "algorithms.cpd_sgdm.gossip": {"CompressedGossip.cut": {"turn": "fragment"}},
+    "algorithms.pd_sgdm.gossip": {
+        "HostGossip.__init__": {"inside": "intra_node"},
+        "OverlappedGossip.start": {"turn": "fragment"},
+        "PeriodicGossip.start": {"turn": "fragment"},
+    },
+    "communication.hosts": {"Hosts.__init__": {"inside": "intra_node", "across": "inter_node"}},
+}
+
+# The packages that had a module, or a package, which is now imported through these tables. "" is decent_opt itself.
+_PARENTS = {old.rpartition(".")[0] for old in (*MODULES, *PACKAGES)}
+_PATCHED = {*NAMES, *MEMBERS, *KEYWORDS, *_PARENTS}
 
 
 def keep_old_names() -> None:
     """Make the old names available, in the modules that are imported already and in all later ones."""
-    if any(isinstance(finder, OldNames) for finder in sys.meta_path):
-        return
     # First, because a leftover __pycache__ folder of a removed package would be imported as a namespace package.
-    sys.meta_path.insert(0, OldNames())
-    for name in NAMES | MEMBERS:
-        if _PREFIX + name in sys.modules:
-            _add_old_names(sys.modules[_PREFIX + name])
+    sys.meta_path[:] = [OldNames(), *_other_finders()]
+    for name in sorted(_PATCHED):
+        if module := sys.modules.get((_PREFIX + name).rstrip(".")):
+            _add_old_names(module)
     for old, current in MODULES.items():
         # An import binds the module in its package. That must not replace a function such as `optim.proximal`.
         package, _, child = old.rpartition(".")
@@ -409,13 +431,13 @@ class OldNames(MetaPathFinder, Loader):
         short = name.removeprefix(_PREFIX)
         if short in MODULES or short in PACKAGES:
             return ModuleSpec(name, self, is_package=short in PACKAGES)
-        if short in NAMES or short in MEMBERS:
+        if short in _PATCHED:
             return self._find_current(name, path, target)
         return None
 
     def _find_current(self, name: str, path: Sequence[str] | None, target: ModuleType | None) -> ModuleSpec | None:
         """Let the other finders find a module, and add its old names once it has run."""
-        specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if not isinstance(finder, OldNames))
+        specs = (finder.find_spec(name, path, target) for finder in _other_finders())
         spec = next(filter(None, specs), None)
         if spec is None or spec.loader is None:
             return spec
@@ -446,20 +468,37 @@ class OldNames(MetaPathFinder, Loader):
             module.__spec__ = module.__spec__.loader_state
 
 
+def _other_finders() -> list[Any]:
+    # Compared by module name, because importing the package a second time creates a second class `OldNames`.
+    return [finder for finder in sys.meta_path if type(finder).__module__ != __name__]
+
+
 def _add_old_names(module: ModuleType) -> None:
-    short = module.__name__.removeprefix(_PREFIX)
-    exported = getattr(module, "__all__", None)
+    short = module.__name__.partition(".")[2]
+    exported = vars(module).get("__all__", [])
     for old, location in NAMES.get(short, {}).items():
         source, _, current = location.rpartition(":")
         setattr(module, old, getattr(import_module(_PREFIX + source) if source else module, current))
-        if exported is not None and current in exported:
+        if current in exported and old not in exported:
             exported.append(old)
     for name, members in MEMBERS.get(short, {}).items():
         cls = getattr(module, name)
         for old, current in members.items():
             setattr(cls, old, _forward(cls, current))
-        if is_dataclass(cls) and {field.name for field in fields(cls)}.issuperset(members.values()):
-            _accept_old_keywords(cls, members)
+    for location, keywords in KEYWORDS.get(short, {}).items():
+        name, _, method = location.partition(".")
+        cls = getattr(module, name)
+        setattr(cls, method, _accept_old_keywords(getattr(cls, method), keywords))
+    if short in _PARENTS:
+        vars(module)["__getattr__"] = partial(_import_old_child, module.__name__)
+
+
+def _import_old_child(package: str, child: str) -> ModuleType:
+    """Import an old module when it is read as an attribute of its package, as in `decent_opt.optim.iasgd.IASGD`."""
+    short = f"{package}.{child}".removeprefix(_PREFIX)
+    if short not in MODULES and short not in PACKAGES:
+        raise AttributeError(f"module {package!r} has no attribute {child!r}")
+    return import_module(_PREFIX + short)
 
 
 def _forward(cls: type, name: str) -> Any:
@@ -475,14 +514,18 @@ def _forward(cls: type, name: str) -> Any:
     return method
 
 
-def _accept_old_keywords(cls: Any, renamed: dict[str, str]) -> None:
-    """Let the constructor of a dataclass take its fields by their old names, too."""
-    construct = cls.__init__
+def _accept_old_keywords(function: Callable[..., Any], renamed: dict[str, str]) -> Callable[..., Any]:
+    """Return a wrapper that also takes arguments by their old names. `wraps` would hide these from `inspect`."""
 
-    def construct_with_old_keywords(self: Any, *args: Any, **kwargs: Any) -> None:
-        construct(self, *args, **{renamed.get(name, name): value for name, value in kwargs.items()})
+    def call(*args: Any, **kwargs: Any) -> Any:
+        # The old name wins, because `dataclasses.replace` also passes the field's current value under its new name.
+        for old, current in renamed.items():
+            if old in kwargs:
+                kwargs[current] = kwargs.pop(old)
+        return function(*args, **kwargs)
 
-    cls.__init__ = construct_with_old_keywords
+    call.__doc__ = function.__doc__
+    return call
 
 
 # -- released names that the package itself no longer uses ------------------------------------------------------------

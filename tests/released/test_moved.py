@@ -3,6 +3,7 @@
 import pickle
 import subprocess
 import sys
+from dataclasses import replace
 from importlib import import_module
 from types import SimpleNamespace
 
@@ -41,6 +42,7 @@ def test_hosts_take_and_show_their_groups_by_the_old_names(cls):
     hosts = cls(inside="own host", across="other hosts")
     assert hosts == cls("own host", "other hosts") == cls(intra_node="own host", inter_node="other hosts")
     assert (hosts.inside, hosts.across) == ("own host", "other hosts")
+    assert replace(hosts, inside="new") == cls("new", "other hosts")
 
 
 def test_the_shard_groups_of_deepspeed_keep_their_old_names():
@@ -50,7 +52,24 @@ def test_the_shard_groups_of_deepspeed_keep_their_old_names():
     assert module.ShardGroups.across.fget(groups) == "other hosts"
 
 
-def test_an_old_path_does_not_replace_the_function_of_the_same_name():
-    # In a new process, because only the first import of a module binds it in its package.
-    program = "import decent_opt.optim.proximal; print(callable(decent_opt.optim.proximal))"
-    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=120).strip() == "True"
+FIRST_IMPORTS = """
+import sys
+
+for _ in range(2):  # the second time as a hot reloader does it
+    import decent_opt
+
+    assert decent_opt.gossip.PeriodicGossip.__module__ == "decent_opt.algorithms.pd_sgdm.gossip"
+    assert decent_opt.rounds.worker.Rounds is decent_opt.worker.worker.Worker
+    assert decent_opt.optim.iasgd.IASGD is decent_opt.IASGD
+    assert not hasattr(decent_opt, "no_such_module")
+
+    import decent_opt.optim.proximal
+
+    assert callable(decent_opt.optim.proximal), "the old module has replaced the function of the same name"
+    for name in [name for name in sys.modules if name.startswith("decent_opt")]:
+        del sys.modules[name]
+"""
+
+
+def test_old_paths_work_in_a_new_process_and_after_a_second_import():
+    subprocess.run([sys.executable, "-c", FIRST_IMPORTS], check=True, timeout=120)

@@ -269,8 +269,8 @@ def _alike(device: torch.device) -> bool:
     expected_x, expected_m, _, _ = gpu.samples(4, device)
     for factor in (None, x[0].new_full((), 0.5)):
         coefficients = 2.0, 1.5, factor, 0.3, 0.8
-        moments = [Moments(*pair, *coefficients) for pair in zip(m, v, strict=True)]
-        expected_moments = [Moments(*pair, *coefficients) for pair in zip(expected_m, v, strict=True)]
+        moments = [Moments(first, second, *coefficients) for first, second in zip(m, v, strict=True)]
+        expected_moments = [Moments(first, second, *coefficients) for first, second in zip(expected_m, v, strict=True)]
         gpu.pull_(moments, late, x)
         _pull_in_torch_(expected_moments, late, Bucket(torch.float32, device, expected_x, numel=sum(map(len, x))))
     return torch.allclose(torch.cat(x + m), torch.cat(expected_x + expected_m), atol=1e-5)
