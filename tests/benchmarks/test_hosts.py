@@ -12,8 +12,9 @@ from benchmarks import hosts, jsonl
 from benchmarks.cluster import Cluster, why_not
 from decent_opt.theory.plan import WORTH_IT
 
+pytestmark = pytest.mark.long  # these check a benchmark script, not the package
 
-@pytest.mark.long
+
 def test_all_methods_are_measured_on_emulated_hosts(tmp_path: Path) -> None:
     if (reason := why_not()) is not None:
         pytest.skip(reason)

@@ -11,6 +11,8 @@ from decent_opt.testing import RankPool
 from tests.combinations import quick
 from tests.recipes.toys import pairs, write_csv, write_text
 
+pytestmark = pytest.mark.long  # these check a benchmark script, not the package
+
 CAUSAL_LM = {"layers": 1, "width": 32, "heads": 2, "context": 16, "batch": 2, "vocabulary": 300, "steps": 40}
 SEQ2SEQ = {"layers": 1, "width": 32, "length": 12, "steps": 40}
 

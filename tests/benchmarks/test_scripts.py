@@ -14,6 +14,8 @@ import transformers
 from benchmarks import jsonl, scripts, scripts_data
 from benchmarks.stand_ins import evaluate
 
+pytestmark = pytest.mark.long  # these check a benchmark script, not the package
+
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -12,6 +12,8 @@ from benchmarks.methods import METHODS, find, installed, without_lr
 from benchmarks.step_time import measure
 from decent_opt.testing import RankPool
 
+pytestmark = pytest.mark.long  # these check a benchmark script, not the package
+
 
 @pytest.mark.parametrize("name", METHODS)
 def test_every_method_trains_and_is_measured(ranks: RankPool, name: str) -> None:
@@ -24,7 +26,6 @@ def test_every_method_trains_and_is_measured(ranks: RankPool, name: str) -> None
     assert one["bytes"] > 0
 
 
-@pytest.mark.long
 def test_on_emulated_hosts() -> None:
     if (reason := why_not()) is not None:
         pytest.skip(reason)
@@ -47,7 +48,6 @@ def test_names() -> None:
         find("ours:period")
 
 
-@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_the_processors_time_is_measured_in_turns() -> None:
     if (reason := why_not()) is not None:

@@ -9,6 +9,8 @@ import pytest
 
 from benchmarks.time_to_loss import best, draw, first_below, join, table
 
+pytestmark = pytest.mark.long  # these check a benchmark script, not the package
+
 
 def speed(method: str, mbit: int, seconds: float) -> dict[str, Any]:
     return {"method": method, "mbit": mbit, "seconds": seconds, "alone": 0.25, "bytes": 2e6}

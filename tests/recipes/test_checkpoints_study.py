@@ -11,6 +11,8 @@ import pytest
 from benchmarks import checkpoints
 from decent_opt.testing import RankPool
 
+pytestmark = pytest.mark.long  # these check a benchmark script, not the package
+
 
 def test_the_command_prints_the_sizes_of_the_page(capsys: pytest.CaptureFixture) -> None:
     with (

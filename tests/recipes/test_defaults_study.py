@@ -10,6 +10,8 @@ import pytest
 from benchmarks.recipe_defaults import TASKS, main, measured, table
 from decent_opt.testing import RankPool
 
+pytestmark = pytest.mark.long  # these check a benchmark script, not the package
+
 
 def test_the_table_has_every_recipe_with_its_defaults() -> None:
     head, _, *rows = table()

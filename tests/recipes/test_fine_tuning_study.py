@@ -11,6 +11,8 @@ import pytest
 
 from decent_opt.recipes import image_classification, text_classification
 
+pytestmark = pytest.mark.long  # these check a benchmark script, not the package
+
 ROOT = Path(__file__).resolve().parents[2]
 METHODS = {"DDP": "ddp", "PD, ring, p=8": "pd", "CPD sign, ring, p=8": "cpd", "one worker alone": "ddp"}
 
