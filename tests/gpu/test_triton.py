@@ -63,15 +63,15 @@ class Part:
         self.message = torch.full((nbytes,), 0xA5, dtype=torch.uint8, device=DEVICE)
         stamp(self.message, 0, 0)
 
-    def passes(self) -> TritonOps:
+    def ops(self) -> TritonOps:
         return TritonOps(self.compressor, self.layout, Kernels(self.compressor, self.layout, DEVICE))
 
     def send(self, gamma: float) -> Tensor:
         x, copies, pulls = self.pieces
-        return self.ops().send(x, pulls, gamma, copies, self.message, KEY)
+        return self.ops().encode(x, pulls, gamma, copies, self.message, KEY)
 
     def receive(self, weights: list[float]) -> Tensor:
-        return self.ops().absorb(self.pieces[2], [self.message] * len(weights), weights)
+        return self.ops().accumulate(self.pieces[2], [self.message] * len(weights), weights)
 
     def decoded(self, message: Tensor, weight: float) -> Tensor:
         total = torch.zeros_like(self.x)
@@ -103,7 +103,7 @@ def test_a_round_is_the_same_as_in_torch(compressor: Any, shapes: list[tuple[int
     x, copies, pulls = (torch.cat(pieces) for pieces in part.pieces)
     assert torch.equal(x, part.x) and torch.equal(pulls, part.pull)
     assert torch.allclose(copies, part.copy + part.decoded(payload(part.message), 1.0), atol=1e-6)
-    norm = part.absorb([-0.5, 0.25, 0.75, 0.5])
+    norm = part.receive([-0.5, 0.25, 0.75, 0.5])
     pulls = torch.cat(part.pieces[2])
     assert torch.allclose(pulls, part.pull + part.decoded(payload(part.message), 1.0), atol=1e-6)
     assert float(norm) == pytest.approx(float(pulls.norm()), rel=1e-5)
@@ -135,7 +135,7 @@ def test_what_is_not_finite_stays_at_home(compressor: Any, sick: float) -> None:
     assert not part.send(0.0)[0].isfinite()
     assert torch.equal(torch.cat(part.pieces[1]), part.copy)
     assert is_empty(part.message.cpu())
-    part.absorb([1.0])
+    part.receive([1.0])
     assert torch.equal(torch.cat(part.pieces[2]), part.pull)
 
 

@@ -237,6 +237,7 @@ def pickled_hook(make: Callable[[DistributedDataParallel, Any], tuple[Any, Any]]
             weights, momenta, state = torch.load(file, weights_only=False)
             model.load_state_dict(weights)
             optimizer.load_state_dict(momenta)
+            state.bind(model)
         model.register_comm_hook(state, hook)
         if stored.writes:
             train(model, optimizer, stored.rank, STEPS)

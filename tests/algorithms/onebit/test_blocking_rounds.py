@@ -25,7 +25,6 @@ def waits(rank, optimizer, which, signs, latency=0.0):
         (0.01, 0.05, {}, False),
         (0.1, 0.0, {"period": "auto:share=0.2"}, True),
         (0.0, 0.0, {"order": "paper"}, False),
-        (0.0, 0.0, {"period": 1, "algorithm": "cpd", "topology": "common"}, False),
     ],
 )
 @pytest.mark.usefixtures("link")
@@ -33,6 +32,12 @@ def test_auto_waits_for_messages_where_the_share_pays_for_it(signs, latency, opt
     options = {"period": "auto", "waiting_rounds": 0, **options}
     found = run_ranks(lambda r: waits(r, make(**options)[1], range(10), signs, latency), WORKERS, "loopback")
     assert found == [expected] * WORKERS
+
+
+def test_a_fixed_period_overlaps_even_on_a_fast_link():
+    options = {"period": 1, "algorithm": "cpd", "topology": "common", "waiting_rounds": 0}
+    found = run_ranks(lambda r: waits(r, make(**options)[1], range(10), 0.0), WORKERS, "loopback")
+    assert found == [False] * WORKERS
 
 
 def waiting_and_not(rank, saved):

@@ -25,7 +25,7 @@ MESSAGE_THREAD = "decent_opt messages"  # the name of the thread
 
 def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
     """Parameters after each step; between steps all that changes parameters for a while is called."""
-    encode = CpuSignOps.send
+    encode = CpuSignOps.encode
     slowed_threads = []
 
     def late(*arguments: Any, **options: Any) -> Tensor | None:
@@ -35,7 +35,7 @@ def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
         time.sleep(0.05)
         return encode(*arguments, **options)
 
-    with mock.patch.object(CpuSignOps, "send", late if slowly else encode):
+    with mock.patch.object(CpuSignOps, "encode", late if slowly else encode):
         with seeded(0):
             model = nn.Linear(40, 30)
         optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9), model=model, **rule)

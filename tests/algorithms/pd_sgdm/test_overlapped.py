@@ -93,6 +93,7 @@ def exposed(rank: int, overlap: int, share: float) -> tuple[float, float]:
     optimizer = PDSGDM(model.parameters(), lr=0.01, period=period, overlap_steps=overlap, timeout=60)
     delay = share * period * compute
     delayed = Delayed(optimizer.rounds.transport, delay)
+    optimizer.rounds.algorithm.gossip.transport = delayed
     optimizer.rounds.algorithm.overlapped_gossip.transport = delayed
     for step in range(period * (rounds + 1)):
         time.sleep(compute)  # a step on an accelerator: the host is free and the clock runs
