@@ -69,7 +69,7 @@ class IslandTraining:
         """(number of this island, islands)."""
         return self.view.names.index(self.island.me.name), len(self.view.members)
 
-    # -- what `Rounds` calls -------------------------------------------------------------------------------------
+    # -- what `Worker` calls -------------------------------------------------------------------------------------
 
     @contextmanager
     def surviving(self) -> Iterator[None]:
