@@ -447,7 +447,7 @@ class OldNames(MetaPathFinder, Loader):
             execute(module)
             _add_old_names(module)
 
-        spec.loader.exec_module = execute_and_add_names  # type: ignore[method-assign]
+        spec.loader.exec_module = execute_and_add_names
         return spec
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:

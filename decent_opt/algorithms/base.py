@@ -343,7 +343,7 @@ class Algorithm(ABC):
         """Return the part of the model that a round exchanges."""
         return Fragment.of(round, self.parts)
 
-    def set_entry(self, name: str, value: int | str | None) -> None:
+    def set_entry(self, name: str, value: float | str | None) -> None:
         """Write an entry into every parameter group."""
         for group in self.optimizer.param_groups:
             group[name] = value
