@@ -421,6 +421,12 @@ def keep_old_names() -> None:
             sys.modules[_PREFIX + old] = import_module(_PREFIX + current)
 
 
+def earlier_names(name: str) -> set[str]:
+    """Return the names that a class had in earlier releases. Checkpoints store the class name of their optimizer."""
+    renames = (pair for renamed in NAMES.values() for pair in renamed.items())
+    return {old for old, location in renames if location.rpartition(":")[2] == name}
+
+
 class OldNames(MetaPathFinder, Loader):
     """Import hook that finds modules by their old paths, and adds old names to current modules."""
 

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
+from decent_opt._moved import earlier_names
 from decent_opt.checkpoint.collect import HasState, base_of, to_all
 from decent_opt.checkpoint.layout import Here, bare
 from decent_opt.checkpoint.mixture import own_is_wanted
@@ -154,7 +155,7 @@ def _check_kind(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None
     kind, base, mixes = type(optimizer).__name__, base_of(optimizer), STEP in optimizer.param_groups[0]
     saved_mixes = STEP in state["optimizer"]["param_groups"][0]
     named, own = ("base", base) if "base" in state else ("kind", kind)  # once the wrapper alone was named
-    if state[named] != own or (saved_mixes and not mixes):
+    if state[named] not in {own, *earlier_names(own)} or (saved_mixes and not mixes):
         saved = _described(state["kind"], state.get("base", state["kind"]), saved_mixes)
         raise ConfigError(f"optimizer: the checkpoint is of {saved}, this one is {_described(kind, base, mixes)}")
 
