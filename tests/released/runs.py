@@ -4,7 +4,8 @@ A run either trains for STEPS steps, stores, and goes on for MORE; or it opens w
 the parameters that they end with, and these have to be the same. To store what the code of COMMIT writes:
 
     git worktree add ../then COMMIT
-    PYTHONPATH=../then:. python tests/released/runs.py tests/released/FOLDER [RUN ...]
+    cd ../then  # the ranks import the package from the working directory
+    PYTHONPATH=. python $OLDPWD/tests/released/runs.py $OLDPWD/tests/released/FOLDER [RUN ...]
 
 `format_1` holds runs of commit cf62263, and `format_1_COMMIT` those of later commits that write the same format.
 What stands here stays as it is: later formats add runs.
@@ -91,8 +92,8 @@ def around_adamw(**options: Any) -> Callable[[Stored], Any]:
     return in_checkpoint(lambda m: Decentralized(torch.optim.AdamW(m.parameters(), lr=0.01), model=m, **options))
 
 
-def default_method(base: Callable[[nn.Module], Any], steps: int) -> Callable[[Stored], Any]:
-    """A run with default options and clipping that is saved after `steps` steps, with messages in flight."""
+def default_method(base: Callable[[nn.Module], Any], steps: int, clips: bool = True) -> Callable[[Stored], Any]:
+    """A run with default options that is saved after `steps` steps, with messages in flight."""
 
     def run(stored: Stored) -> list[float]:
         model = net()
@@ -104,7 +105,7 @@ def default_method(base: Callable[[nn.Module], Any], steps: int) -> Callable[[St
                 checkpoint.save(stored.folder, model=model, optimizer=optimizer)
             optimizer.zero_grad()
             loss(model, stored.rank, step).backward()
-            if hasattr(optimizer, "clip_grad_norm_"):  # commit e56415f has none
+            if clips:
                 optimizer.clip_grad_norm_(model.parameters(), 0.5)
             optimizer.step()
         return values(model)
@@ -385,6 +386,8 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "default_adamw": default_method(adamw, steps=70),  # the first 64 rounds block
     "default_adamw_early": default_method(adamw, steps=STEPS),
     "default_sgd": default_method(sgd, steps=40),
+    "unclipped_adamw": default_method(adamw, steps=70, clips=False),  # e56415f has no clip_grad_norm_
+    "unclipped_sgd": default_method(sgd, steps=40, clips=False),
     "pickled_default_adamw": pickled(lambda m: Decentralized(adamw(m), model=m)),
     "pickled_default_sgd": pickled(lambda m: Decentralized(sgd(m), model=m)),
     "pickled_blocks_hook": pickled_hook(blocks),
