@@ -46,6 +46,7 @@ def check(
         has_exchange_options,
         with_preset,
     )
+    from decent_opt.config.fields import ALLREDUCE_OPTIONS
     from decent_opt.errors import ConfigError
 
     try:
@@ -59,13 +60,15 @@ def check(
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
         raise typer.Exit(2) from None
-    typer.echo(json.dumps(config.model_dump(mode="json"), indent=2))
+    has_rounds = config.algorithm != "allreduce"
+    applicable = set(DecentConfig.model_fields) - {"bits"} if has_rounds else set(ALLREDUCE_OPTIONS)
+    typer.echo(json.dumps(config.model_dump(mode="json", include=applicable), indent=2))
     if unasked:
         names, adam = ", ".join(DEFAULT_EXCHANGE), json.dumps(dict(DEFAULT_EXCHANGE_WITH_ADAM))
         typer.echo(f"The file leaves open how to exchange: {names} are what a new run takes then.", err=True)
         typer.echo(f"With SGD that has a momentum it takes {json.dumps(dict(DEFAULT_EXCHANGE_WITH_SGD))}.", err=True)
         typer.echo(f"With Adam or AdamW it takes {adam}.", err=True)
-    if workers is None:
+    if workers is None and has_rounds:
         typer.echo("Whether the topology suits the workers is checked when their number is known: --size N.", err=True)
     if config.dense or isinstance(config.buffers, dict):
         typer.echo("Patterns of names are compared with the model's when the training begins.", err=True)
@@ -102,6 +105,8 @@ def _check_exchange(config: DecentConfig, workers: int | None) -> None:
     from decent_opt.topology import make_topology
     from decent_opt.topology.factory import check_names
 
+    if config.algorithm == "allreduce":
+        return
     check_names(config.topology)
     topology = None if workers is None else make_topology(config.topology, workers)
     if config.algorithm != "cpd":

@@ -9,6 +9,8 @@ given, the environment variable DECENT_OPT_CONFIG takes its place. `sources.py` 
 Setting one of `EXCHANGE_OPTIONS` replaces the default preset, and the other options then take the fields' defaults:
 uncompressed parameters are exchanged around a ring every 8 steps. That algorithm has no `order` and no `dense`, so
 setting only these two (`ADJUSTING`) adjusts the default preset instead of replacing it.
+
+`algorithm="allreduce"` has no rounds and accepts only `ALLREDUCE_OPTIONS`. Setting `bits` alone selects it.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ from decent_opt.errors import ConfigError
 ADJUSTING = frozenset({"dense", "order"})
 EXCHANGE_OPTIONS = ADJUSTING | {
     "algorithm",
+    "bits",
     "compressor",
     "gamma",
     "global_every",
@@ -48,7 +51,21 @@ EXCHANGE_OPTIONS = ADJUSTING | {
     "seed",
     "topology",
 }
-
+ALLREDUCE_OPTIONS = frozenset(
+    {
+        "algorithm",
+        "bits",
+        "bucket_mb",
+        "buffers",
+        "exact_checkpoints",
+        "host_size",
+        "shard_group_size",
+        "sync_init",
+        "timeout",
+    }
+)
+# The default values of these options request something, whereas those of the others turn a feature off.
+_WITHOUT_NEUTRAL_VALUE = frozenset({"compressor", "period", "topology"})
 
 _COUNT = "from {} to 10**15"
 
@@ -66,7 +83,8 @@ ALLOWED = {
     "averaged_moment": "True or False",
     "momentum_pull": "a number from 0 to 0.6",
     "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
-    "algorithm": '"pd" or "cpd"',
+    "algorithm": '"pd", "cpd" or "allreduce"',
+    "bits": "2, 3 or 4",
     "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor, and algorithm="cpd"',
     "order": '"paper" or "fresh"',
     "gamma": 'None, a number > 0 and <= 1, "theory" or "auto"',
@@ -170,11 +188,15 @@ class DecentConfig(BaseModel):
     to 256.
     """
 
-    algorithm: Literal["pd", "cpd"] = "pd"
-    """The algorithm that the rounds use.
+    algorithm: Literal["pd", "cpd", "allreduce"] = "pd"
+    """The algorithm that keeps the workers in sync.
 
-    "pd" sends parameters (PD-SGDM). "cpd" sends compressed differences from public copies (CPD-SGDM).
+    "pd" sends parameters (PD-SGDM). "cpd" sends compressed differences from public copies (CPD-SGDM). "allreduce"
+    averages quantized gradients at every step, so replicas stay bit-identical and the optimizer is untouched.
     """
+
+    bits: int = Field(default=4, ge=2, le=4)
+    """For "allreduce", the number of bits per gradient element. Setting it without `algorithm` selects "allreduce"."""
 
     compressor: Any = Field(default="sign", json_schema_extra=lambda schema: replace_schema(schema, COMPRESSOR_SCHEMA))
     """For "cpd", the compressor that is applied to the differences.
@@ -282,11 +304,20 @@ class DecentConfig(BaseModel):
         for name in options:
             if name not in type(self).model_fields:
                 raise ConfigError(unknown(name, options[name], type(self).model_fields))
+        if "bits" in options:
+            options.setdefault("algorithm", "allreduce")
         try:
             super().__init__(**options)
         except ValidationError as error:
             name = str(error.errors(include_url=False)[0]["loc"][0])
             raise ConfigError(f"{name}: allowed is {ALLOWED[name]}, got {short_repr(options[name])}") from None
+        if self.algorithm == "allreduce":
+            self._check_allreduce_options()
+            return
+        if "bits" in options:
+            raise ConfigError(
+                f'algorithm must be "allreduce" when bits is set, got {self.algorithm!r}. Remove one of the two.'
+            )
         periods = periods_of(self.period)
         if any(p % self.parts for p in periods):
             raise ConfigError(f"parts: allowed is {ALLOWED['parts']}, {short_repr(self.period)}, got {self.parts}")
@@ -305,6 +336,17 @@ class DecentConfig(BaseModel):
             raise ConfigError("exact_checkpoints: allowed is True with shard_state, got False")
         self._check_reducer_options()
         self._check_algorithm()
+
+    def _check_allreduce_options(self) -> None:
+        """Reject the options of rounds, which would have no effect on the quantized all-reduce."""
+        for name, value in self._set().items():
+            if name in ALLREDUCE_OPTIONS:
+                continue
+            if name in _WITHOUT_NEUTRAL_VALUE or value != type(self).model_fields[name].default:
+                raise ConfigError(
+                    f'{name} must not be set with algorithm="allreduce", which averages the gradients of all workers '
+                    f"at every step, got {short_repr(value)}. Remove it, or remove algorithm and bits."
+                )
 
     def _check_reducer_options(self) -> None:
         """Validate the options of the reducers' step, `outer_rate` and `owner_momentum`.
@@ -365,7 +407,10 @@ class DecentConfig(BaseModel):
             except ConfigError as error:
                 message = str(error) if isinstance(source, Mapping) else as_written(str(error))
                 raise ConfigError(f"{message} (in {origin})" if origin else message) from None
-        return cls(**{**defaults, **values, **overrides})
+        given = {**values, **overrides}
+        if "bits" in given:
+            given.setdefault("algorithm", "allreduce")  # wins over an optimizer class's default algorithm
+        return cls(**{**defaults, **given})
 
     def to_dict(self) -> dict[str, Any]:
         """Return the explicitly set fields in JSON-compatible form, so that `DecentConfig(**d)` rebuilds this config.

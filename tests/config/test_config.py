@@ -102,6 +102,8 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("timeout", np.float32("inf"), "inf"),
     ("algorithm", "choco", "'choco'"),
     ("algorithm", None, "None"),
+    ("bits", 8, "8"),
+    ("bits", 4.0, "4.0"),
     ("compressor", 4, "4"),
     ("compressor", " ", "' '"),
     ("order", "stale", "'stale'"),
