@@ -6,6 +6,7 @@ from decent_opt._version import __version__
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, Disagreement, NotFinite, PeerLost
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
+from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.monitoring import JsonLines, Monitor, RoundRecord
 from decent_opt.optim import CPDSGDM, IASGD, ISAGA, PDSGDM, AsynchronousISGD, Decentralized, LocalAdamW
 
@@ -25,8 +26,10 @@ __all__ = [
     "Monitor",
     "NotFinite",
     "PeerLost",
+    "QuantizedState",
     "RoundRecord",
     "__version__",
+    "quantized_hook",
 ]
 
 name_missing_extras()

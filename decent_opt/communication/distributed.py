@@ -52,6 +52,7 @@ class DistributedTransport:
         process_group: its members take part; ranks are ranks inside this group.
         timeout: seconds after which a wait for a peer raises `PeerLost`; at construction `PATIENCE`, if that is longer.
         warn_after: seconds after which a wait logs a warning that names the peer.
+        members: the global ranks that take part, in this order, if they are only some of those of `process_group`.
 
     Attributes:
         progress: steps and rounds that the worker has finished; ranks whose wait for it fails can read them.
@@ -68,18 +69,22 @@ class DistributedTransport:
     _drop: weakref.finalize[..., Any] | None = None
 
     def __init__(
-        self, process_group: dist.ProcessGroup | None = None, timeout: float = 300.0, warn_after: float = 30.0
+        self,
+        process_group: dist.ProcessGroup | None = None,
+        timeout: float = 300.0,
+        warn_after: float = 30.0,
+        members: Sequence[int] | None = None,
     ) -> None:
         if not dist.is_initialized():
             raise DecentError("torch.distributed is not initialised: call init_process_group() first")
         if process_group is not None and not isinstance(process_group, dist.ProcessGroup):
             raise ConfigError("process_group: this rank is no member of it; make the optimizer on its members only")
         self.timeout, self.warn_after, self._failed = timeout, warn_after, False
-        self.in_world = dist.get_process_group_ranks(process_group)
+        self.in_world = dist.get_process_group_ranks(process_group) if members is None else list(members)
         self.progress, self._board, self._group, self.message_thread = (0, 0), None, None, MessageThread()
-        self.rank = dist.get_rank(process_group)
+        self.rank = self.in_world.index(dist.get_rank())
         with self._warn_when_slow(lambda: "the other ranks"):
-            self._group = self._guarded(partial(new_group, process_group, timeout), None, -1)
+            self._group = self._guarded(partial(new_group, process_group, timeout, self.in_world), None, -1)
         self.size = dist.get_world_size(self.group)
         store = dist.PrefixStore(f"decent_opt {self.group.group_name}", dist.distributed_c10d._get_default_store())
         self._board = StatusBoard(store, self.rank)
@@ -98,6 +103,10 @@ class DistributedTransport:
     def is_on_gloo(self) -> bool:
         """Does gloo carry what lies in host memory? It tells of a peer that is gone."""
         return _is_gloo(self.group, torch.device("cpu"))
+
+    def is_stream_ordered(self, device: torch.device) -> bool:
+        """Return whether waiting for messages on this device only orders streams, as with NCCL, and never blocks."""
+        return device.type != "cpu" and not _is_gloo(self.group, device)
 
     def wait_up_to(self, seconds: float) -> None:
         """From here on a wait for a peer raises after so many seconds; each rank sets its own limit."""

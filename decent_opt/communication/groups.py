@@ -39,7 +39,9 @@ _dropped: list[weakref.ref[dist.ProcessGroup]] = []
 _MANY = 4  # more groups than there were after the last collection
 
 
-def new_group(process_group: dist.ProcessGroup | None, timeout: float) -> dist.ProcessGroup:
+def new_group(
+    process_group: dist.ProcessGroup | None, timeout: float, members: Sequence[int] | None = None
+) -> dist.ProcessGroup:
     """Make a group of the same ranks, in the same order, as another one (None: the world); collective among them.
 
     It has the backends of the world's group, and gloo for host memory where the world has NCCL alone.
@@ -48,11 +50,12 @@ def new_group(process_group: dist.ProcessGroup | None, timeout: float) -> dist.P
         process_group: has the members.
         timeout: seconds that all wait for a member, here and in the group's calls until `set_time_limit`; `PATIENCE`,
             if that is longer.
+        members: global ranks to use instead of all those of `process_group`.
 
     Raises:
         PeerLost: a member did not come.
     """
-    members = dist.get_process_group_ranks(process_group)
+    members = dist.get_process_group_ranks(process_group) if members is None else list(members)
     place, patience = members.index(dist.get_rank()), max(timeout, PATIENCE)
     name, store = _meet(members, place, patience)
     make: Any = torch_groups._new_process_group_helper

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+import torch
 from torch import Tensor
 
 
@@ -70,6 +71,13 @@ class Transport(Protocol):
     def close(self) -> None:
         """Release what the transport holds; it cannot be used afterwards."""
         ...
+
+
+def send_and_receive(transport: Transport, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> Traffic:
+    """Exchange contiguous one-dimensional tensors of any dtype with peers, and wait. Empty tensors are skipped."""
+    outgoing = {peer: tensor.view(torch.uint8) for peer, tensor in sends.items() if tensor.numel()}
+    incoming = {peer: tensor.view(torch.uint8) for peer, tensor in receives.items() if tensor.numel()}
+    return transport.post(outgoing, incoming, round=-1).wait()
 
 
 def global_rank(transport: Transport, rank: int) -> int:

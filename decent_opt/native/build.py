@@ -22,7 +22,7 @@ import torch
 
 logger = logging.getLogger(__name__)
 
-SOURCE, SIGNS, MIX = map(Path(__file__).with_name, ("kernels.c", "signs.c", "mix.c"))
+SOURCE, SIGNS, MIX, HADAMARD = map(Path(__file__).with_name, ("kernels.c", "signs.c", "mix.c", "hadamard.c"))
 HEADER, SIGNS_HEADER = map(Path(__file__).with_name, ("lanes.h", "signs.h"))
 SWITCH = "DECENT_OPT_NATIVE"  # 0: do not use it
 # Sums have to be those of torch to the bit: a product is added without being rounded, and the order stays.
@@ -55,7 +55,7 @@ def load() -> ctypes.CDLL:
         raise Unavailable(f"{SWITCH}=0")
     options = [*OPTIONS, *_instructions()]
     try:
-        made_from = [file.read_bytes() for file in (SOURCE, SIGNS, MIX, HEADER, SIGNS_HEADER)]
+        made_from = [file.read_bytes() for file in (SOURCE, SIGNS, MIX, HADAMARD, HEADER, SIGNS_HEADER)]
         made_from += [text.encode() for text in (*options, platform.platform())]
         name = f"kernels-{hashlib.sha256(b'|'.join(made_from)).hexdigest()[:16]}.so"
         with suppress(OSError, RuntimeError):  # not there yet, or damaged; RuntimeError: there is no home folder
@@ -89,7 +89,7 @@ def _make(options: list[str], folder: Path, name: str | None = None) -> ctypes.C
         raise Unavailable(f"no C compiler ({command[0]}) was found")
     with tempfile.TemporaryDirectory(dir=folder) as own:
         made = Path(own) / "kernels.so"
-        command += [*options, "-o", str(made), str(SOURCE), str(SIGNS), str(MIX), "-lm"]
+        command += [*options, "-o", str(made), str(SOURCE), str(SIGNS), str(MIX), str(HADAMARD), "-lm"]
         try:
             done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=60, check=False)
         except subprocess.TimeoutExpired as error:

@@ -63,13 +63,13 @@ def available() -> bool:
 def checksum(message: Tensor, start: int = 0) -> int:
     """Return the sum of a message's 8-byte words from byte `start` onward, as an int64."""
     words = c_void_p(message.data_ptr() + start), c_int64(message.numel() - start)
-    return int(_function("checksum", c_int64)(*words))
+    return int(kernel("checksum", c_int64)(*words))
 
 
 def gather(pieces: Sequence[Tensor], out: Tensor) -> int | None:
     """Concatenate the pieces into `out` and return its checksum, or None if a value is not finite."""
     total = c_uint64()
-    finite = _function("gather", c_int)(*_vector(pieces), _pointers(pieces), c_void_p(out.data_ptr()), byref(total))
+    finite = kernel("gather", c_int)(*_vector(pieces), _pointers(pieces), c_void_p(out.data_ptr()), byref(total))
     return _signed(total.value) if finite else None
 
 
@@ -88,7 +88,7 @@ def average_(
     # If x still equals `sent`, a null pointer makes the kernel use x instead, which saves reading one vector.
     others = [0 if term.data_ptr() == sent.data_ptr() and not late else term for term in terms]
     sent_pointer = c_void_p(sent.data_ptr()) if late else None
-    square = _function("average", c_double)(
+    square = kernel("average", c_double)(
         *_vector(pieces), _pointers(pieces), c_int64(len(terms)), _pointers(others), _floats(weights), sent_pointer
     )
     torch.autograd.graph.increment_version(pieces)  # let autograd detect the in-place update, as for a torch op
@@ -97,13 +97,13 @@ def average_(
 
 def uniform_(seed: int, out: Tensor) -> None:
     """Fill `out`, of shape (counters, 4), with uniform random numbers. See `compression/philox.py`."""
-    _function("uniform", None)(c_uint64(seed), c_int64(len(out)), c_void_p(out.data_ptr()))
+    kernel("uniform", None)(c_uint64(seed), c_int64(len(out)), c_void_p(out.data_ptr()))
 
 
 def choose(numel: int, turn: int, uniform: Tensor) -> Tensor:
     """Return the index of one element from each stratum. See `compression/randk.py`."""
     places = torch.empty(len(uniform), dtype=torch.int64)
-    _function("choose", None)(
+    kernel("choose", None)(
         *map(c_int64, (numel, len(uniform), turn)), c_void_p(uniform.data_ptr()), c_void_p(places.data_ptr())
     )
     return places
@@ -111,13 +111,13 @@ def choose(numel: int, turn: int, uniform: Tensor) -> Tensor:
 
 def argmax_encode(x: Tensor, scales: Tensor, codes: Tensor) -> None:
     """Encode x into the scales and codes of a message. See `compression/argmax.py`."""
-    _function("argmax_encode", None)(c_int64(len(x)), *(c_void_p(t.data_ptr()) for t in (x, scales, codes)))
+    kernel("argmax_encode", None)(c_int64(len(x)), *(c_void_p(t.data_ptr()) for t in (x, scales, codes)))
 
 
 def argmax_add_(x: Tensor, scales: Tensor, codes: Tensor, weight: float) -> None:
     """Decode an argmax message q and apply x <- x + weight q."""
     pointers = (c_void_p(t.data_ptr()) for t in (x, scales, codes))
-    _function("argmax_add", None)(c_int64(len(x)), *pointers, c_float(weight))
+    kernel("argmax_add", None)(c_int64(len(x)), *pointers, c_float(weight))
 
 
 def mix_(
@@ -135,7 +135,7 @@ def mix_(
         reach: the factor 1 / (1 - w_kk) in the neighbors' mean.
     """
     check_lengths(x, pulls, copies)
-    finite = _function("mix", c_int)(
+    finite = kernel("mix", c_int)(
         *_vector(x), _pointers(x), _pointers(pulls), _pointers(copies), *map(c_float, (gamma, few, reach))
     )
     torch.autograd.graph.increment_version(x)
@@ -162,7 +162,7 @@ def signs_encode(
     if copies:
         check_lengths(x, copies)
     norms = (c_double * 2)()
-    _function("signs_encode", None)(
+    kernel("signs_encode", None)(
         *_cut(stretches, x), _pointers(copies) if copies else None, c_void_p(_address(scales)),
         c_void_p(_address(bits)), c_float(gain), c_int(moves), norms,
     )  # fmt: skip
@@ -171,7 +171,7 @@ def signs_encode(
 
 def signs_add_(stretches: Tensor, total: Sequence[Tensor], messages: Signs, weights: Sequence[float]) -> float:
     """Apply total <- total + sum_j w_j q_j and return the new ||total||, provided that there is a message."""
-    return math.sqrt(_function("signs_add", c_double)(*_cut(stretches, total), *_terms(messages, weights)))
+    return math.sqrt(kernel("signs_add", c_double)(*_cut(stretches, total), *_terms(messages, weights)))
 
 
 def signs_mix_(
@@ -180,7 +180,7 @@ def signs_mix_(
 ) -> bool:  # fmt: skip
     """Apply `mix_` and `pull_moments_` with z = sum_j w_j q_j, without materializing z."""
     check_lengths(x, copies)
-    finite = _function("signs_mix", c_int)(
+    finite = kernel("signs_mix", c_int)(
         *_cut(stretches, x), *_terms(messages, weights), _pointers(copies), c_float(few), _moments(moments, x)
     )
     torch.autograd.graph.increment_version(x)
@@ -190,14 +190,14 @@ def signs_mix_(
 def pull_moments_(moments: Sequence[Moments | Drift | None], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
     """Apply the momentum correction to the moments of each piece and to x, after z has been added to x."""
     check_lengths(x, pulls)
-    _function("pull_moments", None)(*_vector(x), _pointers(x), _pointers(pulls), _moments(moments, pulls))
+    kernel("pull_moments", None)(*_vector(x), _pointers(x), _pointers(pulls), _moments(moments, pulls))
     torch.autograd.graph.increment_version(x)
 
 
 def add_squares_(v: Sequence[Tensor], m: Sequence[Tensor], g: Sequence[Tensor], weights: Sequence[float]) -> None:
     """Run `prepare_` of `algorithms/onebit/second_moment.py` on dense tensors with the same memory order."""
     check_lengths(v, m, g)
-    _function("add_squares", None)(*_vector(v), _pointers(v), _pointers(m), _pointers(g), *map(c_float, weights))
+    kernel("add_squares", None)(*_vector(v), _pointers(v), _pointers(m), _pointers(g), *map(c_float, weights))
 
 
 def logs_encode(values: Tensor, shift: float, message: Tensor) -> None:
@@ -207,7 +207,7 @@ def logs_encode(values: Tensor, shift: float, message: Tensor) -> None:
     """
     head, codes = _head_and_codes(message, values)
     arguments = c_int64(values.numel()), c_void_p(values.data_ptr()), c_float(shift), codes
-    head[:] = [_function("logs_encode", c_float)(*arguments)] * 2
+    head[:] = [kernel("logs_encode", c_float)(*arguments)] * 2
 
 
 def logs_decode(message: Tensor, shares: Tensor, out: Tensor) -> None:
@@ -216,7 +216,7 @@ def logs_decode(message: Tensor, shares: Tensor, out: Tensor) -> None:
     `shares` holds the 256 values that the codes represent.
     """
     head, codes = _head_and_codes(message, out)
-    _function("logs_decode", None)(
+    kernel("logs_decode", None)(
         c_int64(out.numel()), codes, c_void_p(shares.data_ptr()), c_float(head[0]), c_void_p(out.data_ptr())
     )
 
@@ -224,9 +224,7 @@ def logs_decode(message: Tensor, shares: Tensor, out: Tensor) -> None:
 def average_squares_(v: Tensor, sent: Tensor, mean: Tensor, weight: float) -> None:
     """Average second moments like `average_` of `algorithms/onebit/second_moment_sync.py`."""
     check_lengths([v], [sent], [mean])
-    _function("average_squares", None)(
-        c_int64(len(v)), *(c_void_p(_address(t)) for t in (v, sent, mean)), c_float(weight)
-    )
+    kernel("average_squares", None)(c_int64(len(v)), *(c_void_p(_address(t)) for t in (v, sent, mean)), c_float(weight))
 
 
 def check_lengths(x: Sequence[Tensor], *others: Sequence[Tensor]) -> None:
@@ -250,7 +248,7 @@ def _head_and_codes(message: Tensor, values: Tensor) -> tuple[ctypes.Array[c_flo
     return (c_float * 2).from_address(message.data_ptr()), c_void_p(message.data_ptr() + _LOGS_HEADER_BYTES)
 
 
-def _function(name: str, returns: type[ctypes._SimpleCData[Any]] | None) -> Callable[..., Any]:
+def kernel(name: str, returns: type[ctypes._SimpleCData[Any]] | None) -> Callable[..., Any]:
     lib = library()
     assert lib is not None, "asked for without available()"
     function: Any = getattr(lib, name)  # ctypes caches this object; each kernel has only one return type

@@ -7,8 +7,6 @@ all ranks is changed to average gradients only within its host.
 from __future__ import annotations
 
 import logging
-import os
-import socket
 from contextlib import closing
 from functools import cache, partial
 from typing import Any, NoReturn, cast
@@ -26,6 +24,7 @@ from decent_opt.checkpoint.layout import bare
 from decent_opt.communication import Hosts, Transport, agreement
 from decent_opt.communication.distributed import time_limit
 from decent_opt.communication.hosts import consecutive_ranks, groups_of, ranks_by_name
+from decent_opt.communication.two_levels import host_name
 from decent_opt.errors import ConfigError
 from decent_opt.state.checksums import checksums
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
@@ -166,7 +165,7 @@ def _suggest(ranks: int) -> None:
 
 def _survey(world: Transport, model: nn.Module, base: Optimizer, size: object) -> tuple[list[list[int]], str | None]:
     """Return the ranks of each host, and any rank's reason why hosts cannot act as workers, or None."""
-    name = f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}"  # Containers on two nodes may share a hostname.
+    name = host_name()
     names, obstacles = zip(*cast("list[Any]", world.gather((name, _obstacle(model, base)))), strict=True)
     hosts = consecutive_ranks(size) if isinstance(size, int) else list(ranks_by_name(names).values())
     if len(hosts) == 1:

@@ -1,0 +1,311 @@
+"""The quantized all-reduce: the mean of the workers' gradients at 2 to 4 bits, bit-identical on all ranks.
+
+    1. every worker encodes its gradient and sends each share to that share's reducer      all-to-all
+    2. the reducer decodes the n messages, averages them and encodes the mean
+    3. every worker, including the reducer, decodes the reducers' messages                  all-gather
+
+A worker sends 2 (n - 1) / n messages. Two workers instead swap their messages and both average the two: the same bytes
+with one quantization. If hosts have several ranks, an exact reduce-scatter inside each host comes first, every rank
+runs the steps above on its span with its counterparts on the other hosts, and an all-gather inside the host follows.
+
+The codec (`compression/hadamard_reference.py`) is unbiased, so there is no error feedback and no state to save.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from numbers import Integral
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from decent_opt._compile import untraced
+from decent_opt.algorithms.gradient_allreduce.flatten import flat_buckets
+from decent_opt.algorithms.gradient_allreduce.intra_node import all_gather_, reduce_scatter_
+from decent_opt.algorithms.gradient_allreduce.partition import Partition, chunks, partition
+from decent_opt.communication import Traffic, Transport, agreement, ring_all_reduce_bytes
+from decent_opt.communication.background import Background
+from decent_opt.communication.transport import send_and_receive
+from decent_opt.communication.two_levels import connect_two_levels
+from decent_opt.compression import hadamard
+from decent_opt.compression.tiles import Matrix
+from decent_opt.errors import ConfigError
+from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.ranges import phase
+
+logger = logging.getLogger(__name__)
+
+BUCKET_BYTES = 25_000_000
+
+
+class QuantizedAllReduce:
+    """Averages gradients over the workers. Construction and the methods that average are collective.
+
+    Args:
+        transport: The connection to the other workers. With `intra_node`, to this rank's counterparts on other hosts.
+        bits: The bits per element: 2, 3 or 4.
+        intra_node: The connection to the ranks of this host, if they are to be averaged exactly first.
+        monitor: Receives one record per `end_step`.
+        bucket_bytes: Bounds the scratch memory. One exchange covers at most this many elements, so that its two
+            messages together take about this many bytes.
+
+    Attributes:
+        step: The number of calls of `end_step`. It only labels the records.
+
+    Raises:
+        ConfigError, Disagreement: On every rank, if `bits` is invalid or differs between ranks.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        bits: int = 4,
+        *,
+        intra_node: Transport | None = None,
+        monitor: Monitor | None = None,
+        bucket_bytes: int = BUCKET_BYTES,
+    ) -> None:
+        self.transport = transport
+        self.intra_node = intra_node if intra_node is not None and intra_node.size > 1 else None
+        self.monitor = Monitor() if monitor is None else monitor
+        self.bucket_bytes = bucket_bytes
+        self.step = 0
+        for level in self._levels:
+            with agreement(level) as fingerprint:
+                fingerprint.update(_checked_options(bits, bucket_bytes))
+        self.bits = int(bits)
+        self._background = Background(transport)
+        self._partitions = lru_cache(maxsize=4096)(self._make_partitions)
+        self._devices: set[torch.device] = set()
+        self._exchanges = 0
+        self._costs = _Costs()
+
+    @classmethod
+    def connect(
+        cls,
+        process_group: dist.ProcessGroup | None = None,
+        bits: int = 4,
+        *,
+        host_size: int | str | None = "auto",
+        timeout: float | None = None,
+        monitor: Monitor | None = None,
+        bucket_bytes: int = BUCKET_BYTES,
+    ) -> QuantizedAllReduce:
+        """Connect the ranks of a process group. See `connect_two_levels` for `host_size` and `timeout`."""
+        options = partial(_checked_options, bits, bucket_bytes)
+        transport, intra_node = connect_two_levels(process_group, host_size, timeout, options)
+        return cls(transport, bits, intra_node=intra_node, monitor=monitor, bucket_bytes=bucket_bytes)
+
+    @property
+    def size(self) -> int:
+        """The number of ranks whose gradients are averaged."""
+        return self.transport.size * (1 if self.intra_node is None else self.intra_node.size)
+
+    # -- the algorithm -------------------------------------------------------------------------------------------
+
+    def _average(self, buffer: Tensor, matrices: tuple[Matrix, ...]) -> None:
+        for part in self._partitions(matrices, buffer.dtype, buffer.device):
+            if self.intra_node is not None:
+                reduce_scatter_(self.intra_node, buffer, part.spans)
+            if self.transport.size == 2:
+                self._swap(buffer, part)
+            elif self.transport.size > 2:
+                self._reduce_and_gather(buffer, part)
+            if self.intra_node is not None:
+                all_gather_(self.intra_node, buffer, part.spans)
+            self._costs.gradient_bytes += part.numel * buffer.itemsize
+            self._costs.message_bytes += part.layout.nbytes
+
+    def _reduce_and_gather(self, buffer: Tensor, part: Partition) -> None:
+        rank = self.transport.rank
+        workers = self.transport.size
+        peers = [peer for peer in range(workers) if peer != rank]
+        # Shares differ by up to a tile, so reducers take turns. The result does not depend on who reduces a share.
+        self._exchanges += 1
+        turn = self._exchanges % workers
+        own_layout = part.shares[(rank + turn) % workers]
+        message = buffer.new_empty(part.layout.nbytes, dtype=torch.uint8)
+        shares = [message[part.share_bytes[(reducer + turn) % workers]] for reducer in range(workers)]
+        received = message.new_empty(workers, own_layout.nbytes)
+
+        # 1.
+        self._encode(buffer, part.layout, message, sender=rank)
+        received[rank] = shares[rank]
+        self._send_and_receive({peer: shares[peer] for peer in peers}, {peer: received[peer] for peer in peers})
+        # 2. The local gradient is no longer needed, so the mean takes its place.
+        self._decode_mean(received, own_layout, buffer)
+        self._encode(buffer, own_layout, shares[rank], sender=workers)
+        # 3.
+        self._send_and_receive(dict.fromkeys(peers, shares[rank]), {peer: shares[peer] for peer in peers})
+        self._decode_mean(message[None], part.layout, buffer)
+
+    def _swap(self, buffer: Tensor, part: Partition) -> None:
+        rank = self.transport.rank
+        peer = 1 - rank
+        messages = buffer.new_empty(2, part.layout.nbytes, dtype=torch.uint8)
+        self._encode(buffer, part.layout, messages[rank], sender=rank)
+        self._send_and_receive({peer: messages[rank]}, {peer: messages[peer]})
+        self._decode_mean(messages, part.layout, buffer)
+
+    # -- entry points --------------------------------------------------------------------------------------------
+
+    @untraced
+    @torch.no_grad()
+    def average_(self, tensors: Sequence[Tensor]) -> None:
+        """Replace each tensor with its mean over the workers. Sparse tensors are averaged exactly."""
+        if self.size == 1:
+            return
+        with self._blocking():
+            for buffer, matrices in flat_buckets([t for t in tensors if not t.is_sparse], self.bucket_bytes):
+                self._average(buffer, matrices)
+            for tensor in tensors:
+                if tensor.is_sparse:
+                    self._average_sparse(tensor)
+
+    @untraced
+    def average_flat_(self, buffer: Tensor, matrices: Sequence[Matrix]) -> None:
+        """Replace the matrices in a contiguous one-dimensional buffer with their means over the workers."""
+        if self.size > 1:
+            with self._blocking():
+                self._average(buffer.detach(), tuple(matrices))
+
+    @untraced
+    def start(self, buffer: Tensor, matrices: Sequence[Matrix]) -> torch.futures.Future[Tensor]:
+        """Run `average_flat_` in the background, after those started earlier. The future's value is the buffer."""
+        return self._background.run(partial(self._average, buffer.detach(), tuple(matrices)), buffer)
+
+    def wait(self) -> None:
+        """Wait for everything that was started. With NCCL, only the current stream waits.
+
+        Raises:
+            PeerLost: If a peer did not answer in time.
+        """
+        began = time.perf_counter()
+        self._background.wait()
+        self._costs.blocked_seconds += time.perf_counter() - began
+
+    def end_step(self) -> None:
+        """Emit a record of the traffic between workers since the last call. Traffic inside a host is not counted."""
+        self.wait()
+        self.step += 1
+        costs = self._costs
+        self._costs = _Costs()
+        if self.size == 1:
+            return
+        self.monitor.emit(costs.record(self.step, self.bits, self.transport.size))
+        if self.step == 1 and self.transport.rank == 0 and costs.message_bytes >= costs.gradient_bytes > 0:
+            logger.warning(
+                "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "
+                "quantized: %d bytes of gradients take %d bytes. Use plain DDP.",
+                costs.gradient_bytes,
+                costs.message_bytes,
+            )
+
+    def close(self) -> None:
+        """Release the thread and the transports."""
+        self._background.close()
+        for level in self._levels:
+            level.close()
+
+    # -- helpers -------------------------------------------------------------------------------------------------
+
+    @property
+    def _levels(self) -> list[Transport]:
+        return [self.transport] if self.intra_node is None else [self.intra_node, self.transport]
+
+    def _make_partitions(
+        self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device
+    ) -> list[Partition]:
+        """Check that all ranks have this layout, and divide it among them. Called once per layout."""
+        for level in self._levels:
+            with agreement(level) as fingerprint:
+                fingerprint["gradients to average"] = _describe(matrices, dtype)
+            if device.type != "cpu" and device not in self._devices:
+                # NCCL connects a group in its first call, which all ranks must make. Some may have nothing to send.
+                level.average_([torch.zeros(1, device=device)])
+        self._devices.add(device)
+        host = (0, 1) if self.intra_node is None else (self.intra_node.rank, self.intra_node.size)
+        bands = chunks(matrices, self.bucket_bytes)
+        return [partition(chunk, self.bits, dtype, self.transport.size, *host) for chunk in bands]
+
+    def _average_sparse(self, tensor: Tensor) -> None:
+        for level in self._levels:
+            parts: list[Tensor] = level.gather(tensor.coalesce().cpu())  # type: ignore[assignment]
+            tensor.copy_(sum(parts[1:], parts[0]).coalesce() / level.size)
+        sizes = [part.indices().nbytes + part.values().nbytes for part in parts]
+        peers = [peer for peer in range(self.transport.size) if peer != self.transport.rank]
+        sent = dict.fromkeys(peers, sizes[self.transport.rank])
+        self._costs.traffic.include(Traffic(sent, {peer: sizes[peer] for peer in peers}))
+        self._costs.sparse_bytes += sum(sent.values())
+
+    @contextmanager
+    def _blocking(self) -> Iterator[None]:
+        self.wait()  # all ranks must send their messages in the same order
+        began = time.perf_counter()
+        yield
+        self._costs.blocked_seconds += time.perf_counter() - began
+
+    def _encode(self, buffer: Tensor, layout: hadamard.MessageLayout, message: Tensor, sender: int) -> None:
+        began = time.perf_counter()
+        with phase("encode"):
+            hadamard.encode(buffer, layout, message, sender)
+        self._costs.encode_seconds += time.perf_counter() - began
+
+    def _decode_mean(self, messages: Tensor, layout: hadamard.MessageLayout, buffer: Tensor) -> None:
+        began = time.perf_counter()
+        with phase("decode"):
+            hadamard.decode_mean(messages, layout, buffer)
+        self._costs.decode_seconds += time.perf_counter() - began
+
+    def _send_and_receive(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> None:
+        with phase("wait"):
+            self._costs.traffic.include(send_and_receive(self.transport, sends, receives))
+
+
+@dataclass
+class _Costs:
+    """The bytes and seconds of the current step."""
+
+    traffic: Traffic = field(default_factory=Traffic)
+    gradient_bytes: int = 0
+    message_bytes: int = 0
+    sparse_bytes: int = 0
+    encode_seconds: float = 0.0
+    decode_seconds: float = 0.0
+    blocked_seconds: float = 0.0
+
+    def record(self, step: int, bits: int, workers: int) -> RoundRecord:
+        self.traffic.waited_at_most(self.blocked_seconds)  # the rest overlapped with compute
+        return RoundRecord(
+            kind="gradient",
+            step=step,
+            round=-1,
+            bytes_sent=self.traffic.sent,
+            bytes_received=self.traffic.received,
+            allreduce_bytes=ring_all_reduce_bytes(self.gradient_bytes, workers) + self.sparse_bytes,
+            encode_seconds=self.encode_seconds,
+            wait_seconds=self.traffic.wait_seconds,
+            decode_seconds=self.decode_seconds,
+            compressor=f"hadamard:bits={bits}",
+            workers=workers,
+        )
+
+
+def _checked_options(bits: int, bucket_bytes: int) -> dict[str, str]:
+    """Validate the options, and return them as a fingerprint to compare between ranks."""
+    if not isinstance(bits, Integral) or bits not in hadamard.BITS:
+        raise ConfigError(f"bits must be 2, 3 or 4, got {bits!r}")
+    return {"bits": str(bits), "bucket size": f"{bucket_bytes} bytes"}
+
+
+def _describe(matrices: Sequence[Matrix], dtype: torch.dtype) -> str:
+    digest = hashlib.sha256(repr(matrices).encode()).hexdigest()[:8]
+    numel = sum(matrix.numel for matrix in matrices)
+    return f"{len(matrices)} tensors with {numel} elements of {dtype} (hash of the shapes: {digest})"

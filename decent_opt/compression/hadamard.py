@@ -1,0 +1,126 @@
+"""The codec of the quantized all-reduce: messages of tiles, and the choice between its C, Triton and torch code.
+
+`hadamard_reference.py` has the arithmetic and the byte format. A message is the concatenation of its encoded tiles, so
+any range of tiles is a message too.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+
+import torch
+from torch import Tensor
+
+from decent_opt.compression import hadamard_reference as reference
+from decent_opt.compression.base import wide
+from decent_opt.compression.tiles import Tile
+from decent_opt.native import cpu, hadamard_cpu
+
+BITS = tuple(reference.LEVELS)
+_ALIGNMENT = 16  # bytes; lets a GPU use vector loads in every tile
+_BATCH = 16  # tiles that the torch code processes at once, which bounds its scratch memory
+
+
+class MessageLayout:
+    """The tiles of a message and their positions in it.
+
+    Attributes:
+        starts: The byte offset of each tile, followed by the size of the message.
+    """
+
+    def __init__(self, tiles: Sequence[Tile], bits: int, dtype: torch.dtype) -> None:
+        self.tiles = tiles
+        self.bits = bits
+        self.dtype = dtype
+        sizes = (self.payload_bytes(tile) for tile in tiles)
+        self.starts = list(accumulate((size + -size % _ALIGNMENT for size in sizes), initial=0))
+        self._tables: dict[torch.device, Tensor] = {}
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the message."""
+        return self.starts[-1]
+
+    def payload_bytes(self, tile: Tile) -> int:
+        """Return the size of an encoded tile without its padding."""
+        if tile.quantized:
+            return reference.encoded_bytes(tile.rows, tile.columns, self.bits)
+        return tile.columns * wide(self.dtype).itemsize
+
+    def table(self, device: torch.device) -> Tensor:
+        """Return what the kernels read: one int64 row (offset, rows, columns, stride, quantized, start) per tile."""
+        if device not in self._tables:
+            rows = [(*tile, start) for tile, start in zip(self.tiles, self.starts, strict=False)]
+            table = torch.tensor(rows, dtype=torch.int64, device="cpu")
+            if device.type == "cuda":
+                table = table.pin_memory()  # or the copy would block the host
+            self._tables[device] = table.to(device, non_blocking=True)
+        return self._tables[device]
+
+
+def encode(buffer: Tensor, layout: MessageLayout, message: Tensor, sender: int) -> None:
+    """Encode tiles of a flat buffer into a uint8 message. Different values of `sender` give independent errors."""
+    if not layout.tiles:
+        return
+    if _uses_c(buffer):
+        hadamard_cpu.encode(buffer, layout.table(buffer.device), layout.bits, message, sender)
+    else:
+        encode_in_torch(buffer, layout, message, sender)
+
+
+def decode_mean(messages: Tensor, layout: MessageLayout, buffer: Tensor) -> None:
+    """Overwrite tiles of a flat buffer with the mean of the messages, a uint8 tensor of shape (senders, bytes)."""
+    if not layout.tiles:
+        return
+    if _uses_c(buffer):
+        hadamard_cpu.decode_mean(messages, layout.table(buffer.device), layout.bits, buffer)
+    else:
+        decode_mean_in_torch(messages, layout, buffer)
+
+
+def encode_in_torch(buffer: Tensor, layout: MessageLayout, message: Tensor, sender: int) -> None:
+    """Like `encode`, but without the kernels."""
+    message.zero_()
+    for tile, regions, spans in _batches(buffer, layout):
+        values = torch.stack(regions)
+        if tile.quantized:
+            encoded = reference.encode(values.float(), layout.bits, sender)
+        else:
+            encoded = values.to(wide(buffer.dtype)).flatten(1).view(torch.uint8)
+        torch._foreach_copy_([message[span] for span in spans], encoded.unbind())
+
+
+def decode_mean_in_torch(messages: Tensor, layout: MessageLayout, buffer: Tensor) -> None:
+    """Like `decode_mean`, but without the kernels."""
+    for tile, regions, spans in _batches(buffer, layout):
+        # Starting from +0 also fixes the sign of every zero, which a Hadamard transform leaves open.
+        total = buffer.new_zeros((len(regions), tile.rows, tile.columns), dtype=wide(buffer.dtype))
+        for message in messages:
+            encoded = torch.stack([message[span] for span in spans])
+            if tile.quantized:
+                total += reference.decode(encoded, tile.rows, tile.columns, layout.bits)
+            else:
+                total += encoded.view(total.dtype).view(total.shape)
+        total *= 1 / len(messages)
+        torch._foreach_copy_(regions, total.to(buffer.dtype).unbind())
+
+
+def _uses_c(buffer: Tensor) -> bool:
+    return buffer.is_cpu and buffer.dtype in hadamard_cpu.DTYPES and cpu.available()
+
+
+def _batches(buffer: Tensor, layout: MessageLayout) -> Iterator[tuple[Tile, list[Tensor], list[slice]]]:
+    """Yield batches of tiles of one shape: one of the tiles, their views of the buffer and their spans of a message."""
+    by_shape = defaultdict(list)
+    for tile, start in zip(layout.tiles, layout.starts, strict=False):
+        by_shape[tile.rows, tile.columns, tile.quantized].append((tile, start))
+    for alike in by_shape.values():
+        for first in range(0, len(alike), _BATCH):
+            batch = alike[first : first + _BATCH]
+            regions = [
+                buffer[tile.offset :].as_strided((tile.rows, tile.columns), (tile.stride, 1)) for tile, _ in batch
+            ]
+            spans = [slice(start, start + layout.payload_bytes(tile)) for tile, start in batch]
+            yield batch[0][0], regions, spans

@@ -1,0 +1,304 @@
+/* The codec of the quantized all-reduce. compression/hadamard_reference.py defines the format and numbers the steps.
+
+   A tile is copied into a contiguous scratch array, which stays in the L2 cache during the passes over it. */
+#include "lanes.h"
+
+#define TILE 256             /* rows and columns of a full tile, and elements of a Hadamard block */
+#define VECTORS (TILE / LANES)
+#define TINY 0x1p-100f
+#define UNIT 46.5f
+#define GOLDEN 0x9E3779B9u
+
+typedef struct { int64_t offset, rows, columns, stride, quantized, start; } Tile;
+typedef uint32_t Unsigned __attribute__((vector_size(4 * LANES)));
+
+/* The fields of an encoded tile. */
+typedef struct { int64_t blocks; uint8_t *codes, *seed, *block_scales, *column_scales, *row_scales, *end; } Fields;
+
+static const float LEVELS[3][8] = {{21, 70}, {11, 35, 62, 100}, {6, 18, 31, 44, 58, 75, 96, 127}};
+
+static Fields fields_of(const Tile *tile, int bits, uint8_t *message) {
+    Fields f;
+    f.blocks = (tile->rows * tile->columns + TILE - 1) / TILE;
+    f.codes = message + tile->start;
+    f.seed = f.codes + f.blocks * TILE * bits / 8;
+    f.block_scales = f.seed + 4;
+    f.column_scales = f.block_scales + 2 * f.blocks;
+    f.row_scales = f.column_scales + 2 * tile->columns;
+    f.end = f.row_scales + (tile->columns == TILE ? 0 : 2 * tile->rows);
+    return f;
+}
+
+/* -- scalars ------------------------------------------------------------------------------------------------------ */
+
+INLINE uint16_t to_bfloat16(float x) {
+    uint32_t u = bits_of(x);
+    return x != x ? 0x7FC0 : (u + 0x7FFF + (u >> 16 & 1)) >> 16;
+}
+INLINE float from_bfloat16(uint16_t h) { return float_of((uint32_t)h << 16); }
+INLINE void write_scale(uint8_t *scales, int64_t i, float x) { ((uint16_t *)scales)[i] = to_bfloat16(x); }
+INLINE float read_scale(const uint8_t *scales, int64_t i) { return from_bfloat16(((const uint16_t *)scales)[i]); }
+INLINE float rounded(float scale) { return scale < TINY ? 0 : from_bfloat16(to_bfloat16(scale)); }
+INLINE float reciprocal(float scale) { return scale < TINY ? 0 : 1 / scale; }
+
+INLINE uint32_t hash(uint32_t x) {
+    x = (x ^ x >> 16) * 0x7FEB352Du;
+    x = (x ^ x >> 15) * 0x846CA68Bu;
+    return x ^ x >> 16;
+}
+
+static void draw_signs(uint32_t seed, float *signs) {
+    for (uint32_t i = 0; i < TILE; i++) signs[i] = float_of(bits_of(1.0f) | (hash(seed + i * GOLDEN) & 0x80000000u));
+}
+
+/* -- vectors ------------------------------------------------------------------------------------------------------ */
+
+#ifdef __AVX2__
+#define OPAQUE(x) __asm__("" : "+x"(x))
+
+INLINE Lanes hadamard_of_lanes(Lanes x) {
+    x = multiply_add(x, (Lanes){1, -1, 1, -1, 1, -1, 1, -1}, _mm256_permute_ps(x, 0xB1));
+    x = multiply_add(x, (Lanes){1, 1, -1, -1, 1, 1, -1, -1}, _mm256_permute_ps(x, 0x4E));
+    return multiply_add(x, (Lanes){1, 1, 1, 1, -1, -1, -1, -1}, _mm256_permute2f128_ps(x, x, 1));
+}
+INLINE Lanes level_of(const float *levels, Words index) { return _mm256_permutevar8x32_ps(load(levels), (__m256i)index); }
+INLINE uint32_t or_of_lanes(Unsigned x) {
+    __m128i half = _mm_or_si128(_mm256_castsi256_si128((__m256i)x), _mm256_extracti128_si256((__m256i)x, 1));
+    half = _mm_or_si128(half, _mm_shuffle_epi32(half, 0x4E));
+    return _mm_cvtsi128_si32(_mm_or_si128(half, _mm_shuffle_epi32(half, 0xB1)));
+}
+static const Unsigned POSITIONS = {0, 1, 2, 3, 4, 5, 6, 7};
+#else
+#define OPAQUE(x) __asm__("" : "+m"(x))
+
+INLINE Lanes hadamard_of_lanes(Lanes x) {
+    x = x * (Lanes){1, -1, 1, -1} + (Lanes){x[1], x[0], x[3], x[2]};
+    return x * (Lanes){1, 1, -1, -1} + (Lanes){x[2], x[3], x[0], x[1]};
+}
+INLINE Lanes level_of(const float *levels, Words index) { return EACH(levels[index[i]]); }
+INLINE uint32_t or_of_lanes(Unsigned x) { return x[0] | x[1] | x[2] | x[3]; }
+static const Unsigned POSITIONS = {0, 1, 2, 3};
+#endif
+
+INLINE float sum_of_lanes(Lanes x) {
+    float sum = 0;
+    for (int i = 0; i < LANES; i++) sum += x[i];
+    return sum;
+}
+
+/* The Hadamard transform of `count` vectors, lane by lane. They fit in registers. */
+INLINE void butterflies(Lanes *v, int count) {
+#pragma GCC unroll 3
+    for (int gap = 1; gap < count; gap *= 2)
+#pragma GCC unroll 8
+        for (int i = 0; i < count; i++)
+            if (!(i & gap)) {
+                Lanes sum = v[i] + v[i + gap];
+                v[i + gap] = v[i] - v[i + gap];
+                v[i] = sum;
+            }
+}
+
+/* The unnormalized Walsh-Hadamard transform of a block, in place. */
+INLINE void hadamard(Lanes *block) {
+    Lanes v[8];
+    for (int first = 0; first < VECTORS; first += 8) {
+        for (int i = 0; i < 8; i++) v[i] = hadamard_of_lanes(block[first + i]);
+        butterflies(v, 8);
+        for (int i = 0; i < 8; i++) block[first + i] = v[i];
+    }
+    for (int first = 0; first < 8; first++) {
+        for (int i = 0; i < VECTORS / 8; i++) v[i] = block[first + 8 * i];
+        butterflies(v, VECTORS / 8);
+        for (int i = 0; i < VECTORS / 8; i++) block[first + 8 * i] = v[i];
+    }
+}
+
+/* -- the buffer --------------------------------------------------------------------------------------------------- */
+
+INLINE void read_row(const void *buffer, int is_bfloat16, const Tile *tile, int64_t row, float *restrict out) {
+    int64_t first = tile->offset + row * tile->stride, count = tile->columns;
+    if (is_bfloat16)
+        for (int64_t j = 0; j < count; j++) out[j] = from_bfloat16(((const uint16_t *)buffer)[first + j]);
+    else
+        for (int64_t j = 0; j < count; j++) out[j] = ((const float *)buffer)[first + j];
+}
+
+INLINE void write_row(void *buffer, int is_bfloat16, const Tile *tile, int64_t row, const float *restrict x, float factor) {
+    int64_t first = tile->offset + row * tile->stride, count = tile->columns;
+    if (is_bfloat16)
+        for (int64_t j = 0; j < count; j++) ((uint16_t *)buffer)[first + j] = to_bfloat16(x[j] * factor);
+    else
+        for (int64_t j = 0; j < count; j++) ((float *)buffer)[first + j] = x[j] * factor;
+}
+
+/* The rows of a tile are far apart, so the hardware does not prefetch them. */
+INLINE void prefetch_row(const void *buffer, int is_bfloat16, const Tile *tile, int64_t row) {
+    int64_t size = is_bfloat16 ? 2 : 4;
+    const char *first = (const char *)buffer + (tile->offset + row * tile->stride) * size;
+    if (row < tile->rows)
+        for (int64_t byte = 0; byte < tile->columns * size; byte += 64) __builtin_prefetch(first + byte);
+}
+
+/* -- encoding ----------------------------------------------------------------------------------------------------- */
+
+/* Step 1: leaves G / (r c) in x, and returns the seed. */
+static uint32_t normalize(const void *buffer, int is_bfloat16, const Tile *tile, uint32_t sender, float *restrict x,
+                          float *restrict row_scales, float *restrict column_scales) {
+    int64_t rows = tile->rows, columns = tile->columns;
+    float row_max[TILE], squares[TILE] = {0}, factors[TILE];
+    uint32_t digest = 0;
+
+    for (int64_t i = 0; i < rows; i++) {
+        float *row = x + i * columns;
+        prefetch_row(buffer, is_bfloat16, tile, i + 2);
+        read_row(buffer, is_bfloat16, tile, i, row);
+        uint32_t largest = 0;
+        for (int64_t j = 0; j < columns; j++) {
+            uint32_t size = bits_of(row[j]) & INT32_MAX;
+            largest = size > largest ? size : largest;
+        }
+        row_max[i] = float_of(largest);
+        digest += hash(largest + i);
+        float factor = reciprocal(row_max[i]);
+        for (int64_t j = 0; j < columns; j++) squares[j] += (row[j] * factor) * (row[j] * factor);
+    }
+    for (int64_t j = 0; j < columns; j++) {
+        factors[j] = reciprocal(sqrtf(squares[j] / rows));
+        squares[j] = 0;
+    }
+
+    for (int64_t i = 0; i < rows; i++) {
+        const float *row = x + i * columns;
+        float factor = reciprocal(row_max[i]), sum = 0;
+#pragma omp simd reduction(+ : sum)
+        for (int64_t j = 0; j < columns; j++) sum += (row[j] * factor * factors[j]) * (row[j] * factor * factors[j]);
+        row_scales[i] = rounded(row_max[i] * sqrtf(sum / columns));
+    }
+    for (int64_t i = 0; i < rows; i++) {
+        float *row = x + i * columns, factor = reciprocal(row_scales[i]);
+        for (int64_t j = 0; j < columns; j++) {
+            row[j] *= factor;
+            squares[j] += row[j] * row[j];
+        }
+    }
+    for (int64_t j = 0; j < columns; j++) {
+        column_scales[j] = rounded(sqrtf(squares[j] / rows));
+        factors[j] = reciprocal(column_scales[j]);
+    }
+    for (int64_t i = 0; i < rows; i++)
+        for (int64_t j = 0; j < columns; j++) x[i * columns + j] *= factors[j];
+    return hash(digest + sender * GOLDEN);
+}
+
+/* Steps 2 to 4 for one block: writes its codes and returns its scale. */
+INLINE float encode_block(const float *x, const float *signs, const int bits, uint8_t *codes) {
+    const float *levels = LEVELS[bits - 2];
+    Lanes z[VECTORS], squares[4] = {0}, dot = {0};
+    for (int v = 0; v < VECTORS; v++) z[v] = load(x + v * LANES) * load(signs + v * LANES);
+    hadamard(z);
+    for (int v = 0; v < VECTORS; v += 4)
+        for (int i = 0; i < 4; i++) squares[i] += z[v + i] * z[v + i];
+    float energy = sum_of_lanes(squares[0] + squares[1] + squares[2] + squares[3]);
+    float factor = UNIT * reciprocal(sqrtf(energy / TILE));
+
+    for (int group = 0; group < TILE / 8; group++) { /* 8 codes fill `bits` bytes */
+        uint32_t word = 0;
+        for (int part = 0; part < 8 / LANES; part++) {
+            Lanes value = z[group * 8 / LANES + part], size = size_of(value), normalized = size * factor;
+            Words index = {0};
+            for (int k = 1; k < 1 << (bits - 1); k++) index -= normalized > (levels[k - 1] + levels[k]) / 2;
+            dot += size * level_of(levels, index);
+            Unsigned code = (Unsigned)index | (Unsigned)value >> 31 << (bits - 1);
+            word |= or_of_lanes(code << (POSITIONS + (uint32_t)(part * LANES)) * (uint32_t)bits);
+        }
+        memcpy(codes + group * bits, &word, bits);
+    }
+    return energy * reciprocal(sum_of_lanes(dot)) / TILE;
+}
+
+INLINE uint8_t *encode_tile(const void *buffer, int is_bfloat16, const Tile *tile, const int bits, float *x,
+                            uint8_t *message, uint32_t sender) {
+    Fields f = fields_of(tile, bits, message);
+    float row_scales[TILE], column_scales[TILE], signs[TILE];
+    uint32_t seed = normalize(buffer, is_bfloat16, tile, sender, x, row_scales, column_scales);
+    for (int64_t i = tile->rows * tile->columns; i < f.blocks * TILE; i++) x[i] = 0;
+    draw_signs(seed, signs);
+    for (int64_t b = 0; b < f.blocks; b++) {
+        float scale = encode_block(x + b * TILE, signs, bits, f.codes + b * TILE * bits / 8);
+        write_scale(f.block_scales, b, tile->columns == TILE ? scale * row_scales[b] : scale);
+    }
+    memcpy(f.seed, &seed, 4);
+    for (int64_t j = 0; j < tile->columns; j++) write_scale(f.column_scales, j, column_scales[j]);
+    for (int64_t i = 0; tile->columns < TILE && i < tile->rows; i++) write_scale(f.row_scales, i, row_scales[i]);
+    return f.end;
+}
+
+void hadamard_encode(const void *buffer, int is_bfloat16, const Tile *tiles, int64_t count, int bits, float *scratch,
+                     uint8_t *message, uint32_t sender) {
+    for (const Tile *tile = tiles; tile < tiles + count; tile++) {
+        uint8_t *end = message + tile->start + 4 * tile->columns;
+        if (!tile->quantized) read_row(buffer, is_bfloat16, tile, 0, (float *)(message + tile->start));
+        else if (bits == 2) end = encode_tile(buffer, is_bfloat16, tile, 2, scratch, message, sender);
+        else if (bits == 3) end = encode_tile(buffer, is_bfloat16, tile, 3, scratch, message, sender);
+        else end = encode_tile(buffer, is_bfloat16, tile, 4, scratch, message, sender);
+        memset(end, 0, -(end - message) & 15); /* padding must not leak the contents of memory to the network */
+    }
+}
+
+/* -- decoding ----------------------------------------------------------------------------------------------------- */
+
+/* Adds one sender's tile to `total`. */
+INLINE void add_tile(const Tile *tile, const int bits, uint8_t *message, float *restrict total) {
+    Fields f = fields_of(tile, bits, message);
+    int64_t columns = tile->columns, row = 0, column = 0;
+    float signs[TILE], column_scales[2 * TILE], row_scales[2 * TILE];
+    uint32_t seed;
+    memcpy(&seed, f.seed, 4);
+    draw_signs(seed, signs);
+    for (int64_t j = 0; j < 2 * TILE; j++) /* repeated, because a block of a narrow tile spans several rows */
+        column_scales[j] = j < columns ? read_scale(f.column_scales, j) : column_scales[j - columns];
+
+    for (int64_t b = 0; b < f.blocks; b++) {
+        Lanes block[VECTORS];
+        for (int v = 0; v < VECTORS; v++) {
+            uint32_t word; /* may reach into the next group of codes, or into the seed */
+            memcpy(&word, f.codes + (b * TILE + v * LANES) / 8 * bits, 4);
+            Unsigned code = (word + (Unsigned){0}) >> (POSITIONS + (uint32_t)(v * LANES % 8)) * (uint32_t)bits;
+            Lanes level = level_of(LEVELS[bits - 2], (Words)code & ((1 << (bits - 1)) - 1));
+            block[v] = (Lanes)((Unsigned)level | code >> (bits - 1) << 31);
+        }
+        hadamard(block);
+
+        float scale = read_scale(f.block_scales, b);
+        for (int64_t i = 0, at = row; columns < TILE && i < TILE; at++)
+            for (int64_t stop = (at - row + 1) * columns - column; i < stop; i++)
+                row_scales[i] = at < tile->rows ? read_scale(f.row_scales, at) : 0;
+        for (int v = 0; v < VECTORS; v++) {
+            Lanes value = block[v] * load(signs + v * LANES) * scale * load(column_scales + column + v * LANES);
+            if (columns < TILE) value *= load(row_scales + v * LANES);
+            OPAQUE(value); /* a fused multiply-add would round differently from the other implementations */
+            store(total + b * TILE + v * LANES, load(total + b * TILE + v * LANES) + value);
+        }
+        row += (column + TILE) / columns;
+        column = (column + TILE) % columns;
+    }
+}
+
+void hadamard_decode_mean(void *buffer, int is_bfloat16, const Tile *tiles, int64_t count, int bits, float *total,
+                          uint8_t *messages, int64_t senders, int64_t message_bytes) {
+    for (const Tile *tile = tiles; tile < tiles + count; tile++) {
+        memset(total, 0, (tile->rows * tile->columns + TILE - 1) / TILE * TILE * sizeof(float));
+        for (uint8_t *message = messages; message < messages + senders * message_bytes; message += message_bytes) {
+            if (!tile->quantized)
+                for (int64_t j = 0; j < tile->columns; j++) total[j] += ((const float *)(message + tile->start))[j];
+            else if (bits == 2) add_tile(tile, 2, message, total);
+            else if (bits == 3) add_tile(tile, 3, message, total);
+            else add_tile(tile, 4, message, total);
+        }
+        for (int64_t i = 0; i < tile->rows; i++) {
+            prefetch_row(buffer, is_bfloat16, tile, i + 2);
+            write_row(buffer, is_bfloat16, tile, i, total + i * tile->columns, 1.0 / senders);
+        }
+    }
+}
