@@ -1,16 +1,20 @@
-"""FSDP2: a replica is sharded inside a host, and replicas mix across hosts.
+"""FSDP2: shard a replica inside each host, and compress the traffic between hosts.
 
     mesh = init_device_mesh("cuda", (hosts, gpus), mesh_dim_names=("replicate", "shard"))
     fully_shard(model, mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     optimizer = decentralize(model, optimizer)
 
-FSDP2 shards and reduces gradients inside a host as ever, and averages them across hosts no more. The optimizer steps
-and mixes this rank's shards, as plain tensors that share the DTensors' memory; a message goes to the rank that holds
-the same shard of another replica.
+FSDP2 still shards parameters and reduces gradients inside a host. Each rank communicates with the ranks that hold the
+same shard in the other replicas:
 
-With `meet="10.0.0.5:29700"` in the place of a mesh the ranks of this machine hold one replica, and others join it: see
-docs/machines.md.
+* With `algorithm="allreduce"`, a quantized all-reduce replaces HSDP's. Replicas stay bit-identical, and the optimizer
+  keeps stepping DTensors. `quantize_all_reduce(model)` does the same without an optimizer.
+* The other algorithms turn HSDP's all-reduce off. The optimizer steps and mixes this rank's shards, as plain tensors
+  that share the DTensors' memory.
+
+With `meet="10.0.0.5:29700"` instead of a mesh, the ranks of this machine hold one replica, and other machines can join:
+see docs/machines.md.
 """
 
 from __future__ import annotations
@@ -18,6 +22,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import partial
 from typing import Any, overload
 
@@ -27,18 +32,19 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import agreement, connect
-from decent_opt.config import Source
+from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.fsdp.allreduce import quantize_all_reduce
 from decent_opt.integrations._internal.fsdp.full_model import WholeModel, free_gathered
 from decent_opt.integrations._internal.fsdp.groups import mesh_of, shard_groups
 from decent_opt.integrations._internal.fsdp.muon import orthogonalize_whole
-from decent_opt.integrations._internal.fsdp.shards import ShardedModel
+from decent_opt.integrations._internal.fsdp.shards import ShardedModel, check_parameters
 from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.islands import VARIABLE, decentralize_shards
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import together
 
-__all__ = ["ShardedModel", "decentralize", "shard_groups"]
+__all__ = ["ShardedModel", "decentralize", "quantize_all_reduce", "shard_groups"]
 
 logger = logging.getLogger(__name__)
 # Of torch's: those that take every element for itself, so that a shard is as good as the whole; and those that do not.
@@ -75,26 +81,26 @@ def decentralize(
     config: Source = None,
     **options: Any,
 ) -> Decentralized | list[Decentralized]:
-    """Train replicas that FSDP2 shards with gossip; collective over all ranks.
+    """Synchronize the replicas of an FSDP2 model over a slow network. Collective over all ranks.
 
     Args:
-        model: after `fully_shard(..., mesh=mesh)` of its layers and of itself; a compiled one is unwrapped.
-        optimizer: a torch optimizer on the model's parameters, Muon or one that takes every element for itself, as SGD
-            and Adam do: from here on it steps shards. Or a list of them, which are returned in their order; the round
-            runs in the last one's step. Or what makes one of decent_opt's own from parameters:
-            `functools.partial(LocalAdamW, lr=1e-3, warmup_steps=300)`.
-        mesh: of all ranks, with named dimensions: one across replicas, and those over which the model is sharded, as
-            by tensor parallelism. None: what the model was sharded over.
-        meet: as in `integrations.ddp.decentralize`, for a model that is sharded over all ranks. The optimizer is one of
-            torch then, and goes on to step DTensors.
-        config, options: as in `Decentralized`.
+        model: A model after `fully_shard(..., mesh=mesh)` of its layers and of itself. It may be compiled.
+        optimizer: A torch optimizer for the model's parameters, or a list of them, which are returned in the same
+            order. With `algorithm="allreduce"`, any optimizer works. The other algorithms make it step shards, so it
+            must be Muon or elementwise, like SGD and Adam, and the round runs in the last one's step. They also accept
+            a factory for one of this package's optimizers: `functools.partial(LocalAdamW, lr=1e-3, warmup_steps=300)`.
+        mesh: The mesh of all ranks, with named dimensions: one across replicas, and those over which the model is
+            sharded, including tensor parallelism. Defaults to the mesh that the model was sharded over.
+        meet: As in `integrations.ddp.decentralize`, for a model that is sharded over all ranks. The optimizer must then
+            be a torch optimizer, and keeps stepping DTensors.
+        config, options: As in `Decentralized`.
 
     Returns:
-        The optimizer to step. Its groups hold shards; clip with its `clip_grad_norm_(model.parameters(), ...)`, whose
-        norm is that of the whole model.
+        The optimizer to step. Clip with its `clip_grad_norm_(model.parameters(), ...)`, which uses the norm of the
+        whole model. With `algorithm="allreduce"`, torch's function works as well.
 
     Raises:
-        ConfigError, Disagreement: as `Decentralized`; or the model is not sharded like that. On every rank.
+        ConfigError, Disagreement: On every rank, as in `Decentralized` or if the model is not sharded as described.
     """
     model = getattr(model, "_orig_mod", model)
     if (meet := meet or os.environ.get(VARIABLE)) is not None:
@@ -106,8 +112,14 @@ def decentralize(
         decentral.register_step_pre_hook(_refuse_scaling)
         return decentral
     free_gathered(model)
-    transport = connect()
-    try:
+    with closing(connect()) as transport:
+        with agreement(transport) as fingerprint:
+            uses_allreduce = _uses_allreduce(optimizer, config, options)
+            fingerprint["algorithm"] = "allreduce" if uses_allreduce else "pd or cpd"
+            if uses_allreduce:
+                _check_for_allreduce(model, optimizer)
+        if uses_allreduce:
+            return _with_allreduce(model, optimizer, mesh, config, options)
         with agreement(transport) as fingerprint:
             mesh = mesh_of(model) if mesh is None else mesh
             groups = shard_groups(model, mesh)
@@ -118,8 +130,6 @@ def decentralize(
                 shards.take_over(base)
                 if isinstance(base, torch.optim.Muon):
                     orthogonalize_whole(base)
-    finally:
-        transport.close()
     own: dict[str, Any] = {"model": shards, "process_group": groups, "config": config, **options}
     if isinstance(optimizer, Sequence):
         made = together(optimizer, **own)
@@ -159,6 +169,37 @@ def check_optimizer(optimizer: Any) -> None:
         )
     elif name not in _BY_ELEMENT:
         logger.warning("%s steps this rank's shards: right if it takes every element for itself, as Adam does", name)
+
+
+def _uses_allreduce(optimizer: Any, config: Source, options: dict[str, Any]) -> bool:
+    """Return whether the options select the quantized all-reduce."""
+    settings = resolve(config, {name: value for name, value in options.items() if name != "sinks"})
+    if not isinstance(settings, ConfigError):
+        return settings.algorithm == "allreduce"
+    if callable(optimizer):
+        return False  # a factory's optimizer class has defaults of its own, with which the options may be valid
+    raise settings
+
+
+def _check_for_allreduce(model: nn.Module, optimizer: Any) -> None:
+    """Raise `ConfigError` unless `optimizer` is a torch optimizer for the model, or a nonempty list of them."""
+    for base in optimizer if isinstance(optimizer, Sequence) and optimizer else [optimizer]:
+        if not isinstance(base, torch.optim.Optimizer) or isinstance(base, Decentralized):
+            raise ConfigError(
+                f'optimizer must be a plain torch optimizer with algorithm="allreduce", got {type(base).__name__}. '
+                "Pass one such as torch.optim.AdamW(model.parameters())."
+            )
+        check_parameters(base, model.parameters())
+
+
+def _with_allreduce(
+    model: nn.Module, optimizer: Any, mesh: DeviceMesh | None, config: Source, options: dict[str, Any]
+) -> Decentralized | list[Decentralized]:
+    """Attach the quantized all-reduce to the model, and return wrappers that only step the optimizers."""
+    sinks = options.pop("sinks", ())
+    allreduce = quantize_all_reduce(model, mesh=mesh, config=config, sinks=sinks, **options)
+    wrap = together if isinstance(optimizer, Sequence) else Decentralized
+    return wrap(optimizer, model=model, allreduce=allreduce, config=config, **options)
 
 
 def _checked_bases(optimizer: Any) -> list[torch.optim.Optimizer]:

@@ -16,6 +16,8 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo, HSDPMeshInfo
+from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
+from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
@@ -63,32 +65,64 @@ def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:
         ConfigError: if the mesh does not have exactly one dimension across replicas. The message says how to fix it.
     """
     names = _names_of(mesh)
+    refuse_other_wrappers(model)
+    for name, parameter in model.named_parameters():
+        _check_shard(name, parameter, mesh)
+    if not list(model.parameters()) or not isinstance(model, FSDPModule):
+        raise ConfigError("model: allowed is one that torch.distributed.fsdp.fully_shard has sharded, as a whole")
+    inter_node = replicate_dimension(model, mesh)
+    intra_node = [name for name in names if name != inter_node]
+    _disable_hsdp_all_reduce(model)
+    group = mesh.get_group(intra_node[0]) if len(intra_node) == 1 else mesh[tuple(intra_node)]._flatten().get_group()
+    return ShardedHosts(group, mesh.get_group(inter_node))
+
+
+def replicate_dimension(model: nn.Module, mesh: DeviceMesh) -> str:
+    """Return the name of the mesh dimension across replicas, and mark the parameters that have no copies along it.
+
+    Raises:
+        ConfigError: if the mesh does not have exactly one such dimension. The message says how to fix it.
+    """
+    names = _names_of(mesh)
+    ddp_ignored_tensors(model)  # marks the tensors on the model's DDP ignore list
+    ranks_of = {
+        name: _ranks_of(p) for name, p in model.named_parameters() if isinstance(p, DTensor) and not is_ddp_ignored(p)
+    }
+    dimension = _dimension_of_replicas(mesh, ranks_of)
+    replica = _ranks_at_same_coordinate(mesh, dimension)
+    unreplicated = [name for name, ranks in ranks_of.items() if not ranks <= replica]
+    for name in unreplicated:
+        leave_alone(model.get_parameter(name))
+    if unreplicated and dist.get_rank() == 0:
+        logger.warning(
+            "%s: sharded over other ranks than those of one replica, so FSDP2 averages gradients there at every step, "
+            'without compression; to replicate them, use fully_shard(..., mesh=mesh["%s"])',
+            short_repr(unreplicated),
+            next(name for name in names if name != dimension),
+        )
+    return dimension
+
+
+def refuse_other_wrappers(model: nn.Module) -> None:
+    """Raise `ConfigError` for a model that is wrapped in FSDP1 or DDP."""
     if isinstance(model, FullyShardedDataParallel):
         raise ConfigError("model: sharded by FSDP1; use torch.distributed.fsdp.fully_shard, which is FSDP2")
     if isinstance(model, DistributedDataParallel):
         raise ConfigError("model: DistributedDataParallel holds whole replicas; use decent_opt.integrations.ddp")
-    ddp_ignored_tensors(model)  # marks the tensors on the model's DDP ignore list
-    ranks_of = {name: _ranks_of(name, p, mesh) for name, p in model.named_parameters()}
-    if not ranks_of or not isinstance(model, FSDPModule):
-        raise ConfigError("model: allowed is one that torch.distributed.fsdp.fully_shard has sharded, as a whole")
-    inter_node = _dimension_of_replicas(model, mesh, ranks_of)
-    replica = _ranks_at_same_coordinate(mesh, inter_node)
-    unreplicated = [
-        name for name, p in model.named_parameters() if not is_ddp_ignored(p) and not ranks_of[name] <= replica
-    ]
-    for name in unreplicated:
-        leave_alone(model.get_parameter(name))
-    intra_node = [name for name in names if name != inter_node]
-    if unreplicated and dist.get_rank() == 0:
-        logger.warning(
-            "%s: sharded over other ranks than those of one replica, so FSDP2 averages gradients there at every step, "
-            'and rounds leave them alone; what is to be mixed needs fully_shard(..., mesh=mesh["%s"])',
-            short_repr(unreplicated),
-            intra_node[0],
-        )
-    _disable_hsdp_all_reduce(model)
-    group = mesh.get_group(intra_node[0]) if len(intra_node) == 1 else mesh[tuple(intra_node)]._flatten().get_group()
-    return ShardedHosts(group, mesh.get_group(inter_node))
+
+
+def fsdp_states(model: nn.Module) -> list[FSDPState]:
+    """Return FSDP2's state for each call of `fully_shard`, which may have covered several modules."""
+    return list(dict.fromkeys(m._get_fsdp_state() for m in model.modules() if isinstance(m, FSDPModule)))
+
+
+def fsdp_groups(model: nn.Module) -> list[FSDPParamGroup]:
+    """Return FSDP2's parameter groups. The gradients of a group are reduced together in one flat buffer."""
+    groups = []
+    for state in fsdp_states(model):
+        # Older versions of torch have at most one group per state.
+        groups += state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+    return [group for group in groups if group is not None]
 
 
 def _names_of(mesh: DeviceMesh) -> tuple[str, ...]:
@@ -112,8 +146,8 @@ def _ranks_at_same_coordinate(mesh: DeviceMesh, name: str) -> set[int]:
     return set(mesh.mesh.select(dimension, mesh.get_local_rank(dimension)).flatten().tolist())
 
 
-def _ranks_of(name: str, parameter: Tensor, mesh: DeviceMesh) -> set[int]:
-    """Return the ranks that hold a shard of `parameter` for this rank's replica."""
+def _check_shard(name: str, parameter: Tensor, mesh: DeviceMesh) -> None:
+    """Raise `ConfigError` unless rounds can mix this rank's shard of `parameter`."""
     if not isinstance(parameter, DTensor):
         raise ConfigError(f"model: {name} is not sharded; call fully_shard on the whole model, too")
     if all(placement.is_replicate() for placement in parameter.placements):
@@ -126,19 +160,22 @@ def _ranks_of(name: str, parameter: Tensor, mesh: DeviceMesh) -> set[int]:
             f"model: {name} is on {parameter.device.type}, its mesh on {mesh.device_type}; allowed are parameters "
             "with values on the mesh's device, without an offload policy"
         )
+
+
+def _ranks_of(parameter: DTensor) -> set[int]:
+    """Return the ranks that hold a shard of `parameter` for this rank's replica."""
     ranks = parameter.device_mesh.mesh
     if parameter.placements[0].is_replicate():  # HSDP: the first mesh dimension spans the replicas
         ranks = ranks[parameter.device_mesh.get_local_rank(0)]
     return set(ranks.flatten().tolist())
 
 
-def _dimension_of_replicas(model: nn.Module, mesh: DeviceMesh, ranks_of: dict[str, set[int]]) -> str:
+def _dimension_of_replicas(mesh: DeviceMesh, shared: dict[str, set[int]]) -> str:
     """Return the name of the mesh dimension along which parameters are replicated.
 
     A parameter that has copies may be sharded only over the other dimensions.
     """
     names: tuple[str, ...] = mesh.mesh_dim_names or ()
-    shared = {name: ranks_of[name] for name, p in model.named_parameters() if not is_ddp_ignored(p)}
     if not shared:
         raise ConfigError("model: allowed is one of which replicas have copies, got one that DDP is to ignore")
     without = {dimension: _ranks_at_same_coordinate(mesh, dimension) for dimension in names}
@@ -180,10 +217,7 @@ def _disable_hsdp_all_reduce(model: nn.Module) -> None:
     `set_requires_all_reduce(False)` cannot be used, because it holds back the reduced gradients until a later step.
     Instead, each module's mesh info is changed to that of plain FSDP.
     """
-    for module in model.modules():
-        state = module._get_fsdp_state() if isinstance(module, FSDPModule) else None
-        groups = getattr(state, "_fsdp_param_groups", [getattr(state, "_fsdp_param_group", None)])
-        for info in (group.mesh_info for group in groups if group is not None):
-            if isinstance(info, HSDPMeshInfo):
-                # All users of the mesh info share this object, and it has the fields of both classes.
-                info.__class__ = FSDPMeshInfo  # type: ignore[assignment]
+    for group in fsdp_groups(model):
+        if isinstance(group.mesh_info, HSDPMeshInfo):
+            # All users of the mesh info share this object, and it has the fields of both classes.
+            group.mesh_info.__class__ = FSDPMeshInfo  # type: ignore[assignment]

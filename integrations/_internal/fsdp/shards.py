@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib import import_module
 from typing import Any, NoReturn
 
@@ -85,14 +85,8 @@ class ShardedModel(nn.Module):
         Raises:
             ConfigError: if the optimizer has a parameter that is not in the model. The optimizer is left unchanged.
         """
+        check_parameters(optimizer, [shard.whole for shard in self._shards.values()])
         shard_of = {id(shard.whole): shard for shard in self._shards.values()}
-        for index, group in enumerate(optimizer.param_groups):
-            for position, parameter in enumerate(group["params"]):
-                if id(parameter) not in shard_of:
-                    raise ConfigError(
-                        f"optimizer: parameter {position} of group {index} is none of the model's; make the optimizer "
-                        "after fully_shard, from model.parameters()"
-                    )
         for parameter in list(optimizer.state):
             moments = optimizer.state.pop(parameter)
             optimizer.state[shard_of[id(parameter)]] = {
@@ -100,3 +94,15 @@ class ShardedModel(nn.Module):
             }
         for group in optimizer.param_groups:
             group["params"] = [shard_of[id(parameter)] for parameter in group["params"]]
+
+
+def check_parameters(optimizer: torch.optim.Optimizer, parameters: Iterable[Tensor]) -> None:
+    """Raise `ConfigError` if the optimizer has a parameter that is not among the model's `parameters`."""
+    known = set(map(id, parameters))
+    for index, group in enumerate(optimizer.param_groups):
+        for position, parameter in enumerate(group["params"]):
+            if id(parameter) not in known:
+                raise ConfigError(
+                    f"optimizer: parameter {position} of group {index} is none of the model's; make the optimizer "
+                    "after fully_shard, from model.parameters()"
+                )

@@ -1,0 +1,194 @@
+"""Set up the quantized all-reduce across the replicas of an FSDP2 model. No optimizer is involved.
+
+1. Find the ranks that hold this rank's shards in the other replicas, and verify that they hold the same slices.
+2. Compare checksums with them, and broadcast the first replica's values of the tensors that differ.
+3. Replace HSDP's all-reduce (`replicate_group.py`).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from itertools import chain
+from typing import Any, Literal
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp._fully_shard._fsdp_common import DDPMeshInfo
+from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
+from torch.distributed.tensor import DTensor
+
+from decent_opt.algorithms.base import bytes_of_buckets
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.communication import agreement, connect, time_limit
+from decent_opt.config import DecentConfig, Source, resolve, short_repr
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.fsdp.full_model import free_gathered
+from decent_opt.integrations._internal.fsdp.groups import (
+    fsdp_groups,
+    fsdp_states,
+    mesh_of,
+    refuse_other_wrappers,
+    replicate_dimension,
+)
+from decent_opt.integrations._internal.fsdp.replicate_group import QuantizedReplicateGroup
+from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.state.ddp_ignored import is_ddp_ignored
+from decent_opt.state.initial_sync import broadcast_differing_
+
+logger = logging.getLogger(__name__)
+
+_COMPARED = ("bits", "bucket_mb", "host_size", "sync_init")
+
+
+def quantize_all_reduce(
+    model: nn.Module,
+    *,
+    mesh: DeviceMesh | None = None,
+    config: Source = None,
+    sinks: Iterable[Callable[[RoundRecord], object]] = (),
+    **options: Any,
+) -> QuantizedAllReduce:
+    """Average an FSDP2 model's gradients across its replicas with the quantized all-reduce. Collective over all ranks.
+
+    The model then behaves as under HSDP, and works with any optimizer. A later call replaces an earlier one.
+
+    Args:
+        model: A model after `fully_shard`, with its weights loaded or initialized.
+        mesh: The mesh of all ranks, with named dimensions. It is needed only if the model was sharded over a submesh
+            without the replicate dimension.
+        config: The source of options that are not passed as arguments, as in `Decentralized`.
+        sinks: Callables that receive a `RoundRecord` for each backward pass that averages gradients.
+        options: `bits`, `sync_init`, `bucket_mb`, `host_size` and `timeout`, which defaults to the mesh's.
+
+    Returns:
+        The all-reduce, which has a `monitor` and can be closed after training.
+
+    Raises:
+        ConfigError, Disagreement: On every rank, if an option is invalid or the replicas do not match.
+    """
+    model = getattr(model, "_orig_mod", model)
+    free_gathered(model)
+    with closing(connect()) as world:
+        with agreement(world) as fingerprint:
+            settings = _settings(config, options)
+            fingerprint.update({name: repr(getattr(settings, name)) for name in _COMPARED})
+            _check_model(model, settings)
+            mesh = mesh_of(model) if mesh is None else mesh
+            replicas = mesh.get_group(replicate_dimension(model, mesh))
+            groups = _replicated_groups(model, replicas)
+            host_size = _replicas_per_host(settings, mesh.size() // replicas.size())
+            fingerprint["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
+        timeout = settings.timeout if "timeout" in settings.model_fields_set else time_limit(replicas)
+        bucket_bytes = bytes_of_buckets(settings)
+        with closing(connect(replicas, timeout)) as transport:
+            # The outer agreement passes a mismatch on to the ranks that hold the other shards.
+            with agreement(world), agreement(transport) as fingerprint:
+                fingerprint.update(_describe_slices(model, groups))
+            if settings.sync_init:
+                broadcast_differing_(transport, _local_tensors(model), bucket_bytes)
+    allreduce = QuantizedAllReduce.connect(
+        replicas, settings.bits, host_size=host_size, timeout=timeout, monitor=Monitor(sinks), bucket_bytes=bucket_bytes
+    )
+    QuantizedReplicateGroup(allreduce).install(groups, fsdp_states(model))
+    _warn_of_unsharded(model)
+    return allreduce
+
+
+def _settings(config: Source, options: dict[str, Any]) -> DecentConfig:
+    settings = resolve(config, options, {"algorithm": "allreduce"})
+    if isinstance(settings, ConfigError):
+        raise settings
+    if settings.algorithm != "allreduce":
+        raise ConfigError(
+            f'algorithm must be "allreduce" without an optimizer, got {settings.algorithm!r}. '
+            "Use decentralize(model, optimizer) for the other algorithms."
+        )
+    return settings
+
+
+def _replicas_per_host(settings: DecentConfig, replica_size: int) -> int | Literal["auto"]:
+    """Convert `host_size`, which counts ranks. Replicas that share a host are averaged exactly inside it."""
+    if settings.shard_group_size not in (None, replica_size):
+        raise ConfigError(
+            f"shard_group_size must be {replica_size}, the number of ranks per replica in the mesh, got "
+            f"{settings.shard_group_size}. Remove it, or change the mesh."
+        )
+    return max(1, settings.host_size // replica_size) if isinstance(settings.host_size, int) else "auto"
+
+
+def _check_model(model: nn.Module, settings: DecentConfig) -> None:
+    refuse_other_wrappers(model)
+    if not fsdp_groups(model):
+        raise ConfigError(
+            f"model must be sharded by FSDP2, got a plain {type(model).__name__}. "
+            "Call torch.distributed.fsdp.fully_shard first."
+        )
+    on_meta = [name for name, tensor in _named_tensors(model).items() if tensor.is_meta]
+    if on_meta and settings.sync_init:
+        raise ConfigError(
+            f"model must have values to compare across replicas, got {short_repr(on_meta)} on the meta device. "
+            "Load or initialize the weights first."
+        )
+
+
+def _replicated_groups(model: nn.Module, replicas: dist.ProcessGroup) -> list[FSDPParamGroup]:
+    """Return the parameter groups that have copies on the ranks of `replicas`."""
+    ranks = sorted(dist.get_process_group_ranks(replicas))
+    groups = []
+    for group in fsdp_groups(model):
+        if all(is_ddp_ignored(parameter.sharded_param) for parameter in group.fsdp_params):
+            continue
+        info = group.mesh_info
+        if isinstance(info, DDPMeshInfo) and info.replicate_mesh_dim is not None:
+            found = sorted(dist.get_process_group_ranks(info.mesh.get_group(info.replicate_mesh_dim)))
+            if found != ranks:
+                raise ConfigError(
+                    f"model must be replicated over ranks {ranks} in all its parts, got {found} for a "
+                    f"{type(group.modules[0]).__name__}. Use the same replicate dimension in all calls of fully_shard."
+                )
+        groups.append(group)
+    return groups
+
+
+def _named_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters and buffers that have copies in the other replicas."""
+    named = chain(model.named_parameters(), model.named_buffers())
+    return {name: tensor for name, tensor in named if not is_ddp_ignored(tensor)}
+
+
+def _describe_slices(model: nn.Module, groups: list[FSDPParamGroup]) -> dict[str, str]:
+    """Describe which slice of each tensor this rank holds, and which gradients FSDP2 reduces together."""
+    # FSDP2 picks a shard by the rank in its process group, which need not be the coordinate in the mesh.
+    shards = {
+        id(parameter.sharded_param): f", shard {getattr(group.mesh_info, 'shard_mesh_rank', 0)} of FSDP group {index}"
+        for index, group in enumerate(groups)
+        for parameter in group.fsdp_params
+    }
+    slices = {}
+    for name, tensor in _named_tensors(model).items():
+        text = f"{'trainable' if tensor.requires_grad else 'frozen'} {tensor.dtype} {tuple(tensor.shape)}"
+        if isinstance(tensor, DTensor):
+            mesh = tensor.device_mesh
+            for dimension, placement in enumerate(tensor.placements):
+                if not placement.is_replicate():
+                    text += f", {placement!r} at {mesh.get_local_rank(dimension)} of {mesh.size(dimension)}"
+        slices[f"slice of {name}"] = text + shards.get(id(tensor), "")
+    return slices
+
+
+@torch.no_grad()
+def _local_tensors(model: nn.Module) -> dict[str, Tensor]:
+    return {name: t.to_local() if isinstance(t, DTensor) else t for name, t in _named_tensors(model).items()}
+
+
+def _warn_of_unsharded(model: nn.Module) -> None:
+    names = [name for name, t in _named_tensors(model).items() if t.requires_grad and not isinstance(t, DTensor)]
+    if names and dist.get_rank() == 0:
+        logger.warning(
+            "FSDP2 does not manage %s, so their gradients are not averaged unless the script does it, as under HSDP.",
+            short_repr(names),
+        )

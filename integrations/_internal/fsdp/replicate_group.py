@@ -1,0 +1,109 @@
+"""A stand-in for HSDP's replicate process group, which averages gradients with the quantized all-reduce.
+
+FSDP2 has no public way to replace HSDP's all-reduce: `set_all_reduce_hook` runs after it, and on a one-dimensional mesh
+it ignores `set_requires_all_reduce(False)`. We therefore replace the process group that FSDP2 passes to
+`dist.all_reduce`. Everything else remains HSDP's own code: gradient accumulation, divide factors, CPU offloading, the
+lifetime of the buffers, and the side stream on which the all-reduce overlaps with the backward pass on a GPU.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo, HSDPMeshInfo
+from torch.distributed.fsdp._fully_shard._fsdp_param import FSDPParam
+from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
+from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
+
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.compression.tiles import Matrix, matrices_of_slice
+from decent_opt.errors import DecentError
+from decent_opt.state.ddp_ignored import is_ddp_ignored
+
+
+class QuantizedReplicateGroup:
+    """Implements the two methods that FSDP2 calls on its replicate group, `size` and `allreduce`."""
+
+    def __init__(self, allreduce: QuantizedAllReduce) -> None:
+        self._allreduce = allreduce
+        self._parameters: list[FSDPParam] = []  # those whose gradients are in the buffer that FSDP2 is reducing
+        self._error: Exception | None = None
+        self._has_averaged = False
+
+    def install(self, groups: Sequence[FSDPParamGroup], states: Sequence[FSDPState]) -> None:
+        """Make FSDP2 all-reduce the gradients of `groups` through this object. `states` are those of the model."""
+        for group in groups:
+            # Changed in place, because the group's parameters share this object and FSDP2 compares it with others.
+            info: Any = group.mesh_info
+            if type(info) is FSDPMeshInfo:
+                info.__class__ = HSDPMeshInfo
+            info.replicate_process_group = self
+            vars(group)["post_backward"] = partial(self._post_backward, group)
+        for state in states:
+            vars(state)["_root_post_backward_final_callback"] = partial(self._end_backward, state)
+
+    def size(self) -> int:
+        """Return the number of replicas."""
+        return self._allreduce.size
+
+    def allreduce(self, tensors: list[Tensor], options: dist.AllreduceOptions) -> None:
+        """Reduce a flat buffer of gradient shards across the replicas, in place and on the current stream."""
+        (buffer,) = tensors
+        try:
+            self._allreduce.average_flat_(buffer, _matrices(self._parameters, buffer))
+        except Exception as error:
+            # `dist.all_reduce` would look up this object to log the error, and raise a ValueError in its place.
+            self._error = error
+            return
+        self._has_averaged = True
+        if options.reduceOp == dist.ReduceOp.SUM:  # FSDP2 divides by itself in float16 or with a custom factor
+            buffer.mul_(self.size())
+
+    @torch.compiler.disable
+    def _post_backward(self, group: FSDPParamGroup, *args: Any) -> None:
+        """Run FSDP2's gradient reduction for a group, which calls `allreduce` unless gradients are accumulated."""
+        self._parameters = [parameter for parameter in group.fsdp_params if _is_reduced(parameter, group)]
+        type(group).post_backward(group, *args)
+        error = self._error
+        if error is not None:
+            self._error = None
+            raise error
+
+    @torch.compiler.disable
+    def _end_backward(self, state: FSDPState) -> None:
+        """Run FSDP2's callback at the end of a backward pass, and record the traffic of that pass."""
+        type(state)._root_post_backward_final_callback(state)
+        if self._has_averaged:
+            self._has_averaged = False
+            self._allreduce.end_step()
+
+
+def _is_reduced(parameter: FSDPParam, group: FSDPParamGroup) -> bool:
+    """Return whether `FSDPParamGroup.post_backward` will put this parameter's gradient into its buffer."""
+    if not hasattr(parameter, "_unsharded_param"):
+        return False
+    if parameter.unsharded_accumulated_grad is not None or parameter.unsharded_param.grad is not None:
+        return True
+    return getattr(group, "reduce_scatter_unused_params", False) and parameter.unsharded_param.requires_grad
+
+
+def _matrices(parameters: Sequence[FSDPParam], buffer: Tensor) -> list[Matrix]:
+    """Locate the gradients in FSDP2's buffer, where each shard is padded to the size of the largest one."""
+    matrices = []
+    offset = 0
+    for parameter in parameters:
+        shape = parameter.sharded_size
+        if not is_ddp_ignored(parameter.sharded_param):
+            matrices += matrices_of_slice(shape, 0, shape.numel(), offset)
+        offset += parameter.padded_sharded_param_size.numel()
+    if offset != buffer.numel():
+        raise DecentError(
+            f"FSDP2's gradient buffer must have {offset} elements, got {buffer.numel()}. "
+            f"Please report this with your version of torch, {torch.__version__}."
+        )
+    return matrices
