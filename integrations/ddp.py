@@ -7,6 +7,8 @@ Two ways in. `decentralize` takes the DDP model and the optimizer and returns th
 `gossip_hook` is the registered form, for code that can pass a hook but not replace the optimizer:
 
     ddp_model.register_comm_hook(GossipState(optimizer, ddp=ddp_model, period=8), gossip_hook)
+
+With `algorithm="allreduce"`, `decentralize` instead registers `quantized_hook` and leaves the rest of DDP as it is.
 """
 
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
@@ -29,6 +31,7 @@ from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.no_sync import silence
+from decent_opt.integrations._internal.ddp.quantized_option import register_quantized_hook
 from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim import Decentralized
@@ -75,6 +78,10 @@ def decentralize(
 ) -> Decentralized | list[Decentralized]:
     """Train a DDP model with gossip: its gradients stay local and silent, and parameters are mixed instead.
 
+    With `algorithm="allreduce"` (or `bits`), DDP keeps averaging gradients, through `quantized_hook`, and its
+    `no_sync`, buffers and `find_unused_parameters` work as before. The gradients of a plain module are averaged in
+    the optimizer's step.
+
     Args:
         model: a `DistributedDataParallel`, a `torch.compile`d one, or a plain module (DDP is not needed then). On a
             DDP model the gradient all-reduce, the map of used parameters (`find_unused_parameters`) and the
@@ -116,19 +123,32 @@ def decentralize(
         module = inner.module
         if inner.process_group is not dist.group.WORLD:
             options.setdefault("process_group", inner.process_group)
-        silence(inner)
     if isinstance(optimizer, Sequence):
-        return together(optimizer, model=module, config=config, **options)
+        wrappers = together(optimizer, model=module, config=config, **options)
+        _take_over(inner, wrappers[-1], hosts)
+        return wrappers
     if isinstance(optimizer, Decentralized):
         if config is not None or options.keys() - {"process_group"}:
             given = sorted([*options, *(["config"] if config is not None else [])])
             raise ConfigError(f"options: {given} belong to the optimizer, which is decentralised already")
     else:
         optimizer = Decentralized(optimizer, model=module, config=config, **options)
+    _take_over(inner, optimizer, hosts)
     if isinstance(inner, DistributedDataParallel):
         wait_as_long_as(inner.process_group, optimizer.rounds)
-    watch(module, optimizer)
+    if optimizer.allreduce_worker is None:
+        watch(module, optimizer)
     return optimizer
+
+
+def _take_over(model: nn.Module, optimizer: Decentralized, hosts: Hosts | None) -> None:
+    """Replace DDP's all-reduce by the quantized one, or turn it off unless it runs inside hosts."""
+    if not isinstance(model, DistributedDataParallel):
+        return
+    if (worker := optimizer.allreduce_worker) is not None:
+        register_quantized_hook(model, worker, inside_hosts=hosts is not None)
+    elif hosts is None:
+        silence(model)
 
 
 class GossipState:

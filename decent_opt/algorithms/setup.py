@@ -24,6 +24,11 @@ def make_setup(replica: Replica, requested: DecentConfig, transports: Transports
     Raises:
         ConfigError: an option is not supported in this setting.
     """
+    if requested.algorithm == "allreduce":
+        raise ConfigError(
+            'algorithm must be "pd" or "cpd" for a hook that runs rounds, such as gossip_hook, got "allreduce". '
+            "Register quantized_hook with a QuantizedState, or call decentralize()."
+        )
     preset = preset_of(requested, replica)
     if preset is None and not has_exchange_options(requested):
         # This run cannot use the default method, so options that only adjust the default must raise.

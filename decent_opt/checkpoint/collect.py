@@ -52,7 +52,9 @@ class Given(NamedTuple):
     def state(self) -> dict[str, Any]:
         """Return this rank's current state."""
         optimizer = self.optimizer
+        worker = optimizer.allreduce_worker if isinstance(optimizer, Decentralized) else None
         return {
+            **({} if worker is None else {"step": worker.steps}),  # other methods count in the parameter groups
             "model": None if self.bare is None else self.bare.state_dict(),
             "optimizer": None if optimizer is None else optimizer.state_dict(),
             "kind": type(optimizer).__name__,

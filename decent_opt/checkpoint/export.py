@@ -58,7 +58,7 @@ def export(folder: str | os.PathLike[str], out: str | os.PathLike[str]) -> Path:
 def _average(folder: Path, target: Path) -> Path:
     ranks, whole = saved_ranks(folder), Here(0, 1, [0], {})
     about = Part(folder, 0, ranks).about
-    count = len(about.replicas(ranks)) if about.exact else 1
+    count = len(about.replicas(ranks)) if about.exact and not about.identical else 1
     saved = [Replica(folder, ranks, members, members[0], whole) for members in about.replicas(ranks)[:count]]
     first = saved[0]
     sizes = {name.removeprefix("/model/"): size for name, size in first.sizes().items() if name.startswith("/model/")}

@@ -69,6 +69,11 @@ class About:
         """Does each rank of a replica have the optimizer's state of other parameters?"""
         return len(self.replica) > 1 and bool(json.loads(self.options).get("shard_state"))
 
+    @property
+    def identical(self) -> bool:
+        """Whether all replicas have the same parameters and optimizer state, so that any one stands for all."""
+        return bool(json.loads(self.options).get("algorithm") == "allreduce")
+
     def replicas(self, ranks: int) -> list[list[int]]:
         """The ranks of every saved replica."""
         return self.hosts or replicas(self.replica, ranks)

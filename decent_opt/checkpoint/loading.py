@@ -24,6 +24,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
 from decent_opt.state.param_groups import SHARD, STEP
+from decent_opt.worker.allreduce import AllReduceWorker
 
 logger = logging.getLogger(__name__)
 
@@ -70,6 +71,8 @@ def load(
                 _load_model(bare_model, state["model"])
             if optimizer is not None:
                 _load_optimizer(optimizer, state["optimizer"])
+            if (worker := _allreduce_worker(optimizer)) is not None:
+                worker.steps = state.get("step", worker.steps)
             if hook is not None:
                 hook.load_state_dict(state["hook"])
     finally:
@@ -100,7 +103,7 @@ def _read(
                 f"{here.blocks or 'none'}, and {found.about.blocks or 'none'} in the checkpoint"
             )
     home, across, shares = first_there(found, here), transport, list[Source]()
-    averages = found.about.exact and not own and bool(keys)
+    averages = found.about.exact and not found.about.identical and not own and bool(keys)
     if own and found.about.exact:
         home = Source([here.rank], here.rank)
     elif averages:
@@ -146,12 +149,20 @@ def _say_what_begins_anew(found: Found, here: Here) -> None:
 
 def _step_of(state: dict[str, Any]) -> int | None:
     """The step at which a part was saved; None if there is no optimizer of ours in it."""
-    step: int | None = None if state["optimizer"] is None else state["optimizer"]["param_groups"][0].get(STEP)
+    if state["optimizer"] is None:
+        return None
+    step: int | None = state["optimizer"]["param_groups"][0].get(STEP, state.get("step"))
     return step
+
+
+def _allreduce_worker(optimizer: torch.optim.Optimizer | None) -> AllReduceWorker | None:
+    return optimizer.allreduce_worker if isinstance(optimizer, Decentralized) else None
 
 
 def _check_kind(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
     """Raise `ConfigError` if a saved state is of another optimizer. Rounds may begin with a plain one's."""
+    if (worker := _allreduce_worker(optimizer)) is not None:
+        worker.check_loadable(state["optimizer"])
     kind, base, mixes = type(optimizer).__name__, base_of(optimizer), STEP in optimizer.param_groups[0]
     saved_mixes = STEP in state["optimizer"]["param_groups"][0]
     named, own = ("base", base) if "base" in state else ("kind", kind)  # once the wrapper alone was named

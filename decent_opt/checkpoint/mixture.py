@@ -48,6 +48,8 @@ def stop_watching(model: nn.Module) -> None:
 
 def _differs(optimizer: Decentralized) -> bool:
     """May this worker's model be another one than the others'?"""
+    if optimizer.allreduce_worker is not None:
+        return False
     warmed_up: int = optimizer.param_groups[0][WARMUP]
     return not optimizer.rounds.alone and optimizer.decent_step > max(optimizer.equal_at, warmed_up)
 

@@ -74,5 +74,5 @@ def summary(folder: str | os.PathLike[str]) -> Summary:
 def _step(folder: Path, rest: dict[str, Any]) -> int | None:
     state = folder / "trainer_state.json"
     if rest["optimizer"] is not None:
-        return rest["optimizer"]["param_groups"][0].get(STEP)
+        return rest["optimizer"]["param_groups"][0].get(STEP, rest.get("step"))
     return int(json.loads(state.read_text("utf-8"))["global_step"]) if state.is_file() else None

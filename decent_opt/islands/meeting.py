@@ -201,6 +201,11 @@ def _claims(rounds: Worker) -> dict[str, str]:
 def check(address: str, config: DecentConfig, several: bool) -> None:
     """Raise `ConfigError` for an address, or an option that islands, or those of several ranks, cannot have."""
     read_address(address)
+    if config.algorithm == "allreduce":
+        raise ConfigError(
+            'algorithm must be "pd" or "cpd" with meet, got "allreduce", which needs a fixed set of workers. '
+            "Remove algorithm and bits."
+        )
     if not isinstance(config.topology, str):
         raise ConfigError("topology: allowed with meet is a name, which can be made for any number of islands")
     if config.message_path == "device":

@@ -5,17 +5,22 @@ Each worker steps its own optimizer on its own data and synchronizes with the ot
 
 The wrapper behaves as a `torch.optim.Optimizer` for schedulers, GradScaler, checkpoint tools and training frameworks.
 Its `state` and `param_groups` are those of the base optimizer.
+
+With `algorithm="allreduce"` there are no rounds: gradients are averaged at every step (`worker/allreduce.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
-from typing import Any, ClassVar
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any, ClassVar, cast
 
 import torch
 import torch.distributed as dist
 
+from decent_opt.algorithms.base import bytes_of_buckets
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Hosts, ShardedHosts, SurvivorsTransport, Transport, connect
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
@@ -23,6 +28,7 @@ from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.state.optimizer_state import apart_from_base, for_base, restore_own_entries, without_own_entries
 from decent_opt.state.param_groups import ROUND, STEP
 from decent_opt.state.sharding import needs_closure
+from decent_opt.worker.allreduce import AllReduceWorker
 from decent_opt.worker.clip_grad import clip_grad_norm_
 from decent_opt.worker.local_step import Scaling, called, is_state_probe
 from decent_opt.worker.worker import Worker
@@ -40,6 +46,9 @@ class Decentralized(torch.optim.Optimizer):
     Construction is collective: it compares the configuration across ranks and broadcasts the parameters of rank 0. With
     a single rank, the wrapper behaves exactly like the base optimizer.
 
+    With `algorithm="allreduce"` the wrapper instead averages quantized gradients once per step, in `clip_grad_norm_` or
+    else in `step`. Replicas then stay bit-identical, and `state_dict` is exactly the base optimizer's.
+
     Args:
         base: Any torch optimizer over this worker's parameters.
         model: The model that holds the parameters. If given, its buffers are synchronized at the start and averaged in
@@ -52,8 +61,12 @@ class Decentralized(torch.optim.Optimizer):
             they hold one replica in shards (see `integrations.fsdp`).
         transport: A connection to the other workers, for use when torch.distributed does not connect them. It keeps its
             own timeout.
+        allreduce: For integrations, a `QuantizedAllReduce` that is already attached to the model, so that gradients
+            arrive averaged. It implies `algorithm="allreduce"` and its own `bits`. The wrapper then only steps `base`
+            and never inspects its parameters, which may be DTensors. It does not communicate at construction, shares
+            `allreduce.monitor`, and closes `allreduce` in `close`. Calling `end_step` is up to the integration.
         options: The fields of `DecentConfig`, such as period, topology, warmup_steps, global_every, outer_momentum,
-            momentum_sync, algorithm, compressor, order, gamma, bucket_mb, timeout and sync_init.
+            momentum_sync, algorithm, bits, compressor, order, gamma, bucket_mb, timeout and sync_init.
 
     Raises:
         ConfigError: If an option is invalid or a parameter's dtype cannot be averaged.
@@ -61,8 +74,6 @@ class Decentralized(torch.optim.Optimizer):
         PeerLost: From `step`, if a peer does not take part in a round within `timeout` seconds.
     """
 
-    # Makes GradScaler call `step` even on an overflow, so that a rank that skips its update still joins the round.
-    _step_supports_amp_scaling = True
     # A subclass's defaults for options that are set neither as arguments nor in `config`.
     config_defaults: ClassVar[dict[str, Any]] = {}
     # Whether `step` advances the step counter. If a model has several optimizers, only the last does (see multi.py).
@@ -77,7 +88,8 @@ class Decentralized(torch.optim.Optimizer):
     _buffers: list[torch.Tensor]  # for older pickles, which store the buffers instead of the model
     _at_start: dict[str, int] | None
     _subset: bool
-    _rounds: Worker | None
+    _rounds: Worker | AllReduceWorker | None
+    _steps: int  # with "allreduce", the step counter of a copy that has not connected yet
 
     def __init__(
         self,
@@ -88,6 +100,7 @@ class Decentralized(torch.optim.Optimizer):
         sinks: Iterable[Callable[[RoundRecord], object]] = (),
         process_group: dist.ProcessGroup | Hosts | None = None,
         transport: Transport | None = None,
+        allreduce: QuantizedAllReduce | None = None,
         **options: Any,
     ) -> None:
         if isinstance(base, Decentralized) or not isinstance(base, torch.optim.Optimizer):
@@ -97,11 +110,13 @@ class Decentralized(torch.optim.Optimizer):
                 f"base: allowed is an optimizer that steps by itself, got {communicating.pop()}, which needs the same "
                 "gradients on all ranks; pass the one that it was made of (inside hosts shard_state divides its state)"
             )
+        if allreduce is not None:
+            options["bits"] = allreduce.bits
         resolved = self._resolve(config, options)
         self.__setstate__({"base": base, "_config": resolved, "_model": model, "_at_start": None})
         self.monitor = Monitor(sinks)
-        self._subset = process_group is not None or transport is not None
-        self.connect(process_group, transport=transport)
+        self._subset = process_group is not None or transport is not None or allreduce is not None
+        self.connect(process_group, transport=transport, allreduce=allreduce)
 
     def _resolve(self, config: Source, options: dict[str, Any]) -> DecentConfig | ConfigError:
         """Resolve the configuration from `options`, then `config`, then `config_defaults`."""
@@ -112,6 +127,7 @@ class Decentralized(torch.optim.Optimizer):
         process_group: dist.ProcessGroup | Hosts | None = None,
         model: torch.nn.Module | None = None,
         transport: Transport | None = None,
+        allreduce: QuantizedAllReduce | None = None,
     ) -> Worker:
         """Connect to the other workers. This is a collective operation.
 
@@ -121,6 +137,11 @@ class Decentralized(torch.optim.Optimizer):
             ConfigError: If both `process_group` and `transport` are given, or if the optimizer was created with one of
                 them and neither is given. They cannot be pickled, so they must be passed again.
         """
+        if model is not None:
+            self._model = model
+        if allreduce is not None:
+            self._adopt(allreduce)
+            return self.rounds
         if process_group is not None and transport is not None:
             raise ConfigError("transport: it says by itself who takes part; allowed is this or process_group, got both")
         if self._subset and process_group is None and transport is None:
@@ -134,10 +155,28 @@ class Decentralized(torch.optim.Optimizer):
         if isinstance(process_group, Hosts):
             intra_node = connect(process_group.intra_node, timeout)
             process_group = process_group.inter_node
+        finds_hosts = transport is None and intra_node is None
         if transport is None:
             transport = connect(process_group, timeout)
-        if model is not None:
-            self._model = model
+        if isinstance(config := self._config, DecentConfig) and config.algorithm == "allreduce":
+            if sharded:
+                raise ConfigError(
+                    'process_group must not be ShardedHosts with algorithm="allreduce". '
+                    "Use decent_opt.integrations.fsdp.decentralize()."
+                )
+            shared: dict[str, Any] = {"monitor": self.monitor, "bucket_bytes": bytes_of_buckets(config)}
+            make = partial(QuantizedAllReduce, transport, config.bits, intra_node=intra_node, **shared)
+            if finds_hosts:
+                shared["timeout"] = config.timeout if "timeout" in config.model_fields_set else None
+                make = partial(
+                    QuantizedAllReduce.connect, process_group, config.bits, host_size=config.host_size, **shared
+                )
+            transports = [transport] if intra_node is None else [transport, intra_node]
+            fresh = self._at_start is None
+            self._rounds = AllReduceWorker.connect(self.mixed, config, make, transports, self._model, fresh)
+            self._rounds.steps = self._steps
+            self._at_start = {}
+            return self.rounds
         self._rounds = Worker(
             self.mixed,
             self._config,
@@ -152,6 +191,16 @@ class Decentralized(torch.optim.Optimizer):
         self._at_start = self._rounds.non_optimized.at_start
         return self._rounds
 
+    def _adopt(self, allreduce: QuantizedAllReduce) -> None:
+        """Step on the gradients that an integration averages with this all-reduce."""
+        if isinstance(self._config, ConfigError):
+            raise self._config
+        allreduce.monitor.sinks += self.monitor.sinks
+        self.monitor = allreduce.monitor
+        transports = [one for one in (allreduce.transport, allreduce.intra_node) if one is not None]
+        self._rounds = AllReduceWorker(self.mixed, self._config, allreduce, transports, self._model)
+        self._rounds.steps = self._steps
+
     @property
     def mixed(self) -> torch.optim.Optimizer:
         """The optimizer whose parameters are mixed in the communication rounds."""
@@ -159,10 +208,27 @@ class Decentralized(torch.optim.Optimizer):
 
     @property
     def rounds(self) -> Worker:
-        """The `Worker` that handles everything except the base optimizer's step. Connects first if necessary."""
-        if (rounds := self._rounds) is None:
-            rounds = self.connect()
-        return rounds
+        """The `Worker` that handles everything except the base optimizer's step. Connects first if necessary.
+
+        With `algorithm="allreduce"` it is an `AllReduceWorker`, which lacks the attributes that concern rounds.
+        """
+        return self.connect() if self._rounds is None else cast(Worker, self._rounds)
+
+    @property
+    def allreduce_worker(self) -> AllReduceWorker | None:
+        """`rounds` with `algorithm="allreduce"`, and None with any other algorithm."""
+        return cast(AllReduceWorker, self.rounds) if self._uses_allreduce else None
+
+    @property
+    def _uses_allreduce(self) -> bool:
+        return isinstance(self._config, DecentConfig) and self._config.algorithm == "allreduce"
+
+    @property
+    def _step_supports_amp_scaling(self) -> bool:
+        """Whether GradScaler calls `step` even on an overflow, so that a rank that overflowed still communicates."""
+        if (worker := self.allreduce_worker) is None or worker.exchange is not None:
+            return True
+        return bool(getattr(self.base, "_step_supports_amp_scaling", False))
 
     # -- torch.optim.Optimizer interface -------------------------------------------------------------------------
 
@@ -204,6 +270,8 @@ class Decentralized(torch.optim.Optimizer):
             self._rounds.flush_state()
         base, bare = apart_from_base(self.base)
         own = {name: self.__dict__[name] for name in ("_config", "_model", "_buffers", "_at_start", "_subset")}
+        if self._uses_allreduce:
+            own["_steps"] = self.decent_step
         return {"base": base, "_bare": bare, **own}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -214,6 +282,7 @@ class Decentralized(torch.optim.Optimizer):
         self._buffers = []
         self._at_start = {}
         self._subset = False
+        self._steps = 0
         self.equal_at = 0  # the last step at which all replicas are known to be identical
         self.monitor = Monitor()
         super().__setstate__(state)
@@ -255,11 +324,18 @@ class Decentralized(torch.optim.Optimizer):
         """Load a state dict of this optimizer or of a plain base optimizer.
 
         After loading the state of a plain optimizer, rounds are counted from 0.
+
+        Raises:
+            ConfigError: If `algorithm` is "allreduce" and the state was saved by another method.
         """
-        if self._rounds is not None:
-            state_dict = self._rounds.before_load(state_dict)
-        self.base.load_state_dict(for_base(state_dict))
-        restore_own_entries(self.base, state_dict)
+        if self._uses_allreduce:
+            AllReduceWorker.check_loadable(state_dict)
+            self.base.load_state_dict(state_dict)
+        else:
+            if self._rounds is not None:
+                state_dict = self.rounds.before_load(state_dict)
+            self.base.load_state_dict(for_base(state_dict))
+            restore_own_entries(self.base, state_dict)
         if self._rounds is not None:
             self._rounds.enter_loaded()
 
@@ -290,6 +366,13 @@ class Decentralized(torch.optim.Optimizer):
         """
         rounds = self.rounds
         probe = is_state_probe(self.base, closure)
+        if (worker := self.allreduce_worker) is not None:
+            if probe:
+                return self.base.step()
+            result = worker.step(self.base, Scaling.of(self), closure)
+            if self.counts_steps:
+                worker.count_step()
+            return result
         rounds.before_step()
         sharded = rounds.sharded_state
         if sharded is not None and closure is not None:
@@ -309,16 +392,38 @@ class Decentralized(torch.optim.Optimizer):
         All workers leave the block at the same step. A worker may also have no data at all.
 
         Before each exchange, the workers send one extra number that says whether they still have data.
+
+        With `algorithm="allreduce"`, such a worker contributes zero gradients, as under DDP's `join`. At the end it
+        takes the parameters and optimizer state of the last worker. Its learning rate scheduler does not advance.
         """
-        with self.rounds.data.until_all_are_done(self.skip_step):
+        with self._join([self]):
             yield
+
+    def _join(self, wrappers: Sequence[Decentralized]) -> AbstractContextManager[None]:
+        """Return the context manager for uneven inputs of all optimizers that share this one's worker."""
+        if (worker := self.allreduce_worker) is not None:
+            return worker.join([wrapper.base for wrapper in wrappers])
+
+        def skip() -> None:
+            for wrapper in wrappers:
+                wrapper.skip_step()
+
+        return self.rounds.data.until_all_are_done(skip)
 
     def skip_step(self) -> None:
         """Count a step without applying this worker's gradient, as in `if norm > limit: optimizer.skip_step()`.
 
         All workers must count the same steps. A worker that omits `step` instead misses a round, and the others wait
         for it. During the warm-up, the mean gradient of the other workers is still applied.
+
+        With `algorithm="allreduce"`, all workers skip the update. Once the gradients are averaged (under DDP, or after
+        `clip_grad_norm_`), all of them must call this. Before that, one is enough.
         """
+        if (worker := self.allreduce_worker) is not None:
+            worker.skip(self.base)
+            if self.counts_steps:
+                worker.count_step()
+            return
 
         def empty_closure() -> torch.Tensor:
             self.zero_grad()
@@ -332,8 +437,10 @@ class Decentralized(torch.optim.Optimizer):
 
         With `momentum_pull`, which is enabled by default for AdamW and for SGD with momentum, that norm is estimated
         without communication and returned. Otherwise this calls torch's function, which uses the norm of the local
-        gradient.
+        gradient. With `algorithm="allreduce"`, it clips the averaged gradients.
         """
+        if (worker := self.allreduce_worker) is not None:
+            return worker.clip_grad_norm_(parameters, max_norm, *args, **kwargs)
         return clip_grad_norm_(self.rounds, parameters, max_norm, *args, **kwargs)
 
     def train(self) -> None:
@@ -389,13 +496,19 @@ class Decentralized(torch.optim.Optimizer):
 
     @property
     def decent_step(self) -> int:
-        """The number of completed optimizer steps."""
+        """The number of completed optimizer steps.
+
+        With `algorithm="allreduce"` it is not part of `state_dict`. `decent_opt.checkpoint` restores it, and
+        `load_state_dict` takes the base optimizer's own counter, or 0 if it has none.
+        """
+        if self._uses_allreduce:
+            return self._rounds.steps if isinstance(self._rounds, AllReduceWorker) else self._steps
         return int(self.param_groups[0][STEP])
 
     @property
     def decent_round(self) -> int:
-        """The number of completed communication rounds."""
-        return int(self.param_groups[0][ROUND])
+        """The number of completed communication rounds, of which `algorithm="allreduce"` has none."""
+        return 0 if self._uses_allreduce else int(self.param_groups[0][ROUND])
 
     @property
     def place_among_survivors(self) -> tuple[int, int] | None:

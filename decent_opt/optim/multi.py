@@ -52,12 +52,7 @@ class Last(Decentralized):
     @contextmanager
     def join(self) -> Iterator[None]:
         """Return one context manager for uneven inputs that covers all optimizers. See `Decentralized.join`."""
-
-        def skip() -> None:
-            for optimizer in (*self.earlier, self):
-                optimizer.skip_step()
-
-        with self.rounds.data.until_all_are_done(skip):
+        with self._join([*self.earlier, self]):
             yield
 
     @property

@@ -26,6 +26,11 @@ def silence(ddp: DistributedDataParallel) -> None:
         ddp.logger = None
 
 
+def is_silenced(ddp: DistributedDataParallel) -> bool:
+    """Return whether `silence` was called on this model."""
+    return ddp.join_hook is _no_join
+
+
 class NoReducer:
     """A no-op replacement for DDP's `Reducer`.
 

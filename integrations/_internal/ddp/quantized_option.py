@@ -1,0 +1,62 @@
+"""`decentralize(ddp_model, optimizer, algorithm="allreduce")`: connect the optimizer's all-reduce to DDP."""
+
+from __future__ import annotations
+
+from weakref import WeakKeyDictionary
+
+from torch.nn.parallel import DistributedDataParallel
+
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.ddp.no_sync import is_silenced
+from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+from decent_opt.worker.allreduce import AllReduceWorker
+
+
+class _SharedState(QuantizedState):
+    """A hook state that uses the all-reduce of an optimizer instead of connecting its own."""
+
+    def __init__(self, allreduce: QuantizedAllReduce) -> None:
+        self._is_subgroup = True  # a copy of this state cannot reconnect by itself
+        self.use(allreduce)
+
+    def use(self, allreduce: QuantizedAllReduce) -> None:
+        self._allreduce = allreduce
+        self.bits = allreduce.bits
+        self.monitor = allreduce.monitor
+
+
+# DDP accepts only one hook, but a model may get a second optimizer.
+_states: WeakKeyDictionary[DistributedDataParallel, _SharedState] = WeakKeyDictionary()
+
+
+def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorker, inside_hosts: bool) -> None:
+    """Make DDP average its gradients with the worker's all-reduce, during the backward pass.
+
+    Args:
+        inside_hosts: whether DDP's process group has only the ranks of one host.
+
+    Raises:
+        ConfigError: the model has another hook, or DDP cannot know which parameters other hosts have used.
+    """
+    if is_silenced(ddp):
+        return  # it is a plain module now, so the worker averages the gradients in the step
+    if inside_hosts and (ddp.find_unused_parameters or ddp.static_graph):
+        raise ConfigError(
+            'hosts must be None with algorithm="allreduce" and find_unused_parameters or static_graph. '
+            "Build DistributedDataParallel on all ranks; hosts are then detected automatically."
+        )
+    if ddp in _states:
+        _states[ddp].use(worker.allreduce)
+    else:
+        state = _SharedState(worker.allreduce)
+        try:
+            ddp.register_comm_hook(state, quantized_hook)
+        except RuntimeError as error:
+            raise ConfigError(
+                'model must not have a communication hook with algorithm="allreduce", which registers its own. '
+                "Remove the call of register_comm_hook."
+            ) from error
+        _states[ddp] = state
+    reduced = [p for p in ddp.module.parameters() if p.requires_grad]
+    worker.leave_averaging_to_hook(reduced, None if inside_hosts else ddp.join)
