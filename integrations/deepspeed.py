@@ -1,17 +1,19 @@
-"""DeepSpeed: one block in its JSON, and gossip of parameters in place of its all-reduce at every step.
+"""DeepSpeed: one block in its JSON, and a compressed or periodic exchange in place of its all-reduce.
 
-    {"train_micro_batch_size_per_gpu": 8, ..., "decent_opt": {"period": 8, "topology": "ring"}}
+    {"train_micro_batch_size_per_gpu": 8, ..., "decent_opt": {"algorithm": "allreduce", "bits": 4}}
 
     engine, optimizer, _, scheduler = initialize(model=model, optimizer=optimizer, config="ds.json")
 
 The block holds the fields of `DecentConfig`. Without it `initialize` and `attach` do what DeepSpeed does, to the bit.
 In ZeRO stage 0 every rank is a worker. In stages 1 to 3 `shard_group_size` consecutive ranks, a host's, hold one
-replica together as ever, and each rank mixes its own shard with the ranks that hold the same one in other groups.
+replica together, and each rank exchanges its own shard with the ranks that hold the same one in other groups: its
+gradients with `algorithm="allreduce"`, and its parameters with the other methods.
 """
 
 from __future__ import annotations
 
 import os
+from contextlib import nullcontext
 from typing import Any
 
 import torch.distributed as dist
@@ -20,17 +22,29 @@ from decent_opt.communication import connect, host_groups
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import island
+from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine, broadcasting_differences
 from decent_opt.integrations._internal.deepspeed.blocks import BlockGradients, check_blocks
 from decent_opt.integrations._internal.deepspeed.checkpoint import Checkpoints
 from decent_opt.integrations._internal.deepspeed.checks import check, check_world, stage_of, told_to_all
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_distributed
+from decent_opt.integrations._internal.deepspeed.plain_checkpoint import PlainCheckpoints
 from decent_opt.integrations._internal.deepspeed.private_api import check_engine, masters_of, settings_of
+from decent_opt.integrations._internal.deepspeed.sharding import check_same_slices, detect_hosts, reshard
 from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.islands import VARIABLE, refuse_to_meet
 
-__all__ = ["BLOCK", "BLOCKS", "DecentEngine", "attach", "init_distributed", "initialize", "shard_groups"]
+__all__ = [
+    "BLOCK",
+    "BLOCKS",
+    "AllReduceEngine",
+    "DecentEngine",
+    "attach",
+    "init_distributed",
+    "initialize",
+    "shard_groups",
+]
 
 
 def initialize(
@@ -58,8 +72,9 @@ def initialize(
         others: as in DeepSpeed. In stages 1 to 3 `train_batch_size` is that of a shard group.
 
     Returns:
-        (engine, optimizer, training_dataloader, lr_scheduler), as DeepSpeed. `engine.decent` is our `DecentEngine`;
-        `engine.consensus_()` and `with engine.averaged():` are its own.
+        (engine, optimizer, training_dataloader, lr_scheduler), as DeepSpeed. `engine.decent` is an `AllReduceEngine`
+        with `algorithm="allreduce"`, and otherwise a `DecentEngine`. It provides `engine.consensus_()` and
+        `with engine.averaged():`.
 
     Raises:
         ConfigError, Disagreement: a field of the block is unknown or not allowed (before any work on process groups),
@@ -88,9 +103,17 @@ def initialize(
         if mpu is not None and not (stage_of(settings) and isinstance(mpu, ShardGroups)):
             raise ConfigError(f"mpu: allowed is what shard_groups() answers, in stages 1 to 3, got {mpu!r}")
     init_distributed(distributed_port=distributed_port, dist_init_required=dist_init_required)
-    if stage_of(settings) and mpu is None:
-        given["mpu"] = shard_groups(ready.shard_group_size or 1)
-    engine, basic, _, scheduler = deepspeed.initialize(**given)
+    stage = stage_of(settings)
+    with told_to_all() as fingerprint:  # ranks that differ in these would wait in different collectives
+        fingerprint["zero_optimization.stage"] = str(stage)
+        fingerprint.update(_method(ready))
+    if stage and mpu is None:
+        given["mpu"] = shard_groups(ready.shard_group_size)
+    if stage == 3:
+        reshard(model, given["mpu"], settings)
+    # In stage 0 DeepSpeed would send the whole model to all hosts, even if each has loaded the same weights.
+    with broadcasting_differences(ready) if ready.algorithm == "allreduce" and not stage else nullcontext():
+        engine, basic, _, scheduler = deepspeed.initialize(**given)
     attach(engine)
     return engine, basic, engine.training_dataloader, scheduler
 
@@ -115,14 +138,16 @@ def attach(engine: Any, config: Source = None) -> Any:
     if config is None and not has_block(settings):
         return engine
     resolved = _resolved(settings[BLOCK]) if config is None else resolve(config, {})
-    present: DecentEngine | BlockGradients | None = engine.__dict__.get("decent")
+    present: AllReduceEngine | DecentEngine | BlockGradients | None = engine.__dict__.get("decent")
     if present is not None:
         if resolved != present.config:
             raise ConfigError(f"config: the engine has been given {present.config!r} already, got {resolved!r}")
         return engine
-    with told_to_all():
+    with told_to_all() as fingerprint:
         refuse_to_meet("DeepSpeed")
         ready = _ready(resolved)
+        fingerprint.update(_method(ready))
+        fingerprint["gradient_accumulation_steps"] = str(engine.gradient_accumulation_steps())
         check(settings, engine.module, engine.basic_optimizer, ready)
         shards = stage_of(settings) > 0
         if shards and not isinstance(engine.mpu, ShardGroups):
@@ -130,10 +155,15 @@ def attach(engine: Any, config: Source = None) -> Any:
                 f"attach: allowed is ZeRO stage 0, got stage {stage_of(settings)}; make the engine with "
                 "decent_opt.integrations.deepspeed.initialize, which forms the shard groups first"
             )
-        if shards and engine.mpu.get_data_parallel_world_size() != ready.shard_group_size:
+        if shards and ready.shard_group_size not in (None, engine.mpu.get_data_parallel_world_size()):
             size = engine.mpu.get_data_parallel_world_size()
             raise ConfigError(f"shard_group_size: the engine's groups have {size} ranks, got {ready.shard_group_size}")
         masters = masters_of(engine)
+    if shards:
+        check_same_slices(engine)
+    if ready.algorithm == "allreduce":
+        PlainCheckpoints(AllReduceEngine(engine, masters, ready))
+        return engine
     transport = connect(engine.mpu.inter_node if shards else None, ready.timeout)
     decent = DecentEngine(engine, masters, ready, transport)
     wait_as_long_as(None, decent.rounds)
@@ -151,10 +181,11 @@ def _attach_blocks(engine: Any, settings: dict[str, Any]) -> Any:
     return engine
 
 
-def shard_groups(size: int) -> ShardGroups:
+def shard_groups(size: int | None = None) -> ShardGroups:
     """Groups of `size` consecutive ranks that hold one replica together; collective over the world.
 
-    `initialize` calls it by itself. A model that is built under `deepspeed.zero.Init` needs it before:
+    If `size` is None, the ranks of each host form a group. `initialize` calls this function by itself. Call it earlier
+    to build a model under `deepspeed.zero.Init` without sending it between hosts:
 
         groups = shard_groups(8)
         with deepspeed.zero.Init(data_parallel_group=groups.intra_node, config_dict_or_path=config):
@@ -167,7 +198,12 @@ def shard_groups(size: int) -> ShardGroups:
     init_distributed()
     with told_to_all():
         check_world(DecentConfig(shard_group_size=size), dist.get_world_size())
-    return ShardGroups(host_groups(size))
+    return ShardGroups(detect_hosts() if size is None else host_groups(size))
+
+
+def _method(config: DecentConfig) -> dict[str, str]:
+    """Return the options that decide which collectives set up an engine."""
+    return {name: repr(getattr(config, name)) for name in ("algorithm", "shard_group_size", "sync_init")}
 
 
 def _resolved(block: Any) -> DecentConfig | ConfigError:

@@ -77,9 +77,7 @@ class Checkpoints:
                 say_not_saved(folder / tag)
             return False
         if save_latest and self._shard == 0:  # update `latest` only once the checkpoint is complete
-            temporary = Path(save_dir, f"latest.{rounds.transport.rank}")
-            temporary.write_text(tag, "utf-8")
-            os.replace(temporary, Path(save_dir, "latest"))
+            write_latest(save_dir, tag, rounds.transport.rank)
         return True
 
     def load_checkpoint(
@@ -153,7 +151,7 @@ class Checkpoints:
         layout = self._layout()
         own = _part_path(_folder(folder, transport.rank), tag, self.decent.engine.global_rank)
         first = _part_path(Path(folder), tag, self._shard)  # the same shard in replica 0
-        saved = next((_load_part(part) for part in (own, first) if part.exists()), None)
+        saved = next((load_part(part) for part in (own, first) if part.exists()), None)
         if saved is None:
             return None
         if any(saved[name] != layout[name] for name in ("shards", "stage")):
@@ -193,6 +191,24 @@ def tag_of(folder: Any, tag: Any) -> str | None:
     return file.read_text("utf-8").strip() if file.is_file() else None
 
 
+def write_latest(folder: Any, tag: str, writer: int) -> None:
+    """Atomically make the `latest` file name `tag`. Concurrent writers must pass different numbers."""
+    temporary = Path(folder, f"latest.{writer}")
+    temporary.write_text(tag, "utf-8")
+    os.replace(temporary, Path(folder, "latest"))
+
+
+def parts_in(folder: Path, tag: str) -> list[Path]:
+    """Return the files with decent-opt's state in one replica's checkpoint."""
+    return sorted((folder / tag).glob("decent_rank_*.pt"))
+
+
+def load_part(part: Path) -> dict[str, Any]:
+    """Read one rank's file with decent-opt's state."""
+    saved: dict[str, Any] = torch.load(part, map_location="cpu", weights_only=True)
+    return saved
+
+
 def described(tag: str | None) -> str:
     """Format a tag for comparison between ranks, which may use different paths but must load the same tag."""
     return "none, without a file 'latest'" if tag is None else repr(tag)
@@ -204,8 +220,3 @@ def _folder(folder: Any, replica: int) -> Path:
 
 def _part_path(folder: Path, tag: str, rank: int) -> Path:
     return folder / tag / f"decent_rank_{rank}.pt"
-
-
-def _load_part(part: Path) -> dict[str, Any]:
-    saved: dict[str, Any] = torch.load(part, map_location="cpu", weights_only=True)
-    return saved

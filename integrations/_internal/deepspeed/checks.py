@@ -37,6 +37,9 @@ _SETTINGS: list[tuple[str, tuple[object, ...], str]] = [
     ("compile.deepcompile", (None, False), "it moves the exchange of gradients into the compiled graph"),
 ]
 
+# These restrictions exist only because replicas differ, so they do not apply to the quantized all-reduce.
+_ONLY_WITH_ROUNDS = ("hybrid_engine.enabled", "checkpoint.load_universal")
+
 
 def stage_of(settings: dict[str, Any]) -> int:
     """Return the ZeRO stage of a DeepSpeed config, or 0 if ZeRO is disabled.
@@ -105,7 +108,7 @@ def check_world(config: DecentConfig, world: int) -> None:
             f"shard_group_size: allowed is a divisor of the {world} ranks, got {size}; so many consecutive ranks "
             "hold one replica together, for example the GPUs of a host"
         )
-    if world > size:
+    if world > size and config.algorithm != "allreduce":
         make_topology(config.topology, world // size)
 
 
@@ -117,7 +120,10 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
 
     stage = stage_of(settings)
     size = config.shard_group_size
-    if stage and size is None:
+    has_rounds = config.algorithm != "allreduce"
+    if not has_rounds:
+        yield from _allreduce_problems(settings, optimizer, config)
+    if stage and size is None and has_rounds:
         yield (
             f"shard_group_size: allowed is an integer from 1 on with ZeRO stage {stage}, got None; set it in the "
             "block decent_opt: how many consecutive ranks hold one replica together, for example the GPUs of a host"
@@ -131,7 +137,7 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
         )
     for path, allowed, reason in _SETTINGS:
         value = _lookup(settings, path)
-        if value not in allowed:
+        if value not in allowed and (has_rounds or path not in _ONLY_WITH_ROUNDS):
             choices = " or ".join("nothing" if v is None else repr(v) for v in allowed)
             yield f"{path}: allowed is {choices} with decent_opt, because {reason}; got {value!r}"
     if _lookup(settings, "fp16.enabled") is True:
@@ -155,6 +161,25 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
         yield f'on_peer_loss: allowed is "raise" with DeepSpeed, got {config.on_peer_loss!r}'
     if stage and config.dense:
         yield f"dense: allowed is nothing with ZeRO stage {stage}, whose shards have no names; got {config.dense!r}"
+
+
+def _allreduce_problems(settings: dict[str, Any], optimizer: Any, config: DecentConfig) -> Iterator[str]:
+    """Yield an error message for each setting that only the quantized all-reduce does not support."""
+    if "buffers" in config.model_fields_set and config.buffers != "local":
+        yield (
+            f'buffers must be "local" or unset with algorithm="allreduce", because DeepSpeed does not synchronize '
+            f"buffers, got {config.buffers!r}."
+        )
+    if not stage_of(settings):
+        return
+    if config.host_size not in (None, "auto", config.shard_group_size):
+        yield f"host_size must not be set with ZeRO stages 1 to 3, got {config.host_size}. Set shard_group_size."
+    name = str(_lookup(settings, "optimizer.type")) if optimizer is None else type(optimizer).__name__
+    if "muon" in name.lower():
+        yield (
+            f"The ZeRO stage must be 0 with {name}, because ZeRO orthogonalizes gradients before they are averaged "
+            f"across shard groups, got stage {stage_of(settings)}. Use stage 0 or another optimizer."
+        )
 
 
 def _lookup(settings: Any, path: str) -> Any:

@@ -16,21 +16,21 @@ from typing import Any, cast
 
 import torch
 import torch.distributed as dist
-from torch.utils.data import DistributedSampler
 
 from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.deepspeed.extension import EngineExtension
 from decent_opt.integrations._internal.deepspeed.master_optimizer import Carrier
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import before_update, scale_first, silence, unsilence
-from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring import RoundRecord
 from decent_opt.state.param_groups import DUE, ROUND
 from decent_opt.worker.local_step import Scaling
 from decent_opt.worker.worker import Worker
 
 
-class DecentEngine:
+class DecentEngine(EngineExtension):
     """Run one worker's communication rounds around a DeepSpeed engine.
 
     The instance is available as `engine.decent`. Construction is collective over the workers that mix: all ranks or,
@@ -45,15 +45,12 @@ class DecentEngine:
 
     Attributes:
         rounds: the `Worker` that runs the algorithm on this rank.
-        monitor: receives the communication records.
         warmup_steps: the number of initial steps that all-reduce gradients.
     """
 
     def __init__(self, engine: Any, masters: Masters, config: DecentConfig, transport: Transport) -> None:
-        self.engine = engine
+        super().__init__(engine, config)
         self.masters = masters
-        self.config = config
-        self.monitor = Monitor([self._write])
         self.warmup_steps = config.warmup_steps
         self.carrier = Carrier(masters)
         with agreement(transport) as fingerprint:
@@ -61,7 +58,6 @@ class DecentEngine:
                 {
                     "zero_optimization.stage": str(engine.zero_optimization_stage()),
                     "optimizer": type(engine.basic_optimizer).__name__,
-                    "gradient_accumulation_steps": str(engine.gradient_accumulation_steps()),
                 }
             )
         masters.clean()
@@ -84,13 +80,7 @@ class DecentEngine:
             scale_first(engine, lambda: self.rounds.config.averaged_moment)
         if masters.shares:
             before_update(engine, self._average_gradients)
-            self._loader = engine.deepspeed_io
-            engine.deepspeed_io = self.deepspeed_io
-            if engine.training_dataloader is not None:
-                engine.training_dataloader = self.deepspeed_io(engine.training_data)
-        for name in ("consensus_", "averaged", "consensus_distance"):
-            setattr(engine, name, getattr(self, name))
-        engine.decent = self
+        self._install()
         self.enter_phase()
 
     # -- training ------------------------------------------------------------------------------------------------
@@ -158,24 +148,6 @@ class DecentEngine:
             sent, _ = average_(self.rounds.transport, gradients, self.rounds.bucket_bytes)
             self.rounds.record_gradient_average(sent, start_time, gradients)
 
-    def deepspeed_io(
-        self,
-        dataset: Any,
-        batch_size: int | None = None,
-        route: str = "train",
-        pin_memory: bool = True,
-        data_sampler: Any = None,
-        *args: Any,
-        **kwargs: Any,
-    ) -> Any:
-        """Build a DeepSpeed data loader that gives each rank its own data.
-
-        DeepSpeed's default sampler would give every shard group the same data.
-        """
-        if data_sampler is None:
-            data_sampler = DistributedSampler(dataset, shuffle=route == "train")
-        return self._loader(dataset, batch_size, route, pin_memory, data_sampler, *args, **kwargs)
-
     def enter_loaded(self, state_dict: dict[str, Any] | None) -> None:
         """Restore decent-opt's state after DeepSpeed has loaded a checkpoint.
 
@@ -216,16 +188,3 @@ class DecentEngine:
         """Finish a round in flight and release the process group after the last step. Optional and collective."""
         self.rounds.close()
         self.masters.refresh()
-
-    # -- records -------------------------------------------------------------------------------------------------
-
-    def _write(self, record: RoundRecord) -> None:
-        """Forward a record to DeepSpeed's monitor, which writes on rank 0."""
-        monitor = self.engine.monitor
-        if monitor.enabled and self.engine.global_rank == 0:
-            monitor.write_events(
-                [
-                    (f"decent_opt/{record.kind}/{name}", value, self.engine.global_samples)
-                    for name, value in record.scalars().items()
-                ]
-            )

@@ -1,12 +1,13 @@
 """Access to the private parts of DeepSpeed's engine.
 
-Private DeepSpeed names appear only in this file and in `master_weights.py`, and are checked before they are used.
+Private DeepSpeed names appear only in this file, `master_weights.py`, `gradient_shards.py` and `sharding.py`. Most are
+checked before they are used.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -39,6 +40,7 @@ _OF_THE_ENGINE = (
     "enable_backward_allreduce",
     "clip_fp32_gradients",
     "allreduce_gradients",
+    "buffered_allreduce_fallback",
     "_take_model_step",
     "save_non_zero_checkpoint",
 )
@@ -128,6 +130,32 @@ def scale_first(engine: Any, wanted: Callable[[], bool]) -> None:
     """
     if (factor := getattr(engine.optimizer, "_grad_scale_for_cpu_adam", None)) is not None:
         engine.optimizer._grad_scale_for_cpu_adam = lambda *args: None if wanted() else factor(*args)
+
+
+@contextmanager
+def instead_of_broadcast(function: Callable[[Any], None]) -> Iterator[None]:
+    """Make the engines that are built in this context call `function(engine)` instead of broadcasting the model."""
+    from deepspeed.runtime.engine import DeepSpeedEngine
+
+    look_for("DeepSpeedEngine", DeepSpeedEngine, ("_broadcast_model",))
+    broadcast = DeepSpeedEngine._broadcast_model
+    DeepSpeedEngine._broadcast_model = function
+    try:
+        yield
+    finally:
+        DeepSpeedEngine._broadcast_model = broadcast
+
+
+def partition_again(parameters: Sequence[Any], mpu: Any, settings: dict[str, Any]) -> None:
+    """Gather each ZeRO 3 parameter and shard it over the data-parallel group of `mpu`. Collective."""
+    from deepspeed import zero
+
+    init = zero.Init(data_parallel_group=mpu.get_data_parallel_group(), config_dict_or_path=settings, mpu=mpu)
+    look_for("zero.Init", init, ("_zero_init_param",))
+    for parameter in parameters:
+        parameter.all_gather()
+        parameter.__dict__.pop("ds_zero_partition_process_group", None)  # it would override the new group
+        init._zero_init_param(parameter)
 
 
 @contextmanager

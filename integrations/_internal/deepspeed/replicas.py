@@ -69,16 +69,21 @@ def is_first_here(decent: DecentEngine, folder: Path) -> bool:
     """
     rank = decent.engine.global_rank
     shards = decent.engine.world_size // decent.rounds.transport.size
+    return min(ranks_sharing(folder)) // shards == rank // shards
+
+
+def ranks_sharing(folder: Path) -> tuple[int, ...]:
+    """Create `folder` and return the ranks whose files this rank sees in it. Collective."""
     with told_to_all():
         folder.mkdir(parents=True, exist_ok=True)
     transport = connect(None, time_limit())
     try:
-        sharing_ranks = who_sees(folder, rank, transport)
+        sharing_ranks = who_sees(folder, transport.rank, transport)
         transport.gather("has looked")
     finally:
         transport.close()
-    stop_marking(folder, rank)
-    return min(sharing_ranks) // shards == rank // shards
+    stop_marking(folder, transport.rank)
+    return sharing_ranks
 
 
 @contextmanager

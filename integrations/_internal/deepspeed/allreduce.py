@@ -1,0 +1,182 @@
+"""The quantized all-reduce in a DeepSpeed engine. Replicas stay bit-identical, and the optimizer is untouched.
+
+    stage 0         it replaces DeepSpeed's all-reduce at the end of gradient accumulation
+    stages 1 to 3   ZeRO averages gradients within a shard group; then each rank averages its shard across the groups
+
+Either way there is one exchange per optimizer step. It precedes the overflow check, the gradient norm and clipping, so
+all replicas take the same decisions and keep the same loss scale.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.communication import Transport, connect, time_limit
+from decent_opt.compression.tiles import Matrix, matrices_of_slice
+from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.deepspeed.checks import said_by_all
+from decent_opt.integrations._internal.deepspeed.extension import EngineExtension
+from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
+from decent_opt.integrations._internal.deepspeed.master_weights import Masters
+from decent_opt.integrations._internal.deepspeed.private_api import before_update, instead_of_broadcast
+from decent_opt.state.initial_sync import broadcast_differing_
+
+logger = logging.getLogger(__name__)
+
+# Gradient slices are copied into a flat buffer on the accelerator, about this many buckets at a time.
+_STAGED_BUCKETS = 4
+
+
+class AllReduceEngine(EngineExtension):
+    """Average a DeepSpeed engine's gradients with the quantized all-reduce.
+
+    The instance is available as `engine.decent`. Construction is collective over all ranks.
+
+    Attributes:
+        masters: the tensors that the optimizer updates.
+        allreduce: the exchange, between all ranks or, with ZeRO, between the ranks that hold the same shard.
+    """
+
+    def __init__(self, engine: Any, masters: Masters, config: DecentConfig) -> None:
+        super().__init__(engine, config)
+        self.masters = masters
+        self._bucket_bytes = _bucket_bytes(config)
+        masters.clean()
+        if config.sync_init:
+            self._equalize_replicas()
+        self.allreduce = QuantizedAllReduce.connect(
+            engine.mpu.inter_node if masters.shares else None,
+            config.bits,
+            host_size=1 if masters.shares else config.host_size,
+            timeout=config.timeout if "timeout" in config.model_fields_set else time_limit(),
+            monitor=self.monitor,
+            bucket_bytes=self._bucket_bytes,
+        )
+        if self.allreduce.size > 1 and masters.shares:
+            self._shards = gradient_shards(engine)
+            before_update(engine, self._average_shards)
+        elif self.allreduce.size > 1:
+            engine.buffered_allreduce_fallback = self._average_gradients
+        elif engine.world_size > 1 and engine.global_rank == 0:
+            logger.warning(
+                "All %d ranks form one shard group, so this run is plain ZeRO and nothing is quantized. If their "
+                "connection is slow, set a smaller shard_group_size.",
+                engine.world_size,
+            )
+        self._install()
+
+    def consensus_(self) -> None:
+        """Do nothing, because the replicas are identical."""
+
+    @contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Do nothing, because every replica equals the average."""
+        yield
+
+    def consensus_distance(self) -> float:
+        """Return 0.0, because the replicas are identical."""
+        return 0.0
+
+    def close(self) -> None:
+        """Release the process groups after the last step. Optional and collective."""
+        self.allreduce.close()
+
+    @contextmanager
+    def counterparts(self) -> Iterator[Transport]:
+        """Connect to the ranks that hold the same tensors as this one, which are all ranks in stage 0. Collective."""
+        with _connected(self.engine.mpu.inter_node if self.masters.shares else None) as transport:
+            yield transport
+
+    def master_weights(self) -> dict[str, Tensor]:
+        """Return the tensors that this rank's optimizer updates, by name."""
+        return {name: master for group in self.masters.groups for name, master in group.items()}
+
+    def _equalize_replicas(self) -> None:
+        """Copy from the first replica whatever differs between replicas."""
+        module = self.engine.module
+        # Updating the model from the master weights leaves only frozen parameters and buffers for the second pass.
+        local = {name: getattr(p, "ds_tensor", p) for name, p in module.named_parameters()}
+        with self.counterparts() as transport:
+            for tensors in (self.master_weights(), local | dict(module.named_buffers())):
+                if any(said_by_all(bool(broadcast_differing_(transport, tensors, self._bucket_bytes)))):
+                    self.masters.refresh()
+
+    @torch.no_grad()
+    def _average_gradients(self, *args: Any, **kwargs: Any) -> None:
+        """Average the model's gradients over all ranks (stage 0). The arguments configure DeepSpeed's buckets."""
+        parameters = [p for p in self.engine.module.parameters() if p.requires_grad and p.numel()]
+        for parameter in parameters:
+            if parameter.grad is None:  # as in DeepSpeed, because another rank may have used the parameter
+                parameter.grad = torch.zeros_like(parameter)
+        self.allreduce.step = self.engine.global_steps
+        self.allreduce.average_([p.grad for p in parameters])
+        self.allreduce.end_step()
+
+    @torch.no_grad()
+    def _average_shards(self) -> None:
+        """Average this rank's gradient shard over the shard groups (stages 1 to 3)."""
+        slices = self._shards.slices()
+        self.allreduce.step = self.engine.global_steps
+        for batch in _batches(slices, _STAGED_BUCKETS * self._bucket_bytes):
+            self._average_slices(batch)
+        self._shards.refresh_norms(slices)
+        self.allreduce.end_step()
+
+    def _average_slices(self, slices: list[GradientSlice]) -> None:
+        gradients = [part.values for part in slices]
+        sizes = [gradient.numel() for gradient in gradients]
+        flat = torch.empty(sum(sizes), dtype=gradients[0].dtype, device=self.engine.device)
+        staged = [view.view_as(gradient) for view, gradient in zip(flat.split(sizes), gradients, strict=True)]
+        matrices: list[Matrix] = []
+        for part, view in zip(slices, staged, strict=True):
+            matrices += matrices_of_slice(part.shape, part.start, part.start + view.numel(), int(view.storage_offset()))
+        torch._foreach_copy_(staged, gradients)
+        self.allreduce.average_flat_(flat, matrices)
+        torch._foreach_copy_(gradients, staged)
+
+
+@contextmanager
+def broadcasting_differences(config: DecentConfig) -> Iterator[None]:
+    """Make a stage 0 engine that is built in this context broadcast only the parameters that differ between ranks."""
+
+    def broadcast(engine: Any) -> None:
+        with _connected(None) as transport:
+            broadcast_differing_(transport, dict(engine.module.named_parameters()), _bucket_bytes(config))
+
+    with instead_of_broadcast(broadcast):
+        yield
+
+
+@contextmanager
+def _connected(process_group: Any) -> Iterator[Transport]:
+    transport = connect(process_group, time_limit())
+    try:
+        yield transport
+    finally:
+        transport.close()
+
+
+def _bucket_bytes(config: DecentConfig) -> int:
+    return max(int(config.bucket_mb * 1e6), 1)
+
+
+def _batches(slices: list[GradientSlice], limit: int) -> Iterator[list[GradientSlice]]:
+    """Yield runs of slices that have one dtype and take at most `limit` bytes, unless a single slice is larger."""
+    batch: list[GradientSlice] = []
+    nbytes = 0
+    for part in slices:
+        if batch and (nbytes + part.values.nbytes > limit or part.values.dtype != batch[0].values.dtype):
+            yield batch
+            batch = []
+            nbytes = 0
+        batch.append(part)
+        nbytes += part.values.nbytes
+    if batch:
+        yield batch

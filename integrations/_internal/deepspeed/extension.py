@@ -1,0 +1,66 @@
+"""What every method adds to a DeepSpeed engine: records for its monitor, data for each rank, and consensus methods."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch.utils.data import DistributedSampler
+
+from decent_opt.config import DecentConfig
+from decent_opt.monitoring import Monitor, RoundRecord
+
+
+class EngineExtension:
+    """The base class of `engine.decent`. Subclasses define `consensus_`, `averaged` and `consensus_distance`.
+
+    Attributes:
+        engine: the DeepSpeed engine.
+        config: the decent-opt options.
+        monitor: receives the communication records.
+    """
+
+    def __init__(self, engine: Any, config: DecentConfig) -> None:
+        self.engine = engine
+        self.config = config
+        self.monitor = Monitor([self._write])
+        self._loader = engine.deepspeed_io
+
+    def deepspeed_io(
+        self,
+        dataset: Any,
+        batch_size: int | None = None,
+        route: str = "train",
+        pin_memory: bool = True,
+        data_sampler: Any = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        """Build a DeepSpeed data loader that gives each rank its own data.
+
+        DeepSpeed's default sampler would give every shard group the same data.
+        """
+        if data_sampler is None:
+            data_sampler = DistributedSampler(dataset, shuffle=route == "train")
+        return self._loader(dataset, batch_size, route, pin_memory, data_sampler, *args, **kwargs)
+
+    def _install(self) -> None:
+        """Become `engine.decent`, and give the engine the consensus methods and, with ZeRO, the data loader."""
+        engine = self.engine
+        if engine.zero_optimization():
+            engine.deepspeed_io = self.deepspeed_io
+            if engine.training_dataloader is not None:
+                engine.training_dataloader = self.deepspeed_io(engine.training_data)
+        for name in ("consensus_", "averaged", "consensus_distance"):
+            setattr(engine, name, getattr(self, name))
+        engine.decent = self
+
+    def _write(self, record: RoundRecord) -> None:
+        """Forward a record to DeepSpeed's monitor, which writes on rank 0."""
+        monitor = self.engine.monitor
+        if monitor.enabled and self.engine.global_rank == 0:
+            monitor.write_events(
+                [
+                    (f"decent_opt/{record.kind}/{name}", value, self.engine.global_samples)
+                    for name, value in record.scalars().items()
+                ]
+            )

@@ -1,0 +1,130 @@
+"""DeepSpeed's own checkpoints for identical replicas: each folder receives the files of one replica and nothing else.
+
+DeepSpeed knows only its shard group, so every group would write the same files. Instead, the first group that sees a
+folder writes them. On a shared file system that is the group of rank 0, and otherwise each host keeps its own copy.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+
+from decent_opt.checkpoint.disk_full import say_not_saved
+from decent_opt.errors import ConfigError, Disagreement
+from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
+from decent_opt.integrations._internal.deepspeed.checkpoint import described, load_part, parts_in, tag_of, write_latest
+from decent_opt.integrations._internal.deepspeed.checks import said_by_all, told_to_all
+from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing, written_by
+from decent_opt.state.initial_sync import differing
+
+
+class PlainCheckpoints:
+    """Wrap the engine's `save_checkpoint` and `load_checkpoint`. Both are collective."""
+
+    def __init__(self, decent: AllReduceEngine) -> None:
+        self.decent = decent
+        engine = decent.engine
+        self._save = engine.save_checkpoint
+        self._load = engine.load_checkpoint
+        engine.save_checkpoint = self.save_checkpoint
+        engine.load_checkpoint = self.load_checkpoint
+
+    def save_checkpoint(
+        self,
+        save_dir: Any,
+        tag: Any = None,
+        client_state: Any = None,
+        save_latest: bool = True,
+        exclude_frozen_parameters: bool = False,
+    ) -> bool:
+        """Save a checkpoint, with the same arguments as DeepSpeed's `save_checkpoint`.
+
+        Returns:
+            True on success. If a disk is full, emits a warning, keeps the earlier checkpoints and returns False.
+        """
+        engine = self.decent.engine
+        rank = engine.global_rank
+        folder = Path(save_dir)
+        tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
+        sharing = ranks_sharing(folder)
+        # In stage 0 DeepSpeed sees all ranks and selects the writers itself.
+        rivals = dist.get_process_group_ranks(engine.mpu.inter_node) if self.decent.masters.shares else [rank]
+        writes = rank == min(set(rivals) & set(sharing))
+        # An asynchronous writer finishes during a later step, and DeepSpeed updates `latest` then.
+        deferred = save_latest and engine.checkpoint_engine.is_decoupled()
+        with written_by(engine, writes, folder) as disk_full_errors:
+            self._save(os.fspath(folder), tag, client_state or {}, deferred, exclude_frozen_parameters)
+        saved = not any(said_by_all(bool(disk_full_errors)))
+        with told_to_all():  # no rank may return before `latest` is written
+            if not saved and rank == min(sharing):
+                shutil.rmtree(folder / tag, ignore_errors=True)
+                say_not_saved(folder / tag)
+            elif rank == min(sharing) and engine.save_non_zero_checkpoint:
+                for stale in parts_in(folder, tag):  # of another method's checkpoint, which was just overwritten
+                    stale.unlink()
+                if save_latest and not deferred:
+                    write_latest(folder, tag, rank)
+        return saved
+
+    def load_checkpoint(
+        self,
+        load_dir: Any,
+        tag: Any = None,
+        load_module_strict: bool = True,
+        load_optimizer_states: bool = True,
+        load_lr_scheduler_states: bool = True,
+        load_module_only: bool = False,
+        custom_load_fn: Any = None,
+    ) -> Any:
+        """Load a checkpoint into every replica, with the same arguments as DeepSpeed's `load_checkpoint`.
+
+        Raises:
+            ConfigError, Disagreement: on every rank, if ranks found different checkpoints, or if the run would resume
+                from replicas that differ.
+        """
+        load_optimizer_states &= not load_module_only  # otherwise ZeRO 3 silently loads no parameters
+        with told_to_all() as fingerprint:
+            if not self.decent.engine.load_universal_checkpoint():  # whose tag DeepSpeed reads from another file
+                tag = tag_of(load_dir, tag)
+            fingerprint["tag of the checkpoint"] = described(tag)
+            fingerprint["folder of the checkpoint"] = "one" if Path(load_dir, str(tag or "")).is_dir() else "none"
+            if tag is not None and load_optimizer_states:
+                _check_single_replica(Path(load_dir), str(tag))
+        result = self._load(
+            os.fspath(load_dir),
+            tag,
+            load_module_strict,
+            load_optimizer_states,
+            load_lr_scheduler_states,
+            load_module_only,
+            custom_load_fn,
+        )
+        self._check_identical(load_dir)
+        return result
+
+    def _check_identical(self, load_dir: Any) -> None:
+        """Raise on every rank if hosts have loaded different weights, which no later step would reconcile."""
+        self.decent.masters.clean()
+        with self.decent.counterparts() as transport:
+            names = differing(transport, self.decent.master_weights())
+        if any(said_by_all(bool(names))):
+            raise Disagreement(
+                f"The checkpoint in {os.fspath(load_dir)!r} must be the same on all hosts, got different weights. "
+                "Copy one host's checkpoint to the others."
+            )
+
+
+def _check_single_replica(folder: Path, tag: str) -> None:
+    """Raise `ConfigError` if the checkpoint holds the differing replicas of a method that has rounds."""
+    for path in parts_in(folder, tag)[:1]:
+        part = load_part(path)
+        if part.get("exact", True) and part["replicas"] > 1:
+            raise ConfigError(
+                f'A checkpoint must hold one replica to resume with algorithm="allreduce", got {part["replicas"]} '
+                f"different ones in {os.fspath(folder)!r}. Resume with the decent_opt block that it was saved with, "
+                "or pass load_module_only=True to start from its first replica."
+            )

@@ -1,0 +1,91 @@
+"""Ensure that ZeRO shards a model within shard groups, so that the ranks that are averaged hold the same slices."""
+
+from __future__ import annotations
+
+import logging
+from hashlib import blake2b
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from decent_opt.communication.hosts import Hosts, groups_of, ranks_by_name
+from decent_opt.communication.two_levels import host_name
+from decent_opt.errors import ConfigError, Disagreement
+from decent_opt.integrations._internal.deepspeed.checks import said_by_all, told_to_all
+from decent_opt.integrations._internal.deepspeed.init import ShardGroups
+from decent_opt.integrations._internal.deepspeed.private_api import partition_again
+
+logger = logging.getLogger(__name__)
+
+
+def detect_hosts() -> Hosts:
+    """Create the process groups within and across hosts. Collective."""
+    hosts = list(ranks_by_name([str(name) for name in said_by_all(host_name())]).values())
+    sizes = [len(ranks) for ranks in hosts]
+    if len(set(sizes)) > 1:
+        raise ConfigError(
+            f"All hosts must have the same number of ranks to form shard groups, got {sizes}. Set shard_group_size."
+        )
+    return groups_of(hosts)
+
+
+@torch.no_grad()
+def reshard(model: nn.Module, groups: ShardGroups, settings: dict[str, Any]) -> None:
+    """Shard within `groups` the parameters that `zero.Init` has sharded over other ranks. Collective.
+
+    By default `zero.Init` shards over all ranks, which is also what `from_pretrained` of transformers does. Parameters
+    are gathered one at a time, so the whole model never has to fit on one rank.
+    """
+    misplaced = list(_misplaced(model, groups).values())
+    if not misplaced:
+        return
+    if dist.get_rank() == 0:
+        logger.warning(
+            "zero.Init has sharded the model across shard groups, so it crosses the network once more to be sharded "
+            "within each group. To avoid that, pass data_parallel_group=shard_groups().intra_node to zero.Init."
+        )
+    partition_again(misplaced, groups, settings)
+
+
+def check_same_slices(engine: Any) -> None:
+    """Raise on every rank unless the ranks in each `inter_node` group hold the same slices of the model. Collective."""
+    groups: ShardGroups = engine.mpu
+    layouts = said_by_all(_layout(engine))
+    with told_to_all():
+        for name, parameter in _misplaced(engine.module, groups).items():
+            raise ConfigError(
+                f"Parameters must be sharded over their shard group, ranks {_ranks(groups.intra_node)}, got {name} "
+                f"sharded over ranks {_ranks(parameter.ds_process_group)}. Build the engine with "
+                "decent_opt.integrations.deepspeed.initialize, or pass the group to zero.Init as data_parallel_group."
+            )
+        for rank in _ranks(groups.inter_node):
+            if layouts[rank] != layouts[engine.global_rank]:
+                raise Disagreement(
+                    f"Ranks {engine.global_rank} and {rank} must hold the same slices of the same parameters, got "
+                    "different ones. Use the same model, parameter groups and ZeRO settings on all hosts."
+                )
+
+
+def _misplaced(model: nn.Module, groups: ShardGroups) -> dict[str, Any]:
+    """Return, by name, the ZeRO 3 parameters that are not sharded over this rank's shard group."""
+    wanted = _ranks(groups.intra_node)
+    sharded: dict[str, Any] = {name: p for name, p in model.named_parameters() if hasattr(p, "ds_process_group")}
+    return {name: p for name, p in sharded.items() if _ranks(p.ds_process_group) != wanted}
+
+
+def _layout(engine: Any) -> str:
+    """Return a digest of everything that determines which elements this rank's shards hold."""
+    zero = engine.optimizer
+    stage = int(engine.zero_optimization_stage())
+    names = {id(p): name for name, p in engine.module.named_parameters()}
+    held = zero.fp16_groups if stage == 3 else zero.params_in_partition
+    parameters = [[(names.get(id(p)), tuple(getattr(p, "ds_shape", p.shape))) for p in group] for group in held]
+    offsets = None if stage == 3 else (zero.first_offset, zero.partition_size)
+    place = (dist.get_rank(zero.dp_process_group), dist.get_world_size(zero.dp_process_group))
+    return blake2b(repr((stage, place, parameters, offsets)).encode(), digest_size=16).hexdigest()
+
+
+def _ranks(group: dist.ProcessGroup) -> list[int]:
+    return dist.get_process_group_ranks(group)
