@@ -31,15 +31,16 @@ class Background:
     def run(self, exchange: Callable[[], None], buffer: Tensor) -> torch.futures.Future[Tensor]:
         """Start an exchange that modifies `buffer`, and return a future of the buffer."""
         device = buffer.device
+        ready = None
         if not buffer.is_cpu:
             accelerator = torch.get_device_module(device)
             if device not in self._streams:
                 self._streams[device] = accelerator.Stream(device, priority=-1)
-            self._streams[device].wait_stream(accelerator.current_stream(device))
+            ready = accelerator.current_stream(device).record_event()
             buffer.record_stream(self._streams[device])
         # Without `devices`, a future does not make its consumer's stream wait.
         result: torch.futures.Future[Tensor] = torch.futures.Future(devices=[] if buffer.is_cpu else [device])
-        job = partial(self._complete, exchange, buffer, result)
+        job = partial(self._complete, exchange, buffer, ready, result)
         if isinstance(self._transport, DistributedTransport) and self._transport.is_stream_ordered(device):
             job()
             return result
@@ -61,8 +62,14 @@ class Background:
         """End the thread after its last exchange."""
         self._thread.close()
 
-    def _complete(self, exchange: Callable[[], None], buffer: Tensor, result: torch.futures.Future[Tensor]) -> None:
-        with torch.get_device_module(buffer.device).stream(self._streams.get(buffer.device)):
+    def _complete(
+        self, exchange: Callable[[], None], buffer: Tensor, ready: Any, result: torch.futures.Future[Tensor]
+    ) -> None:
+        stream = self._streams.get(buffer.device)
+        if stream is not None:
+            # Not in `run`: the caller is ahead of the thread, so this exchange would also wait for later buffers.
+            stream.wait_event(ready)
+        with torch.get_device_module(buffer.device).stream(stream):
             exchange()
             result.set_result(buffer)  # records an event on the side stream
 

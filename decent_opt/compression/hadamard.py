@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from itertools import accumulate
 
 import torch
@@ -15,8 +16,8 @@ from torch import Tensor
 
 from decent_opt.compression import hadamard_reference as reference
 from decent_opt.compression.base import wide
-from decent_opt.compression.tiles import Tile
-from decent_opt.native import cpu, hadamard_cpu
+from decent_opt.compression.tiles import Matrix, Tile, tiles_of
+from decent_opt.native import cpu, gpu, hadamard_cpu, hadamard_gpu
 
 BITS = tuple(reference.LEVELS)
 _ALIGNMENT = 16  # bytes; lets a GPU use vector loads in every tile
@@ -36,7 +37,7 @@ class MessageLayout:
         self.dtype = dtype
         sizes = (self.payload_bytes(tile) for tile in tiles)
         self.starts = list(accumulate((size + -size % _ALIGNMENT for size in sizes), initial=0))
-        self._tables: dict[torch.device, Tensor] = {}
+        self._tables: dict[object, Tensor] = {}
 
     @property
     def nbytes(self) -> int:
@@ -51,13 +52,15 @@ class MessageLayout:
 
     def table(self, device: torch.device) -> Tensor:
         """Return what the kernels read: one int64 row (offset, rows, columns, stride, quantized, start) per tile."""
-        if device not in self._tables:
+        # With a copy per stream, no kernel can run before the upload, or after the allocator has reused the memory.
+        key = device, gpu.current_stream(device)
+        if key not in self._tables:
             rows = [(*tile, start) for tile, start in zip(self.tiles, self.starts, strict=False)]
             table = torch.tensor(rows, dtype=torch.int64, device="cpu")
             if device.type == "cuda":
                 table = table.pin_memory()  # or the copy would block the host
-            self._tables[device] = table.to(device, non_blocking=True)
-        return self._tables[device]
+            self._tables[key] = table.to(device, non_blocking=True)
+        return self._tables[key]
 
 
 def encode(buffer: Tensor, layout: MessageLayout, message: Tensor, sender: int) -> None:
@@ -66,6 +69,8 @@ def encode(buffer: Tensor, layout: MessageLayout, message: Tensor, sender: int) 
         return
     if _uses_c(buffer):
         hadamard_cpu.encode(buffer, layout.table(buffer.device), layout.bits, message, sender)
+    elif _uses_triton(buffer, layout.bits):
+        hadamard_gpu.encode(buffer, layout.table(buffer.device), reference.LEVELS[layout.bits], message, sender)
     else:
         encode_in_torch(buffer, layout, message, sender)
 
@@ -76,6 +81,8 @@ def decode_mean(messages: Tensor, layout: MessageLayout, buffer: Tensor) -> None
         return
     if _uses_c(buffer):
         hadamard_cpu.decode_mean(messages, layout.table(buffer.device), layout.bits, buffer)
+    elif _uses_triton(buffer, layout.bits):
+        hadamard_gpu.decode_mean(messages, layout.table(buffer.device), reference.LEVELS[layout.bits], buffer)
     else:
         decode_mean_in_torch(messages, layout, buffer)
 
@@ -109,6 +116,45 @@ def decode_mean_in_torch(messages: Tensor, layout: MessageLayout, buffer: Tensor
 
 def _uses_c(buffer: Tensor) -> bool:
     return buffer.is_cpu and buffer.dtype in hadamard_cpu.DTYPES and cpu.available()
+
+
+def _uses_triton(buffer: Tensor, bits: int) -> bool:
+    return buffer.dtype in hadamard_gpu.DTYPES and gpu.usable(buffer.device, _SelfTest(bits, buffer.dtype))
+
+
+@dataclass(frozen=True)
+class _SelfTest:
+    """Compares the Triton kernels for these bits and this dtype with the torch code on the CPU.
+
+    It may run in a DDP hook: it uses only the current stream, for which it waits, and no peer or global random state.
+    Ranks may get different answers, because all implementations decode the same bits.
+    """
+
+    bits: int
+    dtype: torch.dtype
+
+    def __call__(self, device: torch.device) -> bool:
+        # An aligned tile and a narrow one, a vector, and a wide tile that is not aligned: all paths of the kernels.
+        matrices = [Matrix(0, 20, 296), Matrix(5920, 1, 7), Matrix(5927, 3, 256)]
+        layout = MessageLayout([tile for matrix in matrices for tile in tiles_of(matrix)], self.bits, self.dtype)
+        table = layout.table(device)
+        levels = reference.LEVELS[self.bits]
+        inputs = gpu.random(3, sum(matrix.numel for matrix in matrices), torch.device("cpu")).to(self.dtype)
+        buffers = inputs.to(device, copy=True)
+        messages = buffers.new_zeros(3, layout.nbytes, dtype=torch.uint8)
+        torch_messages = inputs.new_empty(messages.shape, dtype=torch.uint8)
+        for sender in range(3):
+            hadamard_gpu.encode(buffers[sender], table, levels, messages[sender], sender)
+            encode_in_torch(inputs[sender], layout, torch_messages[sender], sender)
+        hadamard_gpu.decode_mean(messages, table, levels, buffers[0])
+
+        decoded, expected = torch.empty_like(inputs[:2])
+        decode_mean_in_torch(messages.cpu(), layout, decoded)
+        decode_mean_in_torch(torch_messages, layout, expected)
+        # Encoders round differently, which moves a few codes to a neighboring level. Other seeds would move all.
+        difference = (decoded.float() - expected.float()).norm()
+        quantization_error = (expected.float() - inputs.float().mean(0)).norm()
+        return torch.equal(buffers[0].cpu(), decoded) and bool(difference < 0.3 * quantization_error)
 
 
 def _batches(buffer: Tensor, layout: MessageLayout) -> Iterator[tuple[Tile, list[Tensor], list[slice]]]:

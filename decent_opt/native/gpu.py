@@ -51,6 +51,11 @@ def on(device: torch.device) -> AbstractContextManager[object]:
     return torch.cuda.device(device) if device.type == "cuda" else nullcontext()
 
 
+def current_stream(device: torch.device) -> object:
+    """Return the device's current stream, or None on the CPU, as a key for memory that only one stream may use."""
+    return None if device.type in ("cpu", "meta") else torch.get_device_module(device).current_stream(device)
+
+
 @lru_cache(maxsize=16384)  # each bucket needs about ten tables
 def table(numbers: tuple[float, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return a cached device tensor of numbers for kernels to read. A bucket's tables are the same in every round.

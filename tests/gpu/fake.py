@@ -67,7 +67,7 @@ def _stop(what: str) -> None:
 class Stream:
     """Copies that are still to be made. All else is done at once."""
 
-    def __init__(self, device: object = None) -> None:
+    def __init__(self, device: object = None, priority: int = 0) -> None:
         self._copies: deque[Callable[[], None]] = deque()
         self._lock = threading.RLock()
         self.given = self.done = 0
@@ -87,7 +87,11 @@ class Stream:
     def wait_stream(self, other: Stream) -> None:
         other.run(other.given)
 
-    def record_event(self, event: Event) -> Event:
+    def wait_event(self, event: Event) -> None:
+        event.stream.run(event.copies)
+
+    def record_event(self, event: Event | None = None) -> Event:
+        event = event or Event(blocking=True)
         event.stream, event.copies = self, self.given
         return event
 
@@ -103,6 +107,10 @@ class Event:
         if self.stream.done < self.copies:
             _stop("synchronize")
         self.stream.run(self.copies)
+
+
+def _current_stream(main: Stream, device: object = None) -> Stream:
+    return getattr(_here, "stream", None) or main
 
 
 @contextmanager
@@ -290,10 +298,11 @@ def fake_cuda() -> Iterator[None]:
         mock.patch.object(torch.cuda, "Stream", Stream),
         mock.patch.object(torch.cuda, "Event", Event),
         mock.patch.object(torch.cuda, "stream", _on),
-        mock.patch.object(torch.cuda, "current_stream", return_value=main),
+        mock.patch.object(torch.cuda, "current_stream", partial(_current_stream, main)),
         mock.patch.object(torch.cuda, "is_current_stream_capturing", return_value=False),
         mock.patch.object(torch.cuda, "synchronize"),
         mock.patch.object(Tensor, "to", _to),
+        mock.patch.object(Tensor, "pin_memory", Tensor.clone),
         mock.patch.object(CompressedAllReduce, "exchange", _exchange),
         mock.patch.object(clip_grad, "_group_tensors_by_device_and_dtype", _grouped),
         mock.patch.object(first_moment, "_PLAIN", (Tensor, Cuda)),
@@ -324,8 +333,8 @@ def module_to_cuda(module: torch.nn.Module) -> None:
 class _Launches:
     """Triton's kernels: counted, and run in its interpreter, which is slow and for one thread at a time."""
 
-    def __init__(self, run: bool) -> None:
-        self._kernels, self._lock = importlib.import_module("decent_opt.native.triton_kernels"), threading.Lock()
+    def __init__(self, module: str, run: bool) -> None:
+        self._kernels, self._lock = importlib.import_module(f"decent_opt.native.{module}"), threading.Lock()
         self._run = run
 
     def __getattr__(self, name: str) -> Any:
@@ -345,7 +354,8 @@ def fake_triton(run: bool = True) -> Iterator[None]:
     gpu.usable.cache_clear()
     with ExitStack() as patches:
         patches.enter_context(mock.patch.object(torch.cuda, "device", return_value=nullcontext()))
-        patches.enter_context(mock.patch.object(native, "triton_kernels", _Launches(run), create=True))
+        for module in ("triton_kernels", "hadamard_triton"):
+            patches.enter_context(mock.patch.object(native, module, _Launches(module, run), create=True))
         if not run:
             patches.enter_context(mock.patch.object(gpu, "usable", return_value=True))
         yield

@@ -7,26 +7,54 @@ differ in length. And summing in rank order makes the result independent of the 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
+import torch
 from torch import Tensor
 
+from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
 from decent_opt.communication.transport import Transport, send_and_receive
 from decent_opt.compression.base import wide
+from decent_opt.native import gpu, hadamard_gpu
 
 
-def reduce_scatter_(host: Transport, buffer: Tensor, spans: Sequence[slice]) -> None:
+def reduce_scatter_(host: Transport, buffer: Tensor, spans: Sequence[slice], scratch: Scratch) -> None:
     """Replace this rank's span of the buffer with its mean over the ranks of the host."""
     own = buffer[spans[host.rank]]
-    received = {peer: own.new_empty(own.shape) for peer in range(host.size) if peer != host.rank}
-    send_and_receive(host, {peer: buffer[spans[peer]] for peer in received}, received)
-    first, *others = (received.get(rank, own) for rank in range(host.size))
-    total = first.to(wide(buffer.dtype))  # a float16 sum could overflow
-    for other in others:
-        total += other
-    own.copy_(total.div_(host.size))
+    peers = [peer for peer in range(host.size) if peer != host.rank]
+    received = scratch.take(buffer, len(peers) * own.nbytes).view(own.dtype).view(len(peers), len(own))
+    send_and_receive(host, {peer: buffer[spans[peer]] for peer in peers}, dict(zip(peers, received, strict=True)))
+    if not len(own):
+        return
+    if own.dtype in hadamard_gpu.DTYPES and gpu.usable(own.device, _SelfTest(own.dtype)):
+        hadamard_gpu.mean_in_order_(own, received, host.rank)
+    else:
+        _mean_in_order_(own, received, host.rank)
 
 
 def all_gather_(host: Transport, buffer: Tensor, spans: Sequence[slice]) -> None:
     """Copy every rank's span to the buffers of the other ranks of the host."""
     others = {peer: buffer[spans[peer]] for peer in range(host.size) if peer != host.rank}
     send_and_receive(host, dict.fromkeys(others, buffer[spans[host.rank]]), others)
+
+
+def _mean_in_order_(own: Tensor, received: Tensor, rank: int) -> None:
+    first, *others = (*received[:rank], own, *received[rank:])
+    total = first.to(wide(own.dtype))  # a float16 sum could overflow
+    for other in others:
+        total += other
+    own.copy_(total.div_(len(received) + 1))
+
+
+@dataclass(frozen=True)
+class _SelfTest:
+    """Compares the Triton kernel for this dtype with the torch code on the CPU."""
+
+    dtype: torch.dtype
+
+    def __call__(self, device: torch.device) -> bool:
+        expected = gpu.random(4, 5000, torch.device("cpu")).to(self.dtype)
+        actual = expected.to(device, copy=True)
+        _mean_in_order_(expected[0], expected[1:], rank=2)
+        hadamard_gpu.mean_in_order_(actual[0], actual[1:], rank=2)
+        return torch.equal(actual[0].cpu(), expected[0])

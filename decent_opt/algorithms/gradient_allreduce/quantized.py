@@ -30,6 +30,7 @@ from decent_opt._compile import untraced
 from decent_opt.algorithms.gradient_allreduce.flatten import flat_buckets
 from decent_opt.algorithms.gradient_allreduce.intra_node import all_gather_, reduce_scatter_
 from decent_opt.algorithms.gradient_allreduce.partition import Partition, chunks, partition
+from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
 from decent_opt.communication import Traffic, Transport, agreement, ring_all_reduce_bytes
 from decent_opt.communication.background import Background
 from decent_opt.communication.transport import send_and_receive
@@ -82,6 +83,7 @@ class QuantizedAllReduce:
                 fingerprint.update(_checked_options(bits, bucket_bytes))
         self.bits = int(bits)
         self._background = Background(transport)
+        self._scratch = Scratch()
         self._partitions = lru_cache(maxsize=4096)(self._make_partitions)
         self._devices: set[torch.device] = set()
         self._exchanges = 0
@@ -113,7 +115,7 @@ class QuantizedAllReduce:
     def _average(self, buffer: Tensor, matrices: tuple[Matrix, ...]) -> None:
         for part in self._partitions(matrices, buffer.dtype, buffer.device):
             if self.intra_node is not None:
-                reduce_scatter_(self.intra_node, buffer, part.spans)
+                reduce_scatter_(self.intra_node, buffer, part.spans, self._scratch)
             if self.transport.size == 2:
                 self._swap(buffer, part)
             elif self.transport.size > 2:
@@ -131,9 +133,10 @@ class QuantizedAllReduce:
         self._exchanges += 1
         turn = self._exchanges % workers
         own_layout = part.shares[(rank + turn) % workers]
-        message = buffer.new_empty(part.layout.nbytes, dtype=torch.uint8)
+        scratch = self._scratch.take(buffer, part.layout.nbytes + workers * own_layout.nbytes)
+        message = scratch[: part.layout.nbytes]
         shares = [message[part.share_bytes[(reducer + turn) % workers]] for reducer in range(workers)]
-        received = message.new_empty(workers, own_layout.nbytes)
+        received = scratch[part.layout.nbytes :].view(workers, own_layout.nbytes)
 
         # 1.
         self._encode(buffer, part.layout, message, sender=rank)
@@ -149,7 +152,7 @@ class QuantizedAllReduce:
     def _swap(self, buffer: Tensor, part: Partition) -> None:
         rank = self.transport.rank
         peer = 1 - rank
-        messages = buffer.new_empty(2, part.layout.nbytes, dtype=torch.uint8)
+        messages = self._scratch.take(buffer, 2 * part.layout.nbytes).view(2, part.layout.nbytes)
         self._encode(buffer, part.layout, messages[rank], sender=rank)
         self._send_and_receive({peer: messages[rank]}, {peer: messages[peer]})
         self._decode_mean(messages, part.layout, buffer)
@@ -209,8 +212,9 @@ class QuantizedAllReduce:
             )
 
     def close(self) -> None:
-        """Release the thread and the transports."""
+        """Release the thread, the scratch memory and the transports."""
         self._background.close()
+        self._scratch.clear()
         for level in self._levels:
             level.close()
 

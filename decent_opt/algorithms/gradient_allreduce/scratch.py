@@ -1,0 +1,31 @@
+"""Memory for messages that successive exchanges reuse."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from decent_opt.native import gpu
+
+
+class Scratch:
+    """One growing byte buffer per device and stream.
+
+    The allocator cannot reuse a tensor that NCCL has sent or received until the transfer has finished. The host runs
+    ahead of a slow network, so fresh tensors would pile up for all buckets of a step. Reuse in stream order is safe.
+    """
+
+    def __init__(self) -> None:
+        self._buffers: dict[object, Tensor] = {}
+
+    def take(self, like: Tensor, nbytes: int) -> Tensor:
+        """Return uninitialized bytes on the device of `like`. They are valid until the next call."""
+        key = like.device, gpu.current_stream(like.device)
+        if key not in self._buffers or len(self._buffers[key]) < nbytes:
+            self._buffers.pop(key, None)  # free it before allocating the larger one
+            self._buffers[key] = like.new_empty(nbytes, dtype=torch.uint8)
+        return self._buffers[key][:nbytes]
+
+    def clear(self) -> None:
+        """Release the memory."""
+        self._buffers.clear()
