@@ -72,7 +72,7 @@ def load(
             if optimizer is not None:
                 _load_optimizer(optimizer, state["optimizer"])
             if (worker := _allreduce_worker(optimizer)) is not None:
-                worker.steps = state.get("step", worker.steps)
+                worker.resume_at(state.get("step", worker.steps))
             if hook is not None:
                 hook.load_state_dict(state["hook"])
     finally:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
 from typing import Any, ClassVar, cast
 
 import torch
@@ -164,18 +163,8 @@ class Decentralized(torch.optim.Optimizer):
                     'process_group must not be ShardedHosts with algorithm="allreduce". '
                     "Use decent_opt.integrations.fsdp.decentralize()."
                 )
-            shared: dict[str, Any] = {"monitor": self.monitor, "bucket_bytes": bytes_of_buckets(config)}
-            make = partial(QuantizedAllReduce, transport, config.bits, intra_node=intra_node, **shared)
-            if finds_hosts:
-                shared["timeout"] = config.timeout if "timeout" in config.model_fields_set else None
-                make = partial(
-                    QuantizedAllReduce.connect, process_group, config.bits, host_size=config.host_size, **shared
-                )
             transports = [transport] if intra_node is None else [transport, intra_node]
-            fresh = self._at_start is None
-            self._rounds = AllReduceWorker.connect(self.mixed, config, make, transports, self._model, fresh)
-            self._rounds.steps = self._steps
-            self._at_start = {}
+            self._connect_allreduce(config, transports, process_group, finds_hosts)
             return self.rounds
         self._rounds = Worker(
             self.mixed,
@@ -190,6 +179,30 @@ class Decentralized(torch.optim.Optimizer):
         )
         self._at_start = self._rounds.non_optimized.at_start
         return self._rounds
+
+    def _connect_allreduce(
+        self,
+        config: DecentConfig,
+        transports: list[Transport],
+        process_group: dist.ProcessGroup | None,
+        finds_hosts: bool,
+    ) -> None:
+        """Create an all-reduce over the transports, or with `finds_hosts` over the hosts of the process group."""
+
+        def make_allreduce() -> QuantizedAllReduce:
+            options: dict[str, Any] = {"monitor": self.monitor, "bucket_bytes": bytes_of_buckets(config)}
+            if not finds_hosts:
+                intra_node = transports[1] if len(transports) > 1 else None
+                return QuantizedAllReduce(transports[0], config.bits, intra_node=intra_node, **options)
+            timeout = config.timeout if "timeout" in config.model_fields_set else None
+            return QuantizedAllReduce.connect(
+                process_group, config.bits, host_size=config.host_size, timeout=timeout, **options
+            )
+
+        fresh = self._at_start is None
+        self._rounds = AllReduceWorker.connect(self.mixed, config, make_allreduce, transports, self._model, fresh)
+        self._rounds.resume_at(self._steps)
+        self._at_start = {}
 
     def _adopt(self, allreduce: QuantizedAllReduce) -> None:
         """Step on the gradients that an integration averages with this all-reduce."""

@@ -335,7 +335,13 @@ class AllReduceWorker:
     def enter_loaded(self) -> None:
         """Continue counting from the base optimizer's own step counter, if it has one, as Adam does."""
         counts = [entries["step"] for entries in self.optimizer.state.values() if "step" in entries]
-        self.steps = max(map(int, counts), default=0)
+        scalars = [count for count in counts if isinstance(count, (int, float)) or getattr(count, "ndim", None) == 0]
+        self.resume_at(max(map(int, scalars), default=0))
+
+    def resume_at(self, steps: int) -> None:
+        """Continue counting steps, also in the monitor's records, from this number."""
+        self.steps = steps
+        self.allreduce.step = steps
 
     def flush_state(self) -> None:
         """Do nothing, because nothing is in flight between steps."""

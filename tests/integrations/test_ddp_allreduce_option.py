@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from contextlib import nullcontext
 from pathlib import Path
@@ -107,6 +108,21 @@ def unfreeze_and_replace_the_optimizer(rank: int) -> Tensor:
 
 def test_a_second_optimizer_and_parameters_that_ddp_does_not_reduce(ranks: RankPool) -> None:
     assert_identical(ranks.run(unfreeze_and_replace_the_optimizer, 2))
+
+
+def copy_together(rank: int) -> None:
+    model, optimizer = start(bits=4)
+    train(model, optimizer, rank, range(2))
+    twin, twin_optimizer = copy.deepcopy((model, optimizer))
+    decentralize(twin, twin_optimizer)  # DDP does not copy the registration of its hook
+    assert torch.equal(train(model, optimizer, rank, range(2, 4)), train(twin, twin_optimizer, rank, range(2, 4)))
+    assert twin_optimizer.monitor.records[-1].step == 4
+    optimizer.close()
+    twin_optimizer.close()
+
+
+def test_a_copy_of_model_and_optimizer_continues_bit_exactly(ranks: RankPool) -> None:
+    ranks.run(copy_together, 2)
 
 
 def with_hosts(rank: int) -> Tensor:

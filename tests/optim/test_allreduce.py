@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import copy
 import math
+import pickle
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
 from decent_opt import PDSGDM, ConfigError, Decentralized, Disagreement, LocalAdamW
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
@@ -293,3 +295,36 @@ def test_the_state_of_another_method_is_rejected_until_it_is_made_plain() -> Non
         optimizer.load_state_dict(other.state_dict())
     optimizer.load_state_dict(other.plain_state_dict())
     assert optimizer.param_groups[0]["lr"] == 0.1
+
+
+def probed_by_one_rank(rank: int) -> Tensor:
+    model = make_model(0)
+    optimizers = decentralize(model, [torch.optim.AdamW(model[i].parameters(), 0.01) for i in (0, 2)], bits=4)
+    if rank == 0:
+        spare = copy.deepcopy(optimizers[0].base.state_dict())
+        get_optimizer_state_dict(model, optimizers[0])  # steps once to create the state
+        optimizers[0].load_state_dict(spare)
+    loss_of(model, rank, 0).backward()
+    for optimizer in optimizers:
+        optimizer.step()
+    for optimizer in optimizers:
+        assert optimizer.decent_step == 1
+        optimizer.close()
+    return flat(model)
+
+
+def test_distributed_checkpoint_creates_state_without_an_exchange() -> None:
+    assert_identical(on_threads(probed_by_one_rank))
+
+
+def test_one_worker_is_the_base_optimizer() -> None:
+    model = make_model(0)
+    reference = make_model(0)
+    optimizer = pickle.loads(pickle.dumps(PDSGDM(model.parameters(), 0.1, model=model, bits=2)))
+    model = optimizer._model
+    for one, its_optimizer in ((model, optimizer), (reference, torch.optim.SGD(reference.parameters(), 0.1, 0.9))):
+        for step in range(2):
+            its_optimizer.zero_grad()
+            loss_of(one, 0, step).backward()
+            its_optimizer.step()
+    assert torch.equal(flat(model), flat(reference))
