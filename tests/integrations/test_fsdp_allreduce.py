@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import cache
 from pathlib import Path
 from typing import Any
 from unittest import mock
+from weakref import WeakKeyDictionary
 
 import pytest
 import torch
@@ -34,7 +34,14 @@ NAMES = ("replicate", "shard")
 # The quantizer's relative error is 0.1 at 4 bits. A gradient that is scaled wrongly or not averaged is off by over 0.4.
 TOLERANCE = 0.15
 
-shared_mesh = cache(two_by_two)  # every new mesh would leave process groups behind
+_meshes: WeakKeyDictionary[Any, DeviceMesh] = WeakKeyDictionary()
+
+
+def shared_mesh() -> DeviceMesh:
+    """Return one mesh per world, because every new mesh leaves process groups behind."""
+    if dist.group.WORLD not in _meshes:
+        _meshes[dist.group.WORLD] = two_by_two()
+    return _meshes[dist.group.WORLD]
 
 
 @pytest.fixture(scope="module")
@@ -122,11 +129,14 @@ def divide_by_three(model: Any) -> None:
 POLICIES: dict[str, dict[str, Any]] = {
     "bf16": {"mp_policy": MixedPrecisionPolicy(param_dtype=torch.bfloat16)},
     "fp16": {"mp_policy": MixedPrecisionPolicy(param_dtype=torch.float16)},
+    "no resharding": {"reshard_after_forward": False},
     "offload": {"offload_policy": CPUOffloadPolicy(pin_memory=False)},
     "columns": {"shard_placement_fn": lambda p: Shard(p.ndim - 1) if p.ndim == 2 else None},
 }
 CHANGES: dict[str, Callable[[Any], object]] = {
     "frozen": freeze,
+    "zeros for unused": lambda model: model.set_reduce_scatter_unused_params(True),
+    "compiled": lambda model: model.blocks[0].compile(backend="eager"),
     "divide factor": divide_by_three,
     "checkpointing": lambda model: setattr(model, "reentrant", False),
     "reentrant checkpointing": lambda model: setattr(model, "reentrant", True),
@@ -154,7 +164,31 @@ def one_backward(rank: int, case: str, hybrid: bool) -> tuple[dict[str, Tensor],
     ),
 )
 def test_gradients_are_identical_across_replicas_and_close_to_hsdp(ranks: RankPool, case: str, hybrid: bool) -> None:
+    if case == "zeros for unused" and not hasattr(FSDPModule, "set_reduce_scatter_unused_params"):
+        pytest.skip("needs a newer version of torch")
     assert_like_hsdp(ranks.run(one_backward, 4, (case, hybrid)))
+
+
+def with_expert(rank: int) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+    mesh = shared_mesh()
+    everyone = init_device_mesh("cpu", (4,))
+    models = [Model(), Model()]
+    for model in models:
+        fully_shard(model.blocks[0].up, mesh=everyone)
+        shard(model, mesh)
+    allreduce = quantize_all_reduce(models[0])
+    for model in models:
+        model(batch(rank, 0)).backward()
+    allreduce.close()
+    found, exact = map(gradients, models)
+    for name in ("blocks.0.up.weight", "blocks.0.up.bias"):
+        assert torch.equal(found.pop(name), exact.pop(name))
+    assert torch.equal(models[0].blocks[0].up.weight.to_local(), models[1].blocks[0].up.weight.to_local())
+    return found, exact
+
+
+def test_a_module_that_is_sharded_over_all_ranks_is_left_to_fsdp(ranks: RankPool) -> None:
+    assert_like_hsdp(ranks.run(with_expert, 4))
 
 
 def tensor_parallel(rank: int) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
@@ -235,9 +269,9 @@ def test_quantized_messages_replace_the_all_reduce_of_hsdp(ranks: RankPool, bits
         assert calls == [3, 0]
 
 
-def overflow(rank: int) -> tuple[list[Tensor], float]:
+def overflow(rank: int, fused: bool) -> tuple[list[Tensor], float]:
     model = shard(Model(), shared_mesh())
-    optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), bits=4)
+    optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=0.01, fused=fused), bits=4)
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     path = [shards(model)]
     for step in range(3):
@@ -250,12 +284,13 @@ def overflow(rank: int) -> tuple[list[Tensor], float]:
     return path, scaler.get_scale()
 
 
-def test_an_overflow_on_one_rank_skips_the_step_on_all(ranks: RankPool) -> None:
-    results = ranks.run(overflow, 4)
+@pytest.mark.parametrize("fused", quick([False], [False, True]))
+def test_an_overflow_on_one_rank_skips_the_step_on_all(ranks: RankPool, fused: bool) -> None:
+    results = ranks.run(overflow, 4, (fused,))
     for rank, (path, scale) in enumerate(results):
         assert scale == 512
         assert [torch.equal(path[step], path[step + 1]) for step in range(3)] == [False, True, False]
-        assert (path[3] - path[0]).abs().max() < 0.1  # finite, and unscaled
+        assert (path[3] - path[0]).abs().max() < 0.1
         assert torch.equal(path[3], results[rank % 2][0][3])
 
 
