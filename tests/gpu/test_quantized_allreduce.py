@@ -16,6 +16,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import Traffic
 from decent_opt.communication.background import Background
 from decent_opt.communication.distributed import DistributedTransport
+from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
 from decent_opt.compression import hadamard
 from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.tiles import Matrix, tiles_of
@@ -145,26 +146,32 @@ def test_an_exchange_on_the_thread_waits_for_its_own_buffer_and_not_for_later_on
     assert seen == [[0], [0, 1], [0, 1, 2]]
 
 
-def averaged(rank: int, matrices: list[Matrix]) -> Tensor:
-    allreduce = QuantizedAllReduce.connect()
+def averaged(rank: int, matrices: list[Matrix], across: list[LoopbackWorld], hosts: list[LoopbackWorld]) -> Tensor:
+    host, local_rank = divmod(rank, len(across))
+    transport = LoopbackTransport(across[local_rank], host)
+    allreduce = QuantizedAllReduce(transport, intra_node=LoopbackTransport(hosts[host], local_rank))
     buffer = to_cuda(gradient(matrices, seed=rank))
     with fake.Mode():
         allreduce.average_flat_(buffer, matrices)
-    allreduce.close()
     return buffer.cpu()
 
 
-@pytest.mark.parametrize("workers", quick([3], [2, 3]))
-def test_ranks_get_the_same_mean_from_the_kernels(workers: int, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(("workers", "host_size"), quick([(2, 2)], [(2, 2), (3, 1), (3, 2)]))
+def test_ranks_get_the_same_mean_from_the_kernels(
+    workers: int, host_size: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    ranks = workers * host_size
     matrices = matrices_of(2, rows=16)
+    across = [LoopbackWorld(workers) for _ in range(host_size)]
+    hosts = [LoopbackWorld(host_size) for _ in range(workers)]
     with fake_triton(), mock.patch.object(hadamard_gpu, "encode", wraps=hadamard_gpu.encode) as encode:
         assert hadamard._uses_triton(to_cuda(torch.zeros(1)), 4)  # once, instead of in every thread
         encode.reset_mock()
-        results = run_ranks(averaged, workers, "loopback", (matrices,))
+        results = run_ranks(averaged, ranks, "loopback", (matrices, across, hosts))
     assert not caplog.records
-    assert encode.call_count >= workers
+    assert encode.call_count >= ranks
     assert all(torch.equal(result, results[0]) for result in results)
-    mean = sum(gradient(matrices, seed) for seed in range(workers)) / workers
+    mean = sum(gradient(matrices, seed) for seed in range(ranks)) / ranks
     assert (results[0] - mean).norm() < 0.16 * mean.norm()  # two quantizations, each with an error of about 0.1
 
 
