@@ -2,8 +2,9 @@
 
     model, optimizer, loader = prepare(accelerator, model, optimizer, loader, config="decent.yaml")
 
-Gradients stay on their worker, `optimizer.step()` runs the rounds, trackers get `decent/...` numbers, `save_state`
-writes the consensus model and every rank's own part, `load_state` goes on to the bit.
+With `algorithm="allreduce"` replicas are bit-identical, and everything else works as in plain Accelerate. With the
+other methods gradients stay on their worker, `optimizer.step()` runs the rounds, and `save_state` writes the averaged
+model and each rank's own part. Trackers receive the `decent/` metrics, and `load_state` resumes bit-exactly.
 """
 
 from __future__ import annotations
@@ -22,28 +23,33 @@ from torch import Tensor, nn
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import prepare_allreduce
 from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import prepare_sharded
+from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer, wrapper_of
 from decent_opt.integrations._internal.hugging_face.checks import check_accelerator
 from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
+from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, meet
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
+from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE
 from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, shown_as, without_tensors
+from decent_opt.integrations._internal.hugging_face.trackers import report_rounds
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.islands import refuse_to_meet
-from decent_opt.monitoring import RoundRecord
 from decent_opt.optim import Decentralized
 
 __all__ = ["attach_deepspeed", "averaged", "check_accelerator", "decentralized", "prepare"]
 
 
 def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> Any:
-    """`accelerator.prepare(*objects)` for training with gossip: the same order, the same kinds of objects back.
+    """Call `accelerator.prepare(*objects)` and add decent-opt's communication. The same kinds of objects are returned.
 
     Args:
         accelerator: of a run with DDP on CPUs or GPUs, or with FSDP2 on GPUs (see `prepare_sharded`); with DeepSpeed it
             goes on to `integrations.deepspeed.attach`. A single process trains as it did.
-        objects: one model, its optimizer (also one of decent_opt's own), and whatever else, in any order.
+        objects: one model, its optimizer (also one of decent_opt's own), and whatever else, in any order. With
+            `algorithm="allreduce"` there may be several models and optimizers.
         config: see `Decentralized`; default: what the environment variable DECENT_OPT_CONFIG names.
 
     Raises:
@@ -52,6 +58,23 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
     """
     refuse_to_meet("Accelerate")
     check_accelerator(accelerator)
+    optimizers = [item for item in objects if isinstance(item, torch.optim.Optimizer)]
+    if any(isinstance(optimizer, AcceleratedOptimizer) for optimizer in optimizers):
+        raise ConfigError("optimizer: it is prepared already; call this prepare() in the place of accelerator.prepare")
+    if accelerator.distributed_type == DistributedType.DEEPSPEED:
+        _only_pair(objects)
+        prepared = accelerator.prepare(*objects)
+        attach_deepspeed(accelerator, config)
+        return prepared
+    own = next((optimizer for optimizer in optimizers if isinstance(optimizer, Decentralized)), None)
+    options = agree_on_config(accelerator, config, own)
+    if options is not None:
+        return prepare_allreduce(accelerator, objects, options)
+    return _prepare_local_steps(accelerator, objects, config)
+
+
+def _only_pair(objects: tuple[Any, ...]) -> tuple[nn.Module, torch.optim.Optimizer]:
+    """Return the model and the optimizer among the objects, or raise `ConfigError` unless there is one of each."""
     models = [item for item in objects if isinstance(item, nn.Module)]
     optimizers = [item for item in objects if isinstance(item, torch.optim.Optimizer)]
     if len(models) != 1 or len(optimizers) != 1:
@@ -59,47 +82,36 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
             f"objects: allowed are one model and its optimizer a call, got {len(models)} models and "
             f"{len(optimizers)} optimizers; call prepare() once for each pair"
         )
-    if isinstance(optimizers[0], AcceleratedOptimizer):
-        raise ConfigError("optimizer: it is prepared already; call this prepare() in the place of accelerator.prepare")
-    if accelerator.distributed_type == DistributedType.DEEPSPEED:
-        prepared = accelerator.prepare(*objects)
-        attach_deepspeed(accelerator, config)
-        return prepared
+    return models[0], optimizers[0]
+
+
+def _prepare_local_steps(accelerator: Accelerator, objects: tuple[Any, ...], config: Source) -> Any:
+    module, base = _only_pair(objects)
     if accelerator.distributed_type == DistributedType.FSDP:
         result, sharded, inner = prepare_sharded(accelerator, objects, config)
         clip_for_mean(accelerator, inner)
-        _SavedState(accelerator, sharded, inner, _report(accelerator, inner))
+        _SavedState(accelerator, sharded, inner, report_rounds(accelerator, inner))
         return result
     # On its device, and under DDP, before the workers compare it and start from rank 0's.
-    model = accelerator.prepare_model(models[0])
-    workers = Workers(model, optimizers[0], config)
+    model = accelerator.prepare_model(module)
+    workers = Workers(model, base, config)
     if workers.hosts is not None:
         workers.take(model)
     optimizer = workers.optimizer
     clip_for_mean(accelerator, optimizer)
-    given: dict[int, Any] = {id(models[0]): model, id(optimizers[0]): optimizer}
-    others = [given.get(id(item), item) for item in objects if item is not models[0]]
+    given: dict[int, Any] = {id(module): model, id(base): optimizer}
+    others = [given.get(id(item), item) for item in objects if item is not module]
     prepared = accelerator.prepare(*others)
     rest = iter(prepared if len(others) > 1 else [prepared])
-    result = tuple(model if item is models[0] else next(rest) for item in objects)
+    result = tuple(model if item is module else next(rest) for item in objects)
     if any(isinstance(item, DataLoaderDispatcher) for item in result):
         raise ConfigError(
             "dispatch_batches: allowed is False, got True (the default for an IterableDataset), with which every step "
-            "waits for rank 0's batch; use DataLoaderConfiguration(dispatch_batches=False)"
+            "waits for rank 0's batch; use DataLoaderConfiguration(dispatch_batches=False) or "
+            'algorithm="allreduce"'
         )
-    _SavedState(accelerator, models[0], optimizer, _report(accelerator, optimizer))
+    _SavedState(accelerator, module, optimizer, report_rounds(accelerator, optimizer))
     return result
-
-
-def _report(accelerator: Accelerator, optimizer: Decentralized) -> RoundMetrics:
-    """Have the accelerator's trackers told of every round."""
-    metrics = RoundMetrics()
-    trackers = _Trackers(accelerator, metrics, after_steps=optimizer.rounds.copies is not None)
-    optimizer.monitor.sinks.extend([metrics, trackers])
-    if trackers.after_steps:
-        metrics.count_host(optimizer)
-        optimizer.register_step_post_hook(trackers.tell)
-    return metrics
 
 
 def attach_deepspeed(accelerator: Accelerator, config: Source) -> Any:
@@ -117,12 +129,15 @@ def attach_deepspeed(accelerator: Accelerator, config: Source) -> Any:
 
 
 def decentralized(optimizer: torch.optim.Optimizer) -> Decentralized:
-    """The `Decentralized` inside what `prepare` has returned: consensus, records, `join()`.
+    """Return the `Decentralized` of an optimizer from `prepare` or a Trainer, for consensus, records and `join()`.
+
+    With `algorithm="allreduce"` the framework steps the plain optimizer, and the result should not be stepped.
 
     Raises:
-        ConfigError: there is none inside.
+        ConfigError: If the optimizer has none.
     """
-    inner = optimizer.optimizer if isinstance(optimizer, AcceleratedOptimizer) else optimizer
+    inner = unwrap_optimizer(optimizer)
+    inner = wrapper_of(inner) or inner
     if not isinstance(inner, Decentralized):
         raise ConfigError(
             f"optimizer: allowed is one that prepare() has returned, got one around {type(inner).__name__}"
@@ -136,29 +151,6 @@ def averaged(optimizer: torch.optim.Optimizer) -> AbstractContextManager[None]:
     Collective: all workers enter it.
     """
     return decentralized(optimizer).averaged()
-
-
-class _Trackers:
-    """A sink that tells the accelerator's trackers of every round, by optimizer step; the main process's numbers.
-
-    Args:
-        after_steps: wait until `tell` is called, when the ranks of the host have added up their bytes.
-    """
-
-    def __init__(self, accelerator: Accelerator, metrics: RoundMetrics, after_steps: bool) -> None:
-        self.accelerator, self.metrics, self.after_steps = accelerator, metrics, after_steps
-        self._untold: list[int] = []
-
-    def __call__(self, record: RoundRecord) -> None:
-        # Without trackers nobody waits for the distance.
-        if record.kind != "gradient" and self.accelerator.is_main_process and self.accelerator.trackers:
-            self._untold.append(record.step)
-            if not self.after_steps:
-                self.tell()
-
-    def tell(self, *_: object) -> None:
-        while self._untold:
-            self.accelerator.log(self.metrics.values(), step=self._untold.pop(0))
 
 
 class _SavedState:
@@ -195,6 +187,7 @@ class _SavedState:
         """Accelerate is about to write `weights`, and then the states of the optimizers."""
         self._first.saving.folder = Path(folder)
         self.parts.clear(folder)
+        Path(folder, RUN_FILE).unlink(missing_ok=True)  # Of an all-reduce checkpoint that is being overwritten.
         self.accelerator.wait_for_everyone()
         exact = self.optimizer.rounds.config.exact_checkpoints and not self.optimizer.rounds.alone
         if self.model not in models:  # a sharded one, see `prepare_sharded`
@@ -219,7 +212,8 @@ class _SavedState:
         if not on_any_rank(self.optimizer.rounds, self.parts.there(folder)):
             raise ConfigError(
                 f"load_state: allowed is a folder that save_state has written after prepare(), got {folder!r} without "
-                f"{self.parts.name}; load the weights of another run into the model before prepare()"
+                f'{self.parts.name}; resume a plain checkpoint with algorithm="allreduce", or load its weights '
+                "into the model before prepare()"
             )
         self._folder = folder
 

@@ -2,30 +2,31 @@
 
     from decent_opt.integrations.transformers import DecentTrainer, DecentTrainingArguments
 
-Own subclasses put the mixin first: `class Mine(DecentTrainerMixin, Seq2SeqTrainer)`. Training is local between rounds;
-evaluation and saved models are of the workers' average, after which each worker goes on from its own parameters.
+Own subclasses put the mixin first: `class Mine(DecentTrainerMixin, Seq2SeqTrainer)`.
+
+With `algorithm="allreduce"` replicas are bit-identical, and the Trainer behaves like the plain one. With the other
+methods workers take local steps, and the Trainer evaluates and saves their average.
 """
 
 from __future__ import annotations
 
-import logging
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from decent_opt.config import DecentConfig, Source
+from decent_opt.config import Source
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
-from decent_opt.integrations._internal.hugging_face.trainer_state import TrainerSide
+from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerSide
+from decent_opt.integrations._internal.hugging_face.trainer_method import choose_for_new_run, choose_for_training
 
 __all__ = ["DecentArguments", "DecentTrainer", "DecentTrainerMixin", "DecentTrainingArguments"]
 
-logger = logging.getLogger(__name__)
 _EARLIER = {"decent_opt": "config"}  # what was found at the trainer itself
 
 
@@ -54,7 +55,7 @@ else:
 
 
 class DecentTrainerMixin(_Base):
-    """Gossip for a `Trainer` or a subclass of it; comes before it in the list of bases.
+    """Add decent-opt's communication to a `Trainer` or a subclass of it. It must come first in the list of bases.
 
     Args:
         decent_opt: see `Decentralized`'s `config`; default: `args.decent_opt`, else the environment. Nothing may be
@@ -65,22 +66,21 @@ class DecentTrainerMixin(_Base):
         ConfigError: a combination that cannot work; the message says what to use. docs/trainer.md lists them.
     """
 
+    decent_default_algorithm: ClassVar[str | None] = None
+    """Set to "allreduce" in a subclass to make it the method of new runs whose options do not name one."""
+
     def __init__(self, *args: Any, decent_opt: Source = None, **kwargs: Any) -> None:
         # All that is ours has this one name: the trainers below have attributes and methods of their own.
         self.decent = TrainerSide(self)
         super().__init__(*args, **kwargs)
         self.decent.config = decent_opt if decent_opt is not None else getattr(self.args, "decent_opt", None)
-        DecentConfig.load(self.decent.config)
         check_trainer(self)
-        if self.args.average_tokens_across_devices and self.args.world_size > 1:
-            # It gathers the number of tokens at every micro-batch, and weighs gradients that are to be summed.
-            logger.info("average_tokens_across_devices is set to False: each worker's loss is the mean of its tokens")
-            self.args.average_tokens_across_devices = False
-        if (
-            self.args.device.type == "cpu"
-        ):  # transformers 4 reads checkpoints to "cpu:0", which torch 2.11 does not know
+        choose_for_new_run(self)
+        if self.args.device.type == "cpu":
+            # transformers 4 loads checkpoints to "cpu:0", which torch 2.11 does not know.
             self.args.__dict__["_setup_devices"] = torch.device("cpu")
-        self.decent.watch()
+        # Run after the callback that controls the training flow and before any that may read the model.
+        self.callback_handler.callbacks.insert(1, BeginAndEnd(self))
 
     if not TYPE_CHECKING:
 
@@ -109,26 +109,29 @@ class DecentTrainerMixin(_Base):
     # -- what the Trainer does, and what is ours in it -----------------------------------------------------------
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
-        """Train; all workers return with the same model."""
+        """Train. A checkpoint is resumed with the method that saved it, and all workers return with the same model."""
         asked = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
-        result = super().train(agree_on_resume(self, asked), *args[1:], **kwargs)
+        checkpoint = agree_on_resume(self, asked)
+        choose_for_training(self, checkpoint if isinstance(checkpoint, str) else None)
+        result = super().train(checkpoint, *args[1:], **kwargs)
         self.decent.end()
         return result
 
     def create_optimizer(self, *args: Any, **kwargs: Any) -> torch.optim.Optimizer:
-        """The Trainer's optimizer, wrapped."""
-        self.accelerator.wait_for_everyone()  # for as long as ddp_timeout allows: one may have loaded its data for long
+        """Create the Trainer's optimizer, and wrap it if the method takes local steps."""
         return self.decent.wrap(super().create_optimizer(*args, **kwargs))
 
     def create_scheduler(self, *args: Any, **kwargs: Any) -> torch.optim.lr_scheduler.LRScheduler:
-        """The Trainer's; it is made when the model is wrapped, and nothing has been loaded yet."""
-        self.decent.attach()
+        """Create the Trainer's scheduler. At this point the model is prepared, and no checkpoint is loaded yet."""
+        # If DeepSpeed's config names an optimizer but no scheduler, this is first called while the engine is built.
+        if self.is_deepspeed_enabled and self.accelerator.deepspeed_engine_wrapped is not None:
+            self.decent.attach()
         return super().create_scheduler(*args, **kwargs)
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         """Log; the training loss comes with the numbers of `RoundMetrics`."""
-        if self.decent.apart and "loss" in logs:
-            logs.update(self.decent.metrics.values())
+        if "loss" in logs:
+            logs.update(self.decent.logs())
         super().log(logs, *args, **kwargs)
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
@@ -143,48 +146,34 @@ class DecentTrainerMixin(_Base):
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         """Save, while it trains the workers' average (then on all ranks), after training the model as it is."""
-        with self.consensus_model(), self.decent.saving.step(), self.decent.weights_on_each_node():
+        with self.consensus_model(), self.decent.writing(), self.decent.weights_on_each_node():
             super().save_model(*args, **kwargs)
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
-        # One average for all that happens after a step: evaluation, saving, and callbacks that hear of them.
-        looks = self.control.should_evaluate or self.control.should_save
-        if self.control.should_save:
-            self.decent.meet()
-        with self.consensus_model() if looks else nullcontext():
+        with self.decent.after_step():
             super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        with self.decent.own():
-            with self.decent.state_for_file(), self.decent.saving.step():
-                super()._save_optimizer_and_scheduler(output_dir)
-            with self.decent.saving.step():
-                self.decent.save_part(output_dir)
+        with self.decent.saving_optimizer(output_dir):
+            super()._save_optimizer_and_scheduler(output_dir)
 
     def _save_rng_state(self, output_dir: str) -> None:
-        with self.decent.saving.step():
+        with self.decent.writing():
             super()._save_rng_state(output_dir)
 
     def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
         folder = Path(self._get_output_dir(trial=trial), f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}")
-        best = self.state.best_model_checkpoint
-        earlier = list(folder.parent.glob(f"{PREFIX_CHECKPOINT_DIR}-*"))
-        with self.decent.saving.checkpoint(folder, self.decent.discard):
+        with self.decent.saving_checkpoint(folder):
             super()._save_checkpoint(model, trial, *args, **kwargs)
-        self.decent.follow_rotation(earlier)
-        if self.state.best_model_checkpoint == str(folder) and not folder.exists():
-            self.state.best_model_checkpoint = best
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)
         self.decent.resumed_from = checkpoint
 
     def _load_best_model(self) -> None:
-        self.decent.agree()
-        super()._load_best_model()
-        if self.is_deepspeed_enabled:
-            self.decent.mixing.consensus_()  # each engine has loaded the model of its own worker
+        with self.decent.loading_best_model():
+            super()._load_best_model()
 
 
 class DecentTrainer(DecentTrainerMixin, Trainer):
-    """The `Trainer`, with gossip; see `DecentTrainerMixin`."""
+    """The `Trainer` with decent-opt's communication; see `DecentTrainerMixin`."""

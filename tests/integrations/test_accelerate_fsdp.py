@@ -53,12 +53,14 @@ def accelerator_of() -> Iterator[Accelerator]:
         yield accelerator
 
 
-def train(rank: int, cut: int | None, folder: str, life: int) -> tuple[Tensor, int] | None:
+def train(
+    rank: int, cut: int | None, folder: str, life: int, options: dict[str, Any] = OPTIONS
+) -> tuple[Tensor, int] | None:
     with accelerator_of() as accelerator:
         net: Any = Net(0)
         base = optimizer_of("sgdm", net.parameters())
         schedule = torch.optim.lr_scheduler.StepLR(base, 12, gamma=0.5)
-        net, optimizer, schedule = prepare(accelerator, net, base, schedule, config=OPTIONS)
+        net, optimizer, schedule = prepare(accelerator, net, base, schedule, config=options)
         assert isinstance(net, FSDPModule)
         inner = decentralized(optimizer)
         if life:
@@ -117,6 +119,18 @@ def test_a_resumed_run_is_the_same_to_the_bit(ranks: RankPool, tmp_path: Path, c
         assert one is not None
         assert other is not None
         assert torch.equal(one[0], other[0])
+
+
+def test_the_quantized_allreduce_keeps_replicas_identical_and_resumes(ranks: RankPool, tmp_path: Path) -> None:
+    options = {"bits": 4}
+    wanted = ranks.run(train, 4, (None, "", 0, options))
+    ranks.run(train, 4, (5, str(tmp_path), 0, options))
+    resumed = ranks.run(train, 4, (5, str(tmp_path), 1, options))
+    for weights, sent in wanted + resumed:
+        assert torch.equal(weights, wanted[0][0])
+        assert sent > 0
+    assert (tmp_path / "pytorch_model_fsdp_0").is_dir()
+    assert not (tmp_path / "decent_opt").exists()
 
 
 def save_the_average(rank: int, folder: str) -> Tensor:

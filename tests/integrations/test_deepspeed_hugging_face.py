@@ -145,6 +145,92 @@ def test_the_trainer_mixes_evaluates_the_average_and_resumes(
     for found, uninterrupted in zip(resumed, (first, second), strict=True):
         assert torch.equal(found["apart"], uninterrupted["apart"])
         assert found["rounds"] == 2
+    for name in ("decent/bytes_sent", "decent/compression_ratio"):
+        assert logged(resumed[0]["log"], name) == logged(first["log"], name)
+
+
+def logged(history: list[dict[str, float]], name: str) -> list[float]:
+    return [entry[name] for entry in history if name in entry]
+
+
+def with_deepspeeds_optimizer(rank: int, folder: str, block: dict[str, Any] | None, resume: bool) -> dict[str, Any]:
+    """Four steps with an optimizer but no scheduler in the JSON, so the scheduler is created inside the engine."""
+    from decent_opt.integrations.transformers import DecentTrainer, DecentTrainingArguments
+
+    settings: dict[str, Any] = {"zero_optimization": {"stage": 0}, **({"decent_opt": block} if block else {})}
+    settings |= {"train_micro_batch_size_per_gpu": "auto", "gradient_accumulation_steps": "auto"}
+    settings["optimizer"] = {"type": "AdamW", "params": {"lr": "auto", "torch_adam": True}}
+    with launched_for_deepspeed():
+        arguments = DecentTrainingArguments(
+            output_dir=folder, max_steps=4, per_device_train_batch_size=2, report_to=[], disable_tqdm=True, seed=3,
+            save_steps=2, logging_steps=2, deepspeed=settings, learning_rate=0.01, gradient_accumulation_steps=2,
+            dataloader_pin_memory=False, accelerator_config={"use_configured_state": True},
+        )  # fmt: skip
+        trainer = DecentTrainer(model=gpt2(width=32), args=arguments, train_dataset=Texts(64))
+        trainer.train(resume_from_checkpoint=f"{folder}/checkpoint-2" if resume else None)
+        decent = trainer.deepspeed.decent
+        found = {"weights": flat(trainer.model), "log": trainer.state.log_history, "totals": decent.monitor.totals}
+        decent.close()
+    return found
+
+
+@needs_new
+def test_the_json_may_name_an_optimizer_without_a_scheduler(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
+    first, _ = deepspeed_ranks.run(with_deepspeeds_optimizer, 2, (str(tmp_path), {"period": 2}, False))
+    assert first["totals"]["gossip"].exchanges == 2
+    assert logged(first["log"], "learning_rate") == pytest.approx([0.0075, 0.0025])
+
+
+@needs_new
+def test_the_trainer_resumes_the_quantized_allreduce_without_options(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
+    first, second = deepspeed_ranks.run(with_deepspeeds_optimizer, 2, (str(tmp_path), {"bits": 3}, False))
+    assert torch.equal(first["weights"], second["weights"])
+    total = first["totals"]["gradient"]
+    assert total.exchanges == 4
+    assert logged(first["log"], "decent/bytes_sent") == [total.bytes_sent / 2, total.bytes_sent]
+    ratio = total.allreduce_bytes / total.bytes_sent
+    assert logged(first["log"], "decent/compression_ratio") == pytest.approx([ratio, ratio])
+    assert not list(tmp_path.glob("**/decent_rank_*"))
+    resumed, _ = deepspeed_ranks.run(with_deepspeeds_optimizer, 2, (str(tmp_path), None, True))
+    assert torch.equal(resumed["weights"], first["weights"])
+    for name in ("decent/bytes_sent", "decent/compression_ratio"):
+        assert logged(resumed["log"], name) == logged(first["log"], name)
+
+
+def accelerate_with_allreduce(rank: int, folder: str) -> tuple[Tensor, Tensor, int]:
+    """Return the weights after four steps, the same after a resume from the second, and the number of exchanges."""
+    from accelerate import Accelerator
+    from accelerate.utils import DeepSpeedPlugin
+
+    from decent_opt.integrations.accelerate import prepare
+
+    with launched_for_deepspeed():
+        accelerator = Accelerator(deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=small.settings(CELL, None)))
+        plain = small.net()
+        model, _ = prepare(accelerator, plain, small.sgd(plain), config={"bits": 4})
+
+        def train(micro_batches: range) -> Tensor:
+            for micro in micro_batches:
+                with accelerator.accumulate(model):
+                    accelerator.backward(small.loss(model, rank, micro))
+            return flat(plain)
+
+        train(range(4))
+        accelerator.save_state(folder)
+        weights = train(range(4, 8))
+        exchanges = len(model.decent.monitor.records)
+        accelerator.load_state(folder)
+        resumed = train(range(4, 8))
+        model.decent.close()
+    return weights, resumed, exchanges
+
+
+def test_accelerate_runs_the_quantized_allreduce(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
+    found = deepspeed_ranks.run(accelerate_with_allreduce, 2, (str(tmp_path),))
+    for weights, resumed, exchanges in found:
+        assert torch.equal(weights, found[0][0])
+        assert torch.equal(resumed, weights)
+        assert exchanges == 4
 
 
 def with_the_best(rank: int, folder: str) -> dict[str, Any]:

@@ -44,10 +44,10 @@ class Texts(Dataset[dict[str, Tensor]]):
         return {"input_ids": self.texts[index], "labels": labels}
 
 
-def gpt2(dropout: float = 0.0) -> GPT2LMHeadModel:
+def gpt2(dropout: float = 0.0, width: int = 8) -> GPT2LMHeadModel:
     config = GPT2Config(
-        vocab_size=41, n_positions=8, n_embd=8, n_layer=1, n_head=2, attn_implementation="eager", resid_pdrop=dropout,
-        embd_pdrop=dropout, attn_pdrop=dropout, bos_token_id=0, eos_token_id=0, use_cache=False,
+        vocab_size=41, n_positions=8, n_embd=width, n_layer=1, n_head=2, attn_implementation="eager",
+        resid_pdrop=dropout, embd_pdrop=dropout, attn_pdrop=dropout, bos_token_id=0, eos_token_id=0, use_cache=False,
     )  # fmt: skip
     with seeded(0):
         return GPT2LMHeadModel(config)

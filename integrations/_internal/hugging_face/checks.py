@@ -17,7 +17,7 @@ from decent_opt.errors import ConfigError
 if TYPE_CHECKING:
     from transformers import Trainer
 
-_STEPS_IN_BACKWARD = "they step inside backward(), where no round can follow"
+_STEPS_IN_BACKWARD = "they step inside backward(), before the workers can communicate"
 
 
 def check_accelerator(accelerator: Accelerator) -> None:
@@ -50,8 +50,8 @@ def check_accelerator(accelerator: Accelerator) -> None:
     hook = getattr(accelerator.ddp_handler, "comm_hook", DDPCommunicationHookType.NO)
     if hook != DDPCommunicationHookType.NO:
         raise ConfigError(
-            f"comm_hook: allowed is no hook, since gradients are not sent, got {hook.value!r}; use message_dtype or "
-            'algorithm="cpd" of decent_opt to send less'
+            f"comm_hook must not be set, because decent-opt replaces DDP's all-reduce, got {hook.value!r}. To compress "
+            'gradients, use algorithm="allreduce".'
         )
 
 
@@ -76,7 +76,7 @@ def check_sharded(accelerator: Accelerator) -> None:
 
 
 def check_trainer(trainer: Trainer) -> None:
-    """Validate the settings of a newly constructed Trainer.
+    """Validate the settings of a newly constructed Trainer that no method supports.
 
     Raises:
         ConfigError: If a setting is not supported. The message names the argument, its value and an alternative.
@@ -88,7 +88,7 @@ def check_trainer(trainer: Trainer) -> None:
         )
     check_accelerator(trainer.accelerator)
     args = trainer.args
-    # This attribute, like `enable_jit_checkpoint` below, is available from transformers 5.19.
+    # This attribute is available from transformers 5.19.
     if getattr(trainer, "is_distributed_loading_by_transformers", False):
         raise ConfigError(
             "distributed_config: allowed is a model that each process holds as a whole, got one that was sharded when "
@@ -99,40 +99,61 @@ def check_trainer(trainer: Trainer) -> None:
             f"n_gpu: allowed is one GPU a process, which is a worker, got {args.n_gpu}; use torchrun --nproc_per_node "
             f"{args.n_gpu}"
         )
-    name = str(getattr(args.optim, "value", args.optim))
+    name = _optimizer_name(trainer)
     if "lomo" in name or "layerwise" in name:
         raise ConfigError(
             f'optim: allowed is no "{name}", since {_STEPS_IN_BACKWARD}; use "adamw_torch" or "adafactor"'
         )
+
+
+def check_trainer_for_local_steps(trainer: Trainer) -> None:
+    """Validate the settings of a Trainer that only the quantized all-reduce supports.
+
+    Raises:
+        ConfigError: If a setting is not supported. The message names the argument, its value and the alternatives.
+    """
+    problem = _obstacle_to_local_steps(trainer)
+    if problem is not None:
+        raise ConfigError(f'{problem}; algorithm="allreduce" supports this setting')
+
+
+def _obstacle_to_local_steps(trainer: Trainer) -> str | None:
+    args = trainer.args
+    name = _optimizer_name(trainer)
     if "schedule_free" in name:
-        raise ConfigError(
+        return (
             f'optim: allowed is no "{name}", which keeps two models, and rounds would mix one of them; use '
             '"adamw_torch" with lr_scheduler_type="constant"'
         )
     if ("galore" in name or "apollo" in name) and args.save_strategy != "no":
-        raise ConfigError(
+        return (
             f'optim: allowed with checkpoints is no "{name}", whose state cannot be loaded without running code, also '
             'by a plain Trainer; use save_strategy="no", or "adafactor"'
         )
     if args.auto_find_batch_size:
-        raise ConfigError(
+        return (
             "auto_find_batch_size: allowed is False, got True, with which the worker that runs out of memory begins "
             "anew, alone; use a fixed per_device_train_batch_size"
         )
-    if getattr(args, "enable_jit_checkpoint", False):
-        raise ConfigError(
+    if getattr(args, "enable_jit_checkpoint", False):  # Available from transformers 5.
+        return (
             "enable_jit_checkpoint: allowed is False, got True, with which a worker saves when its own signal comes; "
             "use save_steps, with which all save together"
         )
     if args.include_num_input_tokens_seen != "no":
-        raise ConfigError(
+        return (
             f'include_num_input_tokens_seen: allowed is "no", got {args.include_num_input_tokens_seen!r}, with which '
             "all workers wait for each other at every micro-batch; count the tokens of a worker in a callback"
         )
     config: Any = args.accelerator_config  # Already converted to an AcceleratorConfig.
     dispatch = config.dispatch_batches
     if dispatch or (dispatch is None and isinstance(trainer.train_dataset, IterableDataset)):
-        raise ConfigError(
+        return (
             f"dispatch_batches: allowed is False, got {dispatch} (which is True for an IterableDataset), with which "
             "every step waits for rank 0's batch; use accelerator_config={'dispatch_batches': False}"
         )
+    return None
+
+
+def _optimizer_name(trainer: Trainer) -> str:
+    return str(getattr(trainer.args.optim, "value", trainer.args.optim))

@@ -69,3 +69,10 @@ class RoundMetrics:
         self.allreduce_bytes = state["allreduce_bytes"]
         self.step = state["step"]
         self._last = None
+
+
+class AllReduceMetrics(RoundMetrics):
+    """The same metrics for the quantized all-reduce, whose replicas are identical. Bytes are this rank's own."""
+
+    def values(self) -> dict[str, float]:
+        return {**super().values(), "decent/consensus_distance": 0.0}

@@ -1,37 +1,38 @@
-"""The state that decent-opt adds to a Trainer, kept under the single attribute `trainer.decent`."""
+"""The methods with local steps in a Trainer: replicas differ, so it evaluates and saves their average."""
 
 from __future__ import annotations
 
 import logging
 import os
 import shutil
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import transformers
-from torch import nn
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import TrainerCallback
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.config import Source
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.averaged_view import AveragedView, fingerprints
+from decent_opt.integrations._internal.hugging_face.checks import check_trainer_for_local_steps
 from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations._internal.hugging_face.final_sync import take_last_changes
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, meet
-from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
-from decent_opt.integrations._internal.hugging_face.saving import Saving, shown_as, without_tensors, written_where_asked
+from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
+from decent_opt.integrations._internal.hugging_face.saving import Saving, shown_as, without_tensors
+from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
-from decent_opt.integrations.accelerate import attach_deepspeed, decentralized
+from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 from decent_opt.state.param_groups import STEP
-from decent_opt.worker.worker import Worker
 
 if TYPE_CHECKING:
     from transformers import Trainer
@@ -42,19 +43,12 @@ LOOKS = ("evaluate", "predict", "evaluation_loop", "prediction_loop", "save_mode
 """Trainer methods that read the model. Subclasses override some of them and call others directly."""
 
 
-class TrainerSide:
-    """Connect a Trainer to this worker's decentralized optimizer or DeepSpeed engine.
+class LocalStepsSide(TrainerSide):
+    """Connect a Trainer to this worker's decentralized optimizer or DeepSpeed engine."""
 
-    Attributes:
-        config: The source of the options.
-        metrics: The communication metrics that are logged.
-    """
-
-    def __init__(self, trainer: Trainer) -> None:
-        self.trainer = trainer
-        self.config: Source = None
-        self.metrics = RoundMetrics()
-        self.resumed_from: str | None = None
+    def __init__(self, trainer: Trainer, config: Source) -> None:
+        super().__init__(trainer, config)
+        self._averaged_tokens = trainer.args.average_tokens_across_devices
         self._optimizer: Decentralized | None = None
         self._workers: Workers | None = None
         self._view: AveragedView | None = None  # Set while the workers' parameters may differ.
@@ -62,21 +56,25 @@ class TrainerSide:
         self.saving = Saving(lambda: self.rounds, lambda: trainer.accelerator.wait_for_everyone())
         self._epochs_are_watched = False
 
-    def watch(self) -> None:
-        """Patch the Trainer so that evaluation, saving and callbacks see the averaged model during training.
-
-        This is called once, when the Trainer is constructed.
-        """
+    def install(self) -> None:
+        """Patch the Trainer so that evaluation, saving and callbacks see the averaged model during training."""
         trainer: Any = self.trainer
+        check_trainer_for_local_steps(trainer)
+        if self._averaged_tokens and trainer.args.world_size > 1:
+            # It gathers the number of tokens at every micro-batch, and weighs gradients that are to be summed.
+            logger.info("average_tokens_across_devices is set to False: each worker's loss is the mean of its tokens")
+            trainer.args.average_tokens_across_devices = False
         handler = trainer.callback_handler
-        # Run after the callback that controls the training flow and before any that may read the model.
-        handler.callbacks.insert(1, _BeginAndEnd(self))
         for name in LOOKS:
             if hasattr(trainer, name):
                 setattr(trainer, name, self._with_averaged_model(getattr(trainer, name)))
         trainer._save_checkpoint = self._with_sync_before(trainer._save_checkpoint)
         handler.on_save = self._with_averaged_model(handler.on_save)
         handler.on_epoch_end = self._with_averaged_model(handler.on_epoch_end, lambda: self._epochs_are_watched)
+
+    def uninstall(self) -> None:
+        """Restore the Trainer's arguments. The patched methods have no effect unless `begin` has been called."""
+        self.trainer.args.average_tokens_across_devices = self._averaged_tokens
 
     def _with_averaged_model(
         self, method: Callable[..., Any], wanted: Callable[[], bool] = lambda: True
@@ -100,6 +98,7 @@ class TrainerSide:
 
     def wrap(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         """Wrap an optimizer in `Decentralized`, unless it is already wrapped here or DeepSpeed is enabled."""
+        self.trainer.accelerator.wait_for_everyone()  # Waits up to ddp_timeout: a rank may still be loading its data.
         inner = getattr(optimizer, "optimizer", optimizer)
         if self.trainer.is_deepspeed_enabled or self._optimizer in (optimizer, inner):
             return optimizer
@@ -108,51 +107,31 @@ class TrainerSide:
         self._optimizer = self._workers.optimizer
         self.trainer.optimizer = self._optimizer
         clip_for_mean(self.trainer.accelerator, self._optimizer)
-        self._attach_metrics(self._optimizer.monitor)
+        self.connected = True
+        self.count_records(self._optimizer.monitor)
         self.metrics.count_host(self._optimizer)
         return self._optimizer
 
     def attach(self) -> None:
-        """Attach decent-opt to the DeepSpeed engine, if DeepSpeed is enabled."""
-        if self.trainer.is_deepspeed_enabled:
-            if self.trainer.accelerator.deepspeed_engine_wrapped is None:
-                raise ConfigError(
-                    "deepspeed: allowed with a Trainer is a transformers that makes the engine before the scheduler, "
-                    f"as 5.23 does, got {transformers.__version__}; upgrade it, or use a loop of your own"
-                )
-            self._attach_metrics(attach_deepspeed(self.trainer.accelerator, self.config).decent.monitor)
-
-    def _attach_metrics(self, monitor: Any) -> None:
-        self.metrics = RoundMetrics()
-        monitor.sinks.append(self.metrics)
-
-    @property
-    def model(self) -> nn.Module:
-        """The unwrapped model, which is the one passed to callbacks."""
-        assert self.trainer.model is not None
-        return self.trainer.model
-
-    @property
-    def mixing(self) -> Any:
-        """The optimizer or DeepSpeed engine that provides `consensus_()` and `averaged()`."""
-        if self.trainer.is_deepspeed_enabled:
-            return self.trainer.deepspeed
-        assert self.trainer.optimizer is not None
-        return decentralized(self.trainer.optimizer)
-
-    @property
-    def rounds(self) -> Worker:
-        """The `Worker` that communicates with the other replicas."""
-        mixing = self.mixing
-        rounds: Worker = (mixing.decent if self.trainer.is_deepspeed_enabled else mixing).rounds
-        return rounds
+        self.count_records(attach_deepspeed(self.trainer.accelerator, self.config).decent.monitor)
+        self.connected = True
 
     # -- Training lifecycle --------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Finish the setup after everything is constructed and loaded, before the first step."""
         trainer = self.trainer
-        if not trainer.is_deepspeed_enabled:
+        if trainer.is_deepspeed_enabled:
+            if not hasattr(trainer.deepspeed, "decent"):
+                raise ConfigError(
+                    "transformers must create the DeepSpeed engine before the scheduler, as 5.23 does, got "
+                    f"{transformers.__version__}. Upgrade it, or write your own training loop."
+                )
+            if self.resumed_from is not None:
+                step = int(self.rounds.group[STEP])
+                if step:  # Otherwise the engine found no state of its own, and counts rounds from the start.
+                    restore_metrics(self.resumed_from, self.metrics, step)
+        else:
             if not isinstance(getattr(trainer.optimizer, "optimizer", None), Decentralized):
                 raise ConfigError(
                     f"create_optimizer: {type(trainer).__name__} has to return what super().create_optimizer() "
@@ -178,6 +157,16 @@ class TrainerSide:
         """Whether the workers' parameters may currently differ."""
         return self._view is not None
 
+    def logs(self) -> dict[str, float]:
+        return self.metrics.values() if self.apart else {}
+
+    def after_step(self) -> AbstractContextManager[None]:
+        """Return one averaged context for evaluation, saving, and the callbacks that are notified of them."""
+        control = self.trainer.control
+        if control.should_save:
+            self.meet()
+        return self.average() if control.should_evaluate or control.should_save else nullcontext()
+
     def average(self) -> AbstractContextManager[None]:
         """Return a context that holds the averaged model during training and restores the local model on exit."""
         return nullcontext() if self._view is None else self._view.average()
@@ -190,6 +179,13 @@ class TrainerSide:
     def own(self) -> AbstractContextManager[None]:
         """Return a context that restores the local model inside an `average` context."""
         return nullcontext() if self._view is None else self._view.own()
+
+    @contextmanager
+    def loading_best_model(self) -> Iterator[None]:
+        self.agree()
+        yield
+        if self.trainer.is_deepspeed_enabled:
+            self.mixing.consensus_()  # Each engine has loaded the model of its own worker.
 
     def agree(self) -> None:
         """Replace the replicas with their average, once, at the end of training. This is a collective call."""
@@ -219,12 +215,31 @@ class TrainerSide:
     def _part(self) -> RankParts:
         return RankParts(self.model, self.mixing, self.metrics, self.trainer.accelerator.scaler)
 
-    def weights_on_each_node(self) -> AbstractContextManager[None]:
-        """Return a context that honors `save_on_each_node` by writing the model wherever `args.should_save` is set."""
-        trainer = self.trainer
-        if not trainer.args.save_on_each_node or trainer.is_deepspeed_enabled:
-            return nullcontext()
-        return written_where_asked(trainer.accelerator.unwrap_model(self.model, keep_torch_compile=False))
+    @contextmanager
+    def saving_checkpoint(self, folder: Path) -> Iterator[None]:
+        """Save on all ranks or on none, and rotate the checkpoints on every machine."""
+        state = self.trainer.state
+        best = state.best_model_checkpoint
+        earlier = list(folder.parent.glob(f"{PREFIX_CHECKPOINT_DIR}-*"))
+        with self.saving.checkpoint(folder, self.discard):
+            yield
+        self.follow_rotation(earlier)
+        if state.best_model_checkpoint == str(folder) and not folder.exists():
+            state.best_model_checkpoint = best
+
+    @contextmanager
+    def saving_optimizer(self, folder: str) -> Iterator[None]:
+        """Add this rank's part and the run file to the optimizer state that the Trainer writes."""
+        with self.own():
+            with self.state_for_file(), self.saving.step():
+                yield
+            with self.saving.step():
+                self.save_part(folder)
+                if self.trainer.args.should_save:
+                    write_run_file(Path(folder), None, self.metrics)
+
+    def writing(self) -> AbstractContextManager[None]:
+        return self.saving.step()
 
     def state_for_file(self) -> AbstractContextManager[None]:
         """Return a context that substitutes the optimizer state that the Trainer writes.
@@ -276,20 +291,3 @@ def _watches_epochs(callback: TrainerCallback) -> bool:
     """Return whether a callback is user-defined and may read the model at the end of an epoch."""
     kind = type(callback)
     return kind.on_epoch_end is not TrainerCallback.on_epoch_end and not kind.__module__.startswith("transformers.")
-
-
-class _BeginAndEnd(TrainerCallback):
-    """A callback that notifies `TrainerSide` when training begins and ends."""
-
-    def __init__(self, side: TrainerSide) -> None:
-        self.side = side
-
-    def on_train_begin(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
-    ) -> None:
-        self.side.begin()
-
-    def on_train_end(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
-    ) -> None:
-        self.side.agree()

@@ -1,0 +1,79 @@
+"""`prepare` with the quantized all-reduce: Accelerate's own `prepare`, followed by a hook on each trained model."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from accelerate import Accelerator
+from accelerate.optimizer import AcceleratedOptimizer
+from torch import nn
+from torch.optim import Optimizer
+
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, continue_from
+from decent_opt.integrations._internal.hugging_face.method import agree_on_config
+from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
+from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, saved_method, write_run_file
+from decent_opt.integrations._internal.hugging_face.trackers import report_allreduce
+from decent_opt.worker.allreduce import AllReduceWorker
+
+
+def prepare_allreduce(accelerator: Accelerator, objects: tuple[Any, ...], config: DecentConfig) -> Any:
+    """Return `accelerator.prepare(*objects)` with the quantized all-reduce on each model that an optimizer trains.
+
+    Raises:
+        ConfigError: If there is no optimizer, or if one trains none of the models.
+    """
+    models = [item for item in objects if isinstance(item, nn.Module)]
+    optimizers = [item for item in objects if isinstance(item, Optimizer)]
+    paired = [optimizer for optimizer in optimizers if any(_trains(optimizer, model) for model in models)]
+    if not optimizers or len(paired) < len(optimizers):
+        raise ConfigError(
+            f"objects must include each optimizer together with its model, got {len(models)} models and "
+            f"{len(optimizers)} optimizers, of which {len(paired)} train one of them. Pass them in one call."
+        )
+    prepared = accelerator.prepare(*objects)
+    # Pair them again, because FSDP2 has replaced the parameters.
+    bases = [item.optimizer for item in prepared if isinstance(item, AcceleratedOptimizer)]
+    for model in prepared:
+        if isinstance(model, nn.Module) and (own := [base for base in bases if _trains(base, model)]):
+            _RunState(accelerator, attach_allreduce(accelerator, model, own, config))
+    return prepared
+
+
+def _trains(optimizer: Optimizer, model: nn.Module) -> bool:
+    stepped = {id(p) for group in optimizer.param_groups for p in group["params"]}
+    return any(id(p) in stepped for p in model.parameters())
+
+
+class _RunState:
+    """Log one model's metrics, and keep their counters in the run file of `save_state` and `load_state`.
+
+    There is one run file, for the first model. Its step count also applies to the others.
+    """
+
+    def __init__(self, accelerator: Accelerator, worker: AllReduceWorker) -> None:
+        self._accelerator = accelerator
+        self._worker = worker
+        self._metrics = report_allreduce(accelerator, worker.allreduce.monitor)
+        hooks = accelerator._load_model_state_pre_hook.values()
+        if not any(isinstance(getattr(hook, "__self__", None), _RunState) for hook in hooks):
+            agree_before_loading(accelerator)
+            accelerator.register_save_state_pre_hook(self._save)
+            accelerator.register_load_state_pre_hook(self._check_method)
+        accelerator.register_load_state_pre_hook(self._load)
+
+    def _save(self, models: list[nn.Module], weights: list[Any], folder: str) -> None:
+        accelerator = self._accelerator
+        each_node = accelerator.project_configuration.save_on_each_node
+        if accelerator.is_local_main_process if each_node else accelerator.is_main_process:
+            write_run_file(Path(folder), self._worker.config.bits, self._metrics)
+
+    def _check_method(self, models: list[nn.Module], folder: str) -> None:
+        agree_on_config(self._accelerator, self._worker.config, saved=saved_method(folder, None))
+
+    def _load(self, models: list[nn.Module], folder: str) -> None:
+        restore_metrics(folder, self._metrics, 0)
+        continue_from(self._worker, self._metrics.step)

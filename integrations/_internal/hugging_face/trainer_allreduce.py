@@ -1,0 +1,85 @@
+"""The quantized all-reduce in a Trainer. Replicas are bit-identical, so the Trainer works as it does without us."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from decent_opt.algorithms.base import bytes_of_buckets
+from decent_opt.communication import connect
+from decent_opt.config import DecentConfig, Source
+from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, continue_from, unwrap_optimizer
+from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics
+from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
+from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
+from decent_opt.integrations.accelerate import attach_deepspeed
+from decent_opt.islands import refuse_to_meet
+from decent_opt.state.buffer_rules import persistent_buffers
+from decent_opt.state.initial_sync import broadcast_differing_
+from decent_opt.worker.allreduce import AllReduceWorker
+
+if TYPE_CHECKING:
+    from transformers import Trainer
+
+
+class AllReduceSide(TrainerSide):
+    """Register the quantized all-reduce on the Trainer's DDP model or DeepSpeed engine, and log its metrics.
+
+    Attributes:
+        options: The options in force, including those taken from the checkpoint.
+    """
+
+    metrics_class = AllReduceMetrics
+
+    def __init__(self, trainer: Trainer, config: Source, options: DecentConfig) -> None:
+        super().__init__(trainer, config)
+        self.options = options
+        self._worker: AllReduceWorker | None = None
+        self._attached_to: tuple[object, object] | None = None
+
+    def attach(self) -> None:
+        self.count_records(attach_deepspeed(self.trainer.accelerator, self.options).decent.monitor)
+        self.connected = True
+
+    def begin(self) -> None:
+        trainer: Any = self.trainer
+        if not trainer.is_deepspeed_enabled:
+            self._attach_to_model()
+        elif not hasattr(trainer.deepspeed, "decent"):  # transformers 4 creates the scheduler before the engine.
+            self.attach()
+        if self.resumed_from is not None:
+            restore_metrics(self.resumed_from, self.metrics, trainer.state.global_step)
+            if self._worker is not None:  # A DeepSpeed engine restores its own step count.
+                continue_from(self._worker, self.metrics.step)
+        self.resumed_from = None
+
+    def _attach_to_model(self) -> None:
+        trainer: Any = self.trainer
+        optimizer = unwrap_optimizer(trainer.optimizer)
+        if self._attached_to == (trainer.model_wrapped, optimizer):  # `train()` is called again.
+            return
+        refuse_to_meet("the Trainer")
+        self._worker = attach_allreduce(trainer.accelerator, trainer.model_wrapped, [optimizer], self.options)
+        self._attached_to = (trainer.model_wrapped, optimizer)
+        self.count_records(self._worker.allreduce.monitor)
+        self.connected = True
+
+    def logs(self) -> dict[str, float]:
+        return self.metrics.values() if self.connected and self.trainer.args.world_size > 1 else {}
+
+    def end(self) -> None:
+        """Send the best model to the machines that could not load it, because they share no folder with rank 0."""
+        args = self.trainer.args
+        if args.load_best_model_at_end and not self.trainer.is_deepspeed_enabled:
+            tensors = {**dict(self.model.named_parameters()), **persistent_buffers(self.model)}
+            with closing(connect(None, args.ddp_timeout)) as transport:
+                broadcast_differing_(transport, tensors, bytes_of_buckets(self.options))
+
+    @contextmanager
+    def saving_checkpoint(self, folder: Path) -> Iterator[None]:
+        """Add the run file. Nothing here is collective, because a just-in-time checkpoint is saved by single ranks."""
+        if self.trainer.args.should_save:
+            write_run_file(folder, self.options.bits, self.metrics)
+        yield

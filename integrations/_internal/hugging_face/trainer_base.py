@@ -1,0 +1,154 @@
+"""The interface between `DecentTrainerMixin` and a training method, kept under the single attribute `trainer.decent`.
+
+The mixin calls these hooks without knowing the method. Their defaults leave the Trainer as it is. The subclasses are in
+`trainer_allreduce.py` and `trainer_state.py`, and `trainer_method.py` chooses between them.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import torch
+from torch import nn
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+
+from decent_opt.config import Source
+from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
+from decent_opt.integrations._internal.hugging_face.saving import written_where_asked
+from decent_opt.integrations.accelerate import decentralized
+from decent_opt.monitoring import Monitor
+from decent_opt.worker.worker import Worker
+
+if TYPE_CHECKING:
+    from transformers import Trainer
+
+
+class TrainerSide:
+    """The hooks of a training method in a Trainer, and the state that all methods have.
+
+    Attributes:
+        config: The source of the options, as the user gave it.
+        metrics: The communication metrics that are logged.
+        resumed_from: The checkpoint that the Trainer has just loaded, until `begin` has handled it.
+        connected: Whether the method has taken over the optimizer or the model. It cannot be replaced after that.
+    """
+
+    metrics_class: ClassVar[type[RoundMetrics]] = RoundMetrics
+
+    def __init__(self, trainer: Trainer, config: Source = None) -> None:
+        self.trainer = trainer
+        self.config = config
+        self.metrics = self.metrics_class()
+        self.resumed_from: str | None = None
+        self.connected = False
+
+    @property
+    def model(self) -> nn.Module:
+        """The unwrapped model, which is the one passed to callbacks."""
+        assert self.trainer.model is not None
+        return self.trainer.model
+
+    @property
+    def mixing(self) -> Any:
+        """The optimizer or DeepSpeed engine that provides `consensus_()` and `averaged()`."""
+        if self.trainer.is_deepspeed_enabled:
+            return self.trainer.deepspeed
+        assert self.trainer.optimizer is not None
+        return decentralized(self.trainer.optimizer)
+
+    @property
+    def rounds(self) -> Worker:
+        """The `Worker` that communicates with the other replicas."""
+        mixing = self.mixing
+        rounds: Worker = (mixing.decent if self.trainer.is_deepspeed_enabled else mixing).rounds
+        return rounds
+
+    @property
+    def apart(self) -> bool:
+        """Whether the workers' parameters may currently differ."""
+        return False
+
+    def count_records(self, monitor: Monitor) -> None:
+        """Start new metrics that count the records of this monitor."""
+        self.metrics = self.metrics_class()
+        monitor.sinks.append(self.metrics)
+
+    # -- Training, in the order of the calls ---------------------------------------------------------------------
+
+    def install(self) -> None:
+        """Validate and adjust the Trainer when this method is chosen."""
+
+    def uninstall(self) -> None:
+        """Undo `install`, because the checkpoint to resume from needs another method."""
+
+    def wrap(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+        """Return the optimizer that the Trainer should step in place of the one that it has created."""
+        return optimizer
+
+    def attach(self) -> None:
+        """Attach to the DeepSpeed engine, which exists but has not loaded a checkpoint yet."""
+
+    def begin(self) -> None:
+        """Finish the setup after everything is constructed and loaded, before the first step."""
+
+    def logs(self) -> dict[str, float]:
+        """Return the metrics to log with the training loss."""
+        return {}
+
+    def after_step(self) -> AbstractContextManager[None]:
+        """Return the context in which the Trainer logs, evaluates and saves after a step."""
+        return nullcontext()
+
+    def average(self) -> AbstractContextManager[None]:
+        """Return a context in which the model is the average of all workers."""
+        return nullcontext()
+
+    def loading_best_model(self) -> AbstractContextManager[None]:
+        """Return the context in which the Trainer loads the best checkpoint."""
+        return nullcontext()
+
+    def agree(self) -> None:
+        """Make the replicas equal at the end of training, before other callbacks run. This is a collective call."""
+
+    def end(self) -> None:
+        """Synchronize whatever was loaded or changed since `agree`, after all callbacks have run."""
+
+    # -- Saving --------------------------------------------------------------------------------------------------
+
+    def saving_checkpoint(self, folder: Path) -> AbstractContextManager[None]:
+        """Return the context in which the Trainer writes a whole checkpoint."""
+        return nullcontext()
+
+    def saving_optimizer(self, folder: str) -> AbstractContextManager[None]:
+        """Return the context in which the Trainer writes the state of its optimizer and scheduler."""
+        return nullcontext()
+
+    def writing(self) -> AbstractContextManager[None]:
+        """Return the context in which the Trainer writes the model or the state of the random number generators."""
+        return nullcontext()
+
+    def weights_on_each_node(self) -> AbstractContextManager[None]:
+        """Return a context that honors `save_on_each_node` by writing the model wherever `args.should_save` is set."""
+        trainer = self.trainer
+        if not trainer.args.save_on_each_node or trainer.is_deepspeed_enabled:
+            return nullcontext()
+        return written_where_asked(trainer.accelerator.unwrap_model(self.model, keep_torch_compile=False))
+
+
+class BeginAndEnd(TrainerCallback):
+    """A callback that notifies `trainer.decent` when training begins and ends."""
+
+    def __init__(self, trainer: Any) -> None:
+        self.trainer = trainer
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        self.trainer.decent.begin()
+
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        self.trainer.decent.agree()

@@ -1,0 +1,65 @@
+"""Choose the `TrainerSide` of a Trainer: when it is constructed, and again when the checkpoint to resume is known."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
+from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, agree_on_config, allreduce_config
+from decent_opt.integrations._internal.hugging_face.run_file import saved_method
+from decent_opt.integrations._internal.hugging_face.trainer_allreduce import AllReduceSide
+from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
+from decent_opt.integrations._internal.hugging_face.trainer_state import LocalStepsSide
+
+
+def choose_for_new_run(trainer: Any) -> None:
+    """Install the method of a run that does not resume, so that invalid settings are reported at construction."""
+    default = trainer.decent_default_algorithm
+    _install(trainer, allreduce_config(trainer.accelerator, trainer.decent.config, _optimizer_of(trainer), default))
+
+
+def choose_for_training(trainer: Any, checkpoint: str | None) -> None:
+    """Install the method with which `train()` continues from `checkpoint`. This is a collective call.
+
+    Raises:
+        ConfigError, Disagreement: On every rank, if the checkpoint cannot be resumed with these options or by this
+            Trainer, or if the ranks chose different methods.
+    """
+    side: TrainerSide = trainer.decent
+    timeout = trainer.args.ddp_timeout
+    saved = None if checkpoint is None else saved_method(checkpoint, timeout)
+    default = ALLREDUCE if isinstance(side, AllReduceSide) else None
+    config = agree_on_config(trainer.accelerator, side.config, _optimizer_of(trainer), default, saved, timeout)
+    if not side.connected:
+        _install(trainer, config)
+    elif isinstance(side, AllReduceSide) and saved is not None and (config is None or config.bits != side.options.bits):
+        raise ConfigError(
+            "resume_from_checkpoint must be a checkpoint of the method that this Trainer has already trained with, "
+            f'algorithm="allreduce" and bits={side.options.bits}, got {checkpoint!r}. Resume it with a new Trainer.'
+        )
+
+
+def _install(trainer: Any, config: DecentConfig | None) -> None:
+    """Set `trainer.decent` to the all-reduce with `config`, or to the methods with local steps if that is None."""
+    previous: TrainerSide = trainer.decent
+    if config is None:
+        if isinstance(previous, LocalStepsSide):
+            return
+        side: TrainerSide = LocalStepsSide(trainer, previous.config)
+    elif isinstance(previous, AllReduceSide):
+        previous.options = config
+        return
+    else:
+        side = AllReduceSide(trainer, previous.config, config)
+    side.install()
+    previous.uninstall()
+    trainer.decent = side
+
+
+def _optimizer_of(trainer: Any) -> object:
+    """Return the Trainer's optimizer, or its class if the user has given one and it is not created yet."""
+    if trainer.optimizer is None and trainer.optimizer_cls_and_kwargs is not None:
+        return trainer.optimizer_cls_and_kwargs[0]
+    return unwrap_optimizer(trainer.optimizer)
