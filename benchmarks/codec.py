@@ -4,15 +4,19 @@
 
 A ring, so two neighbours; 5M float32 parameters in ten layers. What the transport itself takes is left out. `all` is
 the time of all threads of the process, `training thread` that of the one that calls `optimizer.step()`.
+
+A second table has the codec of the quantized all-reduce: encoding one message for the same tensors, and decoding it.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import statistics
 import time
-from collections.abc import Callable, Mapping
+import timeit
+from collections.abc import Callable, Iterator, Mapping
 
 import torch
 from rich.console import Console
@@ -24,7 +28,8 @@ from decent_opt.algorithms.pd_sgdm.gossip import PeriodicGossip
 from decent_opt.buckets.compressed import Mixable
 from decent_opt.communication import LoopbackTransport, Traffic
 from decent_opt.communication.message_thread import MessageThread
-from decent_opt.compression import make_compressor
+from decent_opt.compression import hadamard, make_compressor
+from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.native.build import SWITCH, library
 from decent_opt.topology import make_topology
 
@@ -100,6 +105,39 @@ def copies_of_the_model(
     return statistics.median(ours[3:]) / statistics.median(copies[3:])
 
 
+def quantized_copies(bits: int, rounds: int) -> tuple[float, float]:
+    """Return the median times to encode and to decode a message, over the median time of a copy, timed in turn."""
+    tiles = []
+    numel = 0
+    for shape in SHAPES:
+        matrix = Matrix(numel, math.prod(shape[:-1]), shape[-1])
+        tiles += tiles_of(matrix)
+        numel += matrix.numel
+    layout = hadamard.MessageLayout(tiles, bits, torch.float32)
+    gradient = torch.randn(numel)
+    target = torch.empty_like(gradient)
+    message = torch.empty(layout.nbytes, dtype=torch.uint8)
+    actions = [
+        lambda: target.copy_(gradient),
+        lambda: hadamard.encode(gradient, layout, message, sender=0),
+        lambda: hadamard.decode_mean(message[None], layout, target),
+    ]
+    times = [
+        [timeit.timeit(action, number=1, timer=time.process_time) for action in actions] for _ in range(rounds + 3)
+    ]
+    copy, encode, decode = map(statistics.median, zip(*times[3:], strict=True))
+    return encode / copy, decode / copy
+
+
+def implementations() -> Iterator[str]:
+    """Turn the C kernels on, if they compile, and then off. Yield the name of the code that runs."""
+    for switch, code in (("1", "compiled"), ("0", "torch")):
+        os.environ[SWITCH] = switch
+        library.cache_clear()
+        if switch == "0" or library() is not None:
+            yield code
+
+
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -109,13 +147,15 @@ def main() -> None:
     torch.manual_seed(0)
     table = Table("what is sent", "code", "all", "training thread", title="copies of the model a round")
     for make in (signs, parameters):
-        for switch, code in (("1", "compiled"), ("0", "torch")):
-            os.environ[SWITCH] = switch
-            library.cache_clear()
-            if switch == "1" and library() is None:
-                continue
+        for code in implementations():
             numbers = [copies_of_the_model(make, rounds, clock) for clock in (time.process_time, time.thread_time)]
             table.add_row(make.__name__, code, *(f"{number:.1f}" for number in numbers))
+    Console().print(table)
+    table = Table("bits", "code", "encode", "decode", "both", title="quantized all-reduce, in copies of the tensor")
+    for code in implementations():
+        for bits in hadamard.BITS:
+            encode, decode = quantized_copies(bits, rounds)
+            table.add_row(str(bits), code, *(f"{number:.1f}" for number in (encode, decode, encode + decode)))
     Console().print(table)
 
 

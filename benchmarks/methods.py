@@ -26,6 +26,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt import QuantizedState, quantized_hook
 from decent_opt.config.values import periods_of
 from decent_opt.integrations.ddp import decentralize
 
@@ -60,6 +61,13 @@ def ddp_bf16(model: nn.Module, optimizer: torch.optim.Optimizer, **options: Any)
 def bf16_hook(state: None, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """torch's own, which DDP refuses by its name unless the backend is NCCL. Gloo reduces bf16 as well."""
     return default_hooks.bf16_compress_hook(state, bucket)
+
+
+def quantized(model: nn.Module, optimizer: torch.optim.Optimizer, bits: int, **options: Any) -> Trained:
+    """DDP with the quantized all-reduce. Every rank is a worker, because emulated hosts share one hostname."""
+    replica = DistributedDataParallel(model, **options)
+    replica.register_comm_hook(QuantizedState(bits, host_size=1), quantized_hook)
+    return Trained(replica, optimizer)
 
 
 def power_sgd(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, **options: Any) -> Trained:
@@ -152,6 +160,8 @@ SIGNS = {"algorithm": "cpd", "compressor": "sign", "period": 1}
 METHODS: dict[str, tuple[Make, dict[str, Any]]] = {
     "ddp": (ddp, {}),
     "ddp-bf16": (ddp_bf16, {}),
+    "quantized-4bit": (quantized, {"bits": 4}),
+    "quantized-2bit": (quantized, {"bits": 2}),
     "powersgd": (power_sgd, {"rank": 4}),
     "averager": (averager, {"period": 8}),
     "torchft-local-sgd": (torchft_local_sgd, {"period": 8}),

@@ -4,6 +4,7 @@
     python -m benchmarks.speed --full                              all links
     python -m benchmarks.speed --links 20 1000 --methods ddp ours:period=4 --millions 20 --hosts 8
     python -m benchmarks.speed --optimizer adamw --window 65 160   after the rounds that wait with a common model
+    python -m benchmarks.speed --methods ddp-bf16 quantized-4bit quantized-2bit --output new.jsonl
 
 A row a cell goes to `benchmarks/results/speed.jsonl`; what is there is not measured again. `seconds` are those of a
 step, `alone` those of a step without an exchange, `processor` those that all threads of a worker compute in a step,
@@ -73,6 +74,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30.0, help="how long a cell is measured, after its warm-up")
     parser.add_argument("--window", nargs=2, type=int, metavar=("FIRST", "LAST"), help="measure these steps instead")
     parser.add_argument("--limit", type=float, default=600.0, help="seconds after which a cell is given up")
+    parser.add_argument("--output", type=Path, default=RESULTS, help="a new file measures all cells again")
     parser.add_argument("--full", action="store_true", help="all links")
     options = parser.parse_args()
     if options.window and not 1 <= options.window[0] <= options.window[1]:
@@ -90,7 +92,7 @@ def main() -> None:
         shared |= {"window": options.window} if options.window else {}
         jobs = [{"millions": size, **shared, "compute": step} for step in options.compute for size in options.millions]
         cells = [{"method": method, **job} for job in jobs for method in methods]
-        cells = [cell for cell in cells if not jsonl.has(RESULTS, cell)]
+        cells = [cell for cell in cells if not jsonl.has(options.output, cell)]
         if not cells:
             continue
         with cluster_of(options.hosts, mbit) as cluster:
@@ -99,7 +101,7 @@ def main() -> None:
                 if numbers is None:
                     print(cell, f"failed, or took longer than {options.limit:g} s", flush=True)
                     continue
-                jsonl.append(RESULTS, cell | numbers)
+                jsonl.append(options.output, cell | numbers)
                 print(json.dumps(cell | numbers), flush=True)
 
 

@@ -2,10 +2,11 @@
 
     python -m benchmarks.workers --workers 4 8 --steps 400 --seeds 0 1 2    a common model, next to DDP
     python -m benchmarks.workers --options '{"period": 8}'                  another way to exchange
+    python -m benchmarks.workers --options allreduce:bits=4                 the quantized all-reduce
     python -m benchmarks.workers table
 
 Each worker trains a small GPT (416 thousand parameters) on its own part of the King James text, 6 windows of 64 tokens
-a step, with torch's AdamW (betas 0.9 and 0.999, cosine schedule) or SGD. Losses are those of the workers'
+a step, with torch's AdamW (betas 0.9 and 0.999, cosine schedule), SGD or Muon. Losses are those of the workers'
 average on 32768 tokens of other text; bits are all that a worker sends, per parameter and step. DDP is one model that
 sees the windows of all workers, which is the same up to rounding, and its bits are those of a ring all-reduce in
 float32. A row a run goes to `benchmarks/results/workers.jsonl`, and what is there is not run again.
@@ -29,20 +30,25 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks import jsonl
+from benchmarks.simulator.local import orthogonal
 from decent_opt import Decentralized
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.communication import connect
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.monitoring import Monitor
 from decent_opt.recipes.text import Corpus, batch, load_corpus
 from decent_opt.testing import run_ranks, seeded
 
 RESULTS = jsonl.RESULTS / "workers.jsonl"
 WIDTH, LAYERS, HEADS, CONTEXT, WINDOWS, TOKENS = 64, 3, 4, 64, 6, 32768
-RATES = {"adamw": 0.003, "sgd": 0.5}
+RATES = {"adamw": 0.003, "muon": 0.003, "sgd": 0.5}
 DDP = "ddp"
+ALLREDUCE = "allreduce:bits="
 COMMON = json.dumps(dict(DEFAULT_EXCHANGE_WITH_ADAM))
 
 
 class Case(NamedTuple):
-    """One run; `options` as JSON, or "ddp"."""
+    """One run; `options` as JSON, "ddp", or "allreduce:bits=4"."""
 
     options: str
     workers: int
@@ -88,6 +94,30 @@ class Model(nn.Module):
         return functional.cross_entropy(logits.flatten(0, 1), ids[:, 1:].flatten())
 
 
+class Muon(torch.optim.AdamW):
+    """Muon for the matrices of the blocks, and AdamW for the other parameters.
+
+    It follows `torch.optim.Muon(adjust_lr_fn="match_rms_adamw")`, but in float32: bfloat16 is very slow on many CPUs.
+    """
+
+    MOMENTUM = 0.95
+
+    def __init__(self, model: Model, lr: float) -> None:
+        self.matrices = [p for p in model.blocks.parameters() if p.dim() == 2]
+        self.momenta = [torch.zeros_like(p) for p in self.matrices]
+        super().__init__(model.parameters(), lr=lr, fused=True)
+
+    @torch.no_grad()
+    def step(self) -> None:
+        group = self.param_groups[0]
+        for matrix, momentum in zip(self.matrices, self.momenta, strict=True):
+            momentum.lerp_(matrix.grad, 1 - self.MOMENTUM)
+            update = orthogonal(matrix.grad.lerp(momentum, self.MOMENTUM)[None])[0]
+            matrix.mul_(1 - group["lr"] * group["weight_decay"]).sub_(update, alpha=group["lr"])
+            matrix.grad = None  # so that AdamW skips it
+        super().step()
+
+
 def rate(step: int, steps: int) -> float:
     """Of the peak: a ramp over a tenth of the steps, and half a cosine down to a twentieth."""
     return min(1.0, (step + 1) / (0.1 * steps)) * (0.05 + 0.475 * (1 + math.cos(math.pi * step / steps)))
@@ -97,9 +127,12 @@ def setup(case: Case, words: int) -> tuple[Model, torch.optim.Optimizer, torch.o
     """What all workers begin with."""
     with seeded(case.seed):
         model = Model(words)
-    kinds = {"adamw": torch.optim.AdamW, "sgd": torch.optim.SGD}
-    own = {"momentum": 0.9} if case.optimizer == "sgd" else {}
-    optimizer = kinds[case.optimizer](model.parameters(), lr=case.lr, fused=True, **own)
+    if case.optimizer == "muon":
+        optimizer = Muon(model, case.lr)
+    elif case.optimizer == "sgd":
+        optimizer = torch.optim.SGD(model.parameters(), lr=case.lr, momentum=0.9, fused=True)
+    else:
+        optimizer = torch.optim.AdamW(model.parameters(), lr=case.lr, fused=True)
     return model, optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate(step, case.steps))
 
 
@@ -136,6 +169,24 @@ def work(rank: int, case: Case, corpus: Corpus) -> dict[str, float]:
     return {"loss": validation_loss(model, corpus) if rank == 0 else 0.0, "bits": bits / case.steps}
 
 
+def work_quantized(rank: int, case: Case, corpus: Corpus) -> dict[str, float]:
+    """Train one worker on gradients that the quantized all-reduce averages; rank 0 evaluates."""
+    model, optimizer, schedule = setup(case, len(corpus.tokenizer))
+    allreduce = QuantizedAllReduce(connect(), bits=int(case.options.removeprefix(ALLREDUCE)))
+    shard = corpus.shard(rank, case.workers)
+    for step in range(case.steps):
+        model(batch(shard, case.seed, rank, step, WINDOWS, CONTEXT)).backward()
+        allreduce.average_([p.grad for p in model.parameters()])
+        allreduce.end_step()
+        if case.clip:
+            nn.utils.clip_grad_norm_(model.parameters(), case.clip)
+        optimizer.step()
+        optimizer.zero_grad()
+        schedule.step()
+    bits = bits_per_parameter(allreduce.monitor, optimizer)
+    return {"loss": validation_loss(model, corpus) if rank == 0 else 0.0, "bits": bits / case.steps}
+
+
 @torch.no_grad()
 def validation_loss(model: Model, corpus: Corpus) -> float:
     """On text that no worker trains on."""
@@ -145,7 +196,12 @@ def validation_loss(model: Model, corpus: Corpus) -> float:
 
 def sent_bits(optimizer: Decentralized) -> float:
     """All that this worker has sent, per parameter."""
-    sent = sum(total.bytes_sent for total in optimizer.monitor.totals.values())
+    return bits_per_parameter(optimizer.monitor, optimizer)
+
+
+def bits_per_parameter(monitor: Monitor, optimizer: torch.optim.Optimizer) -> float:
+    """Return the bits that the monitor has counted, per parameter of the optimizer."""
+    sent = sum(total.bytes_sent for total in monitor.totals.values())
     return 8 * sent / sum(p.numel() for group in optimizer.param_groups for p in group["params"])
 
 
@@ -159,7 +215,8 @@ def run(cases: list[Case]) -> None:
         if case.options == DDP:
             result = ddp(case, corpus)
         else:
-            result = run_ranks(work, case.workers, "loopback", (case, corpus), timeout=7200)[0]
+            function = work_quantized if case.options.startswith(ALLREDUCE) else work
+            result = run_ranks(function, case.workers, "loopback", (case, corpus), timeout=7200)[0]
         row = {**case._asdict(), **result, "seconds": round(time.perf_counter() - began)}
         jsonl.append(RESULTS, row)
         print(row, flush=True)
@@ -191,8 +248,11 @@ def main() -> None:
     parser.add_argument("--optimizer", choices=list(RATES), default="adamw")
     parser.add_argument("--lr", type=float, nargs="+", help="peak learning rates; default 0.003, with SGD 0.5")
     parser.add_argument("--clip", type=float, nargs="+", default=[1.0], help="gradients at this norm; 0: not at all")
-    parser.add_argument("--options", nargs="+", default=[COMMON], help="of Decentralized, as JSON, beside DDP")
+    parser.add_argument(
+        "--options", nargs="+", default=[COMMON], help=f"to compare with DDP: Decentralized's as JSON, or {ALLREDUCE}4"
+    )
     asked = parser.parse_args()
+    torch.set_flush_denormal(True)  # the moments of rare words decay to denormal numbers, which are slow
     if asked.what == "run":
         run(
             [

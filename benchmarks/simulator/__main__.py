@@ -2,11 +2,12 @@
 
     python -m benchmarks.simulator --workers 2 4 8 16 32 64 --steps 400 2000 --seeds 0 1 2
     python -m benchmarks.simulator --steps 4000 --methods slow:period=40 sparseloco:H=32
+    python -m benchmarks.simulator --workers 4 16 --methods allreduce:bits=4 allreduce:bits=2
     python -m benchmarks.simulator table
 
 The task is in task.py, with the schedule of benchmarks/workers.py, which runs the package itself. Methods are in
-ours.py and rivals.py, and take their arguments after a colon; `default` is what runs without an option. A row a run
-goes to `benchmarks/results/simulator.jsonl`, and what is there is not run again.
+ours.py, allreduce.py and rivals.py, and take their arguments after a colon; `default` is what runs without an option.
+A row a run goes to `benchmarks/results/simulator.jsonl`, and what is there is not run again.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import torch
 from rich.console import Console
 
 from benchmarks import jsonl
-from benchmarks.simulator import ours, rivals
+from benchmarks.simulator import allreduce, ours, rivals
 from benchmarks.simulator.local import Workers
 from benchmarks.simulator.task import Task
 from benchmarks.studies import number
@@ -28,6 +29,7 @@ RESULTS = jsonl.RESULTS / "simulator.jsonl"
 RATES = {"adamw": 0.006, "muon": 0.006, "sgd": 0.3}
 METHODS = {
     "default": ours.Common,
+    "allreduce": allreduce.Quantized,
     "exact": ours.Exact,
     "neighbours": ours.Neighbours,
     "slow": ours.Slow,
