@@ -25,9 +25,11 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import jsonl
-from benchmarks.workers import RATES
+from benchmarks.simulator.task import SIZES as SIMULATOR_SIZES
+from benchmarks.workers import ALLREDUCE, RATES, Case
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.theory.evidence import Study, studies
+from decent_opt.theory.methods import quantized_key
 from decent_opt.theory.time import steps_to_equal_loss
 
 OUTPUT = Path(__file__).resolve().parents[1] / "decent_opt" / "theory" / "studies.json"
@@ -129,6 +131,8 @@ def virtual_workers() -> Iterator[Run]:
         if row["clip"] != 1 or row["lr"] != RATES[row["optimizer"]]:
             continue
         options = row["options"]
+        if options.startswith(ALLREDUCE) or row["optimizer"] == "muon":
+            continue
         asked = {} if options == DDP else json.loads(options) or dict(DEFAULT_EXCHANGE)
         asked.pop("averaged_moment", None)
         known = (DDP, 1) if options == DDP else method_of(asked)
@@ -141,6 +145,20 @@ def virtual_workers() -> Iterator[Run]:
             task = Task(TEXT, "adamw", False, SIZES["adam_gap"], 160, row["n"])
             known = ("parameters", 8) if usual else (DDP, 1)
             yield Run(task, *known, row["seed"], row["loss"], "adam_gap.jsonl")
+
+
+def quantized() -> Iterator[Run]:
+    """Yield the runs of the quantized all-reduce and of DDP at the same learning rate. The planner has no Muon."""
+    for file, parameters in (("workers.jsonl", SIZES["workers"]), ("simulator.jsonl", sum(SIMULATOR_SIZES))):
+        rows = jsonl.read(jsonl.RESULTS / file)
+        for row in rows:
+            if row["options"].startswith(ALLREDUCE) and row["optimizer"] != "muon":
+                task = Task(TEXT, row["optimizer"], False, parameters, row["steps"], row["workers"])
+                bits = int(row["options"].removeprefix(ALLREDUCE))
+                yield Run(task, quantized_key(bits), 1, row["seed"], row["loss"], file)
+                alike = {name: row[name] for name in Case._fields} | {"options": DDP}
+                ddp = next(other for other in rows if alike.items() <= other.items())
+                yield Run(task, DDP, 1, row["seed"], ddp["loss"], file)
 
 
 def blocks() -> Iterator[Run]:
@@ -189,7 +207,7 @@ def merged(earlier: Sequence[Study], newer: Sequence[Study]) -> list[Study]:
 
 
 def main() -> None:
-    runs = [run for read in (recipes, defaults, fine_tuning, virtual_workers, blocks) for run in read()]
+    runs = [run for read in (recipes, defaults, fine_tuning, virtual_workers, quantized, blocks) for run in read()]
     found = merged(studies(), fitted(runs))
     OUTPUT.write_text("[\n" + ",\n".join(json.dumps(vars(study)) for study in found) + "\n]\n", "utf-8")
     table = Table(*Study.__annotations__)

@@ -187,7 +187,8 @@ def write_row(row: Row, path: Path, trainer: bool = False) -> str:
             f"\nwritten: {path}; use it with DecentTrainer by --decent_opt {path}, or with a script as it is by\n"
             f"-m decent_opt.run --config {path} train.py"
         )
-    return _by_variable(path, f"decentralize({', '.join(['model', 'optimizer', *BESIDE[row.method.mixes]])})")
+    beside = [] if row.method.quantized else BESIDE[row.method.mixes]
+    return _by_variable(path, f"decentralize({', '.join(['model', 'optimizer', *beside])})")
 
 
 def _by_variable(path: Path, call: str) -> str:

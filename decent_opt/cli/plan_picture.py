@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 
 from decent_opt.cli.tables import rounded
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
+from decent_opt.theory.methods import quantized_key
 from decent_opt.theory.plan import Row, plan
 from decent_opt.theory.time import Job, Link, Processor
 
 KINDS = {
     "ddp": "DDP",
+    quantized_key(4): "4-bit quantized all-reduce",
     "signs": "signs",
     "common": "a common model",
     "momentum": "a common model with momentum",
@@ -47,10 +50,10 @@ def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path:
     plans = [plan(job, link_of(rate), processor) for rate in RATES]
     figure = Figure(figsize=(10, 4.4), layout="constrained")
     by_step, by_loss = figure.subplots(1, 2)
-    for colour, (kind, rows) in zip(COLOURS, by_kind(plans).items(), strict=False):
+    for (style, colour), (kind, rows) in zip(product(("-", "--"), COLOURS), by_kind(plans).items(), strict=False):
         rates = [rate / 1e9 for rate, _ in rows]
-        by_step.plot(rates, [row.seconds for _, row in rows], color=colour, label=kind)
-        by_loss.plot(rates, [row.to_loss for _, row in rows], color=colour)
+        by_step.plot(rates, [row.seconds for _, row in rows], color=colour, linestyle=style, label=kind)
+        by_loss.plot(rates, [row.to_loss for _, row in rows], color=colour, linestyle=style)
     turn = ddp_from(plans)
     for axes in (by_step, by_loss):
         axes.set(xscale="log", yscale="log", xlabel="Gbit/s between hosts")
@@ -65,7 +68,7 @@ def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path:
         if turn is None
         else f"plain DDP is right from {rounded(turn / 1e9)} Gbit/s on"
     )
-    figure.legend(loc="outside lower center", ncols=len(KINDS), frameon=False, title=says)
+    figure.legend(loc="outside lower center", ncols=5, frameon=False, title=says)
     try:
         figure.savefig(path, dpi=160)
     except OSError as error:

@@ -20,7 +20,7 @@ from decent_opt.theory.time import Job
 
 LEGEND = """\
 trains: share of the time in which the model is trained; to loss: time until DDP's loss is reached, over DDP's;
-memory: of a rank, in all; sent: by a host per step. Signs, parameters and averages are decent-opt's.
+memory: of a rank, in all; sent: by a host per step. Quantization, signs, parameters and averages are decent-opt's.
 """
 WORKERS = {
     "ranks": "",
@@ -53,6 +53,8 @@ def show(rows: Sequence[Row], job: Job | None = None, memory: float = math.inf) 
         f"beyond {FAR:g} a loss is a guess, and `to loss` a range.\n"
     )
     typer.echo(answer(rows))
+    if job is not None and rows[0].method.quantized and not rows[0].too_large:
+        typer.echo(f"\n  {quantized_line(rows[0], job)}\n")
     if rows[0].method.options and rows[0].method.mixes != "ranks" and "host_size" not in rows[0].method.options:
         typer.echo(TRAINER)
     if job is not None and (advice := comparison(rows[0], job)):
@@ -120,11 +122,23 @@ def answer(rows: Sequence[Row]) -> str:
     )
 
 
+def quantized_line(row: Row, job: Job) -> str:
+    """Return the line that turns on the quantized all-reduce."""
+    bits = row.method.options["bits"]
+    if job.trainer:
+        return f"{VARIABLE}='{json.dumps({'bits': bits})}' torchrun ... -m decent_opt.run train.py"
+    if row.method.sharded:
+        return f"quantize_all_reduce(model, bits={bits})  # from decent_opt.integrations.fsdp"
+    return f"model.register_comm_hook(QuantizedState(bits={bits}), quantized_hook)  # both from decent_opt"
+
+
 def comparison(best: Row, job: Job) -> str:
     """How to check a guess about the loss: two commands, of which the first trains as DDP does; "" if it is none."""
     if best.between is None or not best.method.options:
         return ""
     steps = max(1, job.steps // TRIAL)
+    if best.method.quantized:
+        return f"No such job has been measured, so first compare the loss with and without it on {steps} steps."
     options = dict(best.method.options)
     if "warmup_steps" in options:
         options["warmup_steps"] //= TRIAL

@@ -74,6 +74,16 @@ def ddp_buckets(job: Job) -> float:
     return job.nbytes
 
 
+def quantized(held: float, share: float) -> float:
+    """Return the scratch memory of the quantized all-reduce: two messages for one bucket. It keeps no state.
+
+    Args:
+        held: The bytes of the gradients that the GPU holds.
+        share: The size of a message relative to its float32 gradients.
+    """
+    return 2 * share * min(held, BUCKET)
+
+
 def gathered(job: Job, share: float) -> float:
     """A DDP hook with error feedback: residuals, buckets, and all workers' messages about one of them."""
     return 2 * job.nbytes + job.workers * share * min(job.nbytes, BUCKET)

@@ -19,7 +19,7 @@ from decent_opt.config.default_exchange import (
 )
 from decent_opt.theory import memory
 from decent_opt.theory.collectives import Group
-from decent_opt.theory.time import Exchange, Job
+from decent_opt.theory.time import BUCKET, Exchange, Job
 
 DDP = "DDP"
 SHARDED_DDP = "DDP across hosts, FSDP2 inside"
@@ -32,6 +32,12 @@ TAU = 0.25  # share of the blocks of gradients, as measured
 # the transfer is taken away, at two workers per core. Outer momentum: tensors that it reads and writes, halved.
 DENSE_CODEC, SIGN_CODEC, OUTER_CODEC = 4.5, 5, 3
 BF16_HOOK_CODEC, POWERSGD_CODEC = 7, 20
+
+# The quantized all-reduce encodes and decodes about 1.5 times the model. Its cost is an assumption, not a measurement:
+# 8 copies for encoding plus decoding, which is the target for the kernels (`benchmarks/codec.py` measures them).
+QUANTIZED_CODEC = 12
+QUANTIZED_BITS = (4, 3, 2)
+SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and each column, and 16 bytes for the seed
 
 PERIODS = (4, 8, 16, 32, 64, 128, 256)
 PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
@@ -77,6 +83,11 @@ class Method:
         return self.mixes == "shards"
 
     @property
+    def quantized(self) -> bool:
+        """Whether it is the quantized all-reduce."""
+        return self.options.get("algorithm") == "allreduce"
+
+    @property
     def shard_state(self) -> bool:
         """Does each GPU hold the whole model, and a part of the optimizer's state?"""
         return bool(self.options.get("shard_state"))
@@ -120,6 +131,8 @@ def methods(job: Job, sign_codec: float = SIGN_CODEC) -> list[Method]:
     if job.trainer:  # it takes no hook of DDP's
         found = [method for method in found if method.key == "ddp"]
     for mixes in ("ranks", "hosts", "shards") if job.gpus_per_host > 1 else ("ranks",):
+        if mixes != "ranks" or job.gpus_per_host == 1:  # it finds the hosts by itself
+            found += quantized(job, mixes)
         found += signs(job, mixes, sign_codec)
         if mixes != "hosts":  # where a host's ranks hold copies, rounds of parameters wait
             found += hidden_parameters(job, mixes)
@@ -134,6 +147,9 @@ def _for_trainer(found: list[Method]) -> Iterator[Method]:
     for method in found:
         if method.mixes == "ranks" or not method.options:
             yield method
+        elif method.quantized:
+            if not method.sharded:  # it leaves the optimizer alone, so it has no `shard_state`
+                yield method
         elif not method.name.startswith("LocalAdamW"):
             shards = {"shard_state": True} if method.sharded else {}
             yield replace(method, options={**method.options, "host_size": "auto", **shards}, mixes="hosts")
@@ -169,6 +185,35 @@ def gradients(job: Job, sign_codec: float) -> Iterator[Method]:
     ):
         exchange = Exchange(across * share * job.nbytes, 1, codec, "backward")
         yield Method(name, exchange, memory.gathered(job, share), key)
+
+
+def quantized(job: Job, mixes: Mixes) -> Iterator[Method]:
+    """Yield the quantized all-reduce at each number of bits. Like DDP, it overlaps only with the backward pass."""
+    _, workers, held = _of(job, mixes)
+    buckets = memory.ddp_buckets(job) if mixes == "ranks" else 0  # `methods` adds them for hosts
+    for bits in QUANTIZED_BITS:
+        share = (bits + SCALE_BITS) / 32
+        exchange = Exchange(
+            sent=2 * (workers - 1) / workers * share * job.nbytes,
+            messages=1 if workers == 2 else 2,
+            codec=QUANTIZED_CODEC / job.gpus_per_host,
+            when="backward",
+            bucket=job.nbytes / memory.LAYERS if mixes == "shards" else BUCKET,
+            same_backend=True,
+        )
+        yield Method(
+            f"{bits}-bit quantized all-reduce",
+            exchange,
+            buckets + memory.quantized(held, share),
+            quantized_key(bits),
+            {"algorithm": "allreduce", "bits": bits} | ({"host_size": "auto"} if mixes == "hosts" else {}),
+            mixes=mixes,
+        )
+
+
+def quantized_key(bits: int) -> str:
+    """Return the `Method.key` of the quantized all-reduce. Each number of bits has its own evidence on loss."""
+    return f"allreduce, {bits} bits"
 
 
 def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:

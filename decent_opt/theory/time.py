@@ -139,6 +139,7 @@ class Exchange:
         group: of an all-reduce, the ranks that take part; None: all.
         bucket: bytes of the model that are sent at once, where the next ones wait for them.
         in_step: workers that begin their steps at the same time, because DDP averages gradients among them.
+        same_backend: whether its messages use the backend of DDP's all-reduce, and with it RDMA, instead of sockets.
     """
 
     sent: float
@@ -150,6 +151,7 @@ class Exchange:
     group: Group | None = None
     bucket: float = BUCKET
     in_step: int = 1
+    same_backend: bool = False
 
 
 def seconds_per_step(job: Job, link: Link, processor: Processor, exchange: Exchange) -> float:
@@ -181,7 +183,8 @@ def transfer(job: Job, link: Link, exchange: Exchange, parts: float = 1.0) -> fl
     """Seconds until a part of an exchange is there."""
     sent = exchange.sent / parts
     if not exchange.all_reduce:
-        return sent / link.rate + exchange.messages * link.latency
+        rate = (link.all_reduce_rate or link.rate) if exchange.same_backend else link.rate
+        return sent / rate + exchange.messages * link.latency
     group = exchange.group or Group(job.hosts, job.gpus_per_host)
     rate = min(link.all_reduce_rate or link.rate, link.inside) if group.hosts > 1 else link.inside
     return exchange.messages * all_reduce(sent / exchange.messages, group, rate, link.latency, link.trees)

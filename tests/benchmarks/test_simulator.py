@@ -1,14 +1,16 @@
 """The simulator against the package, on the same batches; and its rivals where they are an exact average."""
 
+import copy
+
 import pytest
 import torch
 
 from benchmarks.simulator import task
 from benchmarks.simulator.__main__ import make, train
-from benchmarks.workers import Case, rate, sent_bits
+from benchmarks.workers import Case, Model, Muon, rate, sent_bits
 from decent_opt import Decentralized
 from decent_opt.config.default_exchange import SPARSE_EXCHANGE, slow_exchange
-from decent_opt.testing import run_ranks
+from decent_opt.testing import run_ranks, seeded
 
 
 def with_the_package(rank, case, options):
@@ -50,3 +52,36 @@ def test_a_rival_that_can_send_all_takes_the_average(method):
     G = 0.01 * torch.randn(4, 5000, generator=torch.Generator().manual_seed(0)).sign()
     workers.step(G.clone(), 1.0)
     torch.testing.assert_close(workers.X, -G.mean(dim=0).expand(4, -1))
+
+
+def test_the_quantized_all_reduce_keeps_replicas_identical_and_close_to_the_exact_mean():
+    workers = make(Case("allreduce:bits=4", 4, 1, 0, "sgd", 1.0, 1.0), torch.zeros(sum(task.SIZES)))
+    G = 0.001 * torch.randn(workers.X.shape, generator=torch.Generator().manual_seed(0))
+    workers.step(G.clone(), 1.0)
+    assert bool((workers.X[0] == workers.X).all())
+    error = (workers.X[0] + G.mean(dim=0)).norm() / G.mean(dim=0).norm()
+    assert error == pytest.approx(2**0.5 * 0.098, rel=0.05)  # two quantizations
+    assert workers.bits == pytest.approx(7.07, abs=0.01)  # 1.5 messages, with many scales for such narrow matrices
+
+
+@pytest.mark.long
+def test_the_benchmarks_muon_follows_torchs():
+    with seeded(0):
+        ours = Model(words=16)
+    theirs = copy.deepcopy(ours)
+    start = ours.blocks[0].out.weight.detach().clone()
+    optimizers = [
+        Muon(ours, lr=0.01),
+        torch.optim.Muon([theirs.blocks[0].out.weight], lr=0.01, weight_decay=0.01, adjust_lr_fn="match_rms_adamw"),
+        torch.optim.AdamW(theirs.head.parameters(), lr=0.01),
+    ]
+    generator = torch.Generator().manual_seed(0)
+    for _ in range(3):
+        for one, other in zip(ours.parameters(), theirs.parameters(), strict=True):
+            one.grad = torch.randn(one.shape, generator=generator)
+            other.grad = one.grad.clone()
+        for optimizer in optimizers:
+            optimizer.step()
+    torch.testing.assert_close(ours.head.weight, theirs.head.weight)
+    expected = theirs.blocks[0].out.weight
+    assert (ours.blocks[0].out.weight - expected).norm() < 0.05 * (expected - start).norm()  # torch uses bfloat16

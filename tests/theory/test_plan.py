@@ -6,11 +6,14 @@ import math
 from dataclasses import replace
 
 import pytest
+import torch
 
+from decent_opt.compression.hadamard import MessageLayout
+from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.theory.evidence import FAR, estimate, studies
-from decent_opt.theory.methods import DDP, MOST_NEIGHBOURS, SHARDED_DDP, leaving, methods, neighbours
+from decent_opt.theory.methods import DDP, MOST_NEIGHBOURS, SHARDED_DDP, leaving, methods, neighbours, quantized_key
 from decent_opt.theory.plan import Row, plan
-from decent_opt.theory.time import Job, Link, Processor
+from decent_opt.theory.time import FORWARD, Job, Link, Processor
 from decent_opt.topology import make_topology
 
 SMALL = Job(4, 5e6, 0.275, optimizer="sgd")
@@ -133,3 +136,36 @@ def test_all_variants_of_a_method_are_offered_to_hosts_with_several_gpus() -> No
     assert mixes["signs"] == mixes["common"] == {"ranks", "hosts", "shards"}
     assert mixes["parameters"] == {"ranks", "hosts", "shards"}
     assert [method.name for method in methods(LARGE)][:2] == [DDP, SHARDED_DDP]
+
+
+def quantized_row(job: Job, link: Link, bits: int = 4) -> Row:
+    return next(row for row in plan(job, link, GPU) if row.method.key == quantized_key(bits))
+
+
+@pytest.mark.parametrize("bits", [2, 3, 4])
+@pytest.mark.parametrize(("hosts", "gpus", "messages"), [(2, 1, 1), (4, 1, 1.5), (2, 8, 1), (8, 8, 1.75)])
+def test_the_quantized_all_reduce_sends_the_bytes_of_its_format(
+    bits: int, hosts: int, gpus: int, messages: float
+) -> None:
+    matrix = Matrix(0, 768, 3072)
+    message = MessageLayout(list(tiles_of(matrix)), bits, torch.float32).nbytes
+    row = quantized_row(Job(hosts * gpus, matrix.numel, 1.0, gpus), cluster(1), bits)
+    assert row.sent == pytest.approx(messages * message, rel=1e-4)
+
+
+def test_the_quantized_all_reduce_overlaps_only_with_the_backward_pass() -> None:
+    job = Job(8, 1e9, 1.0)
+    slow = quantized_row(job, cluster(1))
+    assert slow.seconds == pytest.approx(
+        FORWARD * job.step + slow.sent / cluster(1).rate + 0.31, abs=0.02
+    )  # 0.31: codec and latency
+    fast = quantized_row(job, cluster(100))
+    assert fast.seconds == pytest.approx(job.step + 0.16, abs=0.01)  # only the codec is left
+
+
+def test_the_quantized_all_reduce_uses_rdma_and_little_more_memory_than_ddp() -> None:
+    job = Job(8, 1e9, 0.1)
+    sockets = Link.nominal(100e9, 1e-5)
+    assert quantized_row(job, cluster(100)).seconds < quantized_row(job, sockets).seconds - 0.15
+    ddp = next(row for row in plan(job, sockets, GPU) if row.method.name == DDP)
+    assert 0 < quantized_row(job, sockets).needs - ddp.needs < 10e6
