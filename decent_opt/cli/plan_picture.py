@@ -10,13 +10,12 @@ from pathlib import Path
 from decent_opt.cli.tables import rounded
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
-from decent_opt.theory.methods import quantized_key
 from decent_opt.theory.plan import Row, plan
 from decent_opt.theory.time import Job, Link, Processor
 
 KINDS = {
     "ddp": "DDP",
-    quantized_key(4): "4-bit quantized all-reduce",
+    "allreduce": "quantized all-reduce",
     "signs": "signs",
     "common": "a common model",
     "momentum": "a common model with momentum",
@@ -83,7 +82,7 @@ def by_kind(plans: list[list[Row]]) -> dict[str, list[tuple[float, Row]]]:
     found = defaultdict[str, list[tuple[float, Row]]](list)
     for rate, rows in zip(RATES, plans, strict=True):
         for key, kind in KINDS.items():
-            fitting = [row for row in rows if row.method.key == key and row.estimate and not row.too_large]
+            fitting = [row for row in rows if row.method.kind == key and row.estimate and not row.too_large]
             if fitting:
                 found[kind].append((rate, min(fitting, key=lambda row: row.to_loss)))
     return found

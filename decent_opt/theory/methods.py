@@ -88,6 +88,11 @@ class Method:
         return self.options.get("algorithm") == "allreduce"
 
     @property
+    def kind(self) -> str:
+        """The method that this is a variant of. The plan shows the best variant of each."""
+        return "allreduce" if self.quantized else self.key
+
+    @property
     def shard_state(self) -> bool:
         """Does each GPU hold the whole model, and a part of the optimizer's state?"""
         return bool(self.options.get("shard_state"))

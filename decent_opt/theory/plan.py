@@ -24,7 +24,7 @@ from decent_opt.theory.time import Job, Link, Processor, seconds_per_step
 
 WORTH_IT = 1.05
 """Another method has to be so many times sooner than plain DDP, which needs no care, to be the answer; and so have more
-local steps, or a model in shards, than fewer and none."""
+local steps, or a model in shards, than fewer and none. The same holds for fewer bits."""
 
 
 @dataclass(frozen=True)
@@ -155,7 +155,7 @@ def _best_of_each(rows: Iterable[Row]) -> list[Row]:
     """Of the variants of a method that fit the one that is soonest at DDP's loss; if none does, the smallest."""
     best: dict[str, Row] = {}
     for row in rows:
-        key = row.method.name if row.method.key == "ddp" else row.method.key
+        key = row.method.name if row.method.key == "ddp" else row.method.kind
         if key not in best or _replaces(row, best[key]):
             best[key] = row
     return list(best.values())

@@ -36,17 +36,39 @@ def test_a_slow_link_is_answered_with_signs_and_all_methods_are_shown() -> None:
     result = planned()
     assert result.exit_code == 0, result.output
     assert "Take decent-opt, " in result.output and "signs at every step" in result.output
-    kinds = {m.key for m in methods(Job(4, 5e6, 0.275, optimizer="sgd"))}
+    kinds = {m.kind for m in methods(Job(4, 5e6, 0.275, optimizer="sgd"))}
     assert len(json.loads(planned("--json").stdout)["rows"]) == len(kinds)
 
 
-@pytest.mark.parametrize(("bandwidth", "answer"), [("1gbit", "signs"), ("10gbit", "signs"), ("100gbit", "plain DDP")])
+@pytest.mark.parametrize(
+    ("bandwidth", "answer"), [("1gbit", "signs"), ("10gbit", "quantized all-reduce"), ("100gbit", "plain DDP")]
+)
 def test_a_cluster_gets_an_answer_that_fits(bandwidth: str, answer: str) -> None:
     result = planned(**HOSTS, bandwidth=bandwidth, workers=None)
     assert result.exit_code == 0, result.output
     taken = next(line for line in result.output.splitlines() if line.startswith("Take "))
     assert answer in taken and "the model in shards inside" in taken
     assert "needs more than 80 GB; what would fit: the model in shards (FSDP2, ZeRO) on 2 GPUs a host" in result.output
+
+
+@pytest.mark.parametrize(
+    ("more", "parameters", "line"),
+    [
+        ([], "1B", "model.register_comm_hook(QuantizedState(bits=4), quantized_hook)"),
+        ([], "5B", "quantize_all_reduce(model, bits=4)"),
+        (["--trainer"], "1B", """DECENT_OPT_CONFIG='{"bits": 4}' torchrun ... -m decent_opt.run train.py"""),
+    ],
+)
+def test_the_quantized_all_reduce_comes_with_its_line(
+    more: list[str], parameters: str, line: str, tmp_path: Path
+) -> None:
+    job = {**HOSTS, "parameters": parameters, "bandwidth": "10gbit", "workers": None}
+    output = planned(*more, f"--write={tmp_path / 'run.yaml'}", **job).output
+    assert "Take decent-opt, 4-bit quantized all-reduce" in output
+    assert line in output
+    assert "hosts=hosts" not in output
+    config = DecentConfig.load(tmp_path / "run.yaml")
+    assert (config.algorithm, config.bits) == ("allreduce", 4)
 
 
 def test_a_guess_comes_with_the_two_commands_that_check_it() -> None:
@@ -80,7 +102,8 @@ def test_a_trainers_user_is_told_what_a_trainer_can_do(parameters: str, tmp_path
     """There each GPU holds the whole model, and hosts are workers by `host_size`."""
     job = {**HOSTS, "parameters": parameters, "bandwidth": "1gbit", "workers": None}
     loop = planned(**job).output
-    assert " between hosts, with " in loop and "plan --trainer" in loop
+    assert " between hosts, with " in loop
+    assert ("plan --trainer" in loop) != ("register_comm_hook" in loop)  # the hook suits a Trainer too
     rows = json.loads(planned("--trainer", "--json", **job).stdout)["rows"]
     assert all((row["workers"] == "hosts") == ("host_size" in row["config"]) for row in rows if row["config"])
     assert all(row["workers"] == "gpus" for row in rows if "LocalAdamW" in row["method"])
@@ -179,8 +202,8 @@ def test_another_row_can_be_written_and_a_file_is_never_overwritten(tmp_path: Pa
         ({"bandwidth": "100"}, "bandwidth: allowed is a rate from 1kbit to 10000gbit, such as 100mbit"),
         ({"bandwidth": "1e99gbit"}, "bandwidth: allowed is a rate"),
         ({"latency": "2h"}, "latency: allowed is a time from 0 to 60 seconds"),
-        ({"row": "99"}, "row: allowed is a whole number from 1 to 14, got '99'"),
-        ({"row": "x"}, "row: allowed is a whole number from 1 to 14, got 'x'"),
+        ({"row": "99"}, "row: allowed is a whole number from 1 to 12, got '99'"),
+        ({"row": "x"}, "row: allowed is a whole number from 1 to 12, got 'x'"),
         ({"hosts": "8"}, "workers: allowed is one of --workers and --hosts, got both"),
         ({"workers": None}, "workers: allowed is one of --workers and --hosts, got neither"),
         ({"workers": None, "hosts": "1"}, "hosts: allowed is a whole number from 2 to 10**5, got '1'"),

@@ -138,8 +138,13 @@ def test_all_variants_of_a_method_are_offered_to_hosts_with_several_gpus() -> No
     assert [method.name for method in methods(LARGE)][:2] == [DDP, SHARDED_DDP]
 
 
-def quantized_row(job: Job, link: Link, bits: int = 4) -> Row:
-    return next(row for row in plan(job, link, GPU) if row.method.key == quantized_key(bits))
+def quantized_row(job: Job, link: Link) -> Row:
+    return next(row for row in plan(job, link, GPU) if row.method.quantized)
+
+
+@pytest.mark.parametrize(("gbit", "bits"), [(1, 2), (100, 4)])
+def test_fewer_bits_are_chosen_only_where_they_save_time(gbit: float, bits: int) -> None:
+    assert quantized_row(LARGE, cluster(gbit)).method.options == {"algorithm": "allreduce", "bits": bits}
 
 
 @pytest.mark.parametrize("bits", [2, 3, 4])
@@ -149,8 +154,10 @@ def test_the_quantized_all_reduce_sends_the_bytes_of_its_format(
 ) -> None:
     matrix = Matrix(0, 768, 3072)
     message = MessageLayout(list(tiles_of(matrix)), bits, torch.float32).nbytes
-    row = quantized_row(Job(hosts * gpus, matrix.numel, 1.0, gpus), cluster(1), bits)
-    assert row.sent == pytest.approx(messages * message, rel=1e-4)
+    variants = [m for m in methods(Job(hosts * gpus, matrix.numel, 1.0, gpus)) if m.key == quantized_key(bits)]
+    assert [m.mixes for m in variants] == (["ranks"] if gpus == 1 else ["hosts", "shards"])
+    for method in variants:
+        assert method.exchange.sent == pytest.approx(messages * message, rel=1e-4)
 
 
 def test_the_quantized_all_reduce_overlaps_only_with_the_backward_pass() -> None:

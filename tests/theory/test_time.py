@@ -80,7 +80,7 @@ def test_a_measured_all_reduce_counts_for_all_reduces_only() -> None:
     slower = replace(SLOW, all_reduce_rate=SLOW.rate / 2)
     for exchange in PLANNED.values():
         before, after = (seconds_per_step(JOB, link, PROCESSOR, exchange) for link in (SLOW, slower))
-        assert (after > before) == exchange.all_reduce
+        assert (after > before) == (exchange.all_reduce or exchange.same_backend)
 
 
 def test_a_round_hides_or_is_waited_for() -> None:
