@@ -1,10 +1,15 @@
-"""Horovod: gossip of parameters in place of its optimizer, or compressed gradients inside it.
+"""Horovod: compressed gradients inside its optimizer, or an exchange of parameters in place of it.
 
-Gossip (PD-SGDM, CPD-SGDM): `hvd.DistributedOptimizer` and `hvd.broadcast_parameters` go, and instead
+The quantized all-reduce keeps `hvd.DistributedOptimizer` and bit-identical replicas:
+
+    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+    quantize_gradients(optimizer, bits=4)
+
+`decentralize` replaces `hvd.DistributedOptimizer` and `hvd.broadcast_parameters`, and offers all algorithms:
 
     optimizer = decentralize(model, optimizer, period=8, topology="ring")
 
-Gradients at every step, in fewer bytes: an object for `compression=`, or all-gather behind the same optimizer
+`SharedCompression` and `gather_compressed` apply the other compressors to gradients:
 
     optimizer = hvd.DistributedOptimizer(optimizer, named, compression=SharedCompression(named, "random-blocks"))
     gather_compressed(hvd.DistributedOptimizer(optimizer, named), "sign")
@@ -23,11 +28,21 @@ from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.compression import SharedCompression
 from decent_opt.integrations._internal.horovod.gather import GatheredCompression, gather_compressed
+from decent_opt.integrations._internal.horovod.quantized import QuantizedCompression, quantize_gradients
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, ProcessSet, hvd
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 
-__all__ = ["GatheredCompression", "HorovodTransport", "SharedCompression", "decentralize", "gather_compressed", "hvd"]
+__all__ = [
+    "GatheredCompression",
+    "HorovodTransport",
+    "QuantizedCompression",
+    "SharedCompression",
+    "decentralize",
+    "gather_compressed",
+    "hvd",
+    "quantize_gradients",
+]
 
 
 def decentralize(

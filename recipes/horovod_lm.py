@@ -1,8 +1,9 @@
 """Train a small language model with Horovod: its own all-reduce, compressed gradients, or gossip of parameters.
 
-    horovodrun -np 2 --gloo -H localhost:2 python -m decent_opt.recipes.horovod_lm --method pd
+    horovodrun -np 2 --gloo -H localhost:2 python -m decent_opt.recipes.horovod_lm --method quantized
 
 --method none      gradients averaged by Horovod, as ever
+         quantized the quantized all-reduce, with --bits per gradient element
          blocks    a share of the gradient's blocks, the same ones on all workers, by all-reduce
          sign      signs of gradients with error feedback, by all-gather
          pd, cpd   local steps; every p-th step parameters are mixed with neighbours, or signs of differences
@@ -26,13 +27,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from decent_opt import Decentralized
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.horovod import SharedCompression, decentralize, gather_compressed, hvd
+from decent_opt.integrations.horovod import SharedCompression, decentralize, gather_compressed, hvd, quantize_gradients
 from decent_opt.recipes.flags import flag, parse
 from decent_opt.recipes.models import new_model, pretrained
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.text import Corpus, batch, load_corpus
 
-METHODS = ("none", "blocks", "sign", "pd", "cpd")
+METHODS = ("none", "quantized", "blocks", "sign", "pd", "cpd")
 
 
 @dataclass(frozen=True)
@@ -41,7 +42,8 @@ class Settings:
 
     method: str = flag(
         "pd",
-        "none: Horovod as ever; blocks, sign: compressed gradients; pd: gossip of parameters; cpd: of compressed ones",
+        "none: Horovod's all-reduce; quantized: the quantized all-reduce; blocks, sign: other gradient compression; "
+        "pd: gossip of parameters; cpd: of compressed ones",
         choices=METHODS,
     )
     period: int = flag(8, "pd, cpd: local steps between two rounds")
@@ -54,6 +56,7 @@ class Settings:
     data: tuple[str, ...] = flag((), "files, patterns or NAME:SPLIT of the hub; default: King James Bible", nargs="+")
     eval_every: int = flag(40, "steps between evaluations; 0: only at the end")
     output: str = flag("", "folder for model, tokenizer, picture and numbers")
+    bits: int = flag(4, "quantized: bits per gradient element, 2, 3 or 4")
 
 
 def train(settings: Settings, corpus: Corpus) -> Run:
@@ -115,6 +118,9 @@ def make_optimizer(settings: Settings, model: nn.Module) -> tuple[torch.optim.Op
         optimizer = hvd.DistributedOptimizer(optimizer, named, compression=blocks)
         return optimizer, lambda _: ring_all_reduce_bytes(blocks.bytes_sent, hvd.size())
     optimizer = hvd.DistributedOptimizer(optimizer, named)
+    if settings.method == "quantized":
+        quantized = quantize_gradients(optimizer, settings.bits)
+        return optimizer, lambda _: quantized.monitor.bytes_sent
     if settings.method == "sign":
         signs = gather_compressed(optimizer, "sign")
         return optimizer, lambda _: signs.bytes_sent * (hvd.size() - 1)
@@ -135,7 +141,12 @@ def evaluate(model: Any, windows: Tensor) -> float:
 
 def name_of(settings: Settings) -> str:
     """The run's name in table and picture."""
-    names = {"none": "Horovod all-reduce", "blocks": f"blocks {settings.share:g}", "sign": "signs, all-gather"}
+    names = {
+        "none": "Horovod all-reduce",
+        "quantized": f"{settings.bits}-bit all-reduce",
+        "blocks": f"blocks {settings.share:g}",
+        "sign": "signs, all-gather",
+    }
     return names.get(settings.method, f"{settings.method.upper()}, ring, p={settings.period}")
 
 

@@ -58,6 +58,8 @@ class HorovodTransport:
         process_set: The participating processes. Ranks are relative to this set.
         timeout: Seconds after which a wait raises `PeerLost`.
         warn_after: Seconds after which a wait logs a warning.
+        name: The name under which the ranks' operations are matched. By default, transports are numbered in the order
+            of their creation, which must then be the same on all ranks.
 
     Raises:
         ConfigError: If Horovod is not initialized, or this rank is not a member of the process set.
@@ -68,7 +70,14 @@ class HorovodTransport:
 
     fills_in_part = False
 
-    def __init__(self, process_set: ProcessSet | None = None, timeout: float = 300.0, warn_after: float = 30.0) -> None:
+    def __init__(
+        self,
+        process_set: ProcessSet | None = None,
+        timeout: float = 300.0,
+        warn_after: float = 30.0,
+        *,
+        name: str | None = None,
+    ) -> None:
         if not hvd.is_initialized():
             raise ConfigError("horovod: not initialised; call hvd.init() first")
         self.process_set = hvd.global_process_set if process_set is None else process_set
@@ -78,20 +87,24 @@ class HorovodTransport:
         self.warn_after = warn_after
         self.rank = self.process_set.rank()
         self.size = self.process_set.size()
-        number = next(_transport_counters.setdefault(self.process_set, itertools.count()))
-        self._prefix = f"decent_opt.{self.process_set.process_set_id}.{number}"
+        if name is None:
+            name = str(next(_transport_counters.setdefault(self.process_set, itertools.count())))
+        self._prefix = f"decent_opt.{self.process_set.process_set_id}.{name}"
         self._round = -1
         self._place = 0
+        self._device = torch.device("cpu")
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> HorovodPending:
         # Reuse the same names in every round, so that Horovod does not renegotiate them. Rounds never overlap, but the
-        # messages of one round are in flight together and need distinct names.
-        self._place = self._place + 1 if round == self._round else 0
+        # messages of one round are in flight together and need distinct names. Outside a round (-1), each
+        # message is waited for before the next one is posted.
+        self._place = self._place + 1 if round == self._round >= 0 else 0
         self._round = round
         splits = [sends[peer].numel() if peer in sends else 0 for peer in range(self.size)]
         parts = [sends[peer] for peer in sorted(sends)]
-        like = next(iter(parts or receives.values()), torch.empty(0, dtype=torch.uint8))
-        message = torch.cat(parts) if parts else like.new_empty(0)
+        # All ranks must use the same kind of device, even one that has nothing to send or receive this time.
+        self._device = next((buffer.device for buffer in parts or receives.values()), self._device)
+        message = torch.cat(parts) if parts else torch.empty(0, dtype=torch.uint8, device=self._device)
         start = partial(hvd.alltoall_async, message, torch.tensor(splits, dtype=torch.int32))
         return HorovodPending(self, self.start(start, f"post.{self._place}", round), splits, receives, round)
 

@@ -1,0 +1,196 @@
+"""Average the gradients of a Horovod optimizer in buckets, on a thread that overlaps with the backward pass.
+
+Each step has three parts:
+
+1. With the first gradient, the ranks all-reduce two flags: whether they take part, and whether they need to connect.
+2. In the first step, and after the workers of an elastic run have changed, they wait for all gradients and connect.
+   Gradients become ready in different orders on different ranks, so all form their buckets from the order of rank 0.
+3. A bucket is averaged as soon as its gradients are ready and all earlier buckets are done.
+
+A rank that has called `hvd.join` takes part in all-reduces only, with zeros. The first flag then tells the others, and
+they average the step's gradients with Horovod's own all-reduce.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from concurrent.futures import Future, wait
+from contextlib import nullcontext
+from functools import partial
+from typing import cast
+
+import torch
+from torch import Tensor
+
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.communication import agreement
+from decent_opt.communication.message_thread import MessageThread
+from decent_opt.errors import PeerLost
+from decent_opt.integrations._internal.horovod.hosts import split_by_host
+from decent_opt.integrations._internal.horovod.transport import HorovodTransport, ProcessSet, hvd
+from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.state.replica import describe
+
+
+class Reducer:
+    """Averages named gradients in place. In every step, call `add` for each parameter and then `finish_step`.
+
+    Args:
+        parameters: The parameters by name.
+        process_set: The processes that average their gradients.
+        bits, host_size, timeout, bucket_bytes: As in `quantize_gradients`.
+        monitor: Receives one record per step.
+    """
+
+    def __init__(
+        self,
+        parameters: dict[str, Tensor],
+        process_set: ProcessSet,
+        bits: int,
+        host_size: int | str,
+        timeout: float,
+        monitor: Monitor,
+        bucket_bytes: int,
+    ) -> None:
+        self.parameters = dict(sorted(parameters.items()))
+        self.process_set = process_set
+        self.bits = bits
+        self.host_size = host_size
+        self.timeout = timeout
+        self.monitor = monitor
+        self.bucket_bytes = bucket_bytes
+        self._thread = MessageThread()
+        self._futures: list[Future[None]] = []
+        self._steps = 0
+        # The connection, which lasts until the workers change.
+        self._allreduce: QuantizedAllReduce | None = None
+        self._rank_and_size = (-1, -1)
+        self._buckets: list[list[str]] = []
+        # The step in progress, which belongs to the thread until all futures are done.
+        self._ready: dict[str, Tensor | None] = {}
+        self._remaining: deque[list[str]] = deque()
+        self._has_joined_rank = False
+        self._exact_bytes = 0
+        self._has_failed = False
+
+    def add(self, name: str, gradient: Tensor | None) -> None:
+        """Hand over a complete gradient, or None if all ranks exchange it in another way. This does not block."""
+        # The thread queues its kernels behind those that compute the gradient.
+        stream = torch.cuda.current_stream(gradient.device) if gradient is not None and gradient.is_cuda else None
+        self._futures.append(self._thread(partial(self._run, name, gradient, stream)))
+
+    def finish_step(self) -> None:
+        """Wait until all gradients are averaged, and emit the step's record. Further calls do nothing.
+
+        Raises:
+            hvd.HorovodInternalError: If an operation of Horovod failed.
+            PeerLost: If a rank did not take part in time.
+            ConfigError, Disagreement: On every rank, if the configuration is invalid or differs between ranks.
+        """
+        if not self._futures:
+            return
+        try:
+            for future in self._futures:
+                future.result()
+        except PeerLost as error:
+            if isinstance(error.__cause__, hvd.HorovodInternalError):
+                raise error.__cause__ from None  # `hvd.elastic.run` recovers only from this exception.
+            raise
+        self._emit_record()
+        self._futures.clear()
+        self._ready.clear()
+
+    def discard_step(self) -> None:
+        """Forget the step in progress, if there is one. The ranks then connect again in the next step."""
+        if not self._futures:
+            return
+        wait(self._futures)
+        self._futures.clear()
+        self._ready.clear()
+        self._has_failed = False
+        self._allreduce = None
+
+    def _run(self, name: str, gradient: Tensor | None, stream: torch.cuda.Stream | None) -> None:
+        if self._has_failed:  # The ranks are out of step, so every further operation would wait for the timeout.
+            return
+        try:
+            with nullcontext() if stream is None else torch.cuda.stream(stream):
+                self._advance(name, gradient)
+        except BaseException:
+            self._has_failed = True
+            raise
+
+    def _advance(self, name: str, gradient: Tensor | None) -> None:
+        """Take a gradient, and do whatever the step was waiting for."""
+        if not self._ready:
+            self._begin_step()
+        self._ready[name] = gradient
+        is_last = len(self._ready) == len(self.parameters)
+        if self._has_joined_rank:
+            if is_last:
+                self._exact_bytes = self._transport().average_(self._gradients(list(self.parameters)))
+            return
+        if self._allreduce is None:
+            if not is_last:
+                return
+            self._allreduce = self._connect()
+        while self._remaining and all(member in self._ready for member in self._remaining[0]):
+            if gradients := self._gradients(self._remaining.popleft()):
+                self._allreduce.average_(gradients)
+
+    def _begin_step(self) -> None:
+        transport = self._transport()
+        must_connect = self._allreduce is None or self._rank_and_size != (transport.rank, transport.size)
+        flags = torch.tensor([1.0, float(must_connect)], dtype=torch.float32, device="cpu")
+        transport.average_([flags])
+        share_present, share_connecting = flags.tolist()
+        self._has_joined_rank = share_present < 1
+        if share_connecting > 0:
+            self._allreduce = None
+        self._remaining = deque(self._buckets)
+
+    def _connect(self) -> QuantizedAllReduce:
+        """Compare the ranks' settings, form the buckets, and return the all-reduce. This is a collective."""
+        transport = self._transport()
+        with agreement(transport) as fingerprint:
+            fingerprint["bits"] = repr(self.bits)
+            fingerprint["host_size"] = repr(self.host_size)
+            fingerprint["bucket_bytes"] = repr(self.bucket_bytes)
+            fingerprint.update(describe(self.parameters))
+        order = cast(list[str], transport.gather(list(self._ready) if transport.rank == 0 else None)[0])
+        self._buckets = self._form_buckets(order)
+        self._remaining = deque(self._buckets)
+        self._rank_and_size = (transport.rank, transport.size)
+        inter_node, intra_node = split_by_host(transport, self.host_size)
+        return QuantizedAllReduce(
+            inter_node, self.bits, intra_node=intra_node, monitor=self.monitor, bucket_bytes=self.bucket_bytes
+        )
+
+    def _transport(self) -> HorovodTransport:
+        # A new worker of an elastic run has created fewer transports than the others, so numbers would not match.
+        # Parameter names do, and Horovod already requires them to differ between optimizers that run together.
+        return HorovodTransport(self.process_set, self.timeout, name=f"quantized.{next(iter(self.parameters))}")
+
+    def _form_buckets(self, order: list[str]) -> list[list[str]]:
+        buckets: list[list[str]] = []
+        nbytes = 0
+        for name in order:
+            if not buckets or nbytes + self.parameters[name].nbytes > self.bucket_bytes:
+                buckets.append([])
+                nbytes = 0
+            buckets[-1].append(name)
+            nbytes += self.parameters[name].nbytes
+        return buckets
+
+    def _gradients(self, names: list[str]) -> list[Tensor]:
+        return [gradient for name in names if (gradient := self._ready[name]) is not None]
+
+    def _emit_record(self) -> None:
+        if self._has_joined_rank:
+            traffic = {-1: self._exact_bytes}
+            self.monitor.emit(RoundRecord("gradient", self._steps + 1, -1, traffic, traffic, self._exact_bytes))
+        else:
+            assert self._allreduce is not None
+            self._allreduce.step = self._steps
+            self._allreduce.end_step()
+        self._steps += 1
