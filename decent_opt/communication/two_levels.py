@@ -42,15 +42,14 @@ def connect_two_levels(
         ConfigError, Disagreement: On every rank, if an option is invalid or differs between ranks.
     """
     check_group(process_group)
-    if timeout is None and dist.is_initialized() and process_group != dist.GroupMember.NON_GROUP_MEMBER:
+    if timeout is None and dist.is_initialized() and dist.get_rank(process_group) >= 0:
         timeout = time_limit(process_group)
     everyone = connect(process_group, timeout)
     try:
         with agreement(everyone) as fingerprint:
             fingerprint.update(options())
             fingerprint["host_size"] = _checked_host_size(host_size, everyone.size)
-            if timeout is not None and not (isinstance(timeout, Real) and 0 < timeout < 1e9):
-                raise ConfigError(f"timeout must be None or a positive number of seconds, got {timeout!r}")
+            _check_timeout(timeout)
     except BaseException:
         everyone.close()
         raise
@@ -90,6 +89,11 @@ def _checked_host_size(host_size: object, ranks: int) -> str:
     if isinstance(host_size, bool) or not isinstance(host_size, Integral) or host_size < 1 or ranks % host_size:
         raise ConfigError(f'host_size must be "auto" or a divisor of the {ranks} ranks, got {host_size!r}')
     return str(host_size)
+
+
+def _check_timeout(timeout: object) -> None:
+    if timeout is not None and not (isinstance(timeout, Real) and 0 < float(timeout) < 1e9):
+        raise ConfigError(f"timeout must be None or a positive number of seconds, got {timeout!r}")
 
 
 def _hosts(everyone: Transport, host_size: int | str | None) -> list[list[int]]:

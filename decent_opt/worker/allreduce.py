@@ -377,7 +377,7 @@ def _fingerprint(
         )
     check_patterns(config.buffers, [] if model is None else dict(model.named_buffers()))
     parameters = _named_parameters(optimizer, model)
-    fingerprint = {"algorithm": config.algorithm}
+    fingerprint: dict[str, str] = {"algorithm": config.algorithm}
     fingerprint |= {name: repr(getattr(config, name)) for name in _COMPARED}
     fingerprint |= describe(parameters)
     fingerprint["order of the parameters"] = ", ".join(parameters)

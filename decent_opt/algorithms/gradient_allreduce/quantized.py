@@ -241,7 +241,8 @@ class QuantizedAllReduce:
 
     def _average_sparse(self, tensor: Tensor) -> None:
         for level in self._levels:
-            parts: list[Tensor] = level.gather(tensor.coalesce().cpu())  # type: ignore[assignment]
+            # A copy, because ranks that are threads would otherwise see this rank overwrite the tensor.
+            parts: list[Tensor] = level.gather(tensor.coalesce().to("cpu", copy=True))  # type: ignore[assignment]
             tensor.copy_(sum(parts[1:], parts[0]).coalesce() / level.size)
         sizes = [part.indices().nbytes + part.values().nbytes for part in parts]
         peers = [peer for peer in range(self.transport.size) if peer != self.transport.rank]
@@ -302,9 +303,9 @@ class _Costs:
         )
 
 
-def _checked_options(bits: int, bucket_bytes: int) -> dict[str, str]:
+def _checked_options(bits: object, bucket_bytes: int) -> dict[str, str]:
     """Validate the options, and return them as a fingerprint to compare between ranks."""
-    if not isinstance(bits, Integral) or bits not in hadamard.BITS:
+    if not isinstance(bits, Integral) or int(bits) not in hadamard.BITS:
         raise ConfigError(f"bits must be 2, 3 or 4, got {bits!r}")
     return {"bits": str(bits), "bucket size": f"{bucket_bytes} bytes"}
 

@@ -118,7 +118,7 @@ def fsdp_states(model: nn.Module) -> list[FSDPState]:
 
 def fsdp_groups(model: nn.Module) -> list[FSDPParamGroup]:
     """Return FSDP2's parameter groups. The gradients of a group are reduced together in one flat buffer."""
-    groups = []
+    groups: list[FSDPParamGroup | None] = []
     for state in fsdp_states(model):
         # Older versions of torch have at most one group per state.
         groups += state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]

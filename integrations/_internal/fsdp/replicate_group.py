@@ -61,7 +61,8 @@ class QuantizedReplicateGroup:
             self._error = error
             return
         self._has_averaged = True
-        if options.reduceOp == dist.ReduceOp.SUM:  # FSDP2 divides by itself in float16 or with a custom factor
+        operation: Any = options.reduceOp  # torch's annotations do not allow this comparison
+        if operation == dist.ReduceOp.SUM:  # FSDP2 divides by itself in float16 or with a custom factor
             buffer.mul_(self.size())
 
     @torch.compiler.disable
