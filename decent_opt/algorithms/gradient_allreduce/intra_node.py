@@ -39,10 +39,10 @@ def all_gather_(host: Transport, buffer: Tensor, spans: Sequence[slice]) -> None
 
 
 def _mean_in_order_(own: Tensor, received: Tensor, rank: int) -> None:
-    first, *others = [*received[:rank], own, *received[rank:]]
-    total = first.to(wide(own.dtype))  # a float16 sum could overflow
-    for other in others:
-        total += other
+    parts = [*received[:rank], own, *received[rank:]]
+    total = parts[0].to(wide(own.dtype))  # a float16 sum could overflow
+    for part in parts[1:]:
+        total += part
     own.copy_(total.div_(len(received) + 1))
 
 
