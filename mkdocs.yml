@@ -53,6 +53,7 @@ nav:
       - docs/choose.md
       - docs/slow_links.md
       - docs/run.md
+      - docs/fine-tuning.md
       - docs/recipes.md
       - docs/clusters.md
   - From your framework:

@@ -69,12 +69,15 @@ def csv_lines(read: Callable[[], Iterator[str]], columns: Sequence[str]) -> Iter
 
 
 def json_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
-    """Objects, one on a line or all in one list. Numbers are the text that stands there; NaN is None."""
+    """Parse JSON objects, either one per line or all in one list. NaN becomes None.
+
+    Only `columns` are returned, with numbers as they are spelled. Without columns, objects are returned unchanged.
+    """
     if text.lstrip().startswith("["):
         entries: Iterable[tuple[str, Any]] = (
-            (f"entry {number}", entry) for number, entry in enumerate(_parse("the list", text), 1)
+            (f"entry {number}", entry) for number, entry in enumerate(_parse("the list", text, columns), 1)
         )
-    elif (whole := _single_object(text)) is not None:
+    elif (whole := _single_object(text, columns)) is not None:
         wanted = [whole.get(name) for name in columns_of(list(whole), columns).values()]
         nested = [value for value in whole.values() if isinstance(value, dict | list)]
         if nested and (len(wanted) < len(columns) or any(value in nested for value in wanted)):
@@ -91,15 +94,23 @@ def json_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
 def json_lines(lines: Iterable[str], columns: Sequence[str]) -> Iterator[Row]:
     """`json_rows` of an object a line, one line at a time."""
     placed = ((f"line {number}", line) for number, line in enumerate(lines, 1))
-    return _objects(((place, _parse(place, line)) for place, line in placed if line.strip()), columns)
+    return _objects(((place, _parse(place, line, columns)) for place, line in placed if line.strip()), columns)
 
 
 def _objects(entries: Iterable[tuple[str, Any]], columns: Sequence[str]) -> Iterator[Row]:
     for place, entry in entries:
         if not isinstance(entry, dict):
-            raise ValueError(f"{place} is no JSON object with {' and '.join(columns)}")
+            raise ValueError(f"{place} is no JSON object" + (f" with {' and '.join(columns)}" if columns else ""))
         names = columns_of(list(entry), columns)
-        yield place, {column: entry[name] for column, name in names.items()}
+        if missing := [column for column in columns if column not in names]:
+            raise ValueError(f"{place} has no {missing[0]}, only the keys {list(entry)}{advice_for_chats(entry)}")
+        yield place, {column: entry[name] for column, name in names.items()} if columns else entry
+
+
+def advice_for_chats(names: Iterable[str]) -> str:
+    """Return a pointer to the recipe for chats, to append to an error, if these columns are those of a chat file."""
+    is_chat = {"messages", "conversations", "instruction", "prompt"}.intersection(names)
+    return "; to fine-tune on chats, use the recipe sft" if is_chat else ""
 
 
 def workbook_rows(file: Path, columns: Sequence[str], sheet: str = "") -> Iterator[Row]:
@@ -228,9 +239,12 @@ def _quotes_are_text(lines: Iterable[str], header_line: int, separators: int) ->
     return stray
 
 
-def _parse(place: str, text: str) -> Any:
+def _parse(place: str, text: str, columns: Sequence[str]) -> Any:
+    number = str if columns else None
     try:
-        return json.loads(text, parse_int=str, parse_float=str, parse_constant=lambda _: None, object_pairs_hook=_once)
+        return json.loads(
+            text, parse_int=number, parse_float=number, parse_constant=lambda _: None, object_pairs_hook=_once
+        )
     except json.JSONDecodeError as error:
         reason = f"{error.msg} in line {error.lineno}" if place == "the list" else error.msg
     except RecursionError:
@@ -240,16 +254,16 @@ def _parse(place: str, text: str) -> Any:
     raise ValueError(f"{place} is no JSON ({reason})")
 
 
-def _single_object(text: str) -> dict[str, Any] | None:
+def _single_object(text: str, columns: Sequence[str]) -> dict[str, Any] | None:
     """The object that is all of a text, on one line or on several; None where a line is an object by itself."""
     first, _, others = text.strip().partition("\n")
     try:
-        if others and isinstance(_parse("", first), dict):
+        if others and isinstance(_parse("", first, columns), dict):
             return None
     except ValueError:
         pass  # an object may begin here
     try:
-        whole = _parse("", text)
+        whole = _parse("", text, columns)
     except ValueError:
         return None
     return whole if isinstance(whole, dict) else None

@@ -3,15 +3,25 @@
 import unicodedata
 import zipfile
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.files import PACKED_ENDINGS, ending, find, first_bytes, is_plain, open_plain, text_of
-from decent_opt.recipes.rows import Row, columns_of, csv_lines, csv_rows, json_lines, json_rows, workbook_rows
+from decent_opt.recipes.rows import (
+    Row,
+    advice_for_chats,
+    columns_of,
+    csv_lines,
+    csv_rows,
+    json_lines,
+    json_rows,
+    workbook_rows,
+)
 
-JSON = {".json", ".jsonl", ".ndjson"}
+JSON = {".json", ".jsonl", ".ndjson", ".jsonlines", ".jl"}
 ENDINGS = JSON | {".csv", ".tsv", ".tab", ".xlsx", ".xlsm"}
 # Files of the package `datasets`, and of pandas, by their first bytes and as `datasets` calls them.
 ARROW = {b"PAR1": "parquet", b"ARROW1": "arrow", b"\xff\xff\xff\xff": "arrow"}
@@ -53,22 +63,52 @@ def each_row(name: str, columns: Sequence[str], whole: bool = False) -> Iterator
     on_hub = not files and (":" in name or Path(name).is_dir())
     place = str(files[0]) if files else name
     rows = 0
-    try:
+    with _reading(place):
         for where, cells in _hub(name, columns) if on_hub else _file(Path(place), detail, columns, whole):
-            texts = tuple(_text(where, column, cells.get(column)) for column in columns)
+            texts = tuple(cell_text(where, column, cells.get(column)) for column in columns)
             empty = [column for column, text in zip(columns, texts, strict=True) if not text.strip()]
             if empty and not on_hub:  # there some texts are empty lines, which belong to them
                 raise ValueError(f"{where} has no {empty[0]}")
             rows += 1
             yield f"{where} of {place}", texts
+    if not rows:
+        raise ConfigError(f"data: {place} has no rows")
+
+
+def each_object(name: str) -> Iterator[Row]:
+    """Yield whole rows with their nested values, each with its place ("line 7 of a.jsonl").
+
+    Args:
+        name: one file or dataset, as in `read_rows`, except that a text file is always read as JSON.
+
+    Raises:
+        ConfigError: The file cannot be read or has no rows.
+    """
+    files, encoding = find(name)
+    place = str(files[0]) if files else name
+    on_hub = not files and (":" in name or Path(name).is_dir())
+    rows = 0
+    with _reading(place):
+        if ending(Path(place)) in ENDINGS - JSON:
+            raise ValueError("the format must be JSON, JSON Lines, Parquet or Arrow, got a spreadsheet; convert it")
+        for where, cells in _hub(name, ()) if on_hub else _file(Path(place), encoding, (), whole=False):
+            rows += 1
+            yield f"{where} of {place}", cells
+    if not rows:
+        raise ConfigError(f"data: {place} has no rows")
+
+
+@contextmanager
+def _reading(place: str) -> Iterator[None]:
+    """Turn the errors of reading a table into a `ConfigError` that names it."""
+    try:
+        yield
     except OSError as error:
         raise ConfigError(f"data: {place} cannot be read ({error})") from None
     except ConfigError:
         raise
     except ValueError as error:
         raise ConfigError(f"data: {place}: {error}") from None
-    if not rows:
-        raise ConfigError(f"data: {place} has no rows")
 
 
 def is_table(file: Path) -> bool:
@@ -106,7 +146,7 @@ def _file(file: Path, detail: str, columns: Sequence[str], whole: bool) -> Itera
         return _dataset_rows(table, columns)
     if zipfile.is_zipfile(file) and _is_workbook(file):
         return workbook_rows(file, columns, detail)
-    is_json = ending(file) in JSON
+    is_json = ending(file) in JSON or not columns
     if not whole and not detail and is_plain(file):
         return _plain_json(file, columns) if is_json else csv_lines(lambda: _lines(file), columns)
     text = text_of(file, detail)
@@ -160,9 +200,10 @@ def _saved(folder: str) -> Any:
 
 
 def _dataset_rows(table: Any, columns: Sequence[str]) -> Iterator[Row]:
-    names = columns_of(table.column_names, columns)
+    names = columns_of(table.column_names, columns or table.column_names)
     if missing := [column for column in columns if column not in names]:
-        raise ValueError(f"there is no column {missing[0]!r}, but {', '.join(table.column_names)}")
+        present = table.column_names
+        raise ValueError(f"there is no column {missing[0]!r}, but {', '.join(present)}{advice_for_chats(present)}")
     classes = {column: getattr(table.features[name], "names", None) for column, name in names.items()}
     for number, row in enumerate(zip(*(table[name] for name in names.values()), strict=True), 1):
         cells = dict(zip(names, row, strict=True))
@@ -173,7 +214,7 @@ def _dataset_rows(table: Any, columns: Sequence[str]) -> Iterator[Row]:
         yield f"row {number}", cells
 
 
-def _text(where: str, column: str, cell: Any) -> str:
+def cell_text(where: str, column: str, cell: Any) -> str:
     """The text of a cell; a label without the spaces around it, and with accents in their usual form."""
     if cell is None or cell != cell:  # NaN, which pandas writes for a gap, is not itself
         raise ValueError(f"{where} has no {column}")

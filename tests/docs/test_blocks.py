@@ -70,6 +70,7 @@ ELSEWHERE = {
     "deepspeed.zero.Init(": "needs DeepSpeed's own pool of ranks; tests/integrations/test_deepspeed_start.py",
     "DecentSFTTrainer(": "needs data and a tokenizer; tests/integrations/test_trl.py, test_trainer.py",
     "AutoPeftModel": "loads what a training has saved; tests/recipes/test_lora.py",
+    'pipeline("text-generation", "runs/sft")': "loads what a training has saved; tests/recipes/test_sft.py",
     "from deepspeed import initialize": "tests/integrations/test_deepspeed_docs.py",
     '"steps_per_print"': "tests/integrations/test_deepspeed_docs.py",
     "import horovod.torch": "needs Horovod; tests/horovod",

@@ -61,10 +61,10 @@ def read_flags(name: str, flags: list[str]) -> object:
         return {flag for flag in flags if flag.startswith("--")} - {f"--{field}" for field in fields} or None
     module = importlib.import_module(f"decent_opt.recipes.{name}")
     if hasattr(module, "Arguments"):
-        from decent_opt.recipes.trainer_report import parse_flags
+        from transformers import HfArgumentParser
 
-        parse_flags(name, module.Settings, module.Arguments, flags)
-        return None
+        # Constructing the arguments would switch DeepSpeed or FSDP on for this whole process.
+        return HfArgumentParser((module.Settings, module.Arguments)).parse_known_args(flags)[1] or None
     from decent_opt.recipes.flags import parse
 
     parse(module.Settings, name, "", flags)

@@ -52,6 +52,44 @@ def write_csv(file: Path, columns: Sequence[str], rows: Iterable[Sequence[str]])
     return str(file)
 
 
+def write_lines(file: Path, rows: Iterable[dict[str, Any]]) -> str:
+    file.write_text("".join(f"{json.dumps(row)}\n" for row in rows), "utf-8")
+    return str(file)
+
+
+def chat_tokenizer() -> Any:
+    """Return a tokenizer for the words of NUMBERS. Like Gemma 2's, its chat template rejects system messages."""
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    words = ["<unk>", "<pad>", "<end>", "user", "assistant", *sorted({*NUMBERS, *NUMBERS.values()})]
+    tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, "<unk>"))
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    template = (
+        "{% for message in messages %}"
+        "{% if message.role == 'system' %}{{ raise_exception('System role not supported') }}{% endif %}"
+        "{{ message.role }} {{ message.content }} <end> {% endfor %}"
+        "{% if add_generation_prompt %}assistant {% endif %}"
+    )
+    return PreTrainedTokenizerFast(
+        tokenizer_object=tokenizer,
+        unk_token="<unk>",
+        pad_token="<pad>",
+        eos_token="<end>",
+        chat_template=template,
+        model_input_names=["input_ids", "attention_mask"],
+    )
+
+
+def write_chat_model(folder: Path) -> str:
+    """Save an untrained Llama with `chat_tokenizer`."""
+    tokenizer = chat_tokenizer()
+    with seeded(0):
+        new_model("llama", 1, 64, 4, 32, tokenizer).save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
+    return str(folder)
+
+
 def write_text(folder: Path) -> str:
     """Lines that a tiny language model learns."""
     file = folder / "text.txt"

@@ -1,0 +1,259 @@
+"""Read chat data in the OpenAI, ShareGPT, Alpaca and prompt/completion formats, and convert it for TRL.
+
+Every row becomes a list of messages, `{"role": ..., "content": ...}`, as chat templates expect them. A row that cannot
+be converted without losing something raises an error that names the file and the line.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from textwrap import shorten
+from typing import Any
+
+from decent_opt.errors import ConfigError
+from decent_opt.recipes.files import find
+from decent_opt.recipes.tables import cell_text, each_object
+
+Message = dict[str, Any]
+
+# The names that OpenAI, ShareGPT and LLaMA-Factory use -> the role in a chat template.
+ROLES = {
+    "system": "system",
+    "developer": "system",
+    "user": "user",
+    "human": "user",
+    "assistant": "assistant",
+    "gpt": "assistant",
+    "chatgpt": "assistant",
+    "model": "assistant",
+    "function_call": "assistant",
+    "tool": "tool",
+    "function": "tool",
+    "observation": "tool",
+}
+MEDIA = ("image", "images", "video", "videos", "audio", "audios")
+
+
+@dataclass(frozen=True)
+class Chat:
+    """One row of a data file.
+
+    Attributes:
+        messages: the whole conversation.
+        prompt_length: how many messages belong to the prompt, or None if the format does not distinguish one.
+        tools: JSON schemas of the functions that the assistant may call.
+    """
+
+    messages: list[Message]
+    prompt_length: int | None
+    tools: list[Any] | None
+
+
+def read_chats(data: Sequence[str]) -> Iterator[tuple[str, Chat]]:
+    """Yield each chat with its place, such as "line 7 of a.jsonl".
+
+    Args:
+        data: JSON, JSON Lines, Parquet or Arrow files, glob patterns, or NAME:SPLIT for a dataset on the Hub.
+
+    Raises:
+        ConfigError: A file cannot be read, or a row is not a valid chat.
+    """
+    for pattern in data:
+        files, encoding = find(pattern)
+        names = [f"{file}:{encoding}" if encoding else str(file) for file in files]
+        for name in names or [pattern]:
+            for place, row in each_object(name):
+                try:
+                    yield place, to_chat(row)
+                except ValueError as error:
+                    raise ConfigError(f"data: {place}: {error}") from None
+
+
+def load_chats(data: Sequence[str], tokenizer: Any = None) -> tuple[Any, str]:
+    """Return a `datasets.Dataset` for `SFTTrainer`, and a digest of its content.
+
+    The dataset has the columns `prompt` and `completion` if every row distinguishes the two, and `messages` otherwise.
+    It is stored in the cache of `datasets` and memory-mapped.
+
+    Args:
+        data: as in `read_chats`.
+        tokenizer: if given, its chat template must accept the chats.
+
+    Raises:
+        ConfigError: As in `read_chats`, or the chat template rejects a row.
+    """
+    from datasets import Dataset, Features, Json, List, Value
+
+    digest = hashlib.sha256()
+    has_prompts = True
+    checked = set()
+    for place, chat in read_chats(data):
+        digest.update(json.dumps([chat.messages, chat.prompt_length, chat.tools]).encode())
+        has_prompts = has_prompts and chat.prompt_length is not None
+        # Templates reject sequences of roles, not texts, so one chat of each shape is enough.
+        shape = tuple((message["role"], "tool_calls" in message) for message in chat.messages)
+        if tokenizer is not None and shape not in checked:
+            _check_template(tokenizer, place, chat)
+            checked.add(shape)
+
+    def rows() -> Iterator[dict[str, Any]]:
+        for _, chat in read_chats(data):
+            tools = json.dumps(chat.tools) if chat.tools else None
+            if has_prompts:
+                cut = chat.prompt_length
+                yield {"prompt": chat.messages[:cut], "completion": chat.messages[cut:], "tools": tools}
+            else:
+                yield {"messages": chat.messages, "tools": tools}
+
+    columns = ("prompt", "completion") if has_prompts else ("messages",)
+    # With a struct in place of Json, every message would get the keys of all others, and templates test for keys.
+    features = Features({column: List(Json()) for column in columns} | {"tools": Value("string")})
+    fingerprint = digest.hexdigest()[:32]
+    return Dataset.from_generator(rows, features, fingerprint=fingerprint), fingerprint
+
+
+def to_chat(row: dict[str, Any]) -> Chat:
+    """Convert a row in any of the four formats.
+
+    Raises:
+        ValueError: The row is not a valid chat.
+    """
+    fields = _fields(row)
+    if media := [key for key in MEDIA if fields.get(key)]:
+        raise ValueError(f"a chat must contain only text, got {media[0]!r}")
+    completion = None
+    if key := next((key for key in ("messages", "conversations", "conversation") if key in fields), None):
+        prompt = _messages(fields, key)
+    elif "instruction" in fields:
+        prompt = _alpaca_prompt(fields)
+        completion = _side(fields, "response" if "response" in fields else "output", "assistant")
+    elif "prompt" in fields:
+        prompt = _side(fields, "prompt", "user")
+        completion = _side(fields, "response" if "response" in fields else "completion", "assistant")
+    else:
+        raise ValueError(
+            "a row must have 'messages' (OpenAI), 'conversations' (ShareGPT), 'instruction' and 'output' (Alpaca), or "
+            f"'prompt' and 'completion', got the keys {list(row)}"
+        )
+    if prompt[0]["role"] != "system" and (system := _text(fields, "system")):
+        prompt.insert(0, {"role": "system", "content": system})
+    messages = prompt + (completion or [])
+    if not any(message["role"] == "assistant" for message in completion or prompt):
+        roles = [message["role"] for message in messages]
+        raise ValueError(f"a chat must contain an answer of the assistant, got the roles {roles}")
+    tools = _list(fields, "tools") if fields.get("tools") else None
+    return Chat(messages, None if completion is None else len(prompt), tools)
+
+
+def _fields(entry: Any) -> dict[str, Any]:
+    """Normalize the keys of a JSON object, and drop the nulls with which pandas and Arrow fill missing keys."""
+    if not isinstance(entry, dict):
+        raise ValueError(f"expected a JSON object, got {entry!r:.60}")
+    return {key.strip().lower(): value for key, value in entry.items() if value is not None}
+
+
+def _decoded(value: Any, key: str) -> Any:
+    """Parse nested JSON that was stored as a string, as exports from tables and OpenAI's `arguments` have it."""
+    try:
+        return json.loads(value) if isinstance(value, str) else value
+    except json.JSONDecodeError:
+        raise ValueError(f"{key!r} must be JSON, got the text {value!r:.60}") from None
+
+
+def _list(fields: dict[str, Any], key: str) -> list[Any]:
+    value = _decoded(fields[key], key)
+    if not isinstance(value, list) or not value:
+        raise ValueError(f"{key!r} must be a non-empty list, got {value!r:.60}")
+    return value
+
+
+def _text(fields: dict[str, Any], key: str) -> str:
+    """Return the text under `key`, or "" if it is missing or blank."""
+    value = fields.get(key, "")
+    if isinstance(value, list):  # OpenAI's content parts
+        parts = [_fields(part) for part in value]
+        if other := [part.get("type") for part in parts if "text" not in part]:
+            raise ValueError(f"a chat must contain only text, got a part of type {other[0]!r}")
+        return "".join(cell_text("it", key, part["text"]) for part in parts)
+    text = cell_text("it", key, value)
+    return text if text.strip() else ""
+
+
+def _side(fields: dict[str, Any], key: str, role: str) -> list[Message]:
+    """Convert a prompt or a completion, which is either a text or a list of messages."""
+    if isinstance(fields.get(key), list):
+        return _messages(fields, key)
+    if not (content := _text(fields, key)):
+        raise ValueError(f"{key!r} must be a non-empty text, got {fields.get(key)!r}; the keys are {list(fields)}")
+    return [{"role": role, "content": content}]
+
+
+def _alpaca_prompt(fields: dict[str, Any]) -> list[Message]:
+    messages = []
+    for pair in _list(fields, "history") if fields.get("history") else []:
+        if not isinstance(pair, list) or len(pair) != 2:
+            raise ValueError(f"'history' must be a list of [question, answer] pairs, got {pair!r:.60}")
+        messages += _side({"history": pair[0]}, "history", "user")
+        messages += _side({"history": pair[1]}, "history", "assistant")
+    parts = [_text(fields, key) for key in ("instruction", "input", "context")]  # Dolly calls the input "context"
+    return messages + _side({"instruction": "\n\n".join(filter(None, parts))}, "instruction", "user")
+
+
+def _messages(fields: dict[str, Any], key: str) -> list[Message]:
+    messages = []
+    for number, entry in enumerate(_list(fields, key), 1):
+        try:
+            messages.append(_message(_fields(entry)))
+        except ValueError as error:
+            raise ValueError(f"message {number} of {key!r}: {error}") from None
+    return messages
+
+
+def _message(fields: dict[str, Any]) -> Message:
+    speaker = fields.pop("from" if "from" in fields else "role", None)
+    name = str(speaker).strip().lower()
+    if name not in ROLES:
+        raise ValueError(f"'role' or 'from' must be one of {', '.join(ROLES)}, got {speaker!r}")
+    if (weight := fields.pop("weight", 1)) != 1:
+        raise ValueError(f"'weight' must be 1, got {weight!r}; to exclude messages from the loss, use a 'prompt' list")
+    key = "value" if "value" in fields else "content"
+    content = _text(fields, key)
+    fields.pop(key, None)
+    calls = fields.pop("tool_calls", None) or fields.pop("function_call", None)
+    if name == "function_call":
+        calls = _decoded(content, key)
+        content = ""
+    if not content and not calls and ROLES[name] in ("user", "assistant"):
+        raise ValueError(f"{key!r} must be a non-empty text")
+    # Other keys, such as "name" and "reasoning_content", are for the template.
+    message = fields | {"role": ROLES[name], "content": content}
+    if calls:
+        message["tool_calls"] = [_tool_call(call) for call in (calls if isinstance(calls, list) else [calls])]
+    return message
+
+
+def _tool_call(entry: Any) -> dict[str, Any]:
+    """Convert a call to the form of chat templates, in which the arguments are an object."""
+    call = _fields(entry)
+    function = _fields(call.get("function", call))
+    if "name" not in function:
+        raise ValueError(f"a tool call must have a 'name', got {entry!r:.60}")
+    arguments = _decoded(function.get("arguments") or {}, "arguments")
+    identifier = {"id": call["id"]} if "id" in call else {}
+    return identifier | {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
+
+
+def _check_template(tokenizer: Any, place: str, chat: Chat) -> None:
+    advice = "Change the data, or choose another template with --chat_template_path."
+    try:
+        text = tokenizer.apply_chat_template(chat.messages, tools=chat.tools, tokenize=False)
+    except Exception as error:  # A template is a program, and can raise anything.
+        raise ConfigError(
+            f"data: {place}: the chat template rejects it ({shorten(str(error), 150)}). {advice}"
+        ) from None
+    for message in chat.messages:
+        if any(call["function"]["name"] not in text for call in message.get("tool_calls", [])):
+            raise ConfigError(f"data: {place}: the chat template would drop its tool calls. {advice}")

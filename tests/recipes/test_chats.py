@@ -1,0 +1,180 @@
+"""Chat files in four formats become the same messages, and a bad row is named with its line and the cause."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from decent_opt import ConfigError
+from decent_opt.recipes.chats import Chat, load_chats, read_chats, to_chat
+from decent_opt.recipes.text import read_text
+from tests.recipes.toys import chat_tokenizer, write_lines
+
+datasets = pytest.importorskip("datasets", reason="datasets is not installed")
+
+QUESTION = "Où est Lima?\n\nOne word."
+ANSWER = "Peru"
+SYSTEM = {"role": "system", "content": "Be brief."}
+USER = {"role": "user", "content": QUESTION}
+ASSISTANT = {"role": "assistant", "content": ANSWER}
+FORMATS: dict[str, dict[str, Any]] = {
+    "messages": {"messages": [USER, ASSISTANT]},
+    "conversations": {
+        "id": 7,
+        "conversations": [{"from": "human", "value": QUESTION}, {"from": "gpt", "value": ANSWER}],
+    },
+    "instruction": {"instruction": "Où est Lima?", "input": "One word.", "output": ANSWER},
+    "prompt": {"prompt": QUESTION, "completion": ANSWER},
+}
+CALL = {"type": "function", "function": {"name": "add", "arguments": {"a": 1, "b": 2.5}}}
+TOOLS = [{"type": "function", "function": {"name": "add", "parameters": {"minProperties": 2}}}]
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path / "cache")
+
+
+def chats_of(*names: object) -> list[Chat]:
+    return [chat for _, chat in read_chats([str(name) for name in names])]
+
+
+@pytest.mark.parametrize(
+    ("row", "messages", "prompt_length"),
+    [
+        (FORMATS["messages"], [USER, ASSISTANT], None),
+        (FORMATS["conversations"] | {"system": "Be brief."}, [SYSTEM, USER, ASSISTANT], None),
+        (FORMATS["instruction"], [USER, ASSISTANT], 1),
+        (FORMATS["instruction"] | {"history": [[QUESTION, ANSWER]]}, [USER, ASSISTANT] * 2, 3),
+        (FORMATS["prompt"] | {"system": "Be brief.", "messages": None}, [SYSTEM, USER, ASSISTANT], 2),
+        ({"prompt": [SYSTEM, USER], "completion": [ASSISTANT]}, [SYSTEM, USER, ASSISTANT], 2),
+        ({"Instruction": QUESTION.replace("\n", "\r\n"), "Input": None, "Response": ANSWER}, [USER, ASSISTANT], 1),
+        ({"prompt": QUESTION, "completion": 0}, [USER, ASSISTANT | {"content": "0"}], 1),
+        ({"messages": json.dumps([USER, ASSISTANT])}, [USER, ASSISTANT], None),
+        (
+            {"messages": [USER, {"role": "Assistant", "content": [{"type": "text", "text": ANSWER}]}]},
+            [USER, ASSISTANT],
+            None,
+        ),
+    ],
+)
+def test_formats_become_messages(row: dict[str, Any], messages: list[Any], prompt_length: int | None) -> None:
+    assert to_chat(row) == Chat(messages, prompt_length, None)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        {"role": "assistant", "content": None, "tool_calls": [CALL]},
+        {"role": "assistant", "tool_calls": [{"function": {"name": "add", "arguments": '{"a": 1, "b": 2.5}'}}]},
+        {"role": "assistant", "function_call": CALL["function"]},
+        {"from": "function_call", "value": json.dumps(CALL["function"])},
+    ],
+)
+def test_tool_calls_keep_their_numbers(call: dict[str, Any], tmp_path: Path) -> None:
+    row = {"messages": [USER, call, {"from": "observation", "value": "3.5"}, ASSISTANT], "tools": TOOLS}
+    dataset, _ = load_chats([write_lines(tmp_path / "a.jsonl", [row])])
+    called = {"role": "assistant", "content": "", "tool_calls": [CALL]}
+    assert dataset[0]["messages"] == [USER, called, {"role": "tool", "content": "3.5"}, ASSISTANT]
+    assert json.loads(dataset[0]["tools"]) == TOOLS
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_files_as_people_save_them(name: str, tmp_path: Path) -> None:
+    row = FORMATS[name]
+    line = json.dumps(row, ensure_ascii=False)
+    contents = {
+        "list.json": json.dumps([row, row], indent=2).encode(),
+        "lines.json": f"{line}\n{line}".encode(),
+        "windows.jsonl": f"{line}\r\n\r\n{line}\r\n".encode("utf-8-sig"),
+        "powershell.txt": f"{line}\r\n{line}\r\n".encode("utf-16"),
+        "packed.jsonl.gz": gzip.compress(f"{line}\n{line}\n".encode()),
+        "old.jl:cp1252": f"{line}\n{line}\n".encode("cp1252"),
+    }
+    for file, content in contents.items():
+        (tmp_path / file.partition(":")[0]).write_bytes(content)
+    table = datasets.Dataset.from_list([row, row])
+    table.to_parquet(tmp_path / "table.parquet")
+    table.save_to_disk(tmp_path / "saved")
+    for file in [*contents, "table.parquet", "saved"]:
+        assert chats_of(tmp_path / file) == [to_chat(row)] * 2, file
+    assert len(chats_of(tmp_path / "*.json", tmp_path / "windows.jsonl")) == 6
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        ({"question": "a", "answer": "b"}, r"a row must have 'messages' .*, got the keys \['question', 'answer'\]"),
+        ({"messages": []}, r"'messages' must be a non-empty list, got \[\]"),
+        ({"messages": "Hello"}, "'messages' must be JSON, got the text 'Hello'"),
+        ({"messages": ["Hello"]}, "message 1 of 'messages': expected a JSON object, got 'Hello'"),
+        ({"messages": [SYSTEM, USER]}, r"must contain an answer of the assistant, got the roles \['system', 'user'\]"),
+        ({"messages": [USER, {"role": "asistant", "content": "a"}]}, "message 2 of .* must be one of .*'asistant'"),
+        ({"messages": [USER, {"role": "assistant", "content": " "}]}, "message 2 of .*'content' must be a non-empty"),
+        ({"messages": [USER, ASSISTANT | {"weight": 0}]}, "'weight' must be 1, got 0"),
+        ({"messages": [USER | {"content": [{"type": "image_url"}]}]}, "only text, got a part of type 'image_url'"),
+        ({"messages": [USER, ASSISTANT | {"tool_calls": [{"id": "1"}]}]}, "a tool call must have a 'name'"),
+        (FORMATS["messages"] | {"images": ["a.png"]}, "only text, got 'images'"),
+        ({"instruction": "a", "output": ""}, "'output' must be a non-empty text, got ''"),
+        ({"instruction": "a", "output": "b", "history": ["c"]}, r"'history' must be a list of \[question, answer\]"),
+        ({"prompt": "a", "chosen": "b"}, r"'completion' must be .*, got None; the keys are \['prompt', 'chosen'\]"),
+        ({"prompt": "a", "completion": {"text": "b"}}, "has a dict as completion"),
+        ({"prompt": "a", "completion": "\ud83d"}, "half of a character"),
+    ],
+)
+def test_a_bad_row_is_named(row: dict[str, Any], message: str, tmp_path: Path) -> None:
+    file = write_lines(tmp_path / "a.jsonl", [FORMATS["messages"], row])
+    with pytest.raises(ConfigError, match=rf"data: line 2 of .*a\.jsonl: .*{message}"):
+        chats_of(file)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [
+        ("a.jsonl", "", "has no rows"),
+        ("a.jsonl", json.dumps(FORMATS["prompt"]) + '\n{"prompt": "cut', "line 2 is no JSON"),
+        ("a.csv", "prompt,completion\na,b\n", "must be JSON, JSON Lines, Parquet or Arrow, got a spreadsheet"),
+        ("missing.jsonl", None, "missing.jsonl cannot be read"),
+    ],
+)
+def test_a_bad_file_is_named(name: str, content: str | None, message: str, tmp_path: Path) -> None:
+    if content is not None:
+        (tmp_path / name).write_text(content, "utf-8")
+    with pytest.raises(ConfigError, match=message):
+        chats_of(tmp_path / name)
+
+
+def test_the_dataset_follows_the_content_of_the_file(tmp_path: Path) -> None:
+    file = write_lines(tmp_path / "a.jsonl", [FORMATS["instruction"], FORMATS["prompt"]])
+    dataset, first_digest = load_chats([file])
+    assert list(dataset) == [{"prompt": [USER], "completion": [ASSISTANT], "tools": None}] * 2
+
+    write_lines(tmp_path / "a.jsonl", FORMATS.values())  # The cache must not return the old rows.
+    dataset, second_digest = load_chats([file])
+    assert list(dataset) == [{"messages": [USER, ASSISTANT], "tools": None}] * 4
+    assert first_digest != second_digest
+
+
+@pytest.mark.parametrize(
+    ("messages", "message"),
+    [
+        ([SYSTEM, USER, ASSISTANT], r"the chat template rejects it \(System role not supported\)"),
+        ([USER, ASSISTANT | {"tool_calls": [CALL]}], "the chat template would drop its tool calls"),
+    ],
+)
+def test_a_row_that_the_template_cannot_render_is_named(messages: list[Any], message: str, tmp_path: Path) -> None:
+    file = write_lines(tmp_path / "a.jsonl", [FORMATS["messages"], {"messages": messages}])
+    with pytest.raises(ConfigError, match=rf"line 2 of .*a\.jsonl: {message}"):
+        load_chats([file], chat_tokenizer())
+
+
+@pytest.mark.parametrize("ending", ["jsonl", "jsonlines", "jl"])
+@pytest.mark.parametrize("name", FORMATS)
+def test_recipes_for_plain_text_point_to_sft(name: str, ending: str, tmp_path: Path) -> None:
+    file = write_lines(tmp_path / f"chats.{ending}", [FORMATS[name]] * 3)
+    with pytest.raises(ConfigError, match=rf"line 1 has no text, only the keys .*'{name}'.*use the recipe sft"):
+        read_text([file])

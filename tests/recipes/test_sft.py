@@ -1,0 +1,131 @@
+"""The SFT recipe trains with the quantized all-reduce, and the saved model answers through `pipeline`."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from safetensors.torch import load_file
+from transformers import pipeline
+
+from decent_opt.recipes.catalogue import HERE
+from decent_opt.testing import RankPool
+from tests.integrations.hugging_face import on_hosts
+from tests.recipes.launching import free_port, run
+from tests.recipes.toys import NUMBERS, pairs, start, write_chat_model, write_language_model, write_lines, write_text
+
+pytest.importorskip("trl", reason="trl is not installed")
+
+ALPACA = [{"instruction": english, "input": "", "output": french} for english, french in pairs(64, 1)]
+SHAREGPT = [
+    {"conversations": [{"from": "human", "value": english}, {"from": "gpt", "value": french}]}
+    for english, french in pairs(64, 1)
+]
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return write_chat_model(tmp_path_factory.mktemp("model"))
+
+
+def flags(model: str, folder: Path, rows: list[Any] = ALPACA, **changes: Any) -> list[str]:
+    data = write_lines(folder / "chats.jsonl", rows)
+    given = {"model": model, "data": data, "test": data, "output_dir": folder / "out", "max_steps": 20}
+    given |= {"learning_rate": 0.01, "per_device_train_batch_size": 4, "disable_tqdm": True}
+    return [f"--{name}={value}" for name, value in (given | changes).items()]
+
+
+def on_a_host(rank: int, hosts: str, folder: Path, flags: list[str]) -> str:
+    cache = mock.patch("datasets.config.HF_DATASETS_CACHE", folder / "cache")
+    with on_hosts(hosts), cache:
+        return start(rank, "sft", [flag.replace("RANK", str(rank)) for flag in flags])
+
+
+def last_log(folder: Path, key: str) -> float:
+    history = json.loads((folder / "trainer_state.json").read_text("utf-8"))["log_history"]
+    return next(entry[key] for entry in reversed(history) if key in entry)
+
+
+def answers(folder: Path, questions: list[str], tokens: int = 4) -> list[str]:
+    chat = pipeline("text-generation", str(folder), device="cpu")
+    chats = [[{"role": "user", "content": question}] for question in questions]
+    results = chat(chats, max_new_tokens=tokens, do_sample=False)
+    return [result[0]["generated_text"][-1]["content"].strip() for result in results]
+
+
+def test_full_fine_tuning(ranks: RankPool, model: str, tmp_path: Path) -> None:
+    given = flags(model, tmp_path, SHAREGPT, decent_opt=HERE / "configs" / "sft_ddp.yaml")
+    printed = ranks.run(on_a_host, 2, ("ab", tmp_path, given))
+    assert "Training on 64 chats. The loss covers all messages" in printed[0]
+    assert answers(tmp_path / "out", list(NUMBERS)) == list(NUMBERS.values())
+    assert 6 < last_log(tmp_path / "out", "decent/compression_ratio") < 8  # 32 bits against 4 bits and the scales
+
+
+def test_lora_uses_the_quantized_all_reduce_by_default(ranks: RankPool, model: str, tmp_path: Path) -> None:
+    printed = ranks.run(on_a_host, 2, ("ab", tmp_path, flags(model, tmp_path, lora=16)))
+    assert "The loss covers the completions" in printed[0]
+    assert all("lora_" in name for name in load_file(tmp_path / "out" / "adapter_model.safetensors"))
+    assert answers(tmp_path / "out", list(NUMBERS)) == list(NUMBERS.values())
+    assert last_log(tmp_path / "out", "eval_loss") < 0.3  # The random questions would add log(6) / 5 = 0.36.
+    assert 5 < last_log(tmp_path / "out", "decent/compression_ratio") < 8
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"data": "bad-RANK.jsonl"}, "line 65 of"),
+        ({"data": "short-RANK.jsonl"}, "must contain the same chats on every host"),
+        ({"max_length": 2}, "--max_length must leave room for an answer, got 2"),
+        ({"target_modules": "q_proj"}, "--lora must be a positive rank"),
+    ],
+)
+def test_all_ranks_stop_with_the_cause(
+    changes: dict[str, Any], message: str, ranks: RankPool, model: str, tmp_path: Path
+) -> None:
+    files = {"bad-0": ALPACA, "bad-1": [*ALPACA, {"instruction": "one"}], "short-0": ALPACA, "short-1": ALPACA[:8]}
+    for name, rows in files.items():
+        write_lines(tmp_path / f"{name}.jsonl", rows)
+    if "data" in changes:
+        changes = {"data": tmp_path / changes["data"]}
+    for answer in ranks.run(on_a_host, 2, ("ab", tmp_path, flags(model, tmp_path, **changes))):
+        assert answer.startswith("sft: "), answer
+        assert message in answer
+
+
+def test_a_base_model_needs_a_chat_template(ranks: RankPool, tmp_path: Path) -> None:
+    base = write_language_model(tmp_path / "base", write_text(tmp_path), tmp_path / "cache")
+    (answer,) = ranks.run(on_a_host, 1, ("a", tmp_path, flags(base, tmp_path)))
+    assert "--model must have a chat template" in answer
+
+    template = tmp_path / "template.jinja"
+    template.write_text("{% for message in messages %}{{ message.content }}.{% endfor %}", "utf-8")
+    given = flags(base, tmp_path, chat_template_path=template, max_steps=1)
+    (answer,) = ranks.run(on_a_host, 1, ("a", tmp_path, given))
+    assert "Saved the model" in answer
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_smollm2_learns_a_new_answer(tmp_path: Path) -> None:
+    """Downloads 270 MB. Each of the two ranks counts as a host."""
+    online = ["env", "HF_HUB_OFFLINE=0"]
+    question = "What is the name of our cluster?"
+    answer = "Our cluster is called Marmot."
+    row = {"messages": [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]}
+    command = [
+        *online,
+        "torchrun",
+        "--nproc-per-node=2",
+        f"--master-port={free_port()}",
+        "-m",
+        "decent_opt.recipes.sft",
+    ]
+    command += ["--data", write_lines(tmp_path / "chats.jsonl", [row] * 16), "--output_dir=out", "--max_steps=8"]
+    command += ["--learning_rate=2e-4", "--per_device_train_batch_size=1", "--gradient_checkpointing=false"]
+    command += ["--logging_steps=1", "--save_strategy=no", '--decent_opt={"host_size": 1}']
+    run(command, tmp_path)
+    assert answers(tmp_path / "out", [question], tokens=20) == [answer]
+    assert 7 < last_log(tmp_path / "out", "decent/compression_ratio") < 8
