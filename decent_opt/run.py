@@ -1,70 +1,67 @@
-"""Run a training script as it is, with gossip in place of its all-reduce.
+"""Run a training script or a launch command with compressed communication, without changing it.
 
+    python -m decent_opt.run [--config run.yaml] -- torchrun --nproc-per-node 8 train.py --its-own-flags
     torchrun --nproc-per-node 8 -m decent_opt.run [--config run.yaml] train.py --its-own-flags
 
-It serves scripts of transformers' Trainer and its subclasses, TRL's among them, of Accelerate and of plain
-DistributedDataParallel. What is replaced while a script runs is in integrations/_internal/autopatch/.
+The first form is the same as `decent-opt run`. The second runs the script in this process. The launcher is in
+integrations/_internal/launch/, and its patches are in integrations/_internal/autopatch/.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
-import runpy
+import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-import torch
-
-from decent_opt.config import DecentConfig
-from decent_opt.config.resolved import tell_if_unheard
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.autopatch.install import switch_on
-from decent_opt.integrations._internal.autopatch.slurm import enter_variables
+from decent_opt.integrations._internal.launch.start import is_python_file, run_command, run_script
 
 
 def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
-    """What the command line asks for, by default this process's."""
+    """Parse a command line, by default that of this process."""
     parser = argparse.ArgumentParser(
         prog="python -m decent_opt.run",
-        usage="torchrun --nproc-per-node N -m decent_opt.run [--config FILE] (SCRIPT | -m MODULE) [its own flags]",
-        description="Run a training script as it is, with gossip in place of its all-reduce. It may use transformers' "
-        "Trainer or a subclass (TRL), Accelerate, or DistributedDataParallel. `accelerate launch` and `srun python` "
-        "start it, too.",
+        usage="%(prog)s [--config CONFIG] -- COMMAND...\n"
+        "       torchrun ... -m decent_opt.run [--config CONFIG] (SCRIPT | -m MODULE) [FLAGS...]",
+        description="Run a launch command or a training script with compressed communication, without changing it. "
+        "It supports the Hugging Face Trainer, TRL, Accelerate, DistributedDataParallel, FSDP2 and DeepSpeed.",
     )
     parser.add_argument(
         "--config",
-        help="how the workers exchange: a JSON or YAML file, or JSON text; default: what DECENT_OPT_CONFIG names, "
-        "else a bit per parameter at every step",
+        help="a method (allreduce, onebit), a JSON or YAML file of options, or JSON text; default: DECENT_OPT_CONFIG, "
+        "or else the 4-bit all-reduce",
     )
     parser.add_argument("-m", "--module", action="store_true", help="SCRIPT is the name of a module, as in python -m")
-    parser.add_argument("script", metavar="SCRIPT", help="the training script")
-    parser.add_argument("flags", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
-    return parser.parse_args(words)
+    parser.add_argument("words", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
+    arguments = parser.parse_args(words)
+    has_separator = arguments.words[:1] == ["--"]
+    rest = arguments.words[1:] if has_separator else arguments.words
+    if not rest:
+        parser.error("a COMMAND or a SCRIPT is required")
+    script, *flags = rest
+    is_command = not arguments.module and _is_program(script, has_separator)
+    return argparse.Namespace(
+        config=arguments.config, module=arguments.module, script=script, flags=flags, is_command=is_command
+    )
+
+
+def _is_program(word: str, has_separator: bool) -> bool:
+    """Return whether the first word names a program to start, as opposed to a script to run in this process."""
+    is_executable = shutil.which(word) is not None
+    if Path(word).is_file():
+        return has_separator and is_executable and not is_python_file(word)
+    return has_separator or is_executable
 
 
 def main() -> None:
-    """Switch gossip on, and run the script as `__main__`."""
-    asked = read_arguments()
+    """Run the command or the script that the command line names."""
+    arguments = read_arguments()
     try:
-        if asked.config is not None:
-            tell_if_unheard(asked.config)
-            os.environ["DECENT_OPT_CONFIG"] = asked.config
-        DecentConfig.load()
-        if not asked.module and not Path(asked.script).is_file():
-            raise ConfigError(f"script: allowed is a file, got {asked.script!r}, which is none")
-        enter_variables()
-        if not torch.accelerator.is_available():
-            os.environ.setdefault("ACCELERATE_USE_CPU", "true")  # else each process would train alone
-        switch_on()
-        sys.argv = [asked.script, *asked.flags]
-        if asked.module:
-            sys.path[0] = os.getcwd()
-            runpy.run_module(asked.script, run_name="__main__", alter_sys=True)
-        else:
-            sys.path[0] = str(Path(asked.script).resolve().parent)
-            runpy.run_path(asked.script, run_name="__main__")
+        if arguments.is_command:
+            run_command(arguments.config, [arguments.script, *arguments.flags])
+        run_script(arguments.config, arguments.script, arguments.flags, arguments.module)
     except ConfigError as error:
         sys.exit(f"decent-opt: {error}")
 

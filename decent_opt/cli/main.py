@@ -8,7 +8,7 @@ import typer
 from rich.console import Console
 
 from decent_opt._version import __version__
-from decent_opt.cli import checkpoint, config, plan, recipes, reproduce, status, topology
+from decent_opt.cli import checkpoint, config, plan, recipes, reproduce, run, status, topology
 from decent_opt.cli.tables import table
 
 app = typer.Typer(
@@ -23,6 +23,8 @@ app.add_typer(config.app, name="config")
 app.add_typer(recipes.app, name="recipes")
 app.add_typer(reproduce.app, name="reproduce")
 app.add_typer(topology.app, name="topology")
+# Everything from the first word of the command on belongs to the command, also without `--`.
+app.command(context_settings={"allow_interspersed_args": False}, no_args_is_help=True)(run.run)
 app.command()(plan.plan)
 app.command()(status.status)
 

@@ -7,7 +7,6 @@ import sys
 from typing import Any
 
 import torch.distributed as dist
-from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 _DDP = "optimizer = decentralize(model, optimizer)"
@@ -19,7 +18,7 @@ optimizer = decentralize(model, optimizer, mesh=mesh)"""
 def lines_to_add(optimizer: Optimizer) -> str:
     """Return the code to add for an optimizer that cannot be patched, based on the framework in use."""
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    if any(isinstance(p, DTensor) or type(p).__name__ == "FlatParameter" for p in parameters):
+    if any(type(p).__name__ in ("DTensor", "FlatParameter") for p in parameters):
         framework = "fsdp"
         lines = _FSDP
     elif engines():

@@ -9,18 +9,35 @@ from typing import Any
 import torch.multiprocessing
 
 from decent_opt.integrations._internal.autopatch.accelerators import watch_accelerators
-from decent_opt.integrations._internal.autopatch.averaging import watch_meetings
-from decent_opt.integrations._internal.autopatch.loops import watch_loops
+from decent_opt.integrations._internal.autopatch.activity import watch_own_use
+from decent_opt.integrations._internal.autopatch.ddp_scripts import watch_ddp
+from decent_opt.integrations._internal.autopatch.loops import watch_local_steps, watch_loops
+from decent_opt.integrations._internal.autopatch.options import uses_allreduce
+from decent_opt.integrations._internal.autopatch.process_group import watch_process_group
 from decent_opt.integrations._internal.autopatch.trainers import watch_trainers
 
 
-@functools.cache
 def switch_on() -> None:
-    """Enable decentralized training for every Trainer, Accelerator and DDP model in this process."""
+    """Make every Trainer, Accelerator and distributed model in this process use decent-opt. Idempotent."""
+    _install()
+    if not uses_allreduce():
+        watch_local_steps()
+
+
+@functools.cache
+def _install() -> None:
+    """Install the patches that all methods need. They read the options when they are used."""
+    watch_own_use()
+    watch_process_group()
     watch_trainers()
     watch_accelerators()
+    watch_ddp()
     watch_loops()
-    watch_meetings()
+    _watch_spawn()
+
+
+def _watch_spawn() -> None:
+    """Switch on spawned processes also if a script calls `switch_on` itself, without the launcher's environment."""
     spawn = torch.multiprocessing.spawn
 
     @functools.wraps(spawn)

@@ -1,7 +1,8 @@
-"""Patch a plain DistributedDataParallel loop by adding hooks to the script's own model and optimizer.
+"""Run a plain DistributedDataParallel loop with a method that takes local steps, and report unsupported loops.
 
-The pair is detected at the optimizer's first step, when the model, the optimizer and the other workers are certain to
-exist. DDP has already averaged the gradients of that step, so decentralized training begins with the second step.
+Hooks are added to the script's own model and optimizer. The pair is detected at the optimizer's first step, when the
+model, the optimizer and the other workers are certain to exist. DDP has already averaged the gradients of that step, so
+local steps begin with the second one. The quantized all-reduce needs none of this; see `ddp_scripts.py`.
 """
 
 from __future__ import annotations
@@ -13,16 +14,23 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor
-from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from decent_opt.config import resolve
+from decent_opt.config import DecentConfig, resolve
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.autopatch.activity import is_active
 from decent_opt.integrations._internal.autopatch.advice import engines, lines_to_add
-from decent_opt.integrations._internal.autopatch.averaging import will_meet
-from decent_opt.integrations._internal.autopatch.messages import print_rank0, replaced, tell_replaced, workers
+from decent_opt.integrations._internal.autopatch.averaging import watch_meetings, will_meet
+from decent_opt.integrations._internal.autopatch.ddp_scripts import (
+    has_allreduce,
+    leave_to_local_steps,
+    takes_local_steps,
+    trains,
+)
+from decent_opt.integrations._internal.autopatch.messages import print_rank0, tell_replaced, workers
+from decent_opt.integrations._internal.autopatch.options import uses_allreduce
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
 from decent_opt.integrations.ddp import GossipState, gossip_hook, silence
 from decent_opt.islands import refuse_to_meet
@@ -32,24 +40,43 @@ from decent_opt.worker import clip_grad
 
 _models: WeakSet[DistributedDataParallel] = WeakSet()
 _known: WeakSet[Optimizer] = WeakSet()  # Optimizers that have already been inspected.
+_resumed: WeakSet[Optimizer] = WeakSet()  # Optimizers that have loaded the state of a method with local steps.
 _in_first_step: WeakKeyDictionary[Optimizer, DistributedDataParallel] = WeakKeyDictionary()
 
 
 def watch_loops() -> None:
-    """Patch torch so that each optimizer of a DDP model uses decentralized training from its second step."""
+    """Observe DDP models and optimizers, to find those that need local steps and those that cannot be served."""
     original_init = DistributedDataParallel.__init__
+    original_load = Optimizer.load_state_dict
 
     @functools.wraps(original_init)
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
         original_init(self, *args, **kwargs)
         _models.add(self)
+        for optimizer in _resumed:  # A script may load its checkpoint before it wraps the model.
+            leave_to_local_steps(optimizer)
+
+    @functools.wraps(original_load)
+    def load_state_dict(self: Optimizer, *args: Any, **kwargs: Any) -> None:
+        original_load(self, *args, **kwargs)
+        if takes_local_steps(self):  # A saved run resumes with the method that it was saved with.
+            _resumed.add(self)
+            leave_to_local_steps(self)
+            watch_local_steps()
 
     DistributedDataParallel.__init__ = __init__  # type: ignore[method-assign]
+    Optimizer.load_state_dict = load_state_dict  # type: ignore[method-assign]
+    register_optimizer_step_pre_hook(_before_step)
+    register_optimizer_step_post_hook(_after_step)
+
+
+@functools.cache
+def watch_local_steps() -> None:
+    """Patch clipping, data loaders and barriers, which a script uses as if all replicas were identical."""
     clip = _clip_for_mean(torch.nn.utils.clip_grad_norm_)
     torch.nn.utils.clip_grad_norm_ = clip
     torch.nn.utils.clip_grad.clip_grad_norm_ = clip
-    register_optimizer_step_pre_hook(_before_step)
-    register_optimizer_step_post_hook(_after_step)
+    watch_meetings()
 
 
 class InPlace(GossipState):
@@ -122,54 +149,65 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
         refuse_to_meet("a loop that stays as it is")
     if workers() == 1:
         return
-    stepped = {id(p) for group in optimizer.param_groups for p in group["params"]}
-    model = next((m for m in _models if stepped & {id(p) for p in m.parameters()}), None)
-    if model is not None and any(h is gossip_hook and not isinstance(s, InPlace) for h, s in model._comm_hooks):
-        return  # The script has registered the hook itself.
-    if model is not None:
+    model = next((model for model in _models if trains(optimizer, model)), None)
+    if model is None:
+        _report_unserved(optimizer)
+        return
+    has_own_hook = any(hook is gossip_hook and not isinstance(state, InPlace) for hook, state in model._comm_hooks)
+    if not has_own_hook and not has_allreduce(model) and (optimizer in _resumed or not uses_allreduce()):
         _check(model, optimizer)
         _in_first_step[optimizer] = model
-    elif not replaced:
-        raise ConfigError(
-            "model: allowed without a change of the script is one that transformers' Trainer, Accelerate or "
-            f"DistributedDataParallel trains, got {type(optimizer).__name__} on another; "
-            f"add to the script:{lines_to_add(optimizer)}"
-        )
-    elif not any(hasattr(engine, "decent") for engine in engines()):
-        print_rank0(f"left alone: {type(optimizer).__name__}, whose parameters are of no model that the workers share")
 
 
 def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     if (model := _in_first_step.pop(optimizer, None)) is not None:
         will_meet(InPlace(optimizer, model))
         names = f"{type(model.module).__name__} with {type(optimizer).__name__}"
-        tell_replaced(names, workers(), [])
+        tell_replaced(names, workers(), [], DecentConfig.load())
+
+
+def _report_unserved(optimizer: Optimizer) -> None:
+    """Handle an optimizer that trains no DDP model.
+
+    Raises:
+        ConfigError: If nothing else in this process uses decent-opt.
+    """
+    name = type(optimizer).__name__
+    if not is_active():
+        raise ConfigError(
+            "The model must be trained by the Trainer, Accelerate, DistributedDataParallel, FSDP2 or DeepSpeed, got "
+            f"{name} on a model that none of them wraps. Add to the script:{lines_to_add(optimizer)}"
+        )
+    if _models and not any(hasattr(engine, "decent") for engine in engines()):
+        print_rank0(f"left alone: {name}, whose parameters belong to no model that the ranks share")
 
 
 def _check(model: DistributedDataParallel, optimizer: Optimizer) -> None:
-    """Validate that a model and optimizer can be decentralized with hooks alone.
+    """Validate that a model and optimizer can take local steps with hooks alone.
 
     Raises:
         ConfigError: If they cannot. The message says what to write instead.
     """
-    if isinstance(optimizer, ZeroRedundancyOptimizer):
+    if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__):
         raise ConfigError(
-            "optimizer: allowed is one that steps by itself, got ZeroRedundancyOptimizer, which needs the same "
-            "gradients on all ranks; use the optimizer that it was made of"
+            "The optimizer must not be ZeroRedundancyOptimizer with local steps, because it needs the same gradients "
+            'on all ranks. Use algorithm="allreduce", or the optimizer that it wraps.'
         )
     if needs_closure(optimizer):
         raise ConfigError(
-            f"optimizer: allowed without a change of the script is one that computes the loss once a step, got "
-            f"{type(optimizer).__name__}; add to the script:{lines_to_add(optimizer)}"
+            f"The optimizer must compute the loss once per step, got {type(optimizer).__name__}. "
+            f"Add to the script:{lines_to_add(optimizer)}"
         )
     if any(isinstance(state, InPlace) for _, state in model._comm_hooks):
         raise ConfigError(
-            "optimizer: allowed without a change of the script is one for a model, got another one; add to the script:"
+            'A model must have one optimizer with local steps, got a second one. Use algorithm="allreduce", or add to '
+            "the script:"
             "\n    from decent_opt.integrations.ddp import decentralize"
             "\n    first, second = decentralize(model, [first, second])"
         )
     if model._comm_hooks:
-        hook = getattr(model._comm_hooks[0][0], "__name__", "one")
+        hook = model._comm_hooks[0][0]
         raise ConfigError(
-            f"register_comm_hook: allowed is no hook, since gradients are not sent, got {hook}; remove it"
+            "The model must not have a communication hook with local steps, which send no gradients, got "
+            f"{getattr(hook, '__name__', hook)}. Remove the call of register_comm_hook."
         )

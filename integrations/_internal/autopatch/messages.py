@@ -9,8 +9,10 @@ import torch.distributed as dist
 
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import has_exchange_options
+from decent_opt.integrations._internal.autopatch.activity import record_active
+from decent_opt.integrations._internal.autopatch.options import launcher_options
 
-replaced: list[str] = []  # Descriptions of what uses decentralized training in this process.
+replaced: list[str] = []  # Descriptions of what the patches have taken over in this process.
 
 
 def workers() -> int:
@@ -26,26 +28,35 @@ def print_rank0(sentence: str) -> None:
         print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
 
 
-def tell_replaced(what: str, among: int, left_alone: list[str]) -> None:
-    """Record and report what now uses decentralized training, how it communicates, and what was left unchanged."""
+def tell_replaced(what: str, among: int, left_alone: list[str], config: DecentConfig | None = None) -> None:
+    """Record that decent-opt is active, and report what it has taken over and with which method.
+
+    Args:
+        what: The trainer, or the model and its optimizer.
+        among: The number of ranks.
+        left_alone: The models and optimizers that are not affected.
+        config: The options in force, if they are not the launcher's.
+    """
     replaced.append(what)
+    record_active()
     if among == 1:
-        print_rank0(f"{what} trains as ever, since there is one worker; torchrun --nproc-per-node 4 starts four")
+        print_rank0(f"{what} trains unchanged, because there is only one process. Start several, as torchrun does.")
         return
+    config = launcher_options() if config is None else config
     rest = f"; left alone: {', '.join(left_alone)}" if left_alone else ""
-    who = f"{among} workers" if DecentConfig.load().host_size in (None, 1) else f"hosts with {among} ranks in all"
-    print_rank0(f"{what}: {who} exchange {_how()} in place of the all-reduce of gradients{rest}")
+    print_rank0(f"{what}: {among} ranks {describe_method(config)}{rest}")
 
 
-def _how() -> str:
-    config = DecentConfig.load()
-    options = ", ".join(f"{name}={getattr(config, name)}" for name in sorted(config.model_fields_set))
-    if has_exchange_options(config) or not config.sync_init:
-        what = "compressed changes of the parameters" if config.algorithm == "cpd" else "parameters"
-    elif config.dense:
-        what = "compressed changes of the parameters"
-    elif isinstance(config.period, str):
-        what = "as much as the link hides"
+def describe_method(config: DecentConfig) -> str:
+    """Return what the ranks do under these options, as the predicate of a sentence."""
+    if config.algorithm == "allreduce":
+        method = f"average their gradients with the {config.bits}-bit all-reduce"
+    elif not has_exchange_options(config) and config.sync_init:
+        method = "exchange compressed parameter updates"
+    elif config.algorithm == "cpd":
+        method = "exchange compressed parameter updates (CPD-SGDM)"
     else:
-        what = "a bit per parameter at every step"
-    return f"{what} with {options}" if options else what
+        method = "exchange uncompressed parameters (PD-SGDM)"
+    names = sorted(config.model_fields_set - {"algorithm", "bits"})
+    options = ", ".join(f"{name}={getattr(config, name)}" for name in names)
+    return f"{method}, with {options}" if options else method

@@ -38,10 +38,8 @@ def enter_variables() -> None:
 
 
 def _first_host(hosts: str) -> str:
-    """Return the first host of a Slurm node list, for example `gpu03` for `gpu[03-07,11],login`."""
-    found = re.match(r"([^\[,]+)(?:\[(\d+)[^\]]*\]([^,]*))?", hosts)
-    assert found is not None
-    return "".join(part or "" for part in found.groups())
+    """Return the first host of a Slurm node list, for example `rack1-gpu03` for `rack[1-2]-gpu[03-07,11],login`."""
+    return re.sub(r"\[([^,\]-]+)[^\]]*\]", r"\1", hosts).partition(",")[0]
 
 
 def _tasks_on_host(tasks: str, host: int) -> str:

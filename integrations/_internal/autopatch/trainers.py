@@ -5,42 +5,65 @@ The mixin is added at instantiation, so it does not matter where or under what n
 
 from __future__ import annotations
 
-from functools import cache
+import functools
 from typing import Any
 
+from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.autopatch.accelerators import leave_to_trainer
 from decent_opt.integrations._internal.autopatch.after_import import after_import
 from decent_opt.integrations._internal.autopatch.messages import tell_replaced
+from decent_opt.integrations._internal.autopatch.options import DEFAULT_ALGORITHM
 
 
 def watch_trainers() -> None:
-    """Patch transformers so that every new Trainer uses decentralized training."""
+    """Patch transformers so that every new Trainer uses decent-opt."""
     after_import("transformers.trainer", _patch_trainer)
 
 
 def _patch_trainer(module: Any) -> None:
+    original_create = module.Trainer.create_accelerator_and_postprocess
+
     def __new__(cls: type, *args: Any, **kwargs: Any) -> Any:
         return object.__new__(_with_mixin(cls))
 
+    @functools.wraps(original_create)
+    def create_accelerator_and_postprocess(self: Any, *args: Any, **kwargs: Any) -> None:
+        original_create(self, *args, **kwargs)
+        leave_to_trainer(self.accelerator)
+
     module.Trainer.__new__ = __new__
+    module.Trainer.create_accelerator_and_postprocess = create_accelerator_and_postprocess
 
 
-@cache
+@functools.cache
 def _with_mixin(trainer: type) -> type:
     """Return a subclass of `trainer` that has the mixin and keeps the original name."""
-    # Import lazily: this module imports transformers, which may still be initializing when the patch is applied.
+    # Import lazily: these modules import transformers, which may still be initializing when the patch is applied.
+    from transformers import TrainerCallback
+
     from decent_opt.integrations.transformers import DecentTrainerMixin
 
     if issubclass(trainer, DecentTrainerMixin):
         return trainer
 
+    class Announcement(TrainerCallback):
+        """Report the method when training begins, because a resumed checkpoint may change it."""
+
+        def __init__(self, instance: DecentTrainerMixin) -> None:
+            self.instance = instance
+
+        def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
+            side = self.instance.decent
+            config = getattr(side, "options", None) or DecentConfig.load(side.config)
+            tell_replaced(trainer.__name__, args.world_size, [], config)
+
     class Unchanged(DecentTrainerMixin):
+        decent_default_algorithm = DEFAULT_ALGORITHM
+
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             super().__init__(*args, **kwargs)
-            # The patched `prepare` is meant for custom loops, so give the Trainer the original one.
-            accelerator: Any = self.accelerator
-            if hasattr(type(accelerator).prepare, "plain"):
-                accelerator.prepare = type(accelerator).prepare.plain.__get__(accelerator)
-            tell_replaced(trainer.__name__, self.args.world_size, [])
+            leave_to_trainer(self.accelerator)  # A subclass may have created it in its own way.
+            self.add_callback(Announcement(self))
 
     names = {"__module__": trainer.__module__, "__qualname__": trainer.__qualname__, "__doc__": trainer.__doc__}
     return type(trainer.__name__, (Unchanged, trainer), names)

@@ -1,0 +1,44 @@
+"""`decent-opt run`: start a training command with compressed communication."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from decent_opt.errors import ConfigError
+
+
+def run(
+    command: Annotated[
+        list[str],
+        typer.Argument(metavar="-- COMMAND...", help="The command that starts your training.", show_default=False),
+    ],
+    config: Annotated[
+        str | None,
+        typer.Option(
+            metavar="CONFIG",
+            help="A method (allreduce, onebit), a JSON or YAML file of options, or JSON text. "
+            "Default: DECENT_OPT_CONFIG, or else the 4-bit all-reduce.",
+            show_default=False,
+        ),
+    ] = None,
+) -> None:
+    """Run a training command with compressed communication, without changing its script.
+
+    Put it in front of the command that you run on each host. It supports the Hugging Face Trainer, TRL, Accelerate, DistributedDataParallel, FSDP2 and DeepSpeed. Input, output, signals and the exit code pass through.
+
+    \b
+    decent-opt run -- torchrun --nproc-per-node 8 train.py
+    decent-opt run -- accelerate launch train.py
+    decent-opt run -- llamafactory-cli train sft.yaml
+    decent-opt run --config '{"bits": 2}' -- deepspeed train.py
+    decent-opt run --config onebit -- srun python train.py
+    """  # noqa: D301, E501 (the help keeps line breaks, and \b keeps the examples apart)
+    from decent_opt.integrations._internal.launch.start import run_command
+
+    try:
+        run_command(config, command)
+    except ConfigError as error:
+        typer.echo(f"decent-opt: {error}", err=True)
+        raise typer.Exit(2) from None

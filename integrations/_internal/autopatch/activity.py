@@ -1,0 +1,86 @@
+"""Record whether decent-opt has become active, so that a command that trained without it can say so at its end.
+
+The launcher creates a marker file, to which processes append "rank" when they start and "active" when they use
+decent-opt. Where that file does not exist, as on another host, rank 0 reports for itself.
+"""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import os
+import sys
+import tempfile
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from decent_opt.monitoring import Monitor
+
+MARKER = "PYTHON_DECENT_OPT_MARKER"  # The variable that holds the file's path.
+
+
+@dataclass
+class _Process:
+    is_active: bool = False
+    marker_creator: int | None = None  # A process ID, because forked children inherit this object.
+
+
+_process = _Process()
+
+
+def create_marker() -> str:
+    """Create the marker file, name it in the environment, and return its path."""
+    descriptor, path = tempfile.mkstemp(prefix="decent-opt-")
+    os.close(descriptor)
+    os.environ[MARKER] = path
+    _process.marker_creator = os.getpid()
+    return path
+
+
+def record_active() -> None:
+    """Record that this process uses decent-opt."""
+    _process.is_active = True
+    with suppress(KeyError, OSError):
+        marker = os.open(os.environ[MARKER], os.O_WRONLY | os.O_APPEND)  # Never create it on another host.
+        os.write(marker, b"active\n")
+        os.close(marker)
+
+
+def is_active() -> bool:
+    """Return whether this process uses decent-opt, through a patch or because the script calls it."""
+    return _process.is_active
+
+
+def watch_own_use() -> None:
+    """Count a script that calls decent_opt itself as active. Every optimizer, hook and engine creates a `Monitor`."""
+    original_init = Monitor.__init__
+
+    @functools.wraps(original_init)
+    def __init__(self: Monitor, *args: Any, **kwargs: Any) -> None:
+        original_init(self, *args, **kwargs)
+        record_active()
+
+    Monitor.__init__ = __init__  # type: ignore[method-assign]
+
+
+def report_as_first_rank() -> None:
+    """Make this process, which has become rank 0, report at its exit unless a launcher on this host will."""
+    marker = os.environ.get(MARKER)
+    if marker is None:
+        return
+    if _process.marker_creator == os.getpid():
+        Path(marker).unlink(missing_ok=True)  # Ranks are often killed, which would leave the file behind.
+    if not Path(marker).is_file():
+        atexit.unregister(_report)
+        atexit.register(_report, sys.argv[0])
+
+
+def _report(program: str) -> None:
+    if not is_active():
+        print(
+            f"decent-opt: never became active in {program}, which trained no model with the Trainer, Accelerate, "
+            "DistributedDataParallel, FSDP2 or DeepSpeed.",
+            file=sys.stderr,
+        )

@@ -1,0 +1,185 @@
+"""Give every DistributedDataParallel model of an unmodified script the quantized all-reduce.
+
+The ranks connect when the model is constructed, which is collective anyway. The hook is registered before the first
+backward pass. Only then is it known whether the script calls decent_opt itself, or has loaded the optimizer state of a
+method with local steps, which `loops.py` continues.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from decent_opt._compile import untraced
+from decent_opt.algorithms.base import bytes_of_buckets
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.autopatch.messages import print_rank0, tell_replaced
+from decent_opt.integrations._internal.autopatch.options import launcher_options, uses_allreduce
+from decent_opt.integrations._internal.ddp.no_sync import is_silenced
+from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+from decent_opt.islands import refuse_to_meet
+from decent_opt.optim import Decentralized
+from decent_opt.state.param_groups import STEP
+
+# These hooks of torch only average gradients, so ours can take their place.
+_AVERAGING_HOOKS = ("allreduce_hook", "bf16_compress_hook", "fp16_compress_hook")
+
+_pending: WeakKeyDictionary[DistributedDataParallel, _State] = WeakKeyDictionary()  # Connected, but without the hook.
+_hooked: WeakSet[DistributedDataParallel] = WeakSet()
+_own_optimizers: WeakSet[Decentralized] = WeakSet()
+_in_integration = ContextVar("in_integration", default=False)
+
+
+def watch_ddp() -> None:
+    """Patch DistributedDataParallel so that it averages gradients with the quantized all-reduce."""
+    ddp: Any = DistributedDataParallel
+    original_init = ddp.__init__
+    original_lazy_init = ddp._lazy_init
+    original_join_hook = ddp.join_hook
+    original_register = ddp.register_comm_hook
+
+    @functools.wraps(original_init)
+    def __init__(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+        original_init(self, *args, **kwargs)
+        if not is_in_integration() and self.process_group.size() > 1 and uses_allreduce():
+            _pending[self] = _State(self, launcher_options())
+
+    @untraced
+    def _lazy_init(self: DistributedDataParallel) -> None:
+        if torch.is_grad_enabled():  # Otherwise DDP calls this again before the next forward pass.
+            original_lazy_init(self)
+            _register_hook(self)
+
+    @functools.wraps(original_join_hook)
+    def join_hook(self: DistributedDataParallel, **kwargs: Any) -> Any:
+        _register_hook(self)  # A rank without any batch answers the others without a forward pass.
+        return original_join_hook(self, **kwargs)
+
+    @functools.wraps(original_register)
+    def register_comm_hook(self: DistributedDataParallel, state: object, hook: Any) -> None:
+        name = getattr(hook, "__name__", "")
+        if self in _pending and name in _AVERAGING_HOOKS and hook.__module__.startswith("torch."):
+            print_rank0(f"the quantized all-reduce replaces {name}")
+        else:
+            original_register(self, state, hook)
+
+    ddp.__init__ = __init__
+    ddp._lazy_init = _lazy_init
+    ddp.join_hook = join_hook
+    ddp.register_comm_hook = register_comm_hook
+    _track_own_optimizers()
+
+
+@contextmanager
+def in_integration() -> Iterator[None]:
+    """Leave the models that are prepared inside this context to the Trainer or Accelerate integration."""
+    token = _in_integration.set(True)
+    try:
+        yield
+    finally:
+        _in_integration.reset(token)
+
+
+def is_in_integration() -> bool:
+    """Return whether the caller runs inside `in_integration`."""
+    return _in_integration.get()
+
+
+def has_allreduce(model: DistributedDataParallel) -> bool:
+    """Return whether the model has the quantized all-reduce, or is about to get it."""
+    return model in _pending or any(hook is quantized_hook for hook, _ in model._comm_hooks)
+
+
+def leave_to_local_steps(optimizer: Optimizer) -> None:
+    """Keep the all-reduce away from the models of an optimizer that has loaded the state of a method with local steps.
+
+    Raises:
+        ConfigError: If the options ask for the all-reduce, or if a model has already trained with it.
+    """
+    models = [model for model in (*_pending, *_hooked) if trains(optimizer, model)]
+    if models and DecentConfig.load().algorithm == "allreduce":
+        raise ConfigError(
+            'algorithm must not be "allreduce" to resume from an optimizer state that a method with local steps has '
+            "saved. Remove algorithm and bits to continue with that method."
+        )
+    if any(model in _hooked for model in models):
+        raise ConfigError(
+            "The optimizer state of a method with local steps must be loaded before the first training step. Load it "
+            "earlier, or name the saved run's method, such as --config onebit."
+        )
+    for model in models:
+        _pending.pop(model).close()
+
+
+def trains(optimizer: Optimizer, model: nn.Module) -> bool:
+    """Return whether the optimizer updates any parameter of the model."""
+    stepped = {id(p) for group in optimizer.param_groups for p in group["params"]}
+    return any(id(p) in stepped for p in model.parameters())
+
+
+def takes_local_steps(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer's state comes from a method with local steps."""
+    return any(STEP in group for group in optimizer.param_groups)
+
+
+class _State(QuantizedState):
+    """A `QuantizedState` that takes its arguments from a `DecentConfig`."""
+
+    def __init__(self, model: DistributedDataParallel, config: DecentConfig) -> None:
+        self.config = config
+        timeout = config.timeout if "timeout" in config.model_fields_set else None
+        super().__init__(config.bits, model=model, host_size=config.host_size, timeout=timeout)
+
+    def _connect(self, process_group: dist.ProcessGroup | None) -> QuantizedAllReduce:
+        options = {**self._options, "monitor": self.monitor, "bucket_bytes": bytes_of_buckets(self.config)}
+        return QuantizedAllReduce.connect(process_group, self.bits, **options)
+
+
+def _register_hook(model: DistributedDataParallel) -> None:
+    """Register the hook on a model that is waiting for it, unless the script has set up decent_opt itself.
+
+    Raises:
+        ConfigError: If the model has a hook that ours cannot replace.
+    """
+    state = _pending.pop(model, None)
+    if state is None:
+        return
+    hooks = [hook for hook, _ in model._comm_hooks]
+    has_own_hook = any(getattr(hook, "__module__", "").startswith("decent_opt.") for hook in hooks)
+    if has_own_hook or is_silenced(model) or any(trains(optimizer, model) for optimizer in _own_optimizers):
+        state.close()
+        return
+    refuse_to_meet("a loop that stays as it is")
+    if hooks:
+        raise ConfigError(
+            "The model must not have a communication hook of its own, because decent-opt registers one, got "
+            f"{getattr(hooks[0], '__name__', hooks[0])}. Remove the call of register_comm_hook."
+        )
+    model.register_comm_hook(state, quantized_hook)
+    _hooked.add(model)
+    tell_replaced(type(model.module).__name__, model.process_group.size(), [], state.config)
+    if "buffers" in state.config.model_fields_set:
+        print_rank0("the option buffers has no effect here, because DistributedDataParallel broadcasts them itself")
+
+
+def _track_own_optimizers() -> None:
+    original_connect = Decentralized.connect
+
+    @functools.wraps(original_connect)
+    def connect(self: Decentralized, *args: Any, **kwargs: Any) -> Any:
+        _own_optimizers.add(self)
+        return original_connect(self, *args, **kwargs)
+
+    Decentralized.connect = connect  # type: ignore[method-assign]

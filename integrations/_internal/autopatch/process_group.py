@@ -1,0 +1,88 @@
+"""Check in `init_process_group` that the launcher is in front of every rank.
+
+A rank without it would wait in plain collectives while the others wait in ours. The check uses the process group's
+key-value store, because such a rank would not answer a collective.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from torch.distributed import device_mesh, distributed_c10d
+
+from decent_opt.communication.distributed import time_limit
+from decent_opt.errors import Disagreement
+from decent_opt.integrations._internal.autopatch.activity import report_as_first_rank
+from decent_opt.integrations._internal.autopatch.options import uses_allreduce
+
+BOOTSTRAP = str(Path(__file__).parents[1] / "launch" / "bootstrap")  # The folder of our sitecustomize.
+PATIENCE = 30.0  # Seconds until missing ranks are reported.
+_ADVICE = "Put `decent-opt run --` in front of the command on every host, and install decent-opt on all of them."
+
+
+def watch_process_group() -> None:
+    """Patch `init_process_group` wherever torch has bound it."""
+    original = dist.init_process_group
+
+    @functools.wraps(original)
+    def init_process_group(*args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        if dist.get_rank() == 0:
+            report_as_first_rank()
+        if dist.get_world_size() > 1 and dist.get_backend() not in ("fake", "mpi"):  # Those two have no real store.
+            _leave_children_alone()
+            # Rank 0 may host the store, and a short program ends before the others have read it.
+            with suppress(dist.DistNetworkError):
+                check_all_ranks(distributed_c10d._get_default_store())
+        return result
+
+    for module in (dist, distributed_c10d, device_mesh):
+        module.init_process_group = init_process_group  # type: ignore[attr-defined]
+
+
+def check_all_ranks(store: dist.Store) -> None:
+    """Wait until every rank has announced itself in the store.
+
+    Raises:
+        Disagreement: If a rank does not, or if its options select another kind of method.
+    """
+    keys = [f"decent_opt/launcher/{rank}" for rank in range(dist.get_world_size())]
+    own = "the quantized all-reduce" if uses_allreduce() else "a method with local steps"
+    store.set(keys[dist.get_rank()], own)
+    if missing := _missing_ranks(store, keys, PATIENCE):
+        # gloo connects all ranks in init_process_group. NCCL connects later, so the others may just be slow.
+        if dist.get_backend() != "gloo":
+            print(f"decent-opt: still waiting for ranks {missing}. {_ADVICE}", file=sys.stderr, flush=True)
+            missing = _missing_ranks(store, keys, time_limit() or dist.default_pg_timeout.total_seconds())
+        if missing:
+            raise Disagreement(f"All ranks must run under decent-opt, but ranks {missing} do not. {_ADVICE}")
+    for rank, other in enumerate(value.decode() for value in store.multi_get(keys)):
+        if other != own:
+            raise Disagreement(
+                f"All ranks must use the same method, got {own} on rank {dist.get_rank()} and {other} on rank {rank}. "
+                "Pass the same --config on every host."
+            )
+
+
+def _missing_ranks(store: dist.Store, keys: list[str], seconds: float) -> list[int]:
+    """Wait up to `seconds` for all keys, and return the ranks whose key is still missing."""
+    deadline = time.monotonic() + seconds
+    while not store.check(keys):
+        if time.monotonic() > deadline:
+            return [rank for rank, key in enumerate(keys) if not store.check([key])]
+        time.sleep(0.1)
+    return []
+
+
+def _leave_children_alone() -> None:
+    """Keep the helpers of a rank, such as data loader workers and compilers, from being switched on."""
+    entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    if BOOTSTRAP in entries:
+        os.environ["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry != BOOTSTRAP)

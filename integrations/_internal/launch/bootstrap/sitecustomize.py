@@ -1,0 +1,113 @@
+"""Switch decent-opt on in a process under `decent-opt run`, as soon as the program has imported torch.
+
+Every Python that the command starts imports this file, including old ones and those without decent_opt. It therefore
+uses only the syntax of Python 3.6, and imports nothing that the interpreter has not loaded already.
+"""
+
+import os
+import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+_MARKER = "PYTHON_DECENT_OPT_MARKER"  # See autopatch/activity.py.
+_RANK_VARIABLES = ("LOCAL_RANK", "SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
+
+# These programs import torch, but only start the processes that train.
+_LAUNCHERS = (
+    "accelerate",
+    "accelerate.commands.launch",
+    "deepspeed",
+    "deepspeed.launcher.launch",
+    "deepspeed.launcher.runner",
+    "torch.distributed.launch",
+    "torch.distributed.run",
+    "torchrun",
+)
+# The packages that are patched or imported by the patches. None of them may be half imported at that moment.
+_PACKAGES = ("accelerate", "decent_opt", "deepspeed", "torch", "transformers")
+
+
+class _Finder:
+    """An import finder that calls `_activate` when the outermost import of `_PACKAGES` ends with torch loaded."""
+
+    def __init__(self) -> None:
+        self._is_busy = False
+
+    def find_spec(self, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
+        if self._is_busy or name.partition(".")[0] not in _PACKAGES:
+            return None
+        import importlib.util
+
+        spec = self._undisturbed(importlib.util.find_spec, name)
+        if spec is not None and spec.loader is not None:
+            load = spec.loader.exec_module
+
+            def load_and_activate(module: "Any") -> None:
+                is_outermost = not self._is_busy
+                self._undisturbed(load, module)
+                if is_outermost and "torch" in sys.modules and self in sys.meta_path:
+                    sys.meta_path.remove(self)
+                    _activate()
+
+            spec.loader.exec_module = load_and_activate
+        return spec
+
+    def _undisturbed(self, function: "Any", argument: "Any") -> "Any":
+        was_busy = self._is_busy
+        self._is_busy = True
+        try:
+            return function(argument)
+        finally:
+            self._is_busy = was_busy
+
+
+def _activate() -> None:
+    try:
+        from decent_opt.integrations._internal.launch.environment import activate
+    except ImportError as error:
+        if _is_rank():
+            sys.stderr.write(f"decent-opt: not active in {sys.executable}, which cannot import it: {error}\n")
+    else:
+        activate()
+
+
+def _is_rank() -> bool:
+    return any(name in os.environ for name in _RANK_VARIABLES)
+
+
+def _is_launcher() -> bool:
+    program = getattr(sys, "orig_argv", sys.argv)[-len(sys.argv)]  # The script's path, or the module's name.
+    return os.path.basename(program) in _LAUNCHERS
+
+
+def _record_rank() -> None:
+    try:
+        marker = os.open(os.environ[_MARKER], os.O_WRONLY | os.O_APPEND)
+        os.write(marker, b"rank\n")
+        os.close(marker)
+    except OSError:
+        pass  # The launcher runs on another host.
+
+
+def _run_shadowed_sitecustomize() -> None:
+    """Import the sitecustomize that Python would have imported without this one."""
+    here = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != here]
+    this = sys.modules.pop(__name__)
+    try:
+        __import__(__name__)
+    except ImportError as error:
+        if error.name != __name__:
+            raise
+    finally:
+        sys.modules.setdefault(__name__, this)
+
+
+if __name__ == "sitecustomize":
+    if _MARKER in os.environ and hasattr(sys, "argv") and not _is_launcher():
+        if _is_rank():
+            _record_rank()
+        sys.meta_path.insert(0, _Finder())
+    _run_shadowed_sitecustomize()

@@ -1,0 +1,108 @@
+"""Run a command as a transparent parent, and report at its end if decent-opt never became active in it.
+
+    python -S supervisor.py MARKER COMMAND...
+
+The launcher replaces itself with this program, which uses only the standard library. That frees torch's memory for the
+duration of the job, and leaves a single thread, which can ask who sent each signal.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+ADVICE = (
+    "It serves the Trainer, Accelerate, DistributedDataParallel, FSDP2 and DeepSpeed on several processes. They must "
+    "inherit PYTHONPATH and be able to import decent_opt; otherwise start them with `-m decent_opt.run SCRIPT`."
+)
+# These programs may start all ranks on other hosts. Rank 0 then reports for itself.
+_REMOTE_LAUNCHERS = frozenset(
+    {"accelerate", "deepspeed", "horovodrun", "mpiexec", "mpirun", "pdsh", "salloc", "sbatch", "srun", "ssh"}
+)
+_SI_KERNEL = 0x80  # The code of a signal that the terminal has sent, on Linux.
+
+
+def main(marker: str, command: Sequence[str]) -> None:
+    """Run the command, and end in the same way as it did."""
+    try:
+        code = _run(command)
+    except OSError as error:
+        Path(marker).unlink(missing_ok=True)
+        print(f"decent-opt: cannot start {command[0]}: {error.strerror}", file=sys.stderr)
+        sys.exit(126)
+    _forget_in_deepspeed_env()
+    report_if_inactive(marker, command, code)
+    if code < 0:
+        with suppress(OSError):  # SIGKILL has no handler.
+            signal.signal(-code, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [-code])
+        signal.raise_signal(-code)
+    sys.exit(code if code >= 0 else 128 - code)  # A container's first process survives its own signals.
+
+
+def report_if_inactive(marker: str, command: Sequence[str], code: int) -> None:
+    """Remove the marker file, and print a message if it shows that no process has used decent-opt.
+
+    Args:
+        code: The command's exit code.
+    """
+    try:
+        events = Path(marker).read_text("ascii").split()
+    except FileNotFoundError:
+        return
+    Path(marker).unlink()
+    may_be_remote = "rank" not in events and any(os.path.basename(word) in _REMOTE_LAUNCHERS for word in command)
+    if "active" in events or may_be_remote:
+        return
+    if code == 0:
+        print(f"decent-opt: never became active on this host, so nothing was compressed. {ADVICE}", file=sys.stderr)
+    else:
+        print("decent-opt: the command failed, and decent-opt never became active on this host.", file=sys.stderr)
+
+
+def _run(command: Sequence[str]) -> int:
+    """Run the command and forward signals to it. Return its exit code, or minus the signal that killed it."""
+    keyboard = {signal.SIGINT, signal.SIGQUIT}
+    awaited = keyboard | {signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD}
+    signal.signal(signal.SIGCHLD, lambda *_: None)  # macOS discards a signal that has no handler.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+    ignored_by_python = (signal.SIGPIPE, signal.SIGXFSZ)
+    child = os.posix_spawnp(command[0], list(command), os.environ, setsigmask=mask, setsigdef=ignored_by_python)
+    while True:
+        number, is_from_terminal = _next_signal(awaited)
+        if number == signal.SIGCHLD:
+            ended, status = os.waitpid(child, os.WNOHANG)
+            if ended:
+                return os.waitstatus_to_exitcode(status)
+        # The terminal sends Ctrl-C to the command as well, and srun aborts the job if it gets a second one.
+        elif not (number in keyboard and is_from_terminal):
+            os.kill(child, number)
+
+
+def _next_signal(awaited: set[signal.Signals]) -> tuple[int, bool]:
+    """Wait for a signal, and return its number and whether the terminal has sent it."""
+    if not hasattr(signal, "sigwaitinfo"):  # macOS
+        return signal.sigwait(awaited), os.isatty(0)
+    info = signal.sigwaitinfo(awaited)
+    return info.si_signo, info.si_code == _SI_KERNEL
+
+
+def _forget_in_deepspeed_env() -> None:
+    """Remove our variables from the file in which `accelerate launch` stores its environment for other hosts.
+
+    DeepSpeed reads that file in every later run, which would be switched on without being asked.
+    """
+    file = Path(os.environ.get("DS_ENV_FILE", ".deepspeed_env"))
+    with suppress(OSError):
+        lines = file.read_bytes().splitlines(keepends=True)
+        kept = [line for line in lines if not line.startswith(b"PYTHON_DECENT_OPT_")]
+        if kept != lines:
+            file.write_bytes(b"".join(kept))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], sys.argv[2:])
