@@ -33,7 +33,7 @@ def make_setup(replica: Replica, requested: DecentConfig, transports: Transports
     if preset is None and not has_exchange_options(requested):
         # This run cannot use the default method, so options that only adjust the default must raise.
         with_preset(requested, {"algorithm": "pd"})
-    config = requested if preset is None else with_preset(requested, json.loads(preset))
+    config = with_preset(requested, {} if preset is None else json.loads(preset))
     _check_weight_like_state(replica, config)
     topology = make_topology(config.topology, transports.inter_node.size)
     algorithm = _algorithm_class(config, topology)

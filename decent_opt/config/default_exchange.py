@@ -96,10 +96,12 @@ def slow_exchange(workers: int, period: int) -> dict[str, Any]:
 
 def has_exchange_options(config: DecentConfig) -> bool:
     """Does the config replace the default exchange?"""
-    return replaces_default(config.model_fields_set, config.period)
+    return config.algorithm != "onebit" and replaces_default(config.model_fields_set, config.period)
 
 
 def with_preset(config: DecentConfig, rule: Mapping[str, Any]) -> DecentConfig:
     """The config with these options besides its own, which win."""
     own = {name: getattr(config, name) for name in config.model_fields_set}
+    if config.algorithm == "onebit":  # It stands for the preset's algorithm.
+        del own["algorithm"]
     return DecentConfig(**{**rule, **own})

@@ -10,6 +10,8 @@ Setting one of `EXCHANGE_OPTIONS` replaces the default preset, and the other opt
 uncompressed parameters are exchanged around a ring every 8 steps. That algorithm has no `order` and no `dense`, so
 setting only these two (`ADJUSTING`) adjusts the default preset instead of replacing it.
 
+`algorithm="onebit"` names the default preset, and then every other option changes only itself.
+
 `algorithm="allreduce"` has no rounds and accepts only `ALLREDUCE_OPTIONS`. Setting `bits` alone selects it.
 """
 
@@ -83,7 +85,7 @@ ALLOWED = {
     "averaged_moment": "True or False",
     "momentum_pull": "a number from 0 to 0.6",
     "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
-    "algorithm": '"pd", "cpd" or "allreduce"',
+    "algorithm": '"allreduce", "onebit", "pd" or "cpd"',
     "bits": "2, 3 or 4",
     "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor, and algorithm="cpd"',
     "order": '"paper" or "fresh"',
@@ -188,11 +190,12 @@ class DecentConfig(BaseModel):
     to 256.
     """
 
-    algorithm: Literal["pd", "cpd", "allreduce"] = "pd"
+    algorithm: Literal["pd", "cpd", "allreduce", "onebit"] = "pd"
     """The algorithm that keeps the workers in sync.
 
     "pd" sends parameters (PD-SGDM). "cpd" sends compressed differences from public copies (CPD-SGDM). "allreduce"
     averages quantized gradients at every step, so replicas stay bit-identical and the optimizer is untouched.
+    "onebit" is the default 1-bit method for the given optimizer; with it, other options change only themselves.
     """
 
     bits: int = Field(default=4, ge=2, le=4)
@@ -314,13 +317,16 @@ class DecentConfig(BaseModel):
         if self.algorithm == "allreduce":
             self._check_allreduce_options()
             return
+        if self.algorithm == "onebit" and not self.sync_init:
+            raise ConfigError('sync_init must be True with algorithm="onebit", got False. Remove it, or use "pd".')
         if "bits" in options:
             raise ConfigError(
                 f'algorithm must be "allreduce" when bits is set, got {self.algorithm!r}. Remove one of the two.'
             )
-        periods = periods_of(self.period)
+        period = 1 if self.algorithm == "onebit" and "period" not in options else self.period
+        periods = periods_of(period)
         if any(p % self.parts for p in periods):
-            raise ConfigError(f"parts: allowed is {ALLOWED['parts']}, {short_repr(self.period)}, got {self.parts}")
+            raise ConfigError(f"parts: allowed is {ALLOWED['parts']}, {short_repr(period)}, got {self.parts}")
         if self.overlap_steps > (between := min(periods) // self.parts):
             allowed = f"{ALLOWED['overlap_steps']}, which is {between}"
             raise ConfigError(f"overlap_steps: allowed is {allowed}, got {self.overlap_steps}")
@@ -375,7 +381,7 @@ class DecentConfig(BaseModel):
             "pd": dict.fromkeys(cpd_options, (None, "nothing")),
             "cpd": {"overlap_steps": (0, "0"), "message_dtype": (None, "None"), "momentum_sync": ("local", '"local"')},
         }
-        for name, (value, allowed) in unsupported[self.algorithm].items():
+        for name, (value, allowed) in unsupported["pd" if self.algorithm == "pd" else "cpd"].items():
             if name in self.model_fields_set and getattr(self, name) != value:
                 got = short_repr(getattr(self, name))
                 if self.algorithm == "pd":
@@ -387,8 +393,9 @@ class DecentConfig(BaseModel):
         """Build a config from a source and from keyword arguments, which take precedence.
 
         Args:
-            source: A JSON or YAML file, JSON text that starts with "{", a mapping, or a `DecentConfig`, of which only
-                the explicitly set fields are used. If None, DECENT_OPT_CONFIG is used if it is set.
+            source: A JSON or YAML file, JSON text that starts with "{", an algorithm's name, a mapping, or a
+                `DecentConfig`, of which only the explicitly set fields are used. If None, DECENT_OPT_CONFIG is used
+                if it is set.
             overrides: Values of fields.
 
         Raises:

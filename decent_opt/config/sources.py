@@ -16,6 +16,7 @@ from decent_opt.config.unicode import decode
 from decent_opt.errors import ConfigError
 
 VARIABLE = "DECENT_OPT_CONFIG"
+ALGORITHMS = ("allreduce", "onebit", "pd", "cpd")  # Each of these names is a configuration by itself.
 _EXPONENT = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
 LARGEST = 2**26  # bytes of a file: the matrices of a thousand workers take a third of it
 
@@ -33,6 +34,8 @@ def read(source: object, fields: Iterable[str]) -> tuple[dict[str, Any], str]:
         field, source = VARIABLE, os.environ.get(VARIABLE) or {}
     if isinstance(source, Mapping):
         values, origin = source, ""
+    elif isinstance(source, str) and source in ALGORITHMS:
+        values, origin = {"algorithm": source}, ""
     elif isinstance(source, str) and source.lstrip().startswith("{"):
         values, origin = _parse_json(field, "JSON text", source), VARIABLE if field == VARIABLE else ""
     elif isinstance(source, (str, os.PathLike)) and isinstance(os.fspath(source), str) and os.fspath(source):
@@ -52,7 +55,10 @@ def read(source: object, fields: Iterable[str]) -> tuple[dict[str, Any], str]:
 def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
     kind = path.suffix.lower()
     if kind not in (".json", ".yaml", ".yml"):
-        raise ConfigError(f"{field}: allowed are files that end in .json, .yaml or .yml, got {short_repr(str(path))}")
+        names = "" if kind else f"; the algorithms are {', '.join(ALGORITHMS)}"
+        raise ConfigError(
+            f"{field}: allowed are files that end in .json, .yaml or .yml, got {short_repr(str(path))}{names}"
+        )
     try:
         too_large = path.stat().st_size > LARGEST
         text = "" if too_large else decode(path.read_bytes())
