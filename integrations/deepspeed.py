@@ -5,8 +5,8 @@
     engine, optimizer, _, scheduler = initialize(model=model, optimizer=optimizer, config="ds.json")
 
 The block holds the fields of `DecentConfig`. Without it `initialize` and `attach` do what DeepSpeed does, to the bit.
-In ZeRO stage 0 every rank is a worker. In stages 1 to 3 `shard_group_size` consecutive ranks, a host's, hold one
-replica together, and each rank exchanges its own shard with the ranks that hold the same one in other groups: its
+In ZeRO stage 0 every rank is a worker. In stages 1 to 3 a host's ranks, or `shard_group_size` consecutive ones, hold
+one replica together, and each rank exchanges its own shard with the ranks that hold the same one in other groups: its
 gradients with `algorithm="allreduce"`, and its parameters with the other methods.
 """
 
@@ -22,12 +22,13 @@ from decent_opt.communication import connect, host_groups
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import island
-from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine, broadcasting_differences
+from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
 from decent_opt.integrations._internal.deepspeed.blocks import BlockGradients, check_blocks
 from decent_opt.integrations._internal.deepspeed.checkpoint import Checkpoints
-from decent_opt.integrations._internal.deepspeed.checks import check, check_world, stage_of, told_to_all
+from decent_opt.integrations._internal.deepspeed.checks import check, check_world, group_size, stage_of, told_to_all
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
+from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_distributed
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import PlainCheckpoints
 from decent_opt.integrations._internal.deepspeed.private_api import check_engine, masters_of, settings_of
@@ -108,11 +109,11 @@ def initialize(
         fingerprint["zero_optimization.stage"] = str(stage)
         fingerprint.update(_method(ready))
     if stage and mpu is None:
-        given["mpu"] = shard_groups(ready.shard_group_size)
+        given["mpu"] = shard_groups(group_size(ready))
     if stage == 3:
         reshard(model, given["mpu"], settings)
     # In stage 0 DeepSpeed would send the whole model to all hosts, even if each has loaded the same weights.
-    with broadcasting_differences(ready) if ready.algorithm == "allreduce" and not stage else nullcontext():
+    with nullcontext() if stage else broadcasting_differences(ready):
         engine, basic, _, scheduler = deepspeed.initialize(**given)
     attach(engine)
     return engine, basic, engine.training_dataloader, scheduler
@@ -155,9 +156,9 @@ def attach(engine: Any, config: Source = None) -> Any:
                 f"attach: allowed is ZeRO stage 0, got stage {stage_of(settings)}; make the engine with "
                 "decent_opt.integrations.deepspeed.initialize, which forms the shard groups first"
             )
-        if shards and ready.shard_group_size not in (None, engine.mpu.get_data_parallel_world_size()):
+        if shards and group_size(ready) not in (None, engine.mpu.get_data_parallel_world_size()):
             size = engine.mpu.get_data_parallel_world_size()
-            raise ConfigError(f"shard_group_size: the engine's groups have {size} ranks, got {ready.shard_group_size}")
+            raise ConfigError(f"shard_group_size: the engine's groups have {size} ranks, got {group_size(ready)}")
         masters = masters_of(engine)
     if shards:
         check_same_slices(engine)

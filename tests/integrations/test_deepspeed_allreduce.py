@@ -250,7 +250,7 @@ def refuse(rank: int) -> None:
         small.engine_of(cell, settings(cell, block={"period": 2} if rank else None))
     with pytest.raises(ConfigError, match="stage must be 0 with Muon"):
         small.engine_of(cell, settings(cell, optimizer={"type": "Muon", "params": {}}), client=False)
-    with pytest.raises(ConfigError, match="Set shard_group_size"):
+    with pytest.raises(ConfigError, match="equal to shard_group_size"):
         small.engine_of(cell, settings(cell, block={"bits": 4, "host_size": 4}))
     with pytest.raises(ConfigError, match="does not synchronize buffers"):
         small.engine_of(cell, settings(cell, block={"bits": 4, "buffers": "broadcast"}))

@@ -217,11 +217,7 @@ def zero(stage: int, **more: Any) -> dict[str, Any]:
 REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [  # block, settings, beginning of the sentence
     ({"perid": 4}, {}, "perid: no such option (perhaps period is meant); allowed are period, "),
     ({"period": 0}, {}, "period: allowed is an integer from 1 to 10**15"),
-    (
-        {},
-        zero(2),
-        "shard_group_size: allowed is an integer from 1 on with ZeRO stage 2, got None; set it in the block decent_opt",
-    ),
+    ({"shard_group_size": 2, "host_size": 4}, zero(2), "host_size must be unset or equal to shard_group_size"),
     ({"shard_group_size": 2}, zero(0), "shard_group_size: allowed is None with ZeRO stage 0, got 2"),
     (
         {"shard_group_size": 2},

@@ -18,14 +18,15 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.communication import Transport, connect, time_limit
+from decent_opt.communication import Transport, time_limit
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.deepspeed.checks import said_by_all
+from decent_opt.integrations._internal.deepspeed.equal_start import bucket_bytes, connected, local_parameters
 from decent_opt.integrations._internal.deepspeed.extension import EngineExtension
 from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
-from decent_opt.integrations._internal.deepspeed.private_api import before_update, instead_of_broadcast
+from decent_opt.integrations._internal.deepspeed.private_api import before_update
 from decent_opt.state.initial_sync import broadcast_differing_
 
 logger = logging.getLogger(__name__)
@@ -47,7 +48,7 @@ class AllReduceEngine(EngineExtension):
     def __init__(self, engine: Any, masters: Masters, config: DecentConfig) -> None:
         super().__init__(engine, config)
         self.masters = masters
-        self._bucket_bytes = _bucket_bytes(config)
+        self._bucket_bytes = bucket_bytes(config)
         masters.clean()
         if config.sync_init:
             self._equalize_replicas()
@@ -91,7 +92,7 @@ class AllReduceEngine(EngineExtension):
     @contextmanager
     def counterparts(self) -> Iterator[Transport]:
         """Connect to the ranks that hold the same tensors as this one, which are all ranks in stage 0. Collective."""
-        with _connected(self.engine.mpu.inter_node if self.masters.shares else None) as transport:
+        with connected(self.engine.mpu.inter_node if self.masters.shares else None) as transport:
             yield transport
 
     def master_weights(self) -> dict[str, Tensor]:
@@ -102,7 +103,7 @@ class AllReduceEngine(EngineExtension):
         """Copy from the first replica whatever differs between replicas."""
         module = self.engine.module
         # Updating the model from the master weights leaves only frozen parameters and buffers for the second pass.
-        local = {name: getattr(p, "ds_tensor", p) for name, p in module.named_parameters()}
+        local = local_parameters(self.engine)
         with self.counterparts() as transport:
             for tensors in (self.master_weights(), local | dict(module.named_buffers())):
                 if any(said_by_all(bool(broadcast_differing_(transport, tensors, self._bucket_bytes)))):
@@ -140,31 +141,6 @@ class AllReduceEngine(EngineExtension):
         torch._foreach_copy_(staged, gradients)
         self.allreduce.average_flat_(flat, matrices)
         torch._foreach_copy_(gradients, staged)
-
-
-@contextmanager
-def broadcasting_differences(config: DecentConfig) -> Iterator[None]:
-    """Make a stage 0 engine that is built in this context broadcast only the parameters that differ between ranks."""
-
-    def broadcast(engine: Any) -> None:
-        with _connected(None) as transport:
-            broadcast_differing_(transport, dict(engine.module.named_parameters()), _bucket_bytes(config))
-
-    with instead_of_broadcast(broadcast):
-        yield
-
-
-@contextmanager
-def _connected(process_group: Any) -> Iterator[Transport]:
-    transport = connect(process_group, time_limit())
-    try:
-        yield transport
-    finally:
-        transport.close()
-
-
-def _bucket_bytes(config: DecentConfig) -> int:
-    return max(int(config.bucket_mb * 1e6), 1)
 
 
 def _batches(slices: list[GradientSlice], limit: int) -> Iterator[list[GradientSlice]]:

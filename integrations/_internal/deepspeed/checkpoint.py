@@ -77,6 +77,7 @@ class Checkpoints:
                 say_not_saved(folder / tag)
             return False
         if save_latest and self._shard == 0:  # update `latest` only once the checkpoint is complete
+            Path(save_dir, tag).mkdir(exist_ok=True)  # the Trainer resumes only if it finds this folder on each host
             write_latest(save_dir, tag, rounds.transport.rank)
         return True
 
@@ -110,7 +111,7 @@ class Checkpoints:
                 saved = self._read(load_dir, tag)
             fingerprint["part of a checkpoint"] = "one" if saved else "none"
             if saved is None:
-                fingerprint["folder of the checkpoint"] = "one" if Path(load_dir, tag or "").is_dir() else "none"
+                fingerprint["folder of the checkpoint"] = "one" if any(Path(load_dir, tag or "").glob("*")) else "none"
             else:
                 step = saved["carrier"]["groups"][0].get(STEP)
                 run = saved.get("run", "one without a name")
@@ -180,7 +181,7 @@ class Checkpoints:
     @property
     def _shard(self) -> int:
         """The index of this rank within its replica."""
-        return int(self.decent.engine.global_rank) % self._layout()["shards"]
+        return int(self.decent.engine.mpu.get_data_parallel_rank()) if self.decent.masters.shares else 0
 
 
 def tag_of(folder: Any, tag: Any) -> str | None:

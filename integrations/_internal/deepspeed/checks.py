@@ -56,6 +56,16 @@ def stage_of(settings: dict[str, Any]) -> int:
     return int(stage)
 
 
+def has_optimizer(settings: dict[str, Any], optimizer: Any) -> bool:
+    """Return whether an engine gets an optimizer, as an argument or from its settings."""
+    return optimizer is not None or _lookup(settings, "optimizer.type") is not None
+
+
+def group_size(config: DecentConfig) -> int | None:
+    """Return the number of ranks in a shard group, or None if the groups are the detected hosts."""
+    return config.shard_group_size or (config.host_size if isinstance(config.host_size, int) else None)
+
+
 @contextmanager
 def told_to_all() -> Iterator[dict[str, str]]:
     """Raise on every rank if the block fails on any rank or the fingerprints differ between ranks.
@@ -88,6 +98,8 @@ def said_by_all(item: object) -> list[object]:
 def check(settings: dict[str, Any], model: Any, optimizer: Any, config: DecentConfig) -> None:
     """Validate the configuration and the world size, raising `ConfigError` for the first problem."""
     check_settings(settings, model, optimizer, config)
+    if stage_of(settings) and group_size(config) is None:
+        return  # the number of replicas is known only once the hosts have been detected
     # Launchers set WORLD_SIZE. Under MPI, the world size is unknown until DeepSpeed has discovered it.
     check_world(config, dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", 0)))
 
@@ -102,7 +114,7 @@ def check_settings(settings: dict[str, Any], model: Any, optimizer: Any, config:
 
 def check_world(config: DecentConfig, world: int) -> None:
     """Raise `ConfigError` if the world size is not a multiple of the shard group size or does not fit the topology."""
-    size = config.shard_group_size or 1
+    size = group_size(config) or 1
     if world % size:
         raise ConfigError(
             f"shard_group_size: allowed is a divisor of the {world} ranks, got {size}; so many consecutive ranks "
@@ -123,11 +135,8 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
     has_rounds = config.algorithm != "allreduce"
     if not has_rounds:
         yield from _allreduce_problems(settings, optimizer, config)
-    if stage and size is None and has_rounds:
-        yield (
-            f"shard_group_size: allowed is an integer from 1 on with ZeRO stage {stage}, got None; set it in the "
-            "block decent_opt: how many consecutive ranks hold one replica together, for example the GPUs of a host"
-        )
+    if stage and config.host_size not in (None, "auto", group_size(config)):
+        yield f"host_size must be unset or equal to shard_group_size with ZeRO, got {config.host_size} and {size}."
     if not stage and size is not None:
         yield f"shard_group_size: allowed is None with ZeRO stage 0, got {size}; every rank holds a replica there"
     if isinstance(model, PipelineModule):
@@ -155,7 +164,7 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
             f"optimizer: allowed is a bare one, such as torch.optim.AdamW, got {type(optimizer).__name__}; the block "
             "decent_opt does the rest"
         )
-    if optimizer is None and _lookup(settings, "optimizer.type") is None:
+    if not has_optimizer(settings, optimizer):
         yield "optimizer: allowed is one in DeepSpeed's settings or the argument, got none, and nothing would be mixed"
     if config.on_peer_loss != "raise":
         yield f'on_peer_loss: allowed is "raise" with DeepSpeed, got {config.on_peer_loss!r}'
@@ -172,8 +181,6 @@ def _allreduce_problems(settings: dict[str, Any], optimizer: Any, config: Decent
         )
     if not stage_of(settings):
         return
-    if config.host_size not in (None, "auto", config.shard_group_size):
-        yield f"host_size must not be set with ZeRO stages 1 to 3, got {config.host_size}. Set shard_group_size."
     name = str(_lookup(settings, "optimizer.type")) if optimizer is None else type(optimizer).__name__
     if "muon" in name.lower():
         yield (

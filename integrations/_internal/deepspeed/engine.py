@@ -17,14 +17,16 @@ from typing import Any, cast
 import torch
 import torch.distributed as dist
 
-from decent_opt.buckets.collectives import average_, broadcast_
+from decent_opt.buckets.collectives import average_
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters
 from decent_opt.integrations._internal.deepspeed.extension import EngineExtension
 from decent_opt.integrations._internal.deepspeed.master_optimizer import Carrier
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import before_update, scale_first, silence, unsilence
 from decent_opt.monitoring import RoundRecord
+from decent_opt.state.initial_sync import broadcast_differing_
 from decent_opt.state.param_groups import DUE, ROUND
 from decent_opt.worker.local_step import Scaling
 from decent_opt.worker.worker import Worker
@@ -63,13 +65,14 @@ class DecentEngine(EngineExtension):
         masters.clean()
         self.rounds = Worker(
             cast(torch.optim.Optimizer, self.carrier),
-            config.model_copy(update={"shard_group_size": None}),
+            config.model_copy(update={"shard_group_size": None, "host_size": None}) if masters.shares else config,
             transport,
             self.monitor,
             dict(engine.module.named_buffers()),
         )
         if config.sync_init and not self.rounds.alone:
-            broadcast_(transport, list(masters.frozen()), self.rounds.bucket_bytes)
+            if masters.shares:  # DeepSpeed has synchronized the frozen parameters only within a shard group
+                broadcast_differing_(transport, local_parameters(engine, frozen_only=True), self.rounds.bucket_bytes)
             masters.refresh()
         self._step = engine.step
         engine.step = self.step

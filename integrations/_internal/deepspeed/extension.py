@@ -23,33 +23,12 @@ class EngineExtension:
         self.engine = engine
         self.config = config
         self.monitor = Monitor([self._write])
-        self._loader = engine.deepspeed_io
-
-    def deepspeed_io(
-        self,
-        dataset: Any,
-        batch_size: int | None = None,
-        route: str = "train",
-        pin_memory: bool = True,
-        data_sampler: Any = None,
-        *args: Any,
-        **kwargs: Any,
-    ) -> Any:
-        """Build a DeepSpeed data loader that gives each rank its own data.
-
-        DeepSpeed's default sampler would give every shard group the same data.
-        """
-        if data_sampler is None:
-            data_sampler = DistributedSampler(dataset, shuffle=route == "train")
-        return self._loader(dataset, batch_size, route, pin_memory, data_sampler, *args, **kwargs)
 
     def _install(self) -> None:
         """Become `engine.decent`, and give the engine the consensus methods and, with ZeRO, the data loader."""
         engine = self.engine
         if engine.zero_optimization():
-            engine.deepspeed_io = self.deepspeed_io
-            if engine.training_dataloader is not None:
-                engine.training_dataloader = self.deepspeed_io(engine.training_data)
+            give_each_rank_own_data(engine)
         for name in ("consensus_", "averaged", "consensus_distance"):
             setattr(engine, name, getattr(self, name))
         engine.decent = self
@@ -64,3 +43,27 @@ class EngineExtension:
                     for name, value in record.scalars().items()
                 ]
             )
+
+
+def give_each_rank_own_data(engine: Any) -> None:
+    """Replace the default sampler of a ZeRO engine's data loaders, which gives every shard group the same data."""
+    if "deepspeed_io" in engine.__dict__:
+        return
+    make_loader = engine.deepspeed_io
+
+    def deepspeed_io(
+        dataset: Any,
+        batch_size: int | None = None,
+        route: str = "train",
+        pin_memory: bool = True,
+        data_sampler: Any = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        if data_sampler is None:
+            data_sampler = DistributedSampler(dataset, shuffle=route == "train")
+        return make_loader(dataset, batch_size, route, pin_memory, data_sampler, *args, **kwargs)
+
+    engine.deepspeed_io = deepspeed_io
+    if engine.training_dataloader is not None:
+        engine.training_dataloader = deepspeed_io(engine.training_data)

@@ -44,10 +44,6 @@ class Masters:
         groups = self.engine.optimizer.param_groups
         return [self._named(group["params"], group["params"]) for group in groups]
 
-    def frozen(self) -> list[Tensor]:
-        """Return the frozen parameters, which DeepSpeed has synchronized only within a shard group."""
-        return []
-
     def clean(self) -> None:
         """Zero the elements of the master weights and their moments that belong to no parameter."""
 
@@ -118,9 +114,6 @@ class Partitions(Masters):
         flats = self.engine.optimizer.single_partition_of_fp32_groups
         return [{f"shard of group {i}": flat} for i, flat in enumerate(flats)]
 
-    def frozen(self) -> list[Tensor]:
-        return [p.detach() for p in self.engine.module.parameters() if not p.requires_grad]
-
     def padding(self) -> list[Tensor]:
         optimizer = self.engine.optimizer
         pairs = zip(optimizer.single_partition_of_fp32_groups, optimizer.groups_padding, strict=True)
@@ -171,9 +164,6 @@ class Weights(Masters):
             for tensor in (flat, *(m for m in moments if m.shape == flat.shape)):
                 for parameter, part in zip(parameters, tensor.split(sizes), strict=True):
                     part[max(parameter.ds_numel - rank * part.numel(), 0) :].zero_()
-
-    def frozen(self) -> list[Tensor]:
-        return [p.ds_tensor for p in self.engine.module.parameters() if not p.requires_grad]
 
     @torch.no_grad()
     def refresh(self) -> None:

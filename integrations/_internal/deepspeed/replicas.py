@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt.checkpoint.disk_full import is_full
@@ -67,9 +68,9 @@ def is_first_here(decent: DecentEngine, folder: Path) -> bool:
 
     Machines without a shared file system each write their own copy.
     """
-    rank = decent.engine.global_rank
-    shards = decent.engine.world_size // decent.rounds.transport.size
-    return min(ranks_sharing(folder)) // shards == rank // shards
+    engine = decent.engine
+    replica = dist.get_process_group_ranks(engine.mpu.intra_node) if decent.masters.shares else [engine.global_rank]
+    return min(ranks_sharing(folder)) in replica
 
 
 def ranks_sharing(folder: Path) -> tuple[int, ...]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from hashlib import blake2b
 from typing import Any
 
@@ -66,6 +68,20 @@ def check_same_slices(engine: Any) -> None:
                     f"Ranks {engine.global_rank} and {rank} must hold the same slices of the same parameters, got "
                     "different ones. Use the same model, parameter groups and ZeRO settings on all hosts."
                 )
+
+
+@contextmanager
+def answering_rank(rank: int) -> Iterator[None]:
+    """Make `get_rank()` of torch.distributed and of DeepSpeed return `rank` if it is called without a group.
+
+    DeepSpeed and transformers reserve some work for global rank 0 that the first rank of each shard group has to do.
+    """
+    get_rank = dist.get_rank
+    dist.get_rank = lambda group=None: rank if group is None else get_rank(group)
+    try:
+        yield
+    finally:
+        dist.get_rank = get_rank
 
 
 def _misplaced(model: nn.Module, groups: ShardGroups) -> dict[str, Any]:

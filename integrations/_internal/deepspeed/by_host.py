@@ -1,0 +1,189 @@
+"""Run unchanged DeepSpeed programs with ZeRO inside each host and our exchange across hosts.
+
+Such a program calls `zero.Init` and `deepspeed.initialize` separately and knows nothing of shard groups. Both calls
+therefore use groups that are created on first use and shared by the whole process.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from copy import copy
+from functools import cache, wraps
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+from decent_opt.integrations import deepspeed as integration
+from decent_opt.integrations._internal.deepspeed.checks import check, group_size, has_optimizer, stage_of, told_to_all
+from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences, equalize_model
+from decent_opt.integrations._internal.deepspeed.extension import give_each_rank_own_data
+from decent_opt.integrations._internal.deepspeed.global_settings import (
+    count_batches_globally,
+    with_batch_per_rank,
+    without_cross_host_sharding,
+)
+from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_distributed
+from decent_opt.integrations._internal.deepspeed.private_api import settings_of
+from decent_opt.integrations._internal.deepspeed.sharding import answering_rank, reshard
+from decent_opt.integrations._internal.memory_advice import add_memory_advice
+
+_options: Callable[[], DecentConfig] = DecentConfig
+# For each world, the shard groups by their requested size.
+_groups: WeakKeyDictionary[Any, dict[int | None, ShardGroups]] = WeakKeyDictionary()
+
+
+def shard_by_host(options: Callable[[], DecentConfig]) -> None:
+    """Make `zero.Init` shard within this rank's shard group unless it is given a group. Idempotent, not collective.
+
+    Args:
+        options: returns the options, whose `shard_group_size` overrides the detection of hosts.
+    """
+    global _options
+    _options = options
+    _patch_zero_init()
+
+
+def initialize_by_host(
+    config: DecentConfig, /, *args: Any, attach: bool = True, **kwargs: Any
+) -> tuple[Any, Any, Any, Any]:
+    """Build an engine from the arguments of an unchanged `deepspeed.initialize` call. Collective.
+
+    `train_batch_size` is that of all ranks. An engine without an optimizer, such as a reference model's, is sharded
+    within hosts too, but exchanges nothing. A patch of `deepspeed.initialize` that calls this function must be made
+    with `functools.wraps`.
+
+    Args:
+        config: the decent-opt options. They take precedence over a block in DeepSpeed's settings.
+        attach: if False, the caller must call `integrations.deepspeed.attach` before the first step.
+
+    Returns:
+        (engine, optimizer, training_dataloader, lr_scheduler), as DeepSpeed.
+    """
+    original = _original_initialize()
+    given = dict(inspect.signature(original).bind(*args, **kwargs).arguments)
+    init_distributed(**{name: given[name] for name in ("distributed_port", "dist_init_required") if name in given})
+    with told_to_all() as fingerprint:
+        settings = without_cross_host_sharding(_take_settings(given))
+        given["config"] = with_batch_per_rank(settings, dist.get_world_size())
+        stage = stage_of(settings)
+        trains = has_optimizer(settings, given.get("optimizer"))
+        if trains:
+            check(settings, given.get("model"), given.get("optimizer"), config)
+        _check_no_model_parallelism(given)
+        fingerprint["zero_optimization.stage"] = str(stage)
+        fingerprint["shard_group_size"] = str(group_size(config))
+    groups = _shared_groups(config) if stage else None
+    with _advice_on_memory(groups):
+        if groups is not None:
+            given["mpu"] = groups
+            reshard(given["model"], groups, given["config"])
+        with nullcontext() if stage else broadcasting_differences(config):
+            engine, optimizer, _, scheduler = original(**given)
+        if groups is not None:
+            _adapt(engine, groups)
+        if trains and attach:
+            integration.attach(engine, config)
+        elif not trains and groups is not None and config.sync_init:
+            equalize_model(engine, config)
+    return engine, optimizer, engine.training_dataloader, scheduler
+
+
+@cache
+def _original_initialize() -> Callable[..., Any]:
+    import deepspeed
+
+    original: Callable[..., Any] = inspect.unwrap(deepspeed.initialize)
+    return original
+
+
+@cache
+def _patch_zero_init() -> None:
+    from deepspeed import zero
+
+    _original_initialize()
+    construct = zero.Init.__init__
+    convert = zero.Init._post_init_method
+
+    @wraps(construct)
+    def construct_by_host(*args: Any, **kwargs: Any) -> None:
+        call = inspect.signature(construct).bind(*args, **kwargs)
+        given = call.arguments
+        placed = any(given.get(name) for name in ("data_parallel_group", "sequence_data_parallel_group", "mpu"))
+        if given.get("enabled", True) and not placed:
+            groups = _shared_groups(_options())
+            given["self"].decent_groups = groups
+            given["data_parallel_group"] = groups.intra_node
+            for name in ("config_dict_or_path", "config"):
+                if (settings := settings_of(given.get(name))) is not None:
+                    given[name] = without_cross_host_sharding(settings)
+        construct(*call.args, **call.kwargs)
+
+    @wraps(convert)
+    def convert_with_advice(self: Any, module: torch.nn.Module) -> None:
+        with _advice_on_memory(getattr(self, "decent_groups", None)):
+            convert(self, module)
+
+    zero.Init.__init__ = construct_by_host
+    zero.Init._post_init_method = convert_with_advice
+
+
+def _shared_groups(config: DecentConfig) -> ShardGroups:
+    """Return the process-wide shard groups. The first call for a size is collective."""
+    init_distributed()
+    by_size = _groups.setdefault(dist.group.WORLD, {})
+    size = group_size(config)
+    if size not in by_size:
+        by_size[size] = integration.shard_groups(size)
+    return by_size[size]
+
+
+def _take_settings(given: dict[str, Any]) -> dict[str, Any]:
+    """Remove DeepSpeed's settings from the arguments of `initialize`, wherever they were passed, and return them."""
+    sources = [given.pop(name, None) for name in ("config", "config_params")]
+    # DeepSpeed refuses settings in both places.
+    for name in ("deepspeed_config", "deepscale_config"):
+        if (source := getattr(given.get("args"), name, None)) is not None:
+            sources.append(source)
+            given["args"] = copy(given["args"])
+            setattr(given["args"], name, None)
+    found = [settings for source in sources if (settings := settings_of(source)) is not None]
+    if not found:
+        raise ConfigError("deepspeed.initialize must be given a config, got None. Pass config or --deepspeed_config.")
+    return found[0]
+
+
+def _check_no_model_parallelism(given: dict[str, Any]) -> None:
+    for name in ("mpu", "mesh_param"):
+        if given.get(name) is not None:
+            raise ConfigError(
+                f"{name} must be None, because decent-opt forms DeepSpeed's process groups, got {given[name]!r}. "
+                "Use ZeRO stage 3 instead of model or sequence parallelism."
+            )
+
+
+def _adapt(engine: Any, groups: ShardGroups) -> None:
+    """Make an engine that knows only its shard group behave as its program expects."""
+    give_each_rank_own_data(engine)
+    count_batches_globally(engine, dist.get_world_size(groups.inter_node))
+    # DeepSpeed gathers the model for global rank 0 only, but `save_on_each_node` needs it on every host.
+    rank = 0 if engine.local_rank == 0 else dist.get_rank(groups.intra_node)
+    engine._zero3_consolidated_16bit_state_dict = answering_rank(rank)(engine._zero3_consolidated_16bit_state_dict)
+    for name in ("forward", "backward", "_take_model_step"):
+        setattr(engine, name, _advice_on_memory(groups)(getattr(engine, name)))
+
+
+@contextmanager
+def _advice_on_memory(groups: ShardGroups | None) -> Iterator[None]:
+    """Explain in an out-of-memory error that the model is sharded over fewer ranks than its program asked for."""
+    try:
+        yield
+    except torch.OutOfMemoryError as error:
+        if groups is not None:
+            add_memory_advice(error, groups.get_data_parallel_world_size())
+        raise
