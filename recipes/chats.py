@@ -127,10 +127,10 @@ def to_chat(row: dict[str, Any]) -> Chat:
     completion = None
     if key := next((key for key in ("messages", "conversations", "conversation") if key in fields), None):
         prompt = _messages(fields, key)
-    elif "instruction" in fields:
+    elif "instruction" in fields or ("output" in fields and "prompt" not in fields):
         prompt = _alpaca_prompt(fields)
         completion = _side(fields, "response" if "response" in fields else "output", "assistant")
-    elif "prompt" in fields:
+    elif "prompt" in fields or "completion" in fields:
         prompt = _side(fields, "prompt", "user")
         completion = _side(fields, "response" if "response" in fields else "completion", "assistant")
     else:
@@ -199,7 +199,7 @@ def _alpaca_prompt(fields: dict[str, Any]) -> list[Message]:
         messages += _side({"history": pair[0]}, "history", "user")
         messages += _side({"history": pair[1]}, "history", "assistant")
     parts = [_text(fields, key) for key in ("instruction", "input", "context")]  # Dolly calls the input "context"
-    return messages + _side({"instruction": "\n\n".join(filter(None, parts))}, "instruction", "user")
+    return messages + _side(fields | {"instruction": "\n\n".join(filter(None, parts))}, "instruction", "user")
 
 
 def _messages(fields: dict[str, Any], key: str) -> list[Message]:
@@ -227,7 +227,7 @@ def _message(fields: dict[str, Any]) -> Message:
         calls = _decoded(content, key)
         content = ""
     if not content and not calls and ROLES[name] in ("user", "assistant"):
-        raise ValueError(f"{key!r} must be a non-empty text")
+        raise ValueError("'content' or 'value' must be a non-empty text")
     # Other keys, such as "name" and "reasoning_content", are for the template.
     message = fields | {"role": ROLES[name], "content": content}
     if calls:
