@@ -34,6 +34,7 @@ ROLES = {
     "function": "tool",
     "observation": "tool",
 }
+WEIGHTS = ("weight", "loss_weight", "loss")  # of a message, in OpenAI's, LLaMA-Factory's and ms-swift's files
 MEDIA = ("image", "images", "video", "videos", "audio", "audios")
 
 
@@ -144,7 +145,7 @@ def to_chat(row: dict[str, Any]) -> Chat:
     if not any(message["role"] == "assistant" for message in completion or prompt):
         roles = [message["role"] for message in messages]
         raise ValueError(f"a chat must contain an answer of the assistant, got the roles {roles}")
-    tools = _list(fields, "tools") if fields.get("tools") else None
+    tools = _list(fields, "tools") if fields.get("tools", "") not in ("", "[]", []) else None
     return Chat(messages, None if completion is None else len(prompt), tools)
 
 
@@ -175,9 +176,9 @@ def _text(fields: dict[str, Any], key: str) -> str:
     value = fields.get(key, "")
     if isinstance(value, list):  # OpenAI's content parts
         parts = [_fields(part) for part in value]
-        if other := [part.get("type") for part in parts if "text" not in part]:
+        if other := [part["type"] for part in parts if part.get("type", "text") != "text"]:
             raise ValueError(f"a chat must contain only text, got a part of type {other[0]!r}")
-        return "".join(cell_text("it", key, part["text"]) for part in parts)
+        return "".join(cell_text("it", key, part.get("text", part.get("value"))) for part in parts)
     text = cell_text("it", key, value)
     return text if text.strip() else ""
 
@@ -217,8 +218,11 @@ def _message(fields: dict[str, Any]) -> Message:
     name = str(speaker).strip().lower()
     if name not in ROLES:
         raise ValueError(f"'role' or 'from' must be one of {', '.join(ROLES)}, got {speaker!r}")
-    if (weight := fields.pop("weight", 1)) != 1:
-        raise ValueError(f"'weight' must be 1, got {weight!r}; to exclude messages from the loss, use a 'prompt' list")
+    for key in WEIGHTS:
+        if (weight := fields.pop(key, 1)) != 1 and ROLES[name] == "assistant":
+            raise ValueError(
+                f"{key!r} must be 1, got {weight!r}; to exclude answers from the loss, put them in 'prompt'"
+            )
     key = "value" if "value" in fields else "content"
     content = _text(fields, key)
     fields.pop(key, None)

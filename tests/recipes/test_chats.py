@@ -47,13 +47,18 @@ def chats_of(*names: object) -> list[Chat]:
     ("row", "messages", "prompt_length"),
     [
         (FORMATS["messages"], [USER, ASSISTANT], None),
-        (FORMATS["conversations"] | {"system": "Be brief."}, [SYSTEM, USER, ASSISTANT], None),
+        (FORMATS["conversations"] | {"system": "Be brief.", "tools": "[]"}, [SYSTEM, USER, ASSISTANT], None),
         (FORMATS["instruction"], [USER, ASSISTANT], 1),
         (FORMATS["instruction"] | {"history": [[QUESTION, ANSWER]]}, [USER, ASSISTANT] * 2, 3),
         (FORMATS["prompt"] | {"system": "Be brief.", "messages": None}, [SYSTEM, USER, ASSISTANT], 2),
         ({"prompt": [SYSTEM, USER], "completion": [ASSISTANT]}, [SYSTEM, USER, ASSISTANT], 2),
         ({"Instruction": QUESTION.replace("\n", "\r\n"), "Input": None, "Response": ANSWER}, [USER, ASSISTANT], 1),
         ({"prompt": QUESTION, "completion": 0}, [USER, ASSISTANT | {"content": "0"}], 1),
+        (
+            {"messages": [USER | {"content": [{"value": QUESTION}], "loss_weight": 0}, ASSISTANT]},
+            [USER, ASSISTANT],
+            None,
+        ),
         ({"messages": json.dumps([USER, ASSISTANT])}, [USER, ASSISTANT], None),
         (
             {"messages": [USER, {"role": "Assistant", "content": [{"type": "text", "text": ANSWER}]}]},
