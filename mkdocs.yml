@@ -50,6 +50,7 @@ nav:
   - Overview: README.md
   - Start:
       - docs/start.md
+      - docs/allreduce.md
       - docs/choose.md
       - docs/slow_links.md
       - docs/run.md

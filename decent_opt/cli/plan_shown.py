@@ -55,7 +55,7 @@ def show(rows: Sequence[Row], job: Job | None = None, memory: float = math.inf) 
     typer.echo(answer(rows))
     if job is not None and rows[0].method.quantized and not rows[0].too_large:
         typer.echo(f"\n  {quantized_line(rows[0], job)}\n")
-    if rows[0].method.options and rows[0].method.mixes != "ranks" and "host_size" not in rows[0].method.options:
+    if rows[0].method.options and rows[0].method.mixes == "hosts" and "host_size" not in rows[0].method.options:
         typer.echo(TRAINER)
     if job is not None and (advice := comparison(rows[0], job)):
         typer.echo(advice)
@@ -126,7 +126,7 @@ def quantized_line(row: Row, job: Job) -> str:
     """Return the line that turns on the quantized all-reduce."""
     bits = row.method.options["bits"]
     if job.trainer:
-        return f"{VARIABLE}='{json.dumps({'bits': bits})}' torchrun ... -m decent_opt.run train.py"
+        return f"decent-opt run --config '{json.dumps({'bits': bits})}' -- torchrun ... train.py"
     if row.method.sharded:
         return f"quantize_all_reduce(model, bits={bits})  # from decent_opt.integrations.fsdp"
     return f"model.register_comm_hook(QuantizedState(bits={bits}), quantized_hook)  # both from decent_opt"

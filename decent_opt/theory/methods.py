@@ -33,8 +33,8 @@ TAU = 0.25  # share of the blocks of gradients, as measured
 DENSE_CODEC, SIGN_CODEC, OUTER_CODEC = 4.5, 5, 3
 BF16_HOOK_CODEC, POWERSGD_CODEC = 7, 20
 
-# The quantized all-reduce encodes and decodes about 1.5 times the model. Its cost is an assumption, not a measurement:
-# 8 copies for encoding plus decoding, which is the target for the kernels (`benchmarks/codec.py` measures them).
+# The quantized all-reduce encodes and decodes about 1.5 times the model. Encoding plus decoding is assumed to cost
+# 8 copies, an upper bound for the C kernels (`benchmarks/codec.py`). The Triton kernels have not been timed.
 QUANTIZED_CODEC = 12
 QUANTIZED_BITS = (4, 3, 2)
 SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and each column, and 16 bytes for the seed
@@ -148,16 +148,15 @@ def methods(job: Job, sign_codec: float = SIGN_CODEC) -> list[Method]:
 
 
 def _for_trainer(found: list[Method]) -> Iterator[Method]:
-    """A Trainer has hosts by `host_size`, which needs an optimizer of torch; and it shards the state alone."""
+    """Adapt the methods to a Trainer, which groups ranks by `host_size` and then needs one of torch's optimizers."""
     for method in found:
-        if method.mixes == "ranks" or not method.options:
+        if method.mixes == "ranks" or not method.options or method.quantized:
             yield method
-        elif method.quantized:
-            if not method.sharded:  # it leaves the optimizer alone, so it has no `shard_state`
-                yield method
         elif not method.name.startswith("LocalAdamW"):
             shards = {"shard_state": True} if method.sharded else {}
             yield replace(method, options={**method.options, "host_size": "auto", **shards}, mixes="hosts")
+            if method.sharded:  # with the Trainer's own ZeRO or FSDP2 settings
+                yield method
 
 
 def ddp(job: Job) -> Iterator[Method]:

@@ -146,8 +146,7 @@ def what_would_fit(job: Job, limit: float, method: Method) -> str:
             return "a larger GPU"
         return f"{math.ceil(job.gpus_per_host * (needed - whole) / (room - whole))} GPUs a host"
     if method.options or method.name == DDP:
-        own_loop = "a loop of your own, with " if method.options and job.trainer else ""
-        return f"{own_loop}the model in shards (FSDP2, ZeRO) on {math.ceil(needed / room)} GPUs a host"
+        return f"the model in shards (FSDP2, ZeRO) on {math.ceil(needed / room)} GPUs a host"
     return "a larger GPU: this hook needs the whole model on each"
 
 

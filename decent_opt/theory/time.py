@@ -58,7 +58,7 @@ class Job:
         steps: of the whole run.
         pretrained: is a model fine-tuned that has been trained before?
         activations: bytes that a GPU holds of them.
-        trainer: does the Hugging Face Trainer, Accelerate or `decent_opt.run` train? There no shards are mixed.
+        trainer: whether the script uses the Hugging Face Trainer, Accelerate or `decent-opt run`.
     """
 
     workers: int

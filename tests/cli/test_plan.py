@@ -56,7 +56,7 @@ def test_a_cluster_gets_an_answer_that_fits(bandwidth: str, answer: str) -> None
     [
         ([], "1B", "model.register_comm_hook(QuantizedState(bits=4), quantized_hook)"),
         ([], "5B", "quantize_all_reduce(model, bits=4)"),
-        (["--trainer"], "1B", """DECENT_OPT_CONFIG='{"bits": 4}' torchrun ... -m decent_opt.run train.py"""),
+        (["--trainer"], "1B", """decent-opt run --config '{"bits": 4}' -- torchrun ... train.py"""),
     ],
 )
 def test_the_quantized_all_reduce_comes_with_its_line(
@@ -99,24 +99,20 @@ def test_the_manual_shows_what_its_command_prints() -> None:
 
 @pytest.mark.parametrize("parameters", ["1B", "5B", "7B"])
 def test_a_trainers_user_is_told_what_a_trainer_can_do(parameters: str, tmp_path: Path) -> None:
-    """There each GPU holds the whole model, and hosts are workers by `host_size`."""
+    """A Trainer groups the ranks of a host by `host_size`, or shards the model inside the host."""
     job = {**HOSTS, "parameters": parameters, "bandwidth": "1gbit", "workers": None}
-    loop = planned(**job).output
-    assert " between hosts, with " in loop
-    assert ("plan --trainer" in loop) != ("register_comm_hook" in loop)  # the hook suits a Trainer too
     rows = json.loads(planned("--trainer", "--json", **job).stdout)["rows"]
-    assert all((row["workers"] == "hosts") == ("host_size" in row["config"]) for row in rows if row["config"])
     assert all(row["workers"] == "gpus" for row in rows if "LocalAdamW" in row["method"])
     assert any("FSDP2" in row["method"] for row in rows) == (parameters != "1B")
     result = planned("--trainer", f"--write={tmp_path / 'run.yaml'}", **job).output
-    if parameters != "7B":
-        assert "Take decent-opt, " in result and "--decent_opt " in result
-        assert ("loop of your own" in result) == (parameters == "5B")  # of methods that do not fit
-        config = DecentConfig.load(tmp_path / "run.yaml")
-        assert (config.host_size, config.shard_state) == ("auto", parameters == "5B")
+    assert "Take decent-opt, " in result and "--decent_opt " in result
+    assert "loop of your own" not in result
+    config = DecentConfig.load(tmp_path / "run.yaml")
+    if parameters == "7B":
+        assert "with the model in shards inside them (FSDP2, ZeRO)" in result
+        assert not config.shard_state
     else:
-        assert "what would fit: a loop of your own, with the model in shards" in result
-        assert "Take plain DDP, with the model in shards" in result and "does not fit into a GPU" in result
+        assert (config.host_size, config.shard_state) == ("auto", parameters == "5B")
 
 
 def test_the_picture_says_from_where_on_ddp_is_right(tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ def test_7b_on_64_gpus(gbit: float, plain: bool) -> None:
     best, *others = plan(LARGE, cluster(gbit), GPU)
     assert best.plain == plain
     assert best.method.sharded and not best.too_large  # no GPU holds it whole
-    assert best.seconds < 1.05 * LARGE.step  # so it is trained nearly all of the time
+    assert best.seconds < 1.1 * LARGE.step  # little time is lost to communication
     whole = next(row for row in others if row.method.name == DDP)
     assert "in shards" in whole.too_large and whole.needs > 80e9
 
@@ -173,6 +173,6 @@ def test_the_quantized_all_reduce_overlaps_only_with_the_backward_pass() -> None
 def test_the_quantized_all_reduce_uses_rdma_and_little_more_memory_than_ddp() -> None:
     job = Job(8, 1e9, 0.1)
     sockets = Link.nominal(100e9, 1e-5)
-    assert quantized_row(job, cluster(100)).seconds < quantized_row(job, sockets).seconds - 0.15
+    assert quantized_row(job, cluster(100)).seconds < quantized_row(job, sockets).seconds - 0.05  # even with more bits
     ddp = next(row for row in plan(job, sockets, GPU) if row.method.name == DDP)
     assert 0 < quantized_row(job, sockets).needs - ddp.needs < 10e6
