@@ -161,7 +161,7 @@ def _register_hook(model: DistributedDataParallel) -> None:
     if has_own_hook or is_silenced(model) or any(trains(optimizer, model) for optimizer in _own_optimizers):
         state.close()
         return
-    refuse_to_meet("a loop that stays as it is")
+    refuse_to_meet("an unmodified loop")
     if hooks:
         raise ConfigError(
             "The model must not have a communication hook of its own, because decent-opt registers one, got "

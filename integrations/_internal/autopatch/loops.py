@@ -13,7 +13,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
@@ -77,6 +77,11 @@ def watch_local_steps() -> None:
     torch.nn.utils.clip_grad_norm_ = clip
     torch.nn.utils.clip_grad.clip_grad_norm_ = clip
     watch_meetings()
+
+
+def ddp_around(module: nn.Module) -> DistributedDataParallel | None:
+    """Return the DDP model that wraps a module, or None."""
+    return next((model for model in _models if model.module is module), None)
 
 
 class InPlace(GossipState):
@@ -146,7 +151,7 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
         _known.add(optimizer.base)  # The base optimizer steps next.
         return
     if not any(isinstance(known, Decentralized) for known in _known):
-        refuse_to_meet("a loop that stays as it is")
+        refuse_to_meet("an unmodified loop")
     if workers() == 1:
         return
     model = next((model for model in _models if trains(optimizer, model)), None)

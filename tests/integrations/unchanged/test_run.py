@@ -1,4 +1,4 @@
-"""`python -m decent_opt.run`: scripts that know nothing of us train by gossip, and evaluate and save the average."""
+"""`python -m decent_opt.run SCRIPT`: unmodified scripts train with the all-reduce, or with the method that is named."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from decent_opt.config import VARIABLE
+from decent_opt.integrations._internal.autopatch import activity
 from decent_opt.integrations._internal.autopatch.loops import _known
-from decent_opt.integrations._internal.autopatch.messages import _how, replaced
+from decent_opt.integrations._internal.autopatch.messages import describe_method
+from decent_opt.integrations._internal.autopatch.options import launcher_options
 from decent_opt.integrations._internal.autopatch.slurm import variables_of_torchrun
 from decent_opt.testing import RankPool
 from tests.combinations import quick
@@ -31,6 +34,8 @@ TRAINER = [
     "--eval_strategy", "steps", "--eval_steps", "3", "--save_steps", "3", "--report_to", "none",
     "--disable_tqdm", "true", "--dataloader_pin_memory", "false",
 ]  # fmt: skip
+ALLREDUCE = "ranks average their gradients with the 4-bit all-reduce"
+ONEBIT = "ranks exchange compressed parameter updates"
 pytestmark = pytest.mark.timeout(300)
 
 
@@ -41,11 +46,11 @@ def ranks(preload: list[str]) -> Iterator[RankPool]:
         yield pool
 
 
-def run(rank: int, script: str, flags: Sequence[str], cache: str) -> tuple[str, str]:
+def run(rank: int, script: str, flags: Sequence[str], cache: str, config: str = "") -> tuple[str, str]:
     """What a script has printed on stdout and stderr, as a rank that torchrun has started."""
     from decent_opt import run as launcher
 
-    replaced.clear()  # by earlier tests
+    activity._process.is_active = False  # Earlier tests have used this process.
     _known.clear()
     out, errors = io.StringIO(), io.StringIO()
     datasets = {"HF_DATASETS_CACHE": f"{cache}/{rank}", "HF_HUB_OFFLINE": "1"}  # a rank cannot wait for another's lock
@@ -53,7 +58,7 @@ def run(rank: int, script: str, flags: Sequence[str], cache: str) -> tuple[str, 
     patches.enter_context(launched())
     patches.enter_context(mock.patch.object(sys, "argv", ["run", str(HERE / script), *flags]))
     patches.enter_context(mock.patch.object(dist, "destroy_process_group"))  # the pool goes on to use its own
-    patches.enter_context(mock.patch.dict(os.environ, datasets))
+    patches.enter_context(mock.patch.dict(os.environ, datasets | ({VARIABLE: config} if config else {})))
     with patches, redirect_stdout(out), redirect_stderr(errors):
         try:
             launcher.main()
@@ -66,26 +71,32 @@ def history(folder: Path) -> list[dict[str, Any]]:
     return json.loads((folder / "trainer_state.json").read_text("utf-8"))["log_history"]
 
 
-def check_trainer(folder: Path, told: str, trainer: str) -> list[float]:
-    """It says what it does, sends a bit per parameter, and evaluates; the losses."""
+def check_trainer(folder: Path, told: str, trainer: str, method: str = ALLREDUCE) -> list[float]:
+    """Check that the run names its method and compresses, and return its evaluation losses."""
     assert told.count("decent-opt:") == 1
-    assert f"decent-opt: {trainer}: 2 workers exchange a bit per parameter at every step in place of" in told
+    assert f"decent-opt: {trainer}: 2 {method}" in told
     log = history(folder)
-    assert any(entry.get("decent/compression_ratio", 0) > 4 for entry in log)
-    assert (folder / "checkpoint-3" / "decent_opt").is_dir()
+    assert any(entry.get("decent/compression_ratio", 0) > 3 for entry in log)
+    assert (folder / "checkpoint-3" / "decent_opt").is_dir() == (method == ONEBIT)
     return [entry["eval_loss"] for entry in log if "eval_loss" in entry]
 
 
-def test_run_clm(ranks: RankPool, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("config", "method"), [("", ALLREDUCE), ("onebit", ONEBIT)], ids=["default", "onebit"])
+def test_run_clm(ranks: RankPool, tmp_path: Path, config: str, method: str) -> None:
     text, out = write_text(tmp_path), tmp_path / "out"
     model = write_language_model(tmp_path / "model", text, tmp_path / "cache")
     flags = ["--model_name_or_path", model, "--train_file", text, "--output_dir", str(out), *TRAINER]
-    (_, told), (_, quiet) = ranks.run(run, 2, ("clm.py", flags, str(tmp_path)))
-    first, last = check_trainer(out, told, "Trainer")
+    (_, told), (_, quiet) = ranks.run(run, 2, ("clm.py", flags, str(tmp_path), config))
+    first, last = check_trainer(out, told, "Trainer", method)
     assert last < first
     assert "decent-opt:" not in quiet
     results = json.loads((out / "all_results.json").read_text("utf-8"))
     assert results["eval_loss"] == pytest.approx(last)  # after training all workers hold the average
+
+    # Without any option, a resumed run has the method of its checkpoint and ends in the same place.
+    flags += ["--resume_from_checkpoint", str(out / "checkpoint-3")]
+    (_, told), _ = ranks.run(run, 2, ("clm.py", flags, str(tmp_path)))
+    assert check_trainer(out, told, "Trainer", method)[-1] == pytest.approx(last, rel=1e-6)
 
 
 def test_run_glue_with_the_best_model(ranks: RankPool, tmp_path: Path) -> None:
@@ -117,15 +128,16 @@ def test_other_trainers(ranks: RankPool, tmp_path: Path, kind: str) -> None:
     check_trainer(out, told, "Seq2SeqTrainer" if kind == "summarization" else f"{kind}Trainer")
 
 
-def test_nlp_example(ranks: RankPool, tmp_path: Path) -> None:
+@pytest.mark.parametrize("config", quick([""], ["", "onebit"]))
+def test_nlp_example(ranks: RankPool, tmp_path: Path, config: str) -> None:
     from safetensors.torch import load_file
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
     rows, out = texts(96, 0), tmp_path / "out"
     table, model = write_csv(tmp_path / "a.csv", ("text", "label"), rows), write_encoder(tmp_path / "model")
     flags = ["--cpu", "--model", model, "--train_file", table, "--output_dir", str(out)]
-    (printed, told), _ = ranks.run(run, 2, ("nlp_example.py", flags, str(tmp_path)))
-    assert "BertForSequenceClassification with AdamW: 2 workers exchange a bit per parameter" in told
+    (printed, told), _ = ranks.run(run, 2, ("nlp_example.py", flags, str(tmp_path), config))
+    assert f"BertForSequenceClassification with AdamW: 2 {ONEBIT if config else ALLREDUCE}" in told
     entries = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]
     assert entries[1]["loss"] < entries[0]["loss"]
 
@@ -147,17 +159,79 @@ def test_nlp_example(ranks: RankPool, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "flag", quick(["accumulate", "closure", "clip"], ["", "accumulate", "closure", "clip", "unused", "views"])
 )
-def test_a_plain_loop(ranks: RankPool, tmp_path: Path, flag: str) -> None:
-    for flags in ([flag], [flag, "resume"]):
-        (_, told), _ = ranks.run(run, 2, ("loop.py", [str(tmp_path), *flags], str(tmp_path)))
-        assert "decent-opt: Sequential with AdamW: 2 workers exchange a bit per parameter" in told
+def test_a_plain_loop_with_onebit_resumes_with_it(ranks: RankPool, tmp_path: Path, flag: str) -> None:
+    for flags, config in (([flag], "onebit"), ([flag, "resume"], "")):
+        (_, told), _ = ranks.run(run, 2, ("loop.py", [str(tmp_path), *flags], str(tmp_path), config))
+        assert told.count("decent-opt:") == 1
+        assert f"decent-opt: Sequential with AdamW: 2 {ONEBIT}" in told
         assert "not finite" not in told
     first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
     for name, tensor in first.items():  # at the end of a pass all workers hold the average
         torch.testing.assert_close(tensor, second[name], rtol=0, atol=0)
 
 
-AUTO = {"host_size": "auto"}
+def final_weights(folder: Path) -> dict[str, torch.Tensor]:
+    """Return the weights that a script has saved, after checking that they are bit-identical on both ranks."""
+    first, second = (torch.load(folder / f"{rank}.pt") for rank in range(2))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    return first
+
+
+@pytest.mark.parametrize(
+    "kind", quick(["plain", "two_optimizers", "half_hook", "join"], [
+        "plain", "two_optimizers", "half_hook", "join", "zero", "no_optimizer", "preview", "compiled", "two_models",
+    ])
+)  # fmt: skip
+def test_a_ddp_script_gets_the_quantized_hook(ranks: RankPool, tmp_path: Path, kind: str) -> None:
+    (printed, told), (_, quiet) = ranks.run(run, 2, ("ddp_kinds.py", [str(tmp_path), kind], str(tmp_path)))
+    assert f"decent-opt: Sequential: 2 {ALLREDUCE}" in told
+    assert quiet == ""
+    result = json.loads(printed)
+    assert result["hooks"] == ["quantized_hook"]
+    assert result["steps"] == 8
+    assert 5 < result["ratio"] < 8
+    assert result["last"] < result["first"]
+    if kind != "join":
+        final_weights(tmp_path)
+
+
+@pytest.mark.parametrize(("kind", "hooks"), [("own_allreduce", ["quantized_hook"]), ("own_rounds", [])])
+def test_a_script_that_calls_decent_opt_is_left_alone(ranks: RankPool, tmp_path: Path, kind: str, hooks: Any) -> None:
+    (printed, told), _ = ranks.run(run, 2, ("ddp_kinds.py", [str(tmp_path), kind], str(tmp_path)))
+    assert "decent-opt:" not in told
+    assert json.loads(printed)["hooks"] == hooks
+
+
+def test_the_allreduce_refuses_an_optimizer_state_with_local_steps(ranks: RankPool, tmp_path: Path) -> None:
+    ranks.run(run, 2, ("loop.py", [str(tmp_path)], str(tmp_path), "onebit"))
+    for _, told in ranks.run(run, 2, ("loop.py", [str(tmp_path), "resume"], str(tmp_path), "allreduce")):
+        assert 'algorithm must not be "allreduce" to resume' in told
+
+
+@pytest.mark.parametrize("kind", ["together", "apart", "two_optimizers"])
+def test_an_accelerate_script_keeps_its_metrics(ranks: RankPool, tmp_path: Path, kind: str) -> None:
+    (printed, told), _ = ranks.run(run, 2, ("accelerate_kinds.py", [str(tmp_path), kind], str(tmp_path)))
+    assert told.count("decent-opt:") == 1
+    assert ALLREDUCE in told
+    result = json.loads(printed)
+    assert result["exchanges"] == 8
+    assert 5 < result["logged"]["decent/compression_ratio"] < 8
+    assert [file.name for file in (tmp_path / "state").glob("model*")] == ["model.safetensors"]
+    final_weights(tmp_path)
+
+
+@pytest.mark.parametrize("config", ["", "onebit", '{"bits": 2}'])
+def test_an_accelerate_script_resumes_with_its_method(ranks: RankPool, tmp_path: Path, config: str) -> None:
+    (printed, _), _ = ranks.run(run, 2, ("accelerate_kinds.py", [str(tmp_path), "together"], str(tmp_path), config))
+    uninterrupted = final_weights(tmp_path)
+    (again, told), _ = ranks.run(run, 2, ("accelerate_kinds.py", [str(tmp_path), "resume"], str(tmp_path)))
+    assert ("(as in the checkpoint)" in told) == bool(config)
+    torch.testing.assert_close(final_weights(tmp_path), uninterrupted, rtol=0, atol=0)
+    assert json.loads(again)["logged"]["decent/bytes_sent"] == json.loads(printed)["logged"]["decent/bytes_sent"]
+
+
+ONEBIT_CONFIG = {"algorithm": "onebit"}
+AUTO = {**ONEBIT_CONFIG, "host_size": "auto"}
 
 
 def run_on_nodes(rank: int, config: dict[str, Any], *args: Any) -> str:
@@ -169,23 +243,34 @@ def run_on_nodes(rank: int, config: dict[str, Any], *args: Any) -> str:
 @pytest.mark.parametrize("config", [AUTO, {**AUTO, "warmup_steps": 2}, {"host_size": 2, "period": 2}], ids=str)
 def test_a_plain_loop_on_hosts_equals_one_by_hand(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
     told, *_ = ranks.run(run_on_nodes, 4, (config, "on_hosts.py", [], str(tmp_path)))
-    assert "Sequential with AdamW: hosts with 4 ranks in all exchange" in told
+    assert "Sequential with AdamW: 4 ranks exchange" in told
+    assert "host_size=" in told
+
+
+def test_an_accelerate_script_on_hosts_resumes_with_onebit(ranks: RankPool, tmp_path: Path) -> None:
+    ranks.run(run_on_nodes, 4, (AUTO, "accelerate_kinds.py", [str(tmp_path), "together"], str(tmp_path)))
+    uninterrupted = final_weights(tmp_path)
+    script = "accelerate_kinds.py", [str(tmp_path), "resume"], str(tmp_path)
+    told, *_ = ranks.run(run_on_nodes, 4, ({"host_size": "auto"}, *script))
+    assert f"(as in the checkpoint): 4 {ONEBIT}" in told
+    torch.testing.assert_close(final_weights(tmp_path), uninterrupted, rtol=0, atol=0)
 
 
 def test_late_unfreezing_is_refused_with_hosts_only(ranks: RankPool, tmp_path: Path) -> None:
     script = "loop.py", [str(tmp_path), "unfreeze"], str(tmp_path)
-    assert "allowed is" not in "".join(ranks.run(run_on_nodes, 4, ({}, *script)))
+    assert "allowed is" not in "".join(ranks.run(run_on_nodes, 4, (ONEBIT_CONFIG, *script)))
     for told in ranks.run(run_on_nodes, 4, (AUTO, *script)):
         assert "host_size: allowed is None or 1 where the ranks of a host differ in the gradient of 0.weight" in told
 
 
-@pytest.mark.parametrize(("before", "after"), [(AUTO, AUTO), ({}, AUTO), (AUTO, {})], ids=str)
+@pytest.mark.parametrize(
+    ("before", "after"), [(AUTO, AUTO), (ONEBIT_CONFIG, {"host_size": "auto"}), (AUTO, {})], ids=str
+)
 def test_a_plain_loop_resumes_with_any_workers(ranks: RankPool, tmp_path: Path, before: Any, after: Any) -> None:
     for given, more in ((before, []), (after, ["resume"])):
-        who = "hosts with 4 ranks in all" if given else "4 workers"
         flags = [str(tmp_path), "accumulate", "unused", "views", *more]
         told = ranks.run(run_on_nodes, 4, (given, "loop.py", flags, str(tmp_path)))[0]
-        assert f"{who} exchange" in told and "allowed is" not in told
+        assert f"4 {ONEBIT}" in told and "allowed is" not in told
         first, *others = (torch.load(tmp_path / f"{rank}.pt") for rank in range(4))
         torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
 
@@ -195,38 +280,32 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
     model = write_language_model(tmp_path / "model", text, tmp_path / "cache")
     flags = ["--model_name_or_path", model, "--train_file", text, "--output_dir", str(tmp_path / "out"), *TRAINER]
     told, *_ = ranks.run(run_on_nodes, 4, (AUTO, "clm.py", flags, str(tmp_path)))
-    assert "Trainer: hosts with 4 ranks in all exchange a bit per parameter" in told
+    assert f"Trainer: 4 {ONEBIT}, with host_size=auto" in told
 
 
 @pytest.mark.parametrize(
-    ("kind", "sentence", "line"),
+    ("kind", "config", "sentence", "line"),
     [
-        ("alone", "DistributedDataParallel trains, got SGD on another", "optimizer = decentralize(model, optimizer)"),
-        ("several", "is one for a model, got another one", "first, second = decentralize(model, [first, second])"),
-        ("hook", "register_comm_hook: allowed is no hook", "got fp16_compress_hook; remove it"),
-        ("meets", "DECENT_OPT_MEET: nothing is allowed with a loop that stays as it is", "use decentralize() of"),
+        ("alone", "", "got SGD on a model that none of them wraps", "optimizer = decentralize(model, optimizer)"),
+        ("several", "onebit", "got a second one", "first, second = decentralize(model, [first, second])"),
+        ("hook", "onebit", "must not have a communication hook", "got fp16_compress_hook. Remove"),
+        ("custom_hook", "", "must not have a communication hook", "got noop_hook. Remove"),
+        ("meets", "", "DECENT_OPT_MEET: nothing is allowed with an unmodified loop", "use decentralize() of"),
     ],
 )
 def test_a_script_that_cannot_be_served_is_told_what_to_add(
-    ranks: RankPool, tmp_path: Path, kind: str, sentence: str, line: str
+    ranks: RankPool, tmp_path: Path, kind: str, config: str, sentence: str, line: str
 ) -> None:
-    for _, told in ranks.run(run, 2, ("unserved.py", [kind], str(tmp_path))):
+    for _, told in ranks.run(run, 2, ("unserved.py", [kind], str(tmp_path), config)):
         assert sentence in told
         assert line in told
 
 
-def test_the_command_line(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    from decent_opt import run as launcher
-
-    monkeypatch.setenv("DECENT_OPT_CONFIG", "")  # is set by what follows
-    for words, sentence in (
-        (["no.py", "--config", "its own"], "decent-opt: script: allowed is a file, got 'no.py', which is none"),
-        (["--config", '{"perod": 8}', "train.py"], "decent-opt: perod: no such option (perhaps period is meant)"),
-    ):
-        monkeypatch.setattr(sys, "argv", ["run", *words])
-        with pytest.raises(SystemExit) as end:
-            launcher.main()
-        assert str(end.value.code).startswith(sentence)
+def test_a_script_that_trains_nothing_is_reported_once(ranks: RankPool, tmp_path: Path) -> None:
+    (tmp_path / "idle.py").write_text("import sys; sys.exit()", "utf-8")
+    (_, told), (_, quiet) = ranks.run(run, 2, (str(tmp_path / "idle.py"), [], str(tmp_path)))
+    assert "decent-opt: never became active" in told
+    assert "decent-opt" not in quiet
 
 
 SRUN = {"SLURM_PROCID": "5", "SLURM_LOCALID": "1", "SLURM_NODEID": "1", "SLURM_JOB_ID": "123456"}
@@ -234,7 +313,12 @@ SRUN = {"SLURM_PROCID": "5", "SLURM_LOCALID": "1", "SLURM_NODEID": "1", "SLURM_J
 
 @pytest.mark.parametrize(
     ("hosts", "tasks", "first", "here"),
-    [("gpu[03-07,11],login", "4(x2),3", "gpu03", "4"), ("a,b", "2,3", "a", "3"), ("n[1-2]-ib", "4(x2)", "n1-ib", "4")],
+    [
+        ("gpu[03-07,11],login", "4(x2),3", "gpu03", "4"),
+        ("a,b[1-2]", "2,3", "a", "3"),
+        ("n[1-2]-ib", "4(x2)", "n1-ib", "4"),
+        ("rack[2,4]-gpu[08-11].lan,x", "4(x9)", "rack2-gpu08.lan", "4"),
+    ],
 )
 def test_srun_says_what_torchrun_would(hosts: str, tasks: str, first: str, here: str) -> None:
     step = {"SLURM_STEP_NUM_TASKS": "8", "SLURM_STEP_NODELIST": hosts, "SLURM_STEP_TASKS_PER_NODE": tasks}
@@ -248,11 +332,16 @@ def test_srun_says_what_torchrun_would(hosts: str, tasks: str, first: str, here:
 @pytest.mark.parametrize(
     ("config", "said"),
     [
-        ({"period": 8}, "parameters with period=8"),
-        ({"period": "auto"}, "as much as the link hides with period=auto"),
-        ({"algorithm": "cpd"}, "compressed changes of the parameters with algorithm=cpd"),
+        ({}, "average their gradients with the 4-bit all-reduce"),
+        ({"bits": 2, "timeout": 9.0}, "average their gradients with the 2-bit all-reduce, with timeout=9.0"),
+        ({"host_size": "auto"}, "average their gradients with the 4-bit all-reduce, with host_size=auto"),
+        ({"algorithm": "onebit"}, "exchange compressed parameter updates"),
+        ({"shard_state": True}, "exchange compressed parameter updates, with shard_state=True"),
+        ({"period": "auto"}, "exchange compressed parameter updates, with period=auto"),
+        ({"period": 8}, "exchange uncompressed parameters (PD-SGDM), with period=8"),
+        ({"algorithm": "cpd"}, "exchange compressed parameter updates (CPD-SGDM)"),
     ],
 )
-def test_the_first_line_says_what_is_sent(config: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DECENT_OPT_CONFIG", json.dumps(config))
-    assert _how() == said
+def test_the_options_select_the_method(config: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(VARIABLE, json.dumps(config))
+    assert describe_method(launcher_options()) == said

@@ -1,0 +1,202 @@
+"""Hand the objects of an unmodified Accelerate script to `integrations.accelerate.prepare`.
+
+A script calls `prepare` before `load_state`, so a resumed run first gets the launcher's default method. If the
+checkpoint was saved with another one, the same models and optimizers are prepared again, inside their old wrappers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from accelerate import DistributedType
+from torch import nn
+from torch.optim import Optimizer
+
+from decent_opt.config import DecentConfig
+from decent_opt.integrations import accelerate
+from decent_opt.integrations._internal.autopatch.averaging import will_meet
+from decent_opt.integrations._internal.autopatch.loops import ddp_around, watch_local_steps
+from decent_opt.integrations._internal.autopatch.messages import tell_replaced
+from decent_opt.integrations._internal.autopatch.options import DEFAULT_ALGORITHM
+from decent_opt.integrations._internal.hugging_face.method import allreduce_config
+from decent_opt.integrations._internal.hugging_face.run_file import saved_method
+
+Pair = tuple[nn.Module, Optimizer]
+
+_CALLS = "_decent_prepare_calls"  # The attribute of an accelerator that lists its `_Call`s.
+
+
+class OtherMethod(Exception):
+    """Interrupts `load_state` before anything is loaded, if the checkpoint was saved with another method.
+
+    Attributes:
+        config: The options of that method if it is an all-reduce, and None if it takes local steps.
+    """
+
+    def __init__(self, config: DecentConfig | None) -> None:
+        self.config = config
+
+
+@dataclass
+class _Call:
+    """A call of `prepare` that has attached the all-reduce to DDP models, and what it has added to the accelerator."""
+
+    pairs: list[Pair]
+    bits: int
+    hook_ids: set[int]
+    checkpoint_index: int  # The number of objects that were registered for checkpointing before it.
+
+
+def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair], placements: list[Any] | None) -> Any:
+    """Prepare the objects, and return them in their original order.
+
+    Args:
+        pairs: Each optimizer with each model that it trains. Other models, such as a teacher, are prepared as usual.
+        placements: Accelerate's argument `device_placement`.
+    """
+    paired = {id(item) for pair in pairs for item in pair}
+    others = [item for item in objects if id(item) not in paired]
+    unpaired = [item for item in others if isinstance(item, (nn.Module, Optimizer))]
+    rest = [item for item in others if not isinstance(item, (nn.Module, Optimizer))]
+    config = allreduce_config(accelerator, None, default=DEFAULT_ALGORITHM)
+    with _reusing_wrappers(accelerator, dict(zip(map(id, objects), placements or (), strict=False))):
+        ready = {id(item): accelerator.prepare(item) for item in unpaired}
+        ready |= _attach(accelerator, pairs, rest, config)
+    _announce(accelerator, pairs, unpaired, config)
+    result = tuple(ready[id(item)] for item in objects)
+    return result if len(result) > 1 else result[0]
+
+
+def switch_method(accelerator: Any, config: DecentConfig | None) -> None:
+    """Replace the all-reduce of all prepared models with the method of `OtherMethod`. This is a collective call."""
+    calls: list[_Call] = vars(accelerator)[_CALLS]
+    earlier = list(calls)
+    calls.clear()
+    for call in earlier:
+        for hooks in _state_hooks(accelerator):
+            for key in call.hook_ids:
+                hooks.pop(key, None)
+    added = 0
+    for call in earlier:
+        if config is None:
+            for model, _ in call.pairs:
+                _remove_comm_hook(ddp_around(model))
+        registered = accelerator._custom_objects
+        count = len(registered)
+        with _reusing_wrappers(accelerator, {}):
+            _attach(accelerator, call.pairs, [], config)
+        # Accelerate numbers these objects' files, so ours must be where the saved run had them.
+        for position in range(count, len(registered)):
+            registered.insert(call.checkpoint_index + added, registered.pop(position))
+            added += 1
+        _announce(accelerator, call.pairs, [], config, " (as in the checkpoint)")
+
+
+def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: DecentConfig | None) -> dict[int, Any]:
+    """Prepare the pairs and the other objects, and return the results by the IDs of the given objects."""
+    if config is None:
+        return _attach_local_steps(accelerator, pairs, rest)
+    objects = [*{id(item): item for pair in pairs for item in pair}.values(), *rest]
+    if accelerator.distributed_type in (DistributedType.DEEPSPEED, DistributedType.FSDP):
+        return _prepare(accelerator, objects, config)
+    calls = _watch_checkpoints(accelerator)
+    before = _hook_ids(accelerator)
+    ready = _prepare(accelerator, objects, config)
+    calls.append(_Call(pairs, config.bits, _hook_ids(accelerator) - before, len(accelerator._custom_objects)))
+    return ready
+
+
+def _attach_local_steps(accelerator: Any, pairs: list[Pair], rest: list[Any]) -> dict[int, Any]:
+    """Prepare each optimizer with its first model, and the other objects with the last optimizer."""
+    watch_local_steps()
+    ready: dict[int, Any] = {}
+    for model, optimizer in pairs:
+        if id(optimizer) in ready:
+            ready[id(model)] = accelerator.prepare(model)
+            continue
+        ready |= _prepare(accelerator, [model, optimizer, *(rest if optimizer is pairs[-1][1] else ())], None)
+        engine = ready[id(model)]
+        will_meet(engine if hasattr(engine, "decent") else accelerate.decentralized(ready[id(optimizer)]))
+    return ready
+
+
+def _prepare(accelerator: Any, objects: list[Any], config: DecentConfig | None) -> dict[int, Any]:
+    return dict(zip(map(id, objects), accelerate.prepare(accelerator, *objects, config=config), strict=True))
+
+
+def _announce(
+    accelerator: Any, pairs: list[Pair], unpaired: list[Any], config: DecentConfig | None, remark: str = ""
+) -> None:
+    names = " and ".join(f"{type(getattr(m, 'module', m)).__name__} with {type(o).__name__}" for m, o in pairs)
+    left_alone = [type(item).__name__ for item in unpaired]
+    tell_replaced(names + remark, accelerator.num_processes, left_alone, config or DecentConfig.load())
+
+
+@contextmanager
+def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> Iterator[None]:
+    """Make the accelerator keep the wrappers of models and optimizers that it has prepared before.
+
+    Args:
+        placements: The script's `device_placement` by object ID, which our `prepare` does not take.
+    """
+    prepare = accelerator.prepare
+    prepare_model = accelerator.prepare_model
+    prepare_optimizer = accelerator.prepare_optimizer
+
+    def place(*objects: Any) -> Any:
+        return prepare(*objects, device_placement=[placements.get(id(o)) for o in objects] if placements else None)
+
+    def reuse_model(model: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        ddp = ddp_around(model) if model in accelerator._models else None
+        return prepare_model(model, *args, **kwargs) if ddp is None else ddp
+
+    def reuse_optimizer(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        base = getattr(optimizer, "base", optimizer)
+        wrapper = next((wrapper for wrapper in accelerator._optimizers if wrapper.optimizer is base), None)
+        if wrapper is None:
+            return prepare_optimizer(optimizer, *args, **kwargs)
+        wrapper.__init__(optimizer, wrapper.device_placement, wrapper.scaler)
+        return wrapper
+
+    overrides = {"prepare": place, "prepare_model": reuse_model, "prepare_optimizer": reuse_optimizer}
+    vars(accelerator).update(overrides)
+    try:
+        yield
+    finally:
+        for name in overrides:
+            delattr(accelerator, name)
+
+
+def _watch_checkpoints(accelerator: Any) -> list[_Call]:
+    """Return the accelerator's list of calls, and on first use register the hook that raises `OtherMethod`."""
+    if _CALLS not in vars(accelerator):
+        vars(accelerator)[_CALLS] = []
+
+        def check_method(models: list[nn.Module], folder: str) -> None:
+            if calls := vars(accelerator)[_CALLS]:
+                saved = saved_method(folder, None)
+                config = allreduce_config(accelerator, None, default=DEFAULT_ALGORITHM, saved=saved)
+                if config is None or any(call.bits != config.bits for call in calls):
+                    raise OtherMethod(config)
+
+        accelerator.register_load_state_pre_hook(check_method)
+    calls: list[_Call] = vars(accelerator)[_CALLS]
+    return calls
+
+
+def _state_hooks(accelerator: Any) -> tuple[dict[int, Any], dict[int, Any]]:
+    return accelerator._save_model_state_pre_hook, accelerator._load_model_state_pre_hook
+
+
+def _hook_ids(accelerator: Any) -> set[int]:
+    return {key for hooks in _state_hooks(accelerator) for key in hooks}
+
+
+def _remove_comm_hook(ddp: Any) -> None:
+    """Give a DDP model a new `Reducer`, as unpickling does, because a hook cannot be unregistered."""
+    if ddp is not None and ddp._comm_hooks:
+        ddp.__setstate__(ddp.__getstate__())
+        ddp._comm_hooks.clear()
