@@ -67,9 +67,7 @@ def watch_own_use() -> None:
 
 def report_as_first_rank() -> None:
     """Make this process, which has become rank 0, report at its exit unless a launcher on this host will."""
-    marker = os.environ.get(MARKER)
-    if marker is None:
-        return
+    marker = os.environ[MARKER]
     if _process.marker_creator == os.getpid():
         Path(marker).unlink(missing_ok=True)  # Ranks are often killed, which would leave the file behind.
     if not Path(marker).is_file():

@@ -19,7 +19,7 @@ from torch.distributed import device_mesh, distributed_c10d
 
 from decent_opt.communication.distributed import time_limit
 from decent_opt.errors import Disagreement
-from decent_opt.integrations._internal.autopatch.activity import report_as_first_rank
+from decent_opt.integrations._internal.autopatch.activity import MARKER, report_as_first_rank
 from decent_opt.integrations._internal.autopatch.options import uses_allreduce
 
 BOOTSTRAP = str(Path(__file__).parents[1] / "launch" / "bootstrap")  # The folder of our sitecustomize.
@@ -34,6 +34,8 @@ def watch_process_group() -> None:
     @functools.wraps(original)
     def init_process_group(*args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
+        if MARKER not in os.environ:  # The script has called `switch_on` itself.
+            return result
         if dist.get_rank() == 0:
             report_as_first_rank()
         if dist.get_world_size() > 1 and dist.get_backend() not in ("fake", "mpi"):  # Those two have no real store.
