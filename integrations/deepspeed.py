@@ -18,7 +18,8 @@ from typing import Any
 
 import torch.distributed as dist
 
-from decent_opt.communication import connect, host_groups
+from decent_opt.communication import connect
+from decent_opt.communication.hosts import groups_of
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import island
@@ -32,7 +33,8 @@ from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_distributed
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import PlainCheckpoints
 from decent_opt.integrations._internal.deepspeed.private_api import check_engine, masters_of, settings_of
-from decent_opt.integrations._internal.deepspeed.sharding import check_same_slices, detect_hosts, reshard
+from decent_opt.integrations._internal.deepspeed.sharding import check_same_slices, reshard
+from decent_opt.integrations._internal.shard_ranks import shard_ranks
 from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.islands import VARIABLE, refuse_to_meet
 
@@ -199,7 +201,7 @@ def shard_groups(size: int | None = None) -> ShardGroups:
     init_distributed()
     with told_to_all():
         check_world(DecentConfig(shard_group_size=size), dist.get_world_size())
-    return ShardGroups(detect_hosts() if size is None else host_groups(size))
+    return ShardGroups(groups_of(shard_ranks(size)))
 
 
 def _method(config: DecentConfig) -> dict[str, str]:

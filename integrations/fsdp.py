@@ -39,6 +39,7 @@ from decent_opt.integrations._internal.fsdp.full_model import WholeModel, free_g
 from decent_opt.integrations._internal.fsdp.groups import mesh_of, shard_groups
 from decent_opt.integrations._internal.fsdp.muon import orthogonalize_whole
 from decent_opt.integrations._internal.fsdp.shards import ShardedModel, check_parameters
+from decent_opt.integrations._internal.fsdp.slices import check_same_slices
 from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.islands import VARIABLE, decentralize_shards
 from decent_opt.optim import Decentralized
@@ -130,6 +131,7 @@ def decentralize(
                 shards.take_over(base)
                 if isinstance(base, torch.optim.Muon):
                     orthogonalize_whole(base)
+        check_same_slices(model, groups.inter_node, transport)
     own: dict[str, Any] = {"model": shards, "process_group": groups, "config": config, **options}
     if isinstance(optimizer, Sequence):
         made = together(optimizer, **own)

@@ -25,6 +25,7 @@ from decent_opt.communication import agreement, connect, ring_all_reduce_bytes
 from decent_opt.config import short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.block_routes import use_stream
+from decent_opt.integrations._internal.fsdp.slices import check_same_slices
 from decent_opt.integrations.fsdp import ShardedModel, free_gathered, shard_groups
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.sparsification import Aggregation, BlockMean, EstimatorName, Masks
@@ -88,6 +89,7 @@ class ShardedBlocks:
                     raise ConfigError(f"warmup_steps: must be a whole number from 0, got {warmup_steps!r}")
                 fingerprint["warmup_steps"], fingerprint["seed"] = repr(warmup_steps), repr(seed)
                 fingerprint["options"] = repr((tau, estimator, masks, block, aggregation))
+            check_same_slices(model, groups.inter_node, world)
         finally:
             world.close()
         self.transport = connect(groups.inter_node, timeout)

@@ -6,12 +6,12 @@ import torch
 import torch.distributed as dist
 
 
-def add_memory_advice(error: torch.OutOfMemoryError, shards: int) -> None:
+def add_memory_advice(error: torch.OutOfMemoryError, shards: int, world: int | None = None) -> None:
     """Append to the error how to shard over more than `shards` ranks, unless those are all ranks.
 
     The error keeps its type and the start of its message, by which Accelerate's batch size search recognizes it.
     """
-    world = dist.get_world_size()
+    world = world or dist.get_world_size()
     if shards < world and "shard_group_size" not in str(error):
         larger = next(size for size in range(2 * shards, world + 1, shards) if world % size == 0)
         error.args = (

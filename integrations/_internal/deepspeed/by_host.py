@@ -33,6 +33,10 @@ from decent_opt.integrations._internal.deepspeed.private_api import settings_of
 from decent_opt.integrations._internal.deepspeed.sharding import answering_rank, reshard
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 
+# `deepspeed.initialize` takes its settings from one of these arguments, or from one of these attributes of `args`.
+_ARGUMENTS = ("config", "config_params")
+_FLAGS = ("deepspeed_config", "deepscale_config")
+
 _options: Callable[[], DecentConfig] = DecentConfig
 # For each world, the shard groups by their requested size.
 _groups: WeakKeyDictionary[Any, dict[int | None, ShardGroups]] = WeakKeyDictionary()
@@ -69,8 +73,8 @@ def initialize_by_host(
     given = dict(inspect.signature(original).bind(*args, **kwargs).arguments)
     init_distributed(**{name: given[name] for name in ("distributed_port", "dist_init_required") if name in given})
     with told_to_all() as fingerprint:
-        settings = without_cross_host_sharding(_take_settings(given))
-        given["config"] = with_batch_per_rank(settings, dist.get_world_size())
+        settings = without_cross_host_sharding(settings_in(given))
+        given = _without_settings(given) | {"config": with_batch_per_rank(settings, dist.get_world_size())}
         stage = stage_of(settings)
         trains = has_optimizer(settings, given.get("optimizer"))
         if trains:
@@ -92,6 +96,15 @@ def initialize_by_host(
         elif not trains and groups is not None and config.sync_init:
             equalize_model(engine, config)
     return engine, optimizer, engine.training_dataloader, scheduler
+
+
+def settings_in(given: dict[str, Any]) -> dict[str, Any]:
+    """Return DeepSpeed's settings from the arguments of `deepspeed.initialize`, by name."""
+    sources = [*map(given.get, _ARGUMENTS), *(getattr(given.get("args"), name, None) for name in _FLAGS)]
+    for source in sources:
+        if (settings := settings_of(source)) is not None:
+            return settings
+    raise ConfigError("deepspeed.initialize must be given a config, got None. Pass config or --deepspeed_config.")
 
 
 @cache
@@ -143,19 +156,14 @@ def _shared_groups(config: DecentConfig) -> ShardGroups:
     return by_size[size]
 
 
-def _take_settings(given: dict[str, Any]) -> dict[str, Any]:
-    """Remove DeepSpeed's settings from the arguments of `initialize`, wherever they were passed, and return them."""
-    sources = [given.pop(name, None) for name in ("config", "config_params")]
-    # DeepSpeed refuses settings in both places.
-    for name in ("deepspeed_config", "deepscale_config"):
-        if (source := getattr(given.get("args"), name, None)) is not None:
-            sources.append(source)
-            given["args"] = copy(given["args"])
-            setattr(given["args"], name, None)
-    found = [settings for source in sources if (settings := settings_of(source)) is not None]
-    if not found:
-        raise ConfigError("deepspeed.initialize must be given a config, got None. Pass config or --deepspeed_config.")
-    return found[0]
+def _without_settings(given: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `initialize` without DeepSpeed's settings, which it accepts in one place only."""
+    rest = {name: value for name, value in given.items() if name not in _ARGUMENTS}
+    for name in _FLAGS:
+        if getattr(rest.get("args"), name, None) is not None:
+            rest["args"] = copy(rest["args"])
+            setattr(rest["args"], name, None)
+    return rest
 
 
 def _check_no_model_parallelism(given: dict[str, Any]) -> None:

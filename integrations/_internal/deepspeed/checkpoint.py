@@ -10,16 +10,20 @@ With `exact_checkpoints=False`, the checkpoint holds a single replica, the worke
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
 import shutil
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
+import torch.distributed as dist
 
 from decent_opt.checkpoint.disk_full import say_not_saved
+from decent_opt.config import DecentConfig
+from decent_opt.config.fields import ALLREDUCE_OPTIONS
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.checks import said_by_all, told_to_all
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
@@ -64,6 +68,7 @@ class Checkpoints:
         if not exact:
             carrier["state"] = []
         part = {**self._layout(), "run": self._run, "exact": exact, "carrier": carrier}
+        part["options"] = _plain_options(self.decent.config)
         part["padding"] = [padding.clone() for padding in self.decent.masters.padding()]
         averaging = nullcontext() if exact else average_of_all(self.decent)
         with averaging, written_by(engine, writes, folder) as disk_full_errors:
@@ -210,9 +215,31 @@ def load_part(part: Path) -> dict[str, Any]:
     return saved
 
 
+def saved_options(folder: Any, tag: Any) -> dict[str, Any] | None:
+    """Return the options of the method with local steps that saved a checkpoint, or None if none did. Collective.
+
+    The result is empty if they were not recorded. It is rank 0's, because other hosts may lack the first replica.
+    """
+    found = None
+    with told_to_all():
+        if dist.get_rank() == 0 and (tag := tag_of(folder, tag)) is not None:
+            for path in parts_in(Path(folder), tag)[:1]:
+                found = json.loads(load_part(path).get("options", "{}"))
+    return cast("dict[str, Any] | None", said_by_all(found)[0])
+
+
 def described(tag: str | None) -> str:
     """Format a tag for comparison between ranks, which may use different paths but must load the same tag."""
     return "none, without a file 'latest'" if tag is None else repr(tag)
+
+
+def _plain_options(config: DecentConfig) -> str:
+    """Return the options that select the method as JSON, or none of them if one is an object such as a compressor."""
+    names = config.model_fields_set - (ALLREDUCE_OPTIONS - {"algorithm"})
+    try:
+        return json.dumps({name: getattr(config, name) for name in sorted(names)})
+    except TypeError:
+        return "{}"
 
 
 def _folder(folder: Any, replica: int) -> Path:

@@ -12,25 +12,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from decent_opt.communication.hosts import Hosts, groups_of, ranks_by_name
-from decent_opt.communication.two_levels import host_name
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.deepspeed.checks import said_by_all, told_to_all
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.integrations._internal.deepspeed.private_api import partition_again
 
 logger = logging.getLogger(__name__)
-
-
-def detect_hosts() -> Hosts:
-    """Create the process groups within and across hosts. Collective."""
-    hosts = list(ranks_by_name([str(name) for name in said_by_all(host_name())]).values())
-    sizes = [len(ranks) for ranks in hosts]
-    if len(set(sizes)) > 1:
-        raise ConfigError(
-            f"All hosts must have the same number of ranks to form shard groups, got {sizes}. Set shard_group_size."
-        )
-    return groups_of(hosts)
 
 
 @torch.no_grad()

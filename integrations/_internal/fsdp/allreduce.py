@@ -35,6 +35,7 @@ from decent_opt.integrations._internal.fsdp.groups import (
     replicate_dimension,
 )
 from decent_opt.integrations._internal.fsdp.replicate_group import QuantizedReplicateGroup
+from decent_opt.integrations._internal.fsdp.slices import shard_positions
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.initial_sync import broadcast_differing_
@@ -96,6 +97,12 @@ def quantize_all_reduce(
     QuantizedReplicateGroup(allreduce).install(groups, fsdp_states(model))
     _warn_of_unsharded(model)
     return allreduce
+
+
+def uses_own_all_reduce(model: nn.Module) -> bool:
+    """Return whether HSDP's own all-reduce averages the model's gradients, and none of our methods has replaced it."""
+    infos = [group.mesh_info for group in fsdp_groups(model)]
+    return any(isinstance(i, DDPMeshInfo) and isinstance(i.replicate_process_group, dist.ProcessGroup) for i in infos)
 
 
 def _settings(config: Source, options: dict[str, Any]) -> DecentConfig:
@@ -162,21 +169,14 @@ def _named_tensors(model: nn.Module) -> dict[str, Tensor]:
 
 def _describe_slices(model: nn.Module, groups: list[FSDPParamGroup]) -> dict[str, str]:
     """Describe which slice of each tensor this rank holds, and which gradients FSDP2 reduces together."""
-    # FSDP2 picks a shard by the rank in its process group, which need not be the coordinate in the mesh.
-    shards = {
-        id(parameter.sharded_param): f", shard {getattr(group.mesh_info, 'shard_mesh_rank', 0)} of FSDP group {index}"
-        for index, group in enumerate(groups)
-        for parameter in group.fsdp_params
-    }
+    positions = shard_positions(model)
+    group_of = {id(p.sharded_param): index for index, group in enumerate(groups) for p in group.fsdp_params}
     slices = {}
     for name, tensor in _named_tensors(model).items():
         text = f"{'trainable' if tensor.requires_grad else 'frozen'} {tensor.dtype} {tuple(tensor.shape)}"
-        if isinstance(tensor, DTensor):
-            mesh = tensor.device_mesh
-            for dimension, placement in enumerate(tensor.placements):
-                if not placement.is_replicate():
-                    text += f", {placement!r} at {mesh.get_local_rank(dimension)} of {mesh.size(dimension)}"
-        slices[f"slice of {name}"] = text + shards.get(id(tensor), "")
+        if name in positions:
+            text += f", {positions[name]} of FSDP group {group_of.get(id(tensor))}"
+        slices[f"slice of {name}"] = text
     return slices
 
 

@@ -1,0 +1,129 @@
+"""Run an unmodified script that calls `deepspeed.initialize` with ZeRO inside each host and our exchange across hosts.
+
+The engine gets its method when it is built. If the launcher's default chose that method, and the script then loads a
+checkpoint that a method with local steps has saved, the engine changes to the checkpoint's method.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache, wraps
+from inspect import signature
+from typing import Any
+
+import torch.distributed as dist
+
+from decent_opt.config import DecentConfig
+from decent_opt.integrations import deepspeed as integration
+from decent_opt.integrations._internal.autopatch.activity import record_active
+from decent_opt.integrations._internal.autopatch.after_import import after_import
+from decent_opt.integrations._internal.autopatch.averaging import meet, will_meet
+from decent_opt.integrations._internal.autopatch.loops import watch_local_steps
+from decent_opt.integrations._internal.autopatch.messages import tell_replaced
+from decent_opt.integrations._internal.autopatch.sharded_scripts import called_by_integration, tell_one_shard_group
+from decent_opt.integrations._internal.deepspeed.by_host import initialize_by_host, settings_in, shard_by_host
+from decent_opt.integrations._internal.deepspeed.checkpoint import saved_options
+from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
+
+_options: Callable[[], DecentConfig] = DecentConfig
+
+
+def watch_deepspeed(options: Callable[[], DecentConfig]) -> None:
+    """Patch `deepspeed.initialize` and `zero.Init` as soon as DeepSpeed is imported. Idempotent.
+
+    Args:
+        options: Returns the launcher's options, with its default method. A block `decent_opt` in DeepSpeed's config
+            takes precedence.
+    """
+    global _options
+    _options = options
+    _install()
+
+
+@cache
+def _install() -> None:
+    after_import("deepspeed", _patch)
+
+
+def _patch(deepspeed: Any) -> None:
+    shard_by_host(lambda: _options())
+    original = deepspeed.initialize
+
+    @wraps(original)
+    def initialize(*args: Any, **kwargs: Any) -> Any:
+        if called_by_integration():
+            return original(*args, **kwargs)
+        settings = settings_in(signature(original).bind(*args, **kwargs).arguments)
+        if has_block(settings) and BLOCKS in settings:  # `has_block` reports misspelled blocks.
+            return integration.initialize(*args, **kwargs)
+        config = DecentConfig.load(settings[BLOCK]) if BLOCK in settings else _options()
+        record_active()  # DeepSpeed steps some optimizers while it builds the engine.
+        result = initialize_by_host(config, *args, attach=False, **kwargs)
+        engine = result[0]
+        if engine.basic_optimizer is None:
+            return result
+        if config.algorithm == "allreduce" and BLOCK not in settings and DecentConfig.load().algorithm != "allreduce":
+            _attach_default(engine, config)
+        else:
+            _attach(engine, config)
+        return result
+
+    deepspeed.initialize = initialize
+
+
+def _attach(engine: Any, config: DecentConfig) -> None:
+    """Give the engine its method. With local steps, replicas are averaged where the script expects them to be equal."""
+    integration.attach(engine, config)
+    name = type(engine.module).__name__
+    stage = int(engine.zero_optimization_stage())
+    replicas = dist.get_world_size() // (engine.dp_world_size if stage else 1)
+    if stage and replicas == 1:
+        tell_one_shard_group(name, f"ZeRO-{stage}")
+    else:
+        what = f"ZeRO-{stage} in {replicas} shard groups" if stage else "DeepSpeed"
+        tell_replaced(f"{name} with {what}", dist.get_world_size(), [], config)
+    if config.algorithm == "allreduce":
+        return
+    watch_local_steps()
+    will_meet(engine)
+    save = engine.save_checkpoint
+    load = engine.load_checkpoint
+
+    def save_checkpoint(*args: Any, **kwargs: Any) -> Any:
+        meet()  # Otherwise DeepSpeed's barriers would average the replicas halfway through saving.
+        return save(*args, **kwargs)
+
+    def load_checkpoint(*args: Any, **kwargs: Any) -> Any:
+        meet()
+        result = load(*args, **kwargs)
+        will_meet(engine)
+        return result
+
+    engine.save_checkpoint = save_checkpoint
+    engine.load_checkpoint = load_checkpoint
+
+
+def _attach_default(engine: Any, config: DecentConfig) -> None:
+    """Give the engine the quantized all-reduce until it loads a checkpoint of another method."""
+    attributes = vars(engine)
+    before = dict(attributes)
+    _attach(engine, config)
+    changed = [name for name, value in attributes.items() if name not in before or before[name] is not value]
+    load = engine.load_checkpoint
+
+    def load_checkpoint(*args: Any, **kwargs: Any) -> Any:
+        call = signature(load).bind(*args, **kwargs)
+        call.apply_defaults()
+        given = call.arguments
+        resumes = given["load_optimizer_states"] and not given["load_module_only"]
+        saved = saved_options(given["load_dir"], given["tag"]) if resumes else None
+        if saved is None:
+            return load(*args, **kwargs)
+        engine.decent.close()
+        for name in changed:
+            del attributes[name]
+        attributes.update({name: before[name] for name in changed if name in before})
+        _attach(engine, DecentConfig.load(saved | DecentConfig.load().model_dump(exclude_unset=True)))
+        return engine.load_checkpoint(*args, **kwargs)
+
+    engine.load_checkpoint = load_checkpoint

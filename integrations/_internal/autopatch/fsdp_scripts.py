@@ -1,0 +1,147 @@
+"""Run an unmodified FSDP2 script with one replica per host and the quantized all-reduce across hosts.
+
+`fully_shard` gets a mesh of hosts in place of a one-dimensional mesh of all ranks, which turns FSDP into HSDP. The
+all-reduce is replaced at the model's first forward pass, when its weights have been loaded or initialized. The script's
+optimizer, clipping, gradient accumulation and checkpoints see an ordinary HSDP model.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from functools import cache, partial, wraps
+from types import TracebackType
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.autopatch.after_import import after_import
+from decent_opt.integrations._internal.autopatch.messages import tell_replaced
+from decent_opt.integrations._internal.autopatch.sharded_scripts import called_by_integration, tell_one_shard_group
+from decent_opt.integrations._internal.deepspeed.checks import group_size
+from decent_opt.integrations._internal.memory_advice import add_memory_advice
+from decent_opt.integrations._internal.shard_ranks import shard_ranks
+from decent_opt.islands import VARIABLE
+
+_options: Callable[[], DecentConfig] = DecentConfig
+# For each world, the meshes of hosts by device type and requested shard group size. None stands for a single host.
+_meshes: WeakKeyDictionary[Any, dict[tuple[str, int | None], DeviceMesh | None]] = WeakKeyDictionary()
+
+
+def watch_fsdp(options: Callable[[], DecentConfig]) -> None:
+    """Patch `fully_shard` as soon as it is imported. Idempotent.
+
+    Args:
+        options: Returns the launcher's options, with its default method.
+    """
+    global _options
+    _options = options
+    _install()
+
+
+@cache
+def _install() -> None:
+    after_import("torch.distributed.fsdp", _patch)
+
+
+def _patch(fsdp: Any) -> None:
+    original = fsdp.fully_shard
+
+    @wraps(original)
+    def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **kwargs: Any) -> Any:
+        if called_by_integration() or VARIABLE in os.environ or kwargs.get("dp_mesh_dims") is not None:
+            return original(module, mesh=mesh, **kwargs)
+        mesh = _default_mesh() if mesh is None else mesh
+        if mesh.size() < dist.get_world_size():  # The script has arranged its replicas itself.
+            return original(module, mesh=mesh, **kwargs)
+        if mesh.ndim == 1 and (hosts := _mesh_of_hosts(mesh.device_type)) is not None:
+            mesh = hosts
+            ranks = kwargs.get("reshard_after_forward")
+            if type(ranks) is int and ranks > 0 and mesh.size(1) % ranks:  # It must divide the number of shards.
+                kwargs["reshard_after_forward"] = True
+        result = original(module, mesh=mesh, **kwargs)
+        state = original.state(module if isinstance(module, nn.Module) else module[0])
+        vars(state)["_lazy_init"] = partial(_before_forward, state, mesh)
+        return result
+
+    # The module under `_composable` is the function's former home.
+    for name in ("fsdp", "fsdp._fully_shard", "_composable.fsdp"):
+        if (home := sys.modules.get(f"torch.distributed.{name}")) is not None:
+            vars(home)["fully_shard"] = fully_shard
+
+
+def _default_mesh() -> DeviceMesh:
+    """Return the mesh that `fully_shard` uses if it is given none."""
+    if not dist.is_initialized():
+        dist.init_process_group()
+    return init_device_mesh(torch._C._get_accelerator().type, (dist.get_world_size(),))
+
+
+def _mesh_of_hosts(device_type: str) -> DeviceMesh | None:
+    """Return the mesh with one row per shard group, or None if there is only one. The first call is collective."""
+    meshes = _meshes.setdefault(dist.group.WORLD, {})
+    size = group_size(_options())
+    if (device_type, size) not in meshes:
+        groups = shard_ranks(size)
+        mesh = DeviceMesh(device_type, groups, mesh_dim_names=("replicate", "shard")) if len(groups) > 1 else None
+        meshes[device_type, size] = mesh
+        sys.excepthook = partial(_report_with_advice, sys.excepthook, len(groups[0]), dist.get_world_size())
+    return meshes[device_type, size]
+
+
+def _report_with_advice(
+    report: Callable[..., object],
+    shards: int,
+    world: int,
+    kind: type[BaseException],
+    error: BaseException,
+    traceback: TracebackType | None,
+) -> None:
+    """Report an uncaught exception. Memory may run out anywhere in the script's loop, so nothing else sees it."""
+    if isinstance(error, torch.OutOfMemoryError):
+        add_memory_advice(error, shards, world)
+    report(kind, error, traceback)
+
+
+def _before_forward(state: Any, mesh: DeviceMesh) -> None:
+    """Run FSDP2's lazy initialization, which makes the first module that is called the root of its model."""
+    becomes_root = state._is_root is None
+    type(state)._lazy_init(state)
+    if becomes_root:
+        trains = torch.is_grad_enabled()
+        with torch.inference_mode(False), torch.no_grad():  # The first pass may be an evaluation.
+            _connect(state._modules[0], mesh, trains)
+
+
+def _connect(model: nn.Module, mesh: DeviceMesh, trains: bool) -> None:
+    """Replace the all-reduce between the model's replicas, unless the script has called decent_opt itself. Collective.
+
+    Raises:
+        ConfigError: If the options select a method with local steps.
+    """
+    from decent_opt.integrations._internal.fsdp.allreduce import quantize_all_reduce, uses_own_all_reduce
+
+    name = type(model).__name__
+    if mesh.ndim == 1 or mesh.size(0) == 1:
+        tell_one_shard_group(name, "FSDP2")
+        return
+    if not uses_own_all_reduce(model):
+        return
+    config = _options()
+    if config.algorithm == "allreduce":
+        quantize_all_reduce(model, mesh=mesh, config=config)
+        tell_replaced(f"{name} with FSDP2 in {mesh.size(0)} shard groups", mesh.size(), [], config)
+    elif trains:  # After an evaluation, the script may still call `decentralize`.
+        raise ConfigError(
+            'algorithm must be "allreduce" for an unmodified FSDP2 script, whose clipping and checkpoints need '
+            "identical replicas, got options of a method with local steps. Remove them, or add to the script:"
+            "\n    from decent_opt.integrations.fsdp import decentralize"
+            "\n    optimizer = decentralize(model, optimizer)"
+        )
