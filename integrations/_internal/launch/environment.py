@@ -11,6 +11,7 @@ import json
 import os
 from pathlib import Path
 
+from decent_opt.compression import make_compressor, names
 from decent_opt.config import VARIABLE, DecentConfig
 from decent_opt.config.resolved import tell_if_unheard
 from decent_opt.integrations._internal.autopatch.install import switch_on
@@ -33,6 +34,8 @@ def export_options(source: str | None) -> None:
     """
     config = DecentConfig.load(source)
     check_names(config.topology)
+    if config.compressor.partition(":")[0].strip() in names():  # The script may register other ones.
+        make_compressor(config.compressor)
     tell_if_unheard(source)
     given = source or os.environ.get(VARIABLE)
     if not given:
