@@ -248,6 +248,13 @@ def test_a_command_exists_and_takes_these_flags(
     elif program == "pip":
         for extra in re.findall(r"\[(\w+)\]", line):
             assert f"\n{extra} = [" in (ROOT / "pyproject.toml").read_text("utf-8")
+    elif program == "decent-opt" and rest[0] == "run":  # It would replace this process with the command.
+        monkeypatch.chdir(written(tmp_path))
+        given = read_arguments(rest[1:])
+        DecentConfig.load(given.config)
+        assert given.is_command
+        if given.script not in ("llamafactory-cli", "swift"):
+            started(given.script, given.flags)
     elif program == "decent-opt":
         monkeypatch.chdir(written(tmp_path))
         (tmp_path / "run.yaml").unlink() if "--write" in rest else None
