@@ -11,8 +11,10 @@ import torch.multiprocessing
 from decent_opt.integrations._internal.autopatch.accelerators import watch_accelerators
 from decent_opt.integrations._internal.autopatch.activity import watch_own_use
 from decent_opt.integrations._internal.autopatch.ddp_scripts import watch_ddp
+from decent_opt.integrations._internal.autopatch.deepspeed_scripts import watch_deepspeed
+from decent_opt.integrations._internal.autopatch.fsdp_scripts import watch_fsdp
 from decent_opt.integrations._internal.autopatch.loops import watch_local_steps, watch_loops
-from decent_opt.integrations._internal.autopatch.options import uses_allreduce
+from decent_opt.integrations._internal.autopatch.options import launcher_options, uses_allreduce
 from decent_opt.integrations._internal.autopatch.process_group import watch_process_group
 from decent_opt.integrations._internal.autopatch.trainers import watch_trainers
 
@@ -33,6 +35,8 @@ def _install() -> None:
     watch_accelerators()
     watch_ddp()
     watch_loops()
+    watch_fsdp(launcher_options)
+    watch_deepspeed(launcher_options)
     _watch_spawn()
 
 
