@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import importlib
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,6 +12,7 @@ import pytest
 import torch
 
 from decent_opt import ConfigError
+from decent_opt.integrations._internal.deepspeed.private_api import settings_of
 from decent_opt.testing import RankPool
 from tests.integrations import small_deepspeed as small
 from tests.integrations.small_deepspeed import Cell
@@ -157,3 +160,16 @@ def together_and_alone(rank: int, stages: tuple[int, int]) -> list[bool]:
 )
 def test_two_engines_in_a_process(deepspeed_ranks: RankPool, stages: tuple[int, int]) -> None:
     assert deepspeed_ranks.run(together_and_alone, 4, (stages,)) == [[True, True]] * 4
+
+
+# -- reading the config --------------------------------------------------------------------------------------------
+
+
+def test_the_config_is_read_in_every_form_that_deepspeed_accepts(tmp_path: Path) -> None:
+    text = '{"train_batch_size": 8, // DeepSpeed allows comments\n}'
+    file = tmp_path / "ds.json"
+    file.write_text(text, "utf-8")
+    for source in (file, str(file), base64.urlsafe_b64encode(text.encode()).decode()):
+        assert settings_of(source) == {"train_batch_size": 8}
+    with pytest.raises(ConfigError, match=r"must be a dict, a JSON file or JSON in base64, got 'missing\.json'"):
+        settings_of("missing.json")

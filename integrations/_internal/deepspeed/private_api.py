@@ -6,10 +6,13 @@ checked before they are used.
 
 from __future__ import annotations
 
+import base64
 import logging
+import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -78,12 +81,20 @@ def check_engine(engine: Any) -> None:
 
 def settings_of(config: Any, args: Any = None) -> dict[str, Any] | None:
     """Return the config that DeepSpeed would read as a dict, or None if there is none."""
-    from deepspeed.runtime.tensor_parallel.init_utils import load_ds_config
+    # DeepSpeed 0.18 has no function that only reads a config.
+    import hjson
+    from deepspeed.runtime.config_utils import dict_raise_error_on_duplicate_keys
 
     source = config if config is not None else getattr(args, "deepspeed_config", None)
     if source is None or isinstance(source, dict):
         return source
-    settings: dict[str, Any] = load_ds_config(source)
+    try:
+        text = Path(source).read_text("utf-8") if os.path.exists(source) else base64.urlsafe_b64decode(source).decode()
+        settings: dict[str, Any] = hjson.loads(text, object_pairs_hook=dict_raise_error_on_duplicate_keys)
+    except (TypeError, ValueError) as error:
+        raise ConfigError(
+            f"DeepSpeed's config must be a dict, a JSON file or JSON in base64, got {source!r} ({error})."
+        ) from None
     return settings
 
 

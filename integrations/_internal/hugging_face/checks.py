@@ -40,7 +40,8 @@ def check_accelerator(accelerator: Accelerator) -> None:
             f"distributed_type: allowed are DDP, FSDP2 and DeepSpeed, got {kind.value}; use DDP, one process a GPU"
         )
     parallel = accelerator.parallelism_config
-    if parallel is not None and (parallel.tp_enabled or parallel.cp_enabled or parallel.sp_enabled):
+    # Sequence parallelism is available from Accelerate 1.12.
+    if parallel is not None and (parallel.tp_enabled or parallel.cp_enabled or getattr(parallel, "sp_enabled", False)):
         raise ConfigError(
             "parallelism_config: allowed is data parallelism alone, with replicas as workers, got tensor, context "
             "or sequence parallelism; leave out tp_size, cp_size and sp_size"
