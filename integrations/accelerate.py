@@ -5,6 +5,8 @@
 With `algorithm="allreduce"` replicas are bit-identical, and everything else works as in plain Accelerate. With the
 other methods gradients stay on their worker, `optimizer.step()` runs the rounds, and `save_state` writes the averaged
 model and each rank's own part. Trackers receive the `decent/` metrics, and `load_state` resumes bit-exactly.
+
+With ZeRO or FSDP2 the model is sharded inside each host, and the hosts are the workers.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ import torch
 from accelerate import Accelerator, DistributedType
 from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.optimizer import AcceleratedOptimizer
+from accelerate.utils import DummyOptim
 from torch import Tensor, nn
 
 from decent_opt.checkpoint.collect import averaged_state
@@ -26,7 +29,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import prepare_allreduce
 from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import prepare_sharded
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer, wrapper_of
-from decent_opt.integrations._internal.hugging_face.checks import check_accelerator
+from decent_opt.integrations._internal.hugging_face.checks import check_accelerator, check_accelerator_for_local_steps
 from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, meet
@@ -34,20 +37,20 @@ from decent_opt.integrations._internal.hugging_face.resume_check import agree_be
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE
 from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, shown_as, without_tensors
+from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding, preparing_by_host
 from decent_opt.integrations._internal.hugging_face.trackers import report_rounds
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 
-__all__ = ["attach_deepspeed", "averaged", "check_accelerator", "decentralized", "prepare"]
+__all__ = ["attach_deepspeed", "averaged", "check_accelerator", "decentralized", "prepare", "shard_within_hosts"]
 
 
 def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> Any:
     """Call `accelerator.prepare(*objects)` and add decent-opt's communication. The same kinds of objects are returned.
 
     Args:
-        accelerator: of a run with DDP on CPUs or GPUs, or with FSDP2 on GPUs (see `prepare_sharded`); with DeepSpeed it
-            goes on to `integrations.deepspeed.attach`. A single process trains as it did.
+        accelerator: An Accelerator with DDP, FSDP2 or DeepSpeed. A single process trains as it did.
         objects: one model, its optimizer (also one of decent_opt's own), and whatever else, in any order. With
             `algorithm="allreduce"` there may be several models and optimizers.
         config: see `Decentralized`; default: what the environment variable DECENT_OPT_CONFIG names.
@@ -61,22 +64,38 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
     optimizers = [item for item in objects if isinstance(item, torch.optim.Optimizer)]
     if any(isinstance(optimizer, AcceleratedOptimizer) for optimizer in optimizers):
         raise ConfigError("optimizer: it is prepared already; call this prepare() in the place of accelerator.prepare")
+    own = next((optimizer for optimizer in optimizers if isinstance(optimizer, Decentralized)), None)
     if accelerator.distributed_type == DistributedType.DEEPSPEED:
         _only_pair(objects)
-        prepared = accelerator.prepare(*objects)
-        attach_deepspeed(accelerator, config)
+        source = agree_on_config(accelerator, config, own) or config
+        with preparing_by_host(accelerator, source):
+            prepared = accelerator.prepare(*objects)
+        attach_deepspeed(accelerator, source)
         return prepared
-    own = next((optimizer for optimizer in optimizers if isinstance(optimizer, Decentralized)), None)
-    options = agree_on_config(accelerator, config, own)
-    if options is not None:
-        return prepare_allreduce(accelerator, objects, options)
-    return _prepare_local_steps(accelerator, objects, config)
+    with preparing_by_host(accelerator, config):
+        options = agree_on_config(accelerator, config, own)
+        if options is not None:
+            return prepare_allreduce(accelerator, objects, options)
+        return _prepare_local_steps(accelerator, objects, config)
+
+
+def shard_within_hosts(config: Source = None) -> None:
+    """Make ZeRO-3 shard models inside each host while `from_pretrained` loads them, from that host's own disk.
+
+    Call it before loading a model. Otherwise the model is sharded over all ranks first, and crosses the network to be
+    sharded again. `DecentTrainingArguments` and the launcher call it themselves. It applies to the whole process, and
+    also to models that are passed to Accelerate's own `prepare`, such as a teacher.
+
+    Args:
+        config: The source of the options, of which `shard_group_size` matters here.
+    """
+    prepare_for_sharding(lambda: DecentConfig.load(config))
 
 
 def _only_pair(objects: tuple[Any, ...]) -> tuple[nn.Module, torch.optim.Optimizer]:
     """Return the model and the optimizer among the objects, or raise `ConfigError` unless there is one of each."""
     models = [item for item in objects if isinstance(item, nn.Module)]
-    optimizers = [item for item in objects if isinstance(item, torch.optim.Optimizer)]
+    optimizers = [item for item in objects if isinstance(item, (torch.optim.Optimizer, DummyOptim))]
     if len(models) != 1 or len(optimizers) != 1:
         raise ConfigError(
             f"objects: allowed are one model and its optimizer a call, got {len(models)} models and "
@@ -87,6 +106,7 @@ def _only_pair(objects: tuple[Any, ...]) -> tuple[nn.Module, torch.optim.Optimiz
 
 def _prepare_local_steps(accelerator: Accelerator, objects: tuple[Any, ...], config: Source) -> Any:
     module, base = _only_pair(objects)
+    check_accelerator_for_local_steps(accelerator)
     if accelerator.distributed_type == DistributedType.FSDP:
         result, sharded, inner = prepare_sharded(accelerator, objects, config)
         clip_for_mean(accelerator, inner)
@@ -171,7 +191,7 @@ class _SavedState:
         self._shown = ExitStack()
         if not number:
             agree_before_loading(accelerator)
-            self.saving = Saving(lambda: optimizer.rounds, accelerator.wait_for_everyone)
+            self.saving = Saving(lambda: optimizer.rounds.transports, accelerator.wait_for_everyone)
             accelerator.save_state = give_up_together(accelerator, self.saving, self._discard)
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._note)
@@ -209,7 +229,7 @@ class _SavedState:
         self.parts.clear(folder)
 
     def _note(self, models: list[nn.Module], folder: str) -> None:
-        if not on_any_rank(self.optimizer.rounds, self.parts.there(folder)):
+        if not on_any_rank(self.optimizer.rounds.transports, self.parts.there(folder)):
             raise ConfigError(
                 f"load_state: allowed is a folder that save_state has written after prepare(), got {folder!r} without "
                 f'{self.parts.name}; resume a plain checkpoint with algorithm="allreduce", or load its weights '

@@ -5,7 +5,8 @@
 Own subclasses put the mixin first: `class Mine(DecentTrainerMixin, Seq2SeqTrainer)`.
 
 With `algorithm="allreduce"` replicas are bit-identical, and the Trainer behaves like the plain one. With the other
-methods workers take local steps, and the Trainer evaluates and saves their average.
+methods workers take local steps, and the Trainer evaluates and saves their average. With ZeRO or FSDP2 the model is
+sharded inside each host, and the hosts are the workers.
 """
 
 from __future__ import annotations
@@ -17,13 +18,17 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 from transformers import Trainer, TrainingArguments
+from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt.config import Source
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
+from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
+from decent_opt.integrations._internal.hugging_face.sharding import engines_by_host
 from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerSide
 from decent_opt.integrations._internal.hugging_face.trainer_method import choose_for_new_run, choose_for_training
+from decent_opt.integrations.accelerate import shard_within_hosts
 
 __all__ = ["DecentArguments", "DecentTrainer", "DecentTrainerMixin", "DecentTrainingArguments"]
 
@@ -41,6 +46,11 @@ class DecentArguments:
             "DECENT_OPT_CONFIG names."
         },
     )
+
+    def __post_init__(self) -> None:
+        getattr(super(), "__post_init__", lambda: None)()
+        if is_deepspeed_zero3_enabled():  # `from_pretrained` will shard the model before there is a Trainer.
+            shard_within_hosts(self.decent_opt)
 
 
 @dataclass
@@ -71,9 +81,12 @@ class DecentTrainerMixin(_Base):
 
     def __init__(self, *args: Any, decent_opt: Source = None, **kwargs: Any) -> None:
         # All that is ours has this one name: the trainers below have attributes and methods of their own.
-        self.decent = TrainerSide(self)
-        super().__init__(*args, **kwargs)
-        self.decent.config = decent_opt if decent_opt is not None else getattr(self.args, "decent_opt", None)
+        self.decent = TrainerSide(self, decent_opt)
+        given = next((item for item in (*args, *kwargs.values()) if isinstance(item, TrainingArguments)), None)
+        # TRL's constructors build an engine for their reference model.
+        with engines_by_host(getattr(given, "deepspeed_plugin", None), _source(decent_opt, given)):
+            super().__init__(*args, **kwargs)
+        self.decent.config = _source(decent_opt, self.args)
         check_trainer(self)
         choose_for_new_run(self)
         if self.args.device.type == "cpu":
@@ -108,12 +121,19 @@ class DecentTrainerMixin(_Base):
 
     # -- what the Trainer does, and what is ours in it -----------------------------------------------------------
 
+    def create_accelerator_and_postprocess(self) -> None:
+        """Create the Trainer's Accelerator, which under FSDP2 gets a mesh with one replica per host."""
+        super().create_accelerator_and_postprocess()
+        install_mesh(self.accelerator, _source(self.decent.config, self.args))
+
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train. A checkpoint is resumed with the method that saved it, and all workers return with the same model."""
         asked = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
         checkpoint = agree_on_resume(self, asked)
         choose_for_training(self, checkpoint if isinstance(checkpoint, str) else None)
-        result = super().train(checkpoint, *args[1:], **kwargs)
+        self.decent.restart()
+        with self.decent.sharding_by_host():
+            result = super().train(checkpoint, *args[1:], **kwargs)
         self.decent.end()
         return result
 
@@ -136,12 +156,12 @@ class DecentTrainerMixin(_Base):
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
         """Evaluate, while it trains the workers' average."""
-        with self.consensus_model():
+        with self.decent.sharding_by_host(), self.consensus_model():
             return super().evaluate(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
         """Predict, while it trains by the workers' average."""
-        with self.consensus_model():
+        with self.decent.sharding_by_host(), self.consensus_model():
             return super().predict(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
@@ -177,3 +197,8 @@ class DecentTrainerMixin(_Base):
 
 class DecentTrainer(DecentTrainerMixin, Trainer):
     """The `Trainer` with decent-opt's communication; see `DecentTrainerMixin`."""
+
+
+def _source(argument: Source, args: TrainingArguments | None) -> Source:
+    """Return the options given to the Trainer, or else those of its training arguments."""
+    return argument if argument is not None else getattr(args, "decent_opt", None)

@@ -10,7 +10,7 @@ import json
 import os
 import shutil
 import socket
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, cast
@@ -96,21 +96,22 @@ def lend(folder: Path, found: Found, needed: set[int], transport: Transport) -> 
         _copy(transfers, transport)
 
 
-def copy_files(folder: Path, last: str, own: str, transport: Transport) -> None:
+def copy_files(folder: Path, last: str, own: str, transport: Transport, skip: Collection[str] = ()) -> None:
     """Copy a folder's files, excluding subfolders, to the machines that lack some. This is a collective operation.
 
     Args:
         last: The name of the file that is written last. A machine without it is incomplete and is not copied from.
         own: The name prefix of machine-specific files, which are ignored when the folders are compared.
+        skip: The names of files that are neither compared nor copied.
     """
     with agreement(transport):
         folder.mkdir(parents=True, exist_ok=True)
     names = {path.name for path in folder.iterdir() if path.is_file() and not path.name.startswith(own)}
-    answers = cast("list[tuple[str, set[str]]]", transport.gather((_folder_id(folder), names)))
+    answers = cast("list[tuple[str, set[str]]]", transport.gather((_folder_id(folder), names.difference(skip))))
     whole = max((found for _, found in answers if last in found), key=len, default=set())
     source = next((rank for rank, (_, found) in enumerate(answers) if found == whole), 0)
     targets = {place: rank for rank, (place, found) in reversed(list(enumerate(answers))) if not found >= whole}
-    _copy([(folder, source, target) for target in targets.values()], transport)
+    _copy([(folder, source, target) for target in targets.values()], transport, skip)
 
 
 class _Seen(NamedTuple):
@@ -121,12 +122,12 @@ class _Seen(NamedTuple):
     about: About | None
 
 
-def _copy(transfers: list[tuple[Path, int, int]], transport: Transport) -> None:
+def _copy(transfers: list[tuple[Path, int, int]], transport: Transport, skip: Collection[str] = ()) -> None:
     """Copy the files of each (folder, source rank, target rank) entry. All ranks must pass the same list."""
     failures = list[OSError]()
     for path, source, target in transfers:
         if transport.rank == source:
-            _send(path, target, transport)
+            _send(path, target, transport, skip)
         elif transport.rank == target:
             _receive(path, source, transport, failures)
     with agreement(transport):
@@ -174,8 +175,9 @@ def _folder_id(folder: Path) -> str:
 # -- point-to-point transfer of one part -------------------------------------------------------------------------------
 
 
-def _send(folder: Path, target: int, transport: Transport) -> None:
-    files = sorted((file for file in folder.iterdir() if file.is_file()), key=lambda file: file.stat().st_mtime_ns)
+def _send(folder: Path, target: int, transport: Transport, skip: Collection[str]) -> None:
+    files = [file for file in folder.iterdir() if file.is_file() and file.name not in skip]
+    files.sort(key=lambda file: file.stat().st_mtime_ns)
     names = json.dumps([(file.name, file.stat().st_size) for file in files]).encode()
     _send_bytes(torch.tensor([len(names)]).view(torch.uint8), target, transport)
     _send_bytes(torch.frombuffer(bytearray(names), dtype=torch.uint8), target, transport)

@@ -332,16 +332,17 @@ def refusals() -> dict[str, Refusal]:
 
     from decent_opt.integrations.accelerate import prepare
 
-    def ours(accelerator: Accelerator, pairs: int = 1, **config: Any) -> Any:
+    def ours(accelerator: Accelerator, pairs: int = 1, config: Any = None) -> Any:
         models = [net() for _ in range(pairs)]
-        return prepare(accelerator, *models, *(torch.optim.SGD(model.parameters(), lr=0.1) for model in models))
+        optimizers = [torch.optim.SGD(model.parameters(), lr=0.1) for model in models]
+        return prepare(accelerator, *models, *optimizers, config=config)
 
-    def on(**found: Any) -> Any:
+    def on(config: Any = None, **found: Any) -> Any:
         """An accelerator of a kind that cannot be had on these ranks."""
         accelerator = Accelerator()
         for name, value in found.items():
             accelerator.state.__dict__[name] = value
-        return ours(accelerator)
+        return ours(accelerator, config=config)
 
     def dispatched(folder: str) -> object:
         accelerator = Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=True))
@@ -362,24 +363,22 @@ def refusals() -> dict[str, Refusal]:
 
     def sharded(version: int, **found: Any) -> Any:
         plugin = FullyShardedDataParallelPlugin(fsdp_version=version)
-        return on(distributed_type=DistributedType.FSDP, fsdp_plugin=plugin, **found)
+        return on({"shard_group_size": 1}, distributed_type=DistributedType.FSDP, fsdp_plugin=plugin, **found)
 
-    half = {"_mixed_precision": "fp16", "parallelism_config": ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)}
     return {
         "several processes on CPUs that Accelerate has not been told of": lambda _: on(num_processes=1),
         "FSDP1": lambda _: sharded(1),
-        "FSDP2 without replicas": lambda _: sharded(2),
-        'FSDP2 with `mixed_precision="fp16"': lambda _: sharded(2, **half),
         "Megatron-LM or XLA": lambda _: on(distributed_type=DistributedType.MEGATRON_LM),
         "ParallelismConfig` with tensor, context or sequence parallelism": lambda _: on(
             parallelism_config=ParallelismConfig(tp_size=dist.get_world_size())
         ),
         'mixed_precision="fp8"': lambda _: on(_mixed_precision="fp8"),
         "DistributedDataParallelKwargs(comm_hook=...)": lambda _: ours(Accelerator(kwargs_handlers=[hook])),
-        "dispatch_batches=True`, also the default for an `IterableDataset": dispatched,
-        "several models or optimizers in one call": lambda _: ours(Accelerator(), pairs=2),
         "an optimizer that is prepared already": twice,
-        "load_state` of a folder without our parts": foreign,
+        'local steps: FSDP2 with `mixed_precision="fp16"': lambda _: sharded(2, _mixed_precision="fp16"),
+        "local steps: `dispatch_batches=True`, also the default for an `IterableDataset": dispatched,
+        "local steps or DeepSpeed: several models or optimizers in one call": lambda _: ours(Accelerator(), pairs=2),
+        "local steps: `load_state` of a plain checkpoint": foreign,
     }
 
 

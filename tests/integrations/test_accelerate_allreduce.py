@@ -105,13 +105,15 @@ class Stream(IterableDataset[Tensor]):
 def with_several_models(rank: int) -> Tensor:
     with launched():
         accelerator = Accelerator()
-        encoder, decoder, teacher = wide_net(), wide_net(), wide_net().requires_grad_(False)
+        encoder, decoder, teacher = wide_net(), wide_net(), wide_net()
         optimizer = torch.optim.SGD([*encoder.parameters(), *decoder.parameters()], lr=0.1)
         objects = (encoder, decoder, teacher, optimizer, DataLoader(Stream(), batch_size=2))
         encoder, decoder, teacher, optimizer, loader = prepare(accelerator, *objects, config=BITS_4)
         assert isinstance(loader, DataLoaderDispatcher)
         for batch in loader:
-            accelerator.backward((decoder(encoder(batch)) - teacher(batch)).square().mean())
+            with torch.no_grad():
+                target = teacher(batch)
+            accelerator.backward((decoder(encoder(batch)) - target).square().mean())
             optimizer.step()
             optimizer.zero_grad()
         for model in (encoder, decoder):

@@ -174,5 +174,5 @@ def refused(rank: int, folder: str) -> list[str]:
 
 def test_what_cannot_work_is_refused(ranks: RankPool, tmp_path: Path) -> None:
     for mixes, state in ranks.run(refused, 4, (str(tmp_path),)):
-        assert "got one of decent_opt; say how in config=" in mixes
+        assert "must be a plain torch optimizer with FSDP2, got LocalAdamW" in mixes
         assert "allowed is a folder that save_state has written after prepare()" in state

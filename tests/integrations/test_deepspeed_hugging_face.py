@@ -178,7 +178,7 @@ def with_deepspeeds_optimizer(rank: int, folder: str, block: dict[str, Any] | No
 def test_the_json_may_name_an_optimizer_without_a_scheduler(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
     first, _ = deepspeed_ranks.run(with_deepspeeds_optimizer, 2, (str(tmp_path), {"period": 2}, False))
     assert first["totals"]["gossip"].exchanges == 2
-    assert logged(first["log"], "learning_rate") == pytest.approx([0.0075, 0.0025])
+    assert logged(first["log"], "learning_rate") == pytest.approx([0.005, 0])  # DeepSpeed has stepped the scheduler
 
 
 @needs_new

@@ -638,8 +638,6 @@ class Stream(IterableDataset[dict[str, Tensor]]):
 
 def refusals(folder: str) -> dict[str, Callable[[], object]]:
     """Row of the table in the docs -> what runs into it."""
-    from accelerate.utils import DistributedType
-
     from decent_opt import PDSGDM
     from decent_opt.integrations._internal.hugging_face.checks import check_trainer
     from decent_opt.integrations.transformers import DecentTrainer, DecentTrainerMixin
@@ -656,7 +654,6 @@ def refusals(folder: str) -> dict[str, Callable[[], object]]:
             return self.optimizer
 
     return {
-        "fsdp": lambda: on(lambda t: t.accelerator.state.__dict__.update(distributed_type=DistributedType.FSDP)),
         "a model sharded when it was loaded (`distributed_config`, `tp_plan`)": lambda: on(
             lambda t: setattr(t, "is_distributed_loading_by_transformers", True)
         ),

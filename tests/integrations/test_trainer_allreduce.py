@@ -125,7 +125,7 @@ def with_scaler(rank: int, folder: str) -> None:
             return loss * 1e38 if rank == 1 and self.state.global_step == 2 else loss
 
     with launched():
-        trainer = trainer_of(folder, BITS_4, Overflowing, {"callbacks": [CompareReplicas()]})
+        trainer = trainer_of(folder, BITS_4, Overflowing, {"callbacks": [CompareReplicas()]}, optim="adamw_torch")
         accelerator = trainer.accelerator
         accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)  # Accelerate makes one on GPUs only.
         accelerator.unscale_gradients = lambda: accelerator.scaler.unscale_(trainer.optimizer.optimizer)

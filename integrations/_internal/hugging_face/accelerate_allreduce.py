@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
+import accelerate.accelerator
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
@@ -13,6 +16,7 @@ from torch.optim import Optimizer
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, continue_from
+from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, saved_method, write_run_file
@@ -48,6 +52,15 @@ def _trains(optimizer: Optimizer, model: nn.Module) -> bool:
     return any(id(p) in stepped for p in model.parameters())
 
 
+def _with_files_on_every_host(state_method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(state_method)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with files_on_every_host(accelerate.accelerator):
+            return state_method(*args, **kwargs)
+
+    return call
+
+
 class _RunState:
     """Log one model's metrics, and keep their counters in the run file of `save_state` and `load_state`.
 
@@ -60,6 +73,9 @@ class _RunState:
         self._metrics = report_allreduce(accelerator, worker.allreduce.monitor)
         hooks = accelerator._load_model_state_pre_hook.values()
         if not any(isinstance(getattr(hook, "__self__", None), _RunState) for hook in hooks):
+            if accelerator.is_fsdp2:
+                accelerator.save_state = _with_files_on_every_host(accelerator.save_state)
+                accelerator.load_state = _with_files_on_every_host(accelerator.load_state)
             agree_before_loading(accelerator)
             accelerator.register_save_state_pre_hook(self._save)
             accelerator.register_load_state_pre_hook(self._check_method)

@@ -1,14 +1,6 @@
-"""FSDP2 support for Accelerate.
+"""The methods with local steps for a model that Accelerate has sharded with FSDP2.
 
-Each replica is sharded over the `dp_shard` mesh dimension, and replicas synchronize across `dp_replicate`:
-
-    accelerator = Accelerator(
-        fsdp_plugin=FullyShardedDataParallelPlugin(fsdp_version=2, auto_wrap_policy="transformer_based_wrap"),
-        parallelism_config=ParallelismConfig(dp_replicate_size=hosts, dp_shard_size=gpus),
-    )
-    model, optimizer, loader = prepare(accelerator, model, optimizer, loader, config="decent.yaml")
-
-Accelerate shards the model as usual.
+Each replica is sharded over the `dp_shard` mesh dimension, and replicas synchronize across `dp_replicate`.
 """
 
 from __future__ import annotations
@@ -22,13 +14,11 @@ from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
-from decent_opt.config import Source
+from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD
 from decent_opt.integrations.fsdp import decentralize
 from decent_opt.optim import Decentralized
-
-REPLICATE = "dp_replicate"
-SHARD = "dp_shard"
 
 
 def prepare_sharded(
@@ -43,19 +33,38 @@ def prepare_sharded(
         ConfigError: If the optimizer is already a `Decentralized`, which was built on unsharded parameters.
         ConfigError, Disagreement: See `integrations.fsdp.decentralize`.
     """
-    if any(isinstance(item, Decentralized) for item in objects):
-        raise ConfigError(
-            "optimizer: allowed with FSDP is a plain torch one, got one of decent_opt; say how in config="
-        )
-    mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
+    for item in objects:
+        check_plain(item)
     prepared = accelerator.prepare(*objects)
     model = next(item for item in prepared if isinstance(item, nn.Module))
     optimizer = next(item for item in prepared if isinstance(item, AcceleratedOptimizer))
-    base: torch.optim.Optimizer = optimizer.optimizer
-    inner = decentralize(model, base, mesh=mesh, config=config)
-    optimizer.optimizer = inner
+    inner = decentralize_shards(accelerator, model, optimizer, config)
     _exclude_from_accelerate_state(accelerator, model, optimizer)
     return prepared, model, inner
+
+
+def check_plain(optimizer: object) -> None:
+    """Raise `ConfigError` for one of decent_opt's optimizers, which would be built on unsharded parameters."""
+    if isinstance(optimizer, Decentralized):
+        raise ConfigError(
+            f"optimizer must be a plain torch optimizer with FSDP2, got {type(optimizer).__name__}. "
+            "Choose the method in the decent-opt options."
+        )
+
+
+def decentralize_shards(
+    accelerator: Accelerator, model: nn.Module, optimizer: AcceleratedOptimizer, config: Source
+) -> Decentralized:
+    """Put a `Decentralized` that steps this rank's shards inside a prepared optimizer, and return it. Collective."""
+    mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
+    options = DecentConfig.load(config)
+    # The mesh has taken the place of these options.
+    layout = {name for name in ("shard_group_size", "host_size") if getattr(options, name) in ("auto", mesh.size(1))}
+    others = DecentConfig(**{name: getattr(options, name) for name in options.model_fields_set - layout})
+    base: torch.optim.Optimizer = optimizer.optimizer
+    inner = decentralize(model, base, mesh=mesh, config=others)
+    optimizer.optimizer = inner
+    return inner
 
 
 def _exclude_from_accelerate_state(accelerator: Accelerator, model: nn.Module, optimizer: AcceleratedOptimizer) -> None:

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import ddp, fsdp
-from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import REPLICATE, SHARD
+from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD
 from decent_opt.optim import Decentralized
 from decent_opt.worker.allreduce import AllReduceWorker
 

@@ -8,8 +8,10 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
 
 from decent_opt.checkpoint.mixture import stop_watching
+from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.state.checksums import checksums
 
 logger = logging.getLogger(__name__)
@@ -115,8 +117,16 @@ class AveragedView:
 
 
 def values_of(model: nn.Module) -> dict[str, Tensor]:
-    """Return the model's parameters and buffers by name, detached."""
-    return {name: t.detach() for name, t in (*model.named_parameters(), *model.named_buffers())}
+    """Return what this rank holds of the model's parameters and buffers, by name and detached."""
+    free_gathered(model)
+    named = (*model.named_parameters(), *model.named_buffers())
+    return {name: values for name, tensor in named if (values := _local_part(tensor)).numel()}
+
+
+def _local_part(tensor: Tensor) -> Tensor:
+    """Return a tensor, or this rank's shard of it under ZeRO-3 and FSDP2."""
+    values: Tensor = getattr(tensor, "ds_tensor", tensor).detach()
+    return values.to_local() if isinstance(values, DTensor) else values
 
 
 def fingerprints(model: nn.Module) -> dict[str, int]:

@@ -57,23 +57,21 @@ def check_accelerator(accelerator: Accelerator) -> None:
 
 
 def check_sharded(accelerator: Accelerator) -> None:
-    """Validate the FSDP settings of an Accelerator.
-
-    Raises:
-        ConfigError: If a setting is not supported. The message names an alternative.
-    """
-    plugin = accelerator.state.fsdp_plugin
-    parallel = accelerator.parallelism_config
-    if plugin.fsdp_version != 2:
-        raise ConfigError(f"fsdp_version: allowed is 2, got {plugin.fsdp_version}; use fsdp_version=2")
-    if parallel is None or parallel.dp_replicate_size < 2 or parallel.dp_shard_size < 2:
-        got = None if parallel is None else (parallel.dp_replicate_size, parallel.dp_shard_size)
+    """Raise `ConfigError` unless an Accelerator with FSDP uses version 2."""
+    if not accelerator.is_fsdp2:
         raise ConfigError(
-            "parallelism_config: allowed with FSDP is replicas of shards, "
-            f"ParallelismConfig(dp_replicate_size=hosts, dp_shard_size=GPUs of a host), both from 2 on, got {got}"
+            "fsdp_version must be 2, got 1. Set fsdp_version=2 in Accelerate's config, or fsdp_config={'version': 2} "
+            "in the Trainer's arguments."
         )
-    if accelerator.mixed_precision == "fp16":
-        raise ConfigError('mixed_precision: allowed with FSDP are "no" and "bf16", got "fp16"; use "bf16"')
+
+
+def check_accelerator_for_local_steps(accelerator: Accelerator) -> None:
+    """Raise `ConfigError` for a setting of an Accelerator that only the quantized all-reduce supports."""
+    if accelerator.is_fsdp2 and accelerator.mixed_precision == "fp16":
+        raise ConfigError(
+            'mixed_precision must be "no" or "bf16" with FSDP2 and local steps, got "fp16". Use "bf16" or '
+            'algorithm="allreduce".'
+        )
 
 
 def check_trainer(trainer: Trainer) -> None:
@@ -82,11 +80,6 @@ def check_trainer(trainer: Trainer) -> None:
     Raises:
         ConfigError: If a setting is not supported. The message names the argument, its value and an alternative.
     """
-    if trainer.accelerator.distributed_type == DistributedType.FSDP:
-        raise ConfigError(
-            "fsdp: allowed is none with the Trainer, which gathers and saves one replica's shards; use "
-            "decent_opt.integrations.fsdp, or .accelerate with FSDP2, in a loop of your own"
-        )
     check_accelerator(trainer.accelerator)
     args = trainer.args
     # This attribute is available from transformers 5.19.
@@ -113,6 +106,7 @@ def check_trainer_for_local_steps(trainer: Trainer) -> None:
     Raises:
         ConfigError: If a setting is not supported. The message names the argument, its value and the alternatives.
     """
+    check_accelerator_for_local_steps(trainer.accelerator)
     problem = _obstacle_to_local_steps(trainer)
     if problem is not None:
         raise ConfigError(f'{problem}; algorithm="allreduce" supports this setting')

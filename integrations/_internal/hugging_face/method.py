@@ -1,7 +1,8 @@
 """Choose between the quantized all-reduce and the methods with local steps, for the Trainer and Accelerate.
 
 In order of precedence, the method is the one that the options name, the one that the resumed checkpoint was saved
-with, or the caller's default.
+with, or the caller's default. A new run with a single shard group has no replicas that could take local steps. It gets
+the all-reduce, which then does nothing.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from decent_opt.communication import agreement, connect
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.fields import ALLREDUCE_OPTIONS
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
+from decent_opt.integrations._internal.deepspeed.config_guard import BLOCKS
+from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, load_options
 from decent_opt.optim import Decentralized
 
 if TYPE_CHECKING:
@@ -63,11 +65,9 @@ def allreduce_config(
     elif issubclass(optimizer if isinstance(optimizer, type) else type(optimizer), Decentralized):
         return None
     plugin = accelerator.state.deepspeed_plugin
-    if source is None and plugin is not None:
-        if BLOCKS in plugin.deepspeed_config:
-            return None
-        source = plugin.deepspeed_config.get(BLOCK)
-    config = DecentConfig.load(source)
+    if source is None and plugin is not None and BLOCKS in plugin.deepspeed_config:
+        return None
+    config = load_options(source, plugin)
     named = config.algorithm == ALLREDUCE
     if not named and not config.model_fields_set <= _OPTIONS_OF_ALL_METHODS:
         return None
@@ -101,6 +101,11 @@ def agree_on_config(
     with closing(connect(None, timeout)) as transport, agreement(transport) as fingerprint:
         config = allreduce_config(accelerator, source, optimizer, default, saved)
         fingerprint["algorithm"] = "one with local steps" if config is None else repr(ALLREDUCE)
+    resumes_local_steps = saved is not None and saved.bits is None
+    if config is None and not resumes_local_steps and has_one_shard_group(accelerator, source):
+        given = load_options(source, accelerator.state.deepspeed_plugin).to_dict()
+        shared = {name: value for name, value in given.items() if name in _OPTIONS_OF_ALL_METHODS}
+        return DecentConfig.load(shared, algorithm=ALLREDUCE)
     bits = None if config is None else config.bits
     if saved is not None and saved.bits not in (None, bits) and accelerator.is_main_process:
         logger.warning(

@@ -16,7 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from decent_opt.checkpoint.transfer import copy_files
-from decent_opt.communication import agreement, connect
+from decent_opt.communication import Transport, agreement, connect
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.layout import is_sharded
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -29,6 +31,7 @@ PARTS = "decent_opt"
 
 _PREFIX = "checkpoint-"
 _STATE_FILE = "trainer_state.json"  # The Trainer writes this file last, so it marks a complete checkpoint.
+_SHARD_FOLDERS = ("global_step*", "pytorch_model_fsdp_*")
 _INCOMPLETE = f"a folder without {_STATE_FILE}"
 
 
@@ -65,7 +68,8 @@ def agree_on_resume(trainer: Trainer, asked: Any) -> Any:
             own = descriptions[transport.rank]
             fingerprint["resume_from_checkpoint"] = known[0] if known and own == _INCOMPLETE else own
         if found is not None:
-            copy_files(found, _STATE_FILE, "rng_state", transport)
+            not_needed = _check_shards(found, transport) if is_sharded(trainer.accelerator) else set()
+            copy_files(found, _STATE_FILE, "rng_state", transport, not_needed)
         return asked if found is None else str(found)
     finally:
         transport.close()
@@ -85,6 +89,24 @@ def agree_before_loading(accelerator: Accelerator) -> None:
         return load(input_dir, *args, **kwargs)
 
     accelerator.load_state = load_state
+
+
+def _check_shards(checkpoint: Path, transport: Transport) -> set[str]:
+    """Verify that all machines have a sharded model's subfolders, and return the files that need not be copied.
+
+    Those are the files that each machine has written itself, and the weights for `from_pretrained`.
+    """
+    subfolders = sorted(path.name for pattern in _SHARD_FOLDERS for path in checkpoint.glob(pattern) if path.is_dir())
+    files = {path.name for path in checkpoint.glob("*") if path.is_file()}
+    found = cast("list[tuple[list[str], set[str]]]", transport.gather((subfolders, files)))
+    expected = max((theirs for theirs, _ in found), key=len)
+    if lacking := [rank for rank, (theirs, _) in enumerate(found) if theirs != expected]:
+        raise ConfigError(
+            f"resume_from_checkpoint must contain {', '.join(expected)} on every host, but ranks {lacking} do not find "
+            f"that in {checkpoint.name}. Copy the checkpoint to their hosts."
+        )
+    everywhere = set.intersection(*(names for _, names in found)) - {_STATE_FILE}
+    return everywhere | {name for _, names in found for name in names if name.endswith(".safetensors")}
 
 
 def _nothing_complete(run_dir: Path, asked: Any) -> Any:

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import shutil
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from torch import nn
 
 from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.mixture import own_is_wanted
+from decent_opt.communication import Transport
 from decent_opt.integrations._internal.hugging_face.workers import on_any_rank
 from decent_opt.optim import Decentralized
-from decent_opt.worker.worker import Worker
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -28,15 +29,15 @@ class Saving:
     """Coordinate a framework's checkpoint writes with the other workers.
 
     Args:
-        rounds: Returns the `Worker`, whose transports reach the other ranks.
+        transports: Returns transports that together reach all ranks.
         wait: A barrier with the framework's timeout, because one rank may write for a long time.
 
     Attributes:
         folder: The folder of the checkpoint being written, or None if no save is in progress.
     """
 
-    def __init__(self, rounds: Callable[[], Worker], wait: Callable[[], None]) -> None:
-        self._rounds = rounds
+    def __init__(self, transports: Callable[[], Sequence[Transport]], wait: Callable[[], None]) -> None:
+        self._transports = transports
         self._wait = wait
         self.folder: Path | None = None
 
@@ -55,7 +56,7 @@ class Saving:
             self.folder = None
         if full:
             discard(folder)
-            if all(transport.rank == 0 for transport in self._rounds().transports):
+            if all(transport.rank == 0 for transport in self._transports()):
                 say_not_saved(folder)
 
     @contextmanager
@@ -77,7 +78,7 @@ class Saving:
                 raise
             full = True
         self._wait()
-        if on_any_rank(self._rounds(), full):
+        if on_any_rank(self._transports(), full):
             raise NoRoom
 
 
@@ -93,6 +94,17 @@ def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable
             return save(*args, **kwargs)
 
     return save_state
+
+
+def follow_rotation(earlier: list[Path], transports: Sequence[Transport]) -> None:
+    """Remove on every machine those of the `earlier` checkpoints that rank 0 has deleted. This is a collective call."""
+    is_main = all(transport.rank == 0 for transport in transports)
+    deleted = [folder.name for folder in earlier if is_main and not folder.exists()]
+    for transport in transports:
+        deleted = [name for names in cast("list[list[str]]", transport.gather(deleted)) for name in names]
+    for folder in earlier:
+        if folder.name in deleted:
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, continue_from, unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
+from decent_opt.integrations._internal.hugging_face.saving import follow_rotation
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
 from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.islands import refuse_to_meet
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class AllReduceSide(TrainerSide):
-    """Register the quantized all-reduce on the Trainer's DDP model or DeepSpeed engine, and log its metrics.
+    """Register the quantized all-reduce on the Trainer's model or DeepSpeed engine, and log its metrics.
 
     Attributes:
         options: The options in force, including those taken from the checkpoint.
@@ -38,6 +39,10 @@ class AllReduceSide(TrainerSide):
         self.options = options
         self._worker: AllReduceWorker | None = None
         self._attached_to: tuple[object, object] | None = None
+
+    @property
+    def source(self) -> Source:
+        return self.options
 
     def attach(self) -> None:
         self.count_records(attach_deepspeed(self.trainer.accelerator, self.options).decent.monitor)
@@ -72,14 +77,19 @@ class AllReduceSide(TrainerSide):
     def end(self) -> None:
         """Send the best model to the machines that could not load it, because they share no folder with rank 0."""
         args = self.trainer.args
-        if args.load_best_model_at_end and not self.trainer.is_deepspeed_enabled:
+        if args.load_best_model_at_end and not (self.is_sharded or self.trainer.is_deepspeed_enabled):
             tensors = {**dict(self.model.named_parameters()), **persistent_buffers(self.model)}
             with closing(connect(None, args.ddp_timeout)) as transport:
                 broadcast_differing_(transport, tensors, bytes_of_buckets(self.options))
 
     @contextmanager
     def saving_checkpoint(self, folder: Path) -> Iterator[None]:
-        """Add the run file. Nothing here is collective, because a just-in-time checkpoint is saved by single ranks."""
-        if self.trainer.args.should_save:
+        """Add the run file. Under DDP nothing is collective, because single ranks save just-in-time checkpoints."""
+        args = self.trainer.args
+        earlier = self.make_folder(folder)
+        if args.should_save:
             write_run_file(folder, self.options.bits, self.metrics)
         yield
+        if self.is_sharded and args.save_total_limit:
+            with closing(connect(None, args.ddp_timeout)) as transport:
+                follow_rotation(earlier, [transport])

@@ -6,17 +6,25 @@ The mixin calls these hooks without knowing the method. Their defaults leave the
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
+import transformers.trainer
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_model_state_dict
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt.config import Source
+from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered
+from decent_opt.integrations._internal.hugging_face.layout import is_sharded
+from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations._internal.hugging_face.saving import written_where_asked
+from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.monitoring import Monitor
 from decent_opt.worker.worker import Worker
@@ -51,6 +59,16 @@ class TrainerSide:
         return self.trainer.model
 
     @property
+    def source(self) -> Source:
+        """The source of the options in force."""
+        return self.config
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether the Trainer uses FSDP2, or ZeRO stage 1, 2 or 3."""
+        return is_sharded(self.trainer.accelerator)
+
+    @property
     def mixing(self) -> Any:
         """The optimizer or DeepSpeed engine that provides `consensus_()` and `averaged()`."""
         if self.trainer.is_deepspeed_enabled:
@@ -82,6 +100,17 @@ class TrainerSide:
 
     def uninstall(self) -> None:
         """Undo `install`, because the checkpoint to resume from needs another method."""
+
+    def restart(self) -> None:
+        """Release whatever an earlier `train()` has left that the next one cannot use."""
+
+    @contextmanager
+    def sharding_by_host(self) -> Iterator[None]:
+        """Make the Trainer shard its model, and save and load FSDP2's files, within each host."""
+        accelerator = self.trainer.accelerator
+        files = files_on_every_host(transformers.trainer) if self.is_sharded and accelerator.is_fsdp2 else nullcontext()
+        with preparing_by_host(accelerator, self.source), files:
+            yield
 
     def wrap(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         """Return the optimizer that the Trainer should step in place of the one that it has created."""
@@ -129,12 +158,32 @@ class TrainerSide:
         """Return the context in which the Trainer writes the model or the state of the random number generators."""
         return nullcontext()
 
-    def weights_on_each_node(self) -> AbstractContextManager[None]:
-        """Return a context that honors `save_on_each_node` by writing the model wherever `args.should_save` is set."""
-        trainer = self.trainer
-        if not trainer.args.save_on_each_node or trainer.is_deepspeed_enabled:
-            return nullcontext()
-        return written_where_asked(trainer.accelerator.unwrap_model(self.model, keep_torch_compile=False))
+    @contextmanager
+    def weights_on_each_node(self) -> Iterator[None]:
+        """Honor `save_on_each_node` inside the context, by writing the model wherever `args.should_save` is set."""
+        accelerator = self.trainer.accelerator
+        args = self.trainer.args
+
+        def gather(model: nn.Module) -> Any:
+            return gathered(get_model_state_dict(model), args.should_save)
+
+        with ExitStack() as stack:
+            if args.save_on_each_node:
+                stack.enter_context(written_where_asked(accelerator.unwrap_model(self.model, keep_torch_compile=False)))
+                if accelerator.is_fsdp2:  # Accelerate gathers the model for global rank 0 only.
+                    stack.enter_context(replaced(accelerator, get_state_dict=gather))
+            yield
+
+    def make_folder(self, folder: Path) -> list[Path]:
+        """Create a checkpoint's folder on this machine, and return the checkpoints that were there before.
+
+        The Trainer takes a checkpoint for the best one only on ranks that see its folder. All ranks of a sharded model
+        must load it together.
+        """
+        earlier = list(folder.parent.glob(f"{PREFIX_CHECKPOINT_DIR}-*"))
+        if self.is_sharded:
+            folder.mkdir(parents=True, exist_ok=True)
+        return earlier
 
 
 class BeginAndEnd(TrainerCallback):

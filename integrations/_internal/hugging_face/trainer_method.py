@@ -17,7 +17,8 @@ from decent_opt.integrations._internal.hugging_face.trainer_state import LocalSt
 def choose_for_new_run(trainer: Any) -> None:
     """Install the method of a run that does not resume, so that invalid settings are reported at construction."""
     default = trainer.decent_default_algorithm
-    _install(trainer, allreduce_config(trainer.accelerator, trainer.decent.config, _optimizer_of(trainer), default))
+    choose = agree_on_config if trainer.decent.is_sharded else allreduce_config  # Only the former finds the hosts.
+    _install(trainer, choose(trainer.accelerator, trainer.decent.config, _optimizer_of(trainer), default))
 
 
 def choose_for_training(trainer: Any, checkpoint: str | None) -> None:

@@ -9,23 +9,28 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import torch
 import transformers
+import transformers.trainer
 from transformers import TrainerCallback
-from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt.checkpoint.collect import averaged_state
+from decent_opt.communication import Transport, connect
 from decent_opt.config import Source
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.fsdp.full_model import free_gathered
+from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import check_plain, decentralize_shards
 from decent_opt.integrations._internal.hugging_face.averaged_view import AveragedView, fingerprints
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer_for_local_steps
 from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations._internal.hugging_face.final_sync import take_last_changes
+from decent_opt.integrations._internal.hugging_face.fsdp_files import write_empty_optimizer
+from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, meet
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
-from decent_opt.integrations._internal.hugging_face.saving import Saving, shown_as, without_tensors
+from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation, shown_as, without_tensors
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.integrations.accelerate import attach_deepspeed
@@ -53,8 +58,14 @@ class LocalStepsSide(TrainerSide):
         self._workers: Workers | None = None
         self._view: AveragedView | None = None  # Set while the workers' parameters may differ.
         self._synchronized_checksums: dict[str, int] = {}
-        self.saving = Saving(lambda: self.rounds, lambda: trainer.accelerator.wait_for_everyone())
+        self._all_ranks: Transport | None = None
+        self.saving = Saving(lambda: self.transports, lambda: trainer.accelerator.wait_for_everyone())
         self._epochs_are_watched = False
+
+    @property
+    def transports(self) -> list[Transport]:
+        """Transports that together reach all ranks. Those of a ZeRO engine reach only one rank per shard group."""
+        return self.rounds.transports if self._all_ranks is None else [self._all_ranks]
 
     def install(self) -> None:
         """Patch the Trainer so that evaluation, saving and callbacks see the averaged model during training."""
@@ -96,31 +107,46 @@ class LocalStepsSide(TrainerSide):
 
     # -- Optimizer -----------------------------------------------------------------------------------------------
 
+    def restart(self) -> None:
+        """Make the Trainer create a new optimizer under FSDP2, because Accelerate cannot prepare one of shards."""
+        if self.trainer.is_fsdp_enabled and self._optimizer is not None:
+            self._optimizer.close()
+            self._optimizer = None
+            self.trainer.optimizer = None
+
     def wrap(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-        """Wrap an optimizer in `Decentralized`, unless it is already wrapped here or DeepSpeed is enabled."""
+        """Wrap an optimizer in `Decentralized`, unless it is already wrapped here or the model is not prepared yet."""
         self.trainer.accelerator.wait_for_everyone()  # Waits up to ddp_timeout: a rank may still be loading its data.
         inner = getattr(optimizer, "optimizer", optimizer)
         if self.trainer.is_deepspeed_enabled or self._optimizer in (optimizer, inner):
             return optimizer
         refuse_to_meet("the Trainer")
+        if self.trainer.is_fsdp_enabled:  # `begin` wraps it, when the model is sharded.
+            check_plain(optimizer)
+            return optimizer
         self._workers = Workers(self.model, optimizer, self.config)
-        self._optimizer = self._workers.optimizer
-        self.trainer.optimizer = self._optimizer
-        clip_for_mean(self.trainer.accelerator, self._optimizer)
+        self.trainer.optimizer = self._workers.optimizer
+        self._adopt(self._workers.optimizer)
+        return self._workers.optimizer
+
+    def _adopt(self, optimizer: Decentralized) -> None:
+        self._optimizer = optimizer
+        clip_for_mean(self.trainer.accelerator, optimizer)
         self.connected = True
-        self.count_records(self._optimizer.monitor)
-        self.metrics.count_host(self._optimizer)
-        return self._optimizer
+        self.count_records(optimizer.monitor)
+        self.metrics.count_host(optimizer)
 
     def attach(self) -> None:
         self.count_records(attach_deepspeed(self.trainer.accelerator, self.config).decent.monitor)
         self.connected = True
+        if self.is_sharded and self._all_ranks is None:
+            self._all_ranks = connect(None, self.trainer.args.ddp_timeout)
 
     # -- Training lifecycle --------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Finish the setup after everything is constructed and loaded, before the first step."""
-        trainer = self.trainer
+        trainer: Any = self.trainer
         if trainer.is_deepspeed_enabled:
             if not hasattr(trainer.deepspeed, "decent"):
                 raise ConfigError(
@@ -132,15 +158,10 @@ class LocalStepsSide(TrainerSide):
                 if step:  # Otherwise the engine found no state of its own, and counts rounds from the start.
                     restore_metrics(self.resumed_from, self.metrics, step)
         else:
-            if not isinstance(getattr(trainer.optimizer, "optimizer", None), Decentralized):
-                raise ConfigError(
-                    f"create_optimizer: {type(trainer).__name__} has to return what super().create_optimizer() "
-                    "returns, got another; use optimizers= or optimizer_cls_and_kwargs= for an optimizer of your own"
-                )
-            if self._workers is not None and self._workers.hosts and self._workers.optimizer is self.mixing:
-                self._workers.take(trainer.model_wrapped)
+            if trainer.is_fsdp_enabled:
+                self._adopt(decentralize_shards(trainer.accelerator, self.model, trainer.optimizer, self.config))
             else:
-                decentralize(trainer.model_wrapped, self.mixing)
+                self._take_over_ddp()
             if self.resumed_from is not None:
                 self._load_part(self.resumed_from)
         self.resumed_from = None
@@ -149,8 +170,21 @@ class LocalStepsSide(TrainerSide):
             self._view = None
         if not self.rounds.alone:
             watched = any(map(_watches_epochs, trainer.callback_handler.callbacks))
-            self._epochs_are_watched = on_any_rank(self.rounds, watched)  # A callback may exist on one rank only.
+            self._epochs_are_watched = on_any_rank(self.transports, watched)  # A callback may be on one rank only.
             self._view = AveragedView(self.model, self.mixing.averaged, lambda: int(self.rounds.group[STEP]))
+
+    def _take_over_ddp(self) -> None:
+        trainer = self.trainer
+        if not isinstance(getattr(trainer.optimizer, "optimizer", None), Decentralized):
+            raise ConfigError(
+                f"create_optimizer of {type(trainer).__name__} must return what super().create_optimizer() returns, "
+                "got another optimizer. Pass yours as optimizers= or optimizer_cls_and_kwargs=, or use "
+                'algorithm="allreduce".'
+            )
+        if self._workers is not None and self._workers.hosts and self._workers.optimizer is self.mixing:
+            self._workers.take(trainer.model_wrapped)
+        else:
+            decentralize(trainer.model_wrapped, self.mixing)
 
     @property
     def apart(self) -> bool:
@@ -213,6 +247,7 @@ class LocalStepsSide(TrainerSide):
         return not (self.trainer.is_deepspeed_enabled or self.trainer.args.save_only_model)
 
     def _part(self) -> RankParts:
+        free_gathered(self.model)
         return RankParts(self.model, self.mixing, self.metrics, self.trainer.accelerator.scaler)
 
     @contextmanager
@@ -220,20 +255,22 @@ class LocalStepsSide(TrainerSide):
         """Save on all ranks or on none, and rotate the checkpoints on every machine."""
         state = self.trainer.state
         best = state.best_model_checkpoint
-        earlier = list(folder.parent.glob(f"{PREFIX_CHECKPOINT_DIR}-*"))
+        earlier = self.make_folder(folder)
         with self.saving.checkpoint(folder, self.discard):
             yield
-        self.follow_rotation(earlier)
+        if (self.saves_parts or self.is_sharded) and self.trainer.args.save_total_limit:
+            follow_rotation(earlier, self.transports)
         if state.best_model_checkpoint == str(folder) and not folder.exists():
             state.best_model_checkpoint = best
 
     @contextmanager
     def saving_optimizer(self, folder: str) -> Iterator[None]:
         """Add this rank's part and the run file to the optimizer state that the Trainer writes."""
-        with self.own():
-            with self.state_for_file(), self.saving.step():
+        # With FSDP2 the Trainer also writes the model here, and that must be the average.
+        with nullcontext() if self.trainer.is_fsdp_enabled else self.own():
+            with self.state_for_file(folder), self.saving.step():
                 yield
-            with self.saving.step():
+            with self.own(), self.saving.step():
                 self.save_part(folder)
                 if self.trainer.args.should_save:
                     write_run_file(Path(folder), None, self.metrics)
@@ -241,16 +278,20 @@ class LocalStepsSide(TrainerSide):
     def writing(self) -> AbstractContextManager[None]:
         return self.saving.step()
 
-    def state_for_file(self) -> AbstractContextManager[None]:
+    def state_for_file(self, folder: str) -> AbstractContextManager[None]:
         """Return a context that substitutes the optimizer state that the Trainer writes.
 
         Exact checkpoints get the state without tensors, which are in the per-rank parts. Other checkpoints get the
-        state averaged over the workers.
+        state averaged over the workers. With FSDP2 the parts always hold the state.
         """
         if not self.saves_parts:
             return nullcontext()
         optimizer = self.mixing
         writes = self.trainer.args.should_save
+        if self.trainer.is_fsdp_enabled:
+            return replaced(
+                transformers.trainer, save_fsdp_optimizer=lambda *_: write_empty_optimizer(folder) if writes else None
+            )
         return shown_as(optimizer, without_tensors(optimizer) if self.exact else averaged_state(optimizer, writes))
 
     def save_part(self, folder: str) -> None:
@@ -259,25 +300,14 @@ class LocalStepsSide(TrainerSide):
             return
         self._part().clear(folder)
         self.trainer.accelerator.wait_for_everyone()
-        self._part().save(folder, self.exact, in_files=not self.exact)
+        self._part().save(folder, self.exact, in_files=not (self.exact or self.trainer.is_fsdp_enabled))
 
     def discard(self, folder: Path) -> None:
         """Remove a checkpoint folder on this machine, for example after a disk has filled up."""
         shutil.rmtree(folder, ignore_errors=True)
 
-    def follow_rotation(self, earlier: list[Path]) -> None:
-        """Remove the checkpoints in `earlier` that the Trainer has deleted on rank 0. This is a collective call."""
-        if not (self.saves_parts and self.trainer.args.save_total_limit):
-            return
-        deleted = [folder.name for folder in earlier if self.trainer.is_world_process_zero() and not folder.exists()]
-        for transport in self.rounds.transports:
-            deleted = [name for names in cast("list[list[str]]", transport.gather(deleted)) for name in names]
-        for folder in earlier:
-            if folder.name in deleted:
-                self.discard(folder)
-
     def _load_part(self, checkpoint: str) -> None:
-        if on_any_rank(self.rounds, self._part().there(checkpoint)):  # A new machine has no parts yet.
+        if on_any_rank(self.transports, self._part().there(checkpoint)):  # A new machine has no parts yet.
             self._part().load(checkpoint)
         elif self.trainer.is_world_process_zero():
             logger.warning(

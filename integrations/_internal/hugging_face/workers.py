@@ -5,11 +5,14 @@ A framework acts on every rank, so its decisions must be agreed among all ranks,
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt.checkpoint.layout import bare
+from decent_opt.communication import Transport
 from decent_opt.config import Source, resolve
 from decent_opt.integrations._internal.ddp.hosts import (
     JOIN,
@@ -23,7 +26,6 @@ from decent_opt.integrations._internal.ddp.hosts import (
 from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.optim import Decentralized
-from decent_opt.worker.worker import Worker
 
 
 class Workers:
@@ -58,8 +60,8 @@ class Workers:
         self._guard = DriftGuard(ddp, rounds)
 
 
-def on_any_rank(rounds: Worker, answer: bool) -> bool:
-    """Return whether `answer` is true on any rank. This is a collective call."""
-    for transport in rounds.transports:
+def on_any_rank(transports: Sequence[Transport], answer: bool) -> bool:
+    """Return whether `answer` is true on any rank that the transports reach together. This is a collective call."""
+    for transport in transports:
         answer = any(transport.gather(answer))
     return answer

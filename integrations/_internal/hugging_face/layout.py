@@ -1,0 +1,72 @@
+"""Find the shard groups of a run with ZeRO or FSDP2. The ranks of a shard group hold one replica together."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, cast
+
+from decent_opt.communication import agreement, connect, time_limit
+from decent_opt.communication.hosts import consecutive_ranks, ranks_by_name
+from decent_opt.communication.two_levels import host_name
+from decent_opt.config import DecentConfig, Source
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.deepspeed.checks import group_size, said_by_all, stage_of
+from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK
+
+if TYPE_CHECKING:
+    from accelerate import Accelerator
+
+# The dimensions of Accelerate's device mesh.
+REPLICATE = "dp_replicate"
+SHARD = "dp_shard"
+
+
+def load_options(source: Source, deepspeed_plugin: Any) -> DecentConfig:
+    """Return the options in `source`. If that is None, the block in DeepSpeed's config counts, or the environment."""
+    if source is None and deepspeed_plugin is not None:
+        source = deepspeed_plugin.deepspeed_config.get(BLOCK)
+    return DecentConfig.load(source)
+
+
+def is_sharded(accelerator: Accelerator) -> bool:
+    """Return whether several processes train with FSDP2, or with ZeRO stage 1, 2 or 3."""
+    plugin = accelerator.state.deepspeed_plugin
+    uses_zero = plugin is not None and stage_of(plugin.deepspeed_config) > 0
+    return bool(accelerator.num_processes > 1 and (uses_zero or accelerator.is_fsdp2))
+
+
+def has_one_shard_group(accelerator: Accelerator, source: Source) -> bool:
+    """Return whether the model is sharded over all ranks, so that there are no replicas. This is a collective call."""
+    if not is_sharded(accelerator):
+        return False
+    if accelerator.is_fsdp2:
+        return bool(accelerator.parallelism_config.dp_replicate_size == 1)
+    return len(shard_groups(accelerator, source)) == 1
+
+
+def shard_groups(accelerator: Accelerator, source: Source) -> list[list[int]]:
+    """Return the ranks of each shard group: `shard_group_size` consecutive ones, or a host's. Collective.
+
+    Raises:
+        ConfigError, Disagreement: On every rank, if the ranks cannot be divided into such groups.
+    """
+    world = accelerator.num_processes
+    with closing(connect(None, time_limit())) as transport, agreement(transport) as fingerprint:
+        size = group_size(load_options(source, accelerator.state.deepspeed_plugin))
+        fingerprint["shard_group_size"] = str(size)
+    if size is not None:
+        if world % size:
+            raise ConfigError(f"shard_group_size must be a divisor of the {world} ranks, got {size}.")
+        return consecutive_ranks(size)
+    groups = hosts()
+    sizes = [len(ranks) for ranks in groups]
+    if len(set(sizes)) > 1:
+        raise ConfigError(
+            f"All hosts must have the same number of ranks to form shard groups, got {sizes}. Set shard_group_size."
+        )
+    return groups
+
+
+def hosts() -> list[list[int]]:
+    """Return the ranks of each host. This is a collective call."""
+    return list(ranks_by_name(cast("list[str]", said_by_all(host_name()))).values())

@@ -1,0 +1,138 @@
+"""Make Accelerate shard a model inside each host when its script asks for ZeRO or FSDP2 over all ranks.
+
+`preparing_by_host` covers the calls that go through `DecentTrainerMixin` and our `prepare`. `prepare_for_sharding`
+covers what happens outside of them, above all `from_pretrained`, which shards a ZeRO-3 model while it loads it.
+
+The launcher imports this module early, so it imports none of the frameworks until the script uses them.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from functools import cache, partial, wraps
+from typing import TYPE_CHECKING, Any
+
+from torch import nn
+
+from decent_opt.config import DecentConfig, Source
+from decent_opt.integrations._internal.autopatch.after_import import after_import
+from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
+from decent_opt.integrations._internal.hugging_face.layout import is_sharded, load_options
+from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, allreduce_config
+from decent_opt.integrations._internal.hugging_face.patching import replaced
+
+if TYPE_CHECKING:
+    from accelerate import Accelerator
+
+_TRANSFORMERS_DEEPSPEED = "transformers.integrations.deepspeed"
+
+_options: Callable[[], DecentConfig] = DecentConfig
+_is_preparing = ContextVar("is_preparing", default=False)
+
+
+def prepare_for_sharding(options: Callable[[], DecentConfig]) -> None:
+    """Shard within hosts whatever transformers loads or Accelerate prepares from now on. Idempotent, not collective.
+
+    Args:
+        options: Returns the options. A block `decent_opt` in DeepSpeed's config takes precedence.
+    """
+    global _options
+    _options = options
+    _install_patches()
+    if _TRANSFORMERS_DEEPSPEED in sys.modules:
+        _follow_deepspeed_config()
+
+
+@contextmanager
+def preparing_by_host(accelerator: Accelerator, source: Source, attach: bool = False) -> Iterator[None]:
+    """Make `accelerator.prepare` shard within hosts inside the context. With FSDP2 this is a collective call.
+
+    Args:
+        attach: If False, the caller attaches its method to a DeepSpeed engine before the first step.
+    """
+    if accelerator.is_fsdp2 and is_sharded(accelerator):
+        from decent_opt.integrations._internal.hugging_face.fsdp_by_host import fsdp_by_host
+
+        context = fsdp_by_host(accelerator, source)
+    else:
+        context = engines_by_host(accelerator.state.deepspeed_plugin, source, attach)
+    token = _is_preparing.set(True)
+    try:
+        with context:
+            yield
+    finally:
+        _is_preparing.reset(token)
+
+
+def engines_by_host(plugin: Any, source: Source, attach: bool = False) -> Any:
+    """Return a context in which `deepspeed.initialize` shards within hosts. Without a plugin it does nothing."""
+    if plugin is None or BLOCKS in plugin.deepspeed_config:
+        return nullcontext()
+    import deepspeed
+
+    from decent_opt.integrations._internal.deepspeed.by_host import initialize_by_host
+
+    @wraps(deepspeed.initialize)
+    def initialize(*args: Any, **kwargs: Any) -> Any:
+        return initialize_by_host(load_options(source, plugin), *args, attach=attach, **kwargs)
+
+    return replaced(deepspeed, initialize=initialize)
+
+
+@cache
+def _install_patches() -> None:
+    after_import(_TRANSFORMERS_DEEPSPEED, _patch_deepspeed_config)
+    after_import("accelerate.accelerator", _patch_accelerator)
+
+
+def _patch_deepspeed_config(module: Any) -> None:
+    """Watch for the object that tells `from_pretrained` to use `zero.Init`. TrainingArguments creates one."""
+    construct = module.HfDeepSpeedConfig.__init__
+
+    @wraps(construct)
+    def construct_and_follow(*args: Any, **kwargs: Any) -> None:
+        construct(*args, **kwargs)
+        _follow_deepspeed_config()
+
+    module.HfDeepSpeedConfig.__init__ = construct_and_follow
+
+
+def _follow_deepspeed_config() -> None:
+    integration = sys.modules[_TRANSFORMERS_DEEPSPEED]
+    if integration.is_deepspeed_zero3_enabled():
+        from decent_opt.integrations._internal.deepspeed.by_host import shard_by_host
+        from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
+
+        shard_by_host(partial(_options_with, integration.deepspeed_config()))
+        load_on_every_host()
+
+
+def _options_with(settings: dict[str, Any]) -> DecentConfig:
+    return DecentConfig.load(settings[BLOCK]) if BLOCK in settings else _options()
+
+
+def _patch_accelerator(module: Any) -> None:
+    """Cover the models that a script passes to Accelerate's own `prepare`, such as a teacher.
+
+    They must use the same groups as the trained model, and as `zero.Init`, which may have sharded them already.
+    """
+
+    def by_host(prepare: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(prepare)
+        def call(accelerator: Accelerator, *objects: Any) -> Any:
+            has_model = any(isinstance(item, nn.Module) for item in objects)
+            if _is_preparing.get() or not has_model or not is_sharded(accelerator):
+                return prepare(accelerator, *objects)
+            plugin = accelerator.state.deepspeed_plugin
+            options = _options_with({} if plugin is None else plugin.deepspeed_config)
+            options = allreduce_config(accelerator, options, default=ALLREDUCE) or options
+            with preparing_by_host(accelerator, options, attach=True):
+                return prepare(accelerator, *objects)
+
+        return call
+
+    module.Accelerator._prepare_deepspeed = by_host(module.Accelerator._prepare_deepspeed)
+    module.Accelerator._prepare_fsdp2 = by_host(module.Accelerator._prepare_fsdp2)
