@@ -114,6 +114,7 @@ def test_an_unchanged_config_trains_and_resumes(
 
 
 def fine_tune_head(rank: int, method: str, folder: Path) -> dict[str, Any]:
+    import deepspeed
     from transformers import AutoModelForCausalLM
     from transformers.integrations import HfDeepSpeedConfig
 
@@ -132,8 +133,13 @@ def fine_tune_head(rank: int, method: str, folder: Path) -> dict[str, Any]:
         model.requires_grad_(False).model.norm.requires_grad_(True)
         optimizer = torch.optim.AdamW(model.model.norm.parameters())
         engine, *_ = initialize_by_host(METHODS[method], model=model, optimizer=optimizer, config=settings)
+        broadcast = sum(broadcasts)
+        with deepspeed.zero.GatheredParameters(reference.lm_head.weight, modifier_rank=0), torch.no_grad():
+            if rank == 0:  # as TRL updates a reference model
+                reference.lm_head.weight.fill_(7)
+        assert reference.lm_head.weight.ds_tensor[:-1].eq(7).all()
         return {
-            "broadcast": sum(broadcasts),
+            "broadcast": broadcast,
             "shard": model.lm_head.weight.ds_tensor.numel(),
             "weights": engine._zero3_consolidated_16bit_state_dict(),
         }

@@ -21,7 +21,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import deepspeed as integration
 from decent_opt.integrations._internal.deepspeed.checks import check, group_size, has_optimizer, stage_of, told_to_all
-from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences, equalize_model
+from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences, keep_equal
 from decent_opt.integrations._internal.deepspeed.extension import give_each_rank_own_data
 from decent_opt.integrations._internal.deepspeed.global_settings import (
     count_batches_globally,
@@ -94,7 +94,7 @@ def initialize_by_host(
         if trains and attach:
             integration.attach(engine, config)
         elif not trains and groups is not None and config.sync_init:
-            equalize_model(engine, config)
+            keep_equal(engine, config)
     return engine, optimizer, engine.training_dataloader, scheduler
 
 

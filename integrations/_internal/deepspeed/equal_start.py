@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import cache, partial, wraps
 from typing import Any
 
 import torch.distributed as dist
@@ -27,11 +28,18 @@ def broadcasting_differences(config: DecentConfig) -> Iterator[None]:
         yield
 
 
-def equalize_model(engine: Any, config: DecentConfig) -> None:
-    """Copy from the first shard group whatever differs in a ZeRO engine that has no optimizer. Collective."""
-    tensors = local_parameters(engine) | dict(engine.module.named_buffers())
-    with connected(engine.mpu.inter_node) as transport:
-        broadcast_differing_(transport, tensors, bucket_bytes(config))
+def keep_equal(engine: Any, config: DecentConfig) -> None:
+    """Make the replicas of a ZeRO engine without an optimizer equal, now and whenever a script edits them. Collective.
+
+    Scripts edit ZeRO-3 parameters on global rank 0, inside `GatheredParameters(modifier_rank=0)`, as TRL does to update
+    a reference model. DeepSpeed passes the new values on only within the first shard group.
+    """
+    transport = connect(engine.mpu.inter_node, time_limit())
+    equalize = partial(broadcast_differing_, transport, bucket_bytes=bucket_bytes(config))
+    equalize(local_parameters(engine) | dict(engine.module.named_buffers()))
+    for parameter in engine.module.parameters():
+        parameter.decent_equalize = equalize
+    _patch_gathered_parameters()
 
 
 def local_parameters(engine: Any, frozen_only: bool = False) -> dict[str, Tensor]:
@@ -48,6 +56,24 @@ def connected(process_group: Any) -> closing[Transport]:
 def bucket_bytes(config: DecentConfig) -> int:
     """Return the option `bucket_mb` in bytes."""
     return max(int(config.bucket_mb * 1e6), 1)
+
+
+@cache
+def _patch_gathered_parameters() -> None:
+    from deepspeed import zero
+
+    leave = zero.GatheredParameters.__exit__
+
+    @wraps(leave)
+    def leave_and_equalize(self: Any, kind: Any, *rest: Any) -> Any:
+        result = leave(self, kind, *rest)
+        if kind is None and self.enabled and self.src_rank is not None:
+            kept = [parameter for parameter in self.params if hasattr(parameter, "decent_equalize")]
+            if kept:
+                kept[0].decent_equalize({str(index): _local_part(parameter) for index, parameter in enumerate(kept)})
+        return result
+
+    zero.GatheredParameters.__exit__ = leave_and_equalize
 
 
 def _local_part(parameter: Any) -> Tensor:
