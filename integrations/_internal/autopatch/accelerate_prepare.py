@@ -6,8 +6,7 @@ checkpoint was saved with another one, the same models and optimizers are prepar
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,6 +21,7 @@ from decent_opt.integrations._internal.autopatch.loops import ddp_around, watch_
 from decent_opt.integrations._internal.autopatch.messages import tell_replaced
 from decent_opt.integrations._internal.autopatch.options import DEFAULT_ALGORITHM
 from decent_opt.integrations._internal.hugging_face.method import allreduce_config
+from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 
 Pair = tuple[nn.Module, Optimizer]
@@ -135,9 +135,8 @@ def _announce(
     tell_replaced(names + remark, accelerator.num_processes, left_alone, config or DecentConfig.load())
 
 
-@contextmanager
-def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> Iterator[None]:
-    """Make the accelerator keep the wrappers of models and optimizers that it has prepared before.
+def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> AbstractContextManager[None]:
+    """Return a context in which the accelerator keeps the wrappers of objects that it has prepared before.
 
     Args:
         placements: The script's `device_placement` by object ID, which our `prepare` does not take.
@@ -161,13 +160,7 @@ def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> Iterator[
         wrapper.__init__(optimizer, wrapper.device_placement, wrapper.scaler)
         return wrapper
 
-    overrides = {"prepare": place, "prepare_model": reuse_model, "prepare_optimizer": reuse_optimizer}
-    vars(accelerator).update(overrides)
-    try:
-        yield
-    finally:
-        for name in overrides:
-            delattr(accelerator, name)
+    return replaced(accelerator, prepare=place, prepare_model=reuse_model, prepare_optimizer=reuse_optimizer)
 
 
 def _watch_checkpoints(accelerator: Any) -> list[_Call]:

@@ -17,6 +17,7 @@ from decent_opt.integrations._internal.autopatch.loops import watch_local_steps,
 from decent_opt.integrations._internal.autopatch.options import launcher_options, uses_allreduce
 from decent_opt.integrations._internal.autopatch.process_group import watch_process_group
 from decent_opt.integrations._internal.autopatch.trainers import watch_trainers
+from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding
 
 
 def switch_on() -> None:
@@ -33,6 +34,7 @@ def _install() -> None:
     watch_process_group()
     watch_trainers()
     watch_accelerators()
+    prepare_for_sharding(launcher_options)
     watch_ddp()
     watch_loops()
     watch_fsdp(launcher_options)
