@@ -42,6 +42,8 @@ class QuantizedState:
         ConfigError, Disagreement: On every rank, if an argument is invalid or differs between ranks.
     """
 
+    _last_bucket = -1  # the index of the latest bucket of the step in progress
+
     def __init__(
         self,
         bits: int = 4,
@@ -85,7 +87,12 @@ class QuantizedState:
 
 def quantized_hook(state: QuantizedState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """Average a bucket of gradients with the quantized all-reduce, overlapped with the rest of the backward pass."""
+    if isinstance(bucket, tuple):
+        raise ConfigError('optimize_ddp must not be "python_reducer" with quantized_hook, which needs DDP\'s buckets.')
     allreduce = state.allreduce
+    if bucket.index() <= state._last_bucket:  # `skip_all_reduce_unused_params` skipped the previous step's last bucket.
+        allreduce.end_step()
+    state._last_bucket = -1 if bucket.is_last() else bucket.index()
     buffer = bucket.buffer()
     if buffer.is_sparse or allreduce.size == 1:
         allreduce.average_([buffer])

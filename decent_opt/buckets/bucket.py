@@ -239,7 +239,7 @@ def flatten(tensor: Tensor) -> tuple[Tensor, bool]:
         # The tensor is transposed or channels-last. The configuration handshake ensures that all ranks use the same
         # memory order.
         return by_stride.view(-1), False
-    return tensor.reshape(-1), True
+    return tensor.contiguous().view(-1), True  # `reshape` would return a strided view of `x[::2]`
 
 
 def piece_of(tensor: Tensor, start: int, stop: int) -> Tensor:

@@ -44,7 +44,7 @@ def new_group(
 ) -> dist.ProcessGroup:
     """Make a group of the same ranks, in the same order, as another one (None: the world); collective among them.
 
-    It has the backends of the world's group, and gloo for host memory where the world has NCCL alone.
+    It has the backends of that group, and gloo for host memory if that group has only NCCL.
 
     Args:
         process_group: has the members.
@@ -61,7 +61,8 @@ def new_group(
     make: Any = torch_groups._new_process_group_helper
     with _unbound(), told_to_gloo():
         limit = timedelta(seconds=patience)
-        group, _ = make(len(members), place, members, _backends(), store, name, timeout=limit, group_desc="decent_opt")
+        backends = _backends(process_group)
+        group, _ = make(len(members), place, members, backends, store, name, timeout=limit, group_desc="decent_opt")
     torch_groups._world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(members)}
     return group
 
@@ -102,9 +103,9 @@ def _meet(members: Sequence[int], place: int, patience: float) -> tuple[str, dis
     return name, store
 
 
-def _backends() -> dist.Backend:
-    """Those of the world, and gloo for host memory where the world has none."""
-    backend = dist.get_backend()
+def _backends(process_group: dist.ProcessGroup | None) -> dist.Backend:
+    """Return the backends of a group, and gloo for host memory if it has none for that."""
+    backend = dist.get_backend(process_group)
     by_device = torch_groups.BackendConfig(dist.Backend(backend)).get_device_backend_map()
     if "cpu" in by_device:
         return dist.Backend(backend)

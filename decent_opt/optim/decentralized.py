@@ -20,7 +20,15 @@ import torch.distributed as dist
 
 from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.communication import Hosts, ShardedHosts, SurvivorsTransport, Transport, connect
+from decent_opt.communication import (
+    DistributedTransport,
+    Hosts,
+    ShardedHosts,
+    SurvivorsTransport,
+    Transport,
+    connect,
+    time_limit,
+)
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
@@ -199,6 +207,10 @@ class Decentralized(torch.optim.Optimizer):
                 process_group, config.bits, host_size=config.host_size, timeout=timeout, **options
             )
 
+        if "timeout" not in config.model_fields_set:  # Like DDP, wait while one rank evaluates or saves.
+            for transport in transports:
+                if isinstance(transport, DistributedTransport) and (limit := time_limit(process_group)) is not None:
+                    transport.wait_up_to(limit)
         fresh = self._at_start is None
         self._rounds = AllReduceWorker.connect(self.mixed, config, make_allreduce, transports, self._model, fresh)
         self._rounds.resume_at(self._steps)

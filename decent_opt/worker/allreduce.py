@@ -8,6 +8,7 @@ backward pass, and this class only counts steps. For a plain module it averages 
 from __future__ import annotations
 
 import io
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, cast
@@ -32,6 +33,8 @@ from decent_opt.state.replica import describe
 from decent_opt.state.sharding import needs_closure
 from decent_opt.worker.gradient_exchange import GradientExchange
 from decent_opt.worker.local_step import Closure, Scaling, scaled_step
+
+logger = logging.getLogger(__name__)
 
 Join = Callable[[], AbstractContextManager[object]]
 _COMPARED = ("bits", "bucket_mb", "buffers", "host_size", "sync_init")
@@ -74,6 +77,7 @@ class AllReduceWorker:
         self._exchange: GradientExchange | None = None  # None with a single rank, or if an integration does it all
         self._model = model
         self._join: Join | None = None
+        self._is_in_join = False
 
     @classmethod
     def connect(
@@ -193,7 +197,7 @@ class AllReduceWorker:
             pending = [] if exchange is None else exchange.pending(parameters)
             if exchange is not None and pending:
                 exchange.average_(pending, skip=True)
-            else:
+            elif not self._is_in_join:  # a rank that has run out of batches would not answer
                 self._check_that_all_skip()
         if exchange is not None:
             exchange.forget(parameters)
@@ -238,8 +242,12 @@ class AllReduceWorker:
                 "hosts=, LBFGS or parameters that DDP does not reduce, got join(). Pad or truncate the data, as "
                 "DistributedSampler does."
             )
-        with nullcontext() if self._join is None else self._join():
-            yield
+        self._is_in_join = True
+        try:
+            with nullcontext() if self._join is None else self._join():
+                yield
+        finally:
+            self._is_in_join = False
         if self.exchange is not None:
             self.exchange.shadow_until_all_are_done()
         for transport in reversed(self.transports):
@@ -388,11 +396,21 @@ def _fingerprint(
 
 def _broadcast_state_(optimizer: torch.optim.Optimizer, transport: Transport, source: int, bucket_bytes: int) -> None:
     """Load one rank's optimizer state on all ranks. It is serialized, because the others may have no state yet."""
+    state_dict = optimizer.state_dict()
+    # Hyperparameters go separately, because `weights_only` rejects some of them, such as NumPy's floats.
+    groups = cast("list[list[dict[str, Any]]]", transport.gather(state_dict.pop("param_groups")))
+    rates = [[float(group.get("lr") or 0) for group in of_rank] for of_rank in groups]
+    if rates[transport.rank] != rates[source]:
+        logger.warning(
+            "This rank ran out of batches in join(), so its learning rate scheduler is behind. Advance the scheduler "
+            "to optimizer.decent_step before training continues, or the replicas will diverge."
+        )
     stream = io.BytesIO()
     if transport.rank == source:
-        torch.save(optimizer.state_dict(), stream)
+        torch.save(state_dict, stream)
     size = cast("list[int]", transport.gather(stream.tell()))[source]
     data = bytearray(stream.getbuffer()) if transport.rank == source else bytearray(size)
     transport.broadcast_(torch.frombuffer(data, dtype=torch.uint8).split(bucket_bytes), source)
     if transport.rank != source:
-        optimizer.load_state_dict(torch.load(io.BytesIO(data), map_location="cpu", weights_only=True))
+        received = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
+        optimizer.load_state_dict({**received, "param_groups": groups[source]})

@@ -7,7 +7,9 @@ import math
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
+import numpy
 import pytest
 import torch
 from torch import Tensor, nn
@@ -16,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from decent_opt import ConfigError, QuantizedState, checkpoint, quantized_hook
 from decent_opt.checkpoint.export import export
 from decent_opt.checkpoint.summary import summary
+from decent_opt.communication import time_limit
 from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.testing import RankPool
 from tests.optim.test_allreduce import assert_identical, flat, loss_of, make_model
@@ -88,6 +91,31 @@ def join_and_skip(rank: int) -> Tensor:
 
 def test_join_and_skip_step_keep_replicas_identical(ranks: RankPool) -> None:
     assert_identical(ranks.run(join_and_skip, 3))
+
+
+def skip_and_schedule_inside_join(rank: int, wrap: bool) -> tuple[Tensor, int]:
+    module = make_model(0)
+    module.register_buffer("strided", torch.arange(8.0)[::2])
+    model = DDP(module) if wrap else module
+    optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), 0.01), bits=4)
+    assert optimizer.rounds.transport.timeout == time_limit()
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: numpy.cos(step / 10))
+    with mock.patch("decent_opt.worker.allreduce.logger") as logger, optimizer.join():
+        for step in range((2, 5)[rank]):
+            optimizer.zero_grad()
+            loss_of(model, rank, step).backward()
+            optimizer.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.skip_step() if step == 3 else optimizer.step()
+            scheduler.step()
+    optimizer.close()
+    return flat(model), logger.warning.call_count
+
+
+@pytest.mark.parametrize("wrap", [True, False])
+def test_a_joined_rank_follows_skipped_steps_and_is_warned_of_its_scheduler(ranks: RankPool, wrap: bool) -> None:
+    parameters, warnings = zip(*ranks.run(skip_and_schedule_inside_join, 2, (wrap,)), strict=True)
+    assert_identical(parameters)
+    assert warnings == (1, 0)
 
 
 def unfreeze_and_replace_the_optimizer(rank: int) -> Tensor:

@@ -233,6 +233,31 @@ def test_torch_compile(ranks):
     assert_identical([gradient for found in ranks.run(compiled_and_eager, 2) for gradient in found])
 
 
+def with_skipped_last_bucket(rank):
+    net = nn.Module()
+    net.unused = nn.Linear(600, 600)
+    net.used = Net()
+    net.forward = net.used.forward
+    model, state = hooked(net, find_unused_parameters=True, skip_all_reduce_unused_params=True)
+    for step in range(4):
+        model(tokens(step)).backward()
+    return len(state.monitor.records)
+
+
+def test_steps_end_even_if_ddp_skips_the_last_bucket(ranks):
+    assert ranks.run(with_skipped_last_bucket, 2) == [3, 3]  # each step is recorded when the next one begins
+
+
+def backend_of_the_exchange(rank):
+    dist.Backend.register_backend("second", dist.ProcessGroupGloo, devices=["cpu"])
+    state = QuantizedState(process_group=dist.new_group(backend="second"))
+    return dist.get_backend(state.allreduce.transport.group)
+
+
+def test_the_exchange_uses_the_backend_of_the_models_group(ranks):
+    assert ranks.run(backend_of_the_exchange, 2) == ["second", "second"]
+
+
 def in_subgroups(rank):
     group, _ = dist.new_subgroups(2)
     model = DistributedDataParallel(Net(), process_group=group)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from weakref import WeakKeyDictionary
 
 from torch.nn.parallel import DistributedDataParallel
@@ -11,6 +12,8 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.no_sync import is_silenced
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.worker.allreduce import AllReduceWorker
+
+logger = logging.getLogger(__name__)
 
 
 class _SharedState(QuantizedState):
@@ -47,6 +50,12 @@ def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorke
             "Build DistributedDataParallel on all ranks; hosts are then detected automatically."
         )
     if ddp in _states:
+        if _states[ddp].bits != worker.allreduce.bits:
+            logger.warning(
+                "A DDP model has only one hook, so all its gradients now use bits=%d instead of bits=%d.",
+                worker.allreduce.bits,
+                _states[ddp].bits,
+            )
         _states[ddp].use(worker.allreduce)
     else:
         state = _SharedState(worker.allreduce)

@@ -141,7 +141,9 @@ class Reducer:
     def _begin_step(self) -> None:
         transport = self._transport()
         must_connect = self._allreduce is None or self._rank_and_size != (transport.rank, transport.size)
-        flags = torch.tensor([1.0, float(must_connect)], dtype=torch.float32, device="cpu")
+        # A joined rank contributes its zeros on one device, so the flags must be where the gradients are.
+        device = next(iter(self.parameters.values())).device
+        flags = torch.tensor([1.0, float(must_connect)], dtype=torch.float32, device=device)
         transport.average_([flags])
         share_present, share_connecting = flags.tolist()
         self._has_joined_rank = share_present < 1
