@@ -357,3 +357,24 @@ def load_unsuitable(rank: int, root: Path) -> Tensor:
 
 def test_checkpoints_that_would_make_replicas_differ_raise(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
     assert_identical(deepspeed_ranks.run(load_unsuitable, 4, (tmp_path,)))
+
+
+def step_the_zero_optimizer_in_pieces(rank: int) -> tuple[Tensor, Tensor]:
+    cell = Cell(2, "fp32")
+    model = Model()
+    trainable = [p for p in model.parameters() if p.requires_grad]
+    with mock.patch.object(small, "sgd", return_value=torch.optim.SGD(trainable, lr=1.0)):
+        engine = small.engine_of(cell, settings(cell, gradient_clipping=0.0, gradient_allreduce_op="sum"), model)
+    before = full_masters(engine)
+    with mock.patch("decent_opt.integrations._internal.deepspeed.allreduce._PIECE", 1500):
+        engine.backward(engine(rank, 0, uses_optional(cell, rank)))
+        engine.optimizer.step()
+    engine.decent.close()
+    is_sum = getattr(engine._config, "gradient_allreduce_op", "mean") == "sum"  # older versions ignore the key
+    return before - full_masters(engine), mean_gradient(cell) * (1 if is_sum else 1 / 4)
+
+
+def test_a_direct_step_of_the_zero_optimizer_applies_the_summed_gradient(deepspeed_ranks: RankPool) -> None:
+    updates, (expected, *_) = zip(*deepspeed_ranks.run(step_the_zero_optimizer_in_pieces, 4), strict=True)
+    assert_identical(list(updates))
+    assert (updates[0] - expected).norm() < 0.15 * expected.norm()

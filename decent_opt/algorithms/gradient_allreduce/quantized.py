@@ -174,7 +174,10 @@ class QuantizedAllReduce:
 
     @untraced
     def average_flat_(self, buffer: Tensor, matrices: Sequence[Matrix]) -> None:
-        """Replace the matrices in a contiguous one-dimensional buffer with their means over the workers."""
+        """Replace the matrices in a contiguous one-dimensional buffer with their means over the workers.
+
+        Gaps between the matrices must be padding, because they may be averaged inside a host.
+        """
         if self.size > 1:
             with self._blocking():
                 self._average(buffer.detach(), tuple(matrices))

@@ -10,7 +10,7 @@ all replicas take the same decisions and keep the same loss scale.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -26,13 +26,15 @@ from decent_opt.integrations._internal.deepspeed.equal_start import bucket_bytes
 from decent_opt.integrations._internal.deepspeed.extension import EngineExtension
 from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
-from decent_opt.integrations._internal.deepspeed.private_api import before_update
+from decent_opt.integrations._internal.deepspeed.private_api import before_zero_step
 from decent_opt.state.initial_sync import broadcast_differing_
 
 logger = logging.getLogger(__name__)
 
 # Gradient slices are copied into a flat buffer on the accelerator, about this many buckets at a time.
-_STAGED_BUCKETS = 4
+_STAGED_BUCKETS = 2
+# Larger slices, such as that of an embedding table, are staged in pieces of this many elements.
+_PIECE = 2**23
 
 
 class AllReduceEngine(EngineExtension):
@@ -62,7 +64,7 @@ class AllReduceEngine(EngineExtension):
         )
         if self.allreduce.size > 1 and masters.shares:
             self._shards = gradient_shards(engine)
-            before_update(engine, self._average_shards)
+            before_zero_step(engine, self._average_shards)
         elif self.allreduce.size > 1:
             engine.buffered_allreduce_fallback = self._average_gradients
         elif engine.world_size > 1 and engine.global_rank == 0:
@@ -117,7 +119,9 @@ class AllReduceEngine(EngineExtension):
             if parameter.grad is None:  # as in DeepSpeed, because another rank may have used the parameter
                 parameter.grad = torch.zeros_like(parameter)
         self.allreduce.step = self.engine.global_steps
-        self.allreduce.average_([p.grad for p in parameters])
+        gradients = [p.grad for p in parameters]
+        self.allreduce.average_(gradients)
+        self._sum_if_asked(gradients)
         self.allreduce.end_step()
 
     @torch.no_grad()
@@ -125,7 +129,7 @@ class AllReduceEngine(EngineExtension):
         """Average this rank's gradient shard over the shard groups (stages 1 to 3)."""
         slices = self._shards.slices()
         self.allreduce.step = self.engine.global_steps
-        for batch in _batches(slices, _STAGED_BUCKETS * self._bucket_bytes):
+        for batch in _batches(_pieces(slices), _STAGED_BUCKETS * self._bucket_bytes):
             self._average_slices(batch)
         self._shards.refresh_norms(slices)
         self.allreduce.end_step()
@@ -140,10 +144,26 @@ class AllReduceEngine(EngineExtension):
             matrices += matrices_of_slice(part.shape, part.start, part.start + view.numel(), int(view.storage_offset()))
         torch._foreach_copy_(staged, gradients)
         self.allreduce.average_flat_(flat, matrices)
+        self._sum_if_asked([flat])
         torch._foreach_copy_(gradients, staged)
 
+    def _sum_if_asked(self, means: list[Tensor]) -> None:
+        """Turn means into sums if DeepSpeed's config has `"gradient_allreduce_op": "sum"`."""
+        if not self.engine.gradient_average:
+            for mean in means:
+                mean.mul_(self.allreduce.size)
 
-def _batches(slices: list[GradientSlice], limit: int) -> Iterator[list[GradientSlice]]:
+
+def _pieces(slices: list[GradientSlice]) -> Iterator[GradientSlice]:
+    for part in slices:
+        if part.values.numel() <= _PIECE or not part.values.is_contiguous():
+            yield part
+            continue
+        for index, values in enumerate(part.values.view(-1).split(_PIECE)):
+            yield part._replace(start=part.start + index * _PIECE, values=values)
+
+
+def _batches(slices: Iterable[GradientSlice], limit: int) -> Iterator[list[GradientSlice]]:
     """Yield runs of slices that have one dtype and take at most `limit` bytes, unless a single slice is larger."""
     batch: list[GradientSlice] = []
     nbytes = 0

@@ -7,6 +7,7 @@ checked before they are used.
 from __future__ import annotations
 
 import base64
+import functools
 import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -132,6 +133,18 @@ def before_update(engine: Any, function: Callable[[], None]) -> None:
         return update(*args, **kwargs)
 
     engine._take_model_step = prepared
+
+
+def before_zero_step(engine: Any, function: Callable[[], None]) -> None:
+    """Call `function` before each step of the ZeRO optimizer, whether the engine or the script takes it."""
+    step = engine.optimizer.step
+
+    @functools.wraps(step)
+    def prepared(*args: Any, **kwargs: Any) -> Any:
+        function()
+        return step(*args, **kwargs)
+
+    engine.optimizer.step = prepared
 
 
 def scale_first(engine: Any, wanted: Callable[[], bool]) -> None:

@@ -114,6 +114,11 @@ def _settings(config: Source, options: dict[str, Any]) -> DecentConfig:
             f'algorithm must be "allreduce" without an optimizer, got {settings.algorithm!r}. '
             "Use decentralize(model, optimizer) for the other algorithms."
         )
+    if "buffers" in settings.model_fields_set and settings.buffers != "local":
+        raise ConfigError(
+            'buffers must be "local" or unset with algorithm="allreduce", because FSDP2 does not synchronize buffers, '
+            f"got {settings.buffers!r}."
+        )
     return settings
 
 

@@ -55,7 +55,8 @@ class QuantizedReplicateGroup:
         """Reduce a flat buffer of gradient shards across the replicas, in place and on the current stream."""
         (buffer,) = tensors
         try:
-            self._allreduce.average_flat_(buffer, _matrices(self._parameters, buffer))
+            for matrices in _runs_of_matrices(self._parameters, buffer):
+                self._allreduce.average_flat_(buffer, matrices)
         except Exception as error:
             # `dist.all_reduce` would look up this object to log the error, and raise a ValueError in its place.
             self._error = error
@@ -93,18 +94,23 @@ def _is_reduced(parameter: FSDPParam, group: FSDPParamGroup) -> bool:
     return getattr(group, "reduce_scatter_unused_params", False) and parameter.unsharded_param.requires_grad
 
 
-def _matrices(parameters: Sequence[FSDPParam], buffer: Tensor) -> list[Matrix]:
-    """Locate the gradients in FSDP2's buffer, where each shard is padded to the size of the largest one."""
-    matrices = []
+def _runs_of_matrices(parameters: Sequence[FSDPParam], buffer: Tensor) -> list[list[Matrix]]:
+    """Locate the gradients in FSDP2's buffer, where each shard is padded to the size of the largest one.
+
+    A parameter that each replica keeps to itself ends a run, so that only padding lies between a run's matrices.
+    """
+    runs: list[list[Matrix]] = [[]]
     offset = 0
     for parameter in parameters:
         shape = parameter.sharded_size
-        if not is_ddp_ignored(parameter.sharded_param):
-            matrices += matrices_of_slice(shape, 0, shape.numel(), offset)
+        if is_ddp_ignored(parameter.sharded_param):
+            runs.append([])
+        else:
+            runs[-1] += matrices_of_slice(shape, 0, shape.numel(), offset)
         offset += parameter.padded_sharded_param_size.numel()
     if offset != buffer.numel():
         raise DecentError(
             f"FSDP2's gradient buffer must have {offset} elements, got {buffer.numel()}. "
             f"Please report this with your version of torch, {torch.__version__}."
         )
-    return matrices
+    return [run for run in runs if run]
