@@ -24,7 +24,9 @@ app.add_typer(recipes.app, name="recipes")
 app.add_typer(reproduce.app, name="reproduce")
 app.add_typer(topology.app, name="topology")
 # Everything from the first word of the command on belongs to the command, also without `--`.
-app.command(context_settings={"allow_interspersed_args": False}, no_args_is_help=True)(run.run)
+app.command(context_settings={"allow_interspersed_args": False}, options_metavar="[OPTIONS] --", no_args_is_help=True)(
+    run.run
+)
 app.command()(plan.plan)
 app.command()(status.status)
 

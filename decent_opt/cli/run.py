@@ -12,7 +12,7 @@ from decent_opt.errors import ConfigError
 def run(
     command: Annotated[
         list[str],
-        typer.Argument(metavar="-- COMMAND...", help="The command that starts your training.", show_default=False),
+        typer.Argument(metavar="COMMAND", help="The command that starts your training.", show_default=False),
     ],
     config: Annotated[
         str | None,

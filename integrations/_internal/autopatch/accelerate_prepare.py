@@ -14,12 +14,14 @@ from accelerate import DistributedType
 from torch import nn
 from torch.optim import Optimizer
 
-from decent_opt.config import DecentConfig
+from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import accelerate
 from decent_opt.integrations._internal.autopatch.averaging import will_meet
 from decent_opt.integrations._internal.autopatch.loops import ddp_around, watch_local_steps
 from decent_opt.integrations._internal.autopatch.messages import tell_replaced
 from decent_opt.integrations._internal.autopatch.options import DEFAULT_ALGORITHM
+from decent_opt.integrations._internal.autopatch.sharded_scripts import tell_one_shard_group
+from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, is_sharded, load_options
 from decent_opt.integrations._internal.hugging_face.method import allreduce_config
 from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
@@ -65,7 +67,7 @@ def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair],
     with _reusing_wrappers(accelerator, dict(zip(map(id, objects), placements or (), strict=False))):
         ready = {id(item): accelerator.prepare(item) for item in unpaired}
         ready |= _attach(accelerator, pairs, rest, config)
-    _announce(accelerator, pairs, unpaired, config)
+    _announce_pairs(accelerator, pairs, unpaired, config)
     result = tuple(ready[id(item)] for item in objects)
     return result if len(result) > 1 else result[0]
 
@@ -92,7 +94,18 @@ def switch_method(accelerator: Any, config: DecentConfig | None) -> None:
         for position in range(count, len(registered)):
             registered.insert(call.checkpoint_index + added, registered.pop(position))
             added += 1
-        _announce(accelerator, call.pairs, [], config, " (as in the checkpoint)")
+        _announce_pairs(accelerator, call.pairs, [], config, " (as in the checkpoint)")
+
+
+def announce(accelerator: Any, what: str, left_alone: list[str], source: Source) -> None:
+    """Report what a Trainer or a script trains with this accelerator, and how. This is a collective call."""
+    if has_one_shard_group(accelerator, source):
+        tell_one_shard_group(what, "FSDP2" if accelerator.is_fsdp2 else "ZeRO")
+        return
+    if is_sharded(accelerator):
+        what += ", sharded by FSDP2" if accelerator.is_fsdp2 else ", sharded by ZeRO"
+    config = load_options(source, accelerator.state.deepspeed_plugin)
+    tell_replaced(what, accelerator.num_processes, left_alone, config)
 
 
 def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: DecentConfig | None) -> dict[int, Any]:
@@ -127,12 +140,12 @@ def _prepare(accelerator: Any, objects: list[Any], config: DecentConfig | None) 
     return dict(zip(map(id, objects), accelerate.prepare(accelerator, *objects, config=config), strict=True))
 
 
-def _announce(
+def _announce_pairs(
     accelerator: Any, pairs: list[Pair], unpaired: list[Any], config: DecentConfig | None, remark: str = ""
 ) -> None:
     names = " and ".join(f"{type(getattr(m, 'module', m)).__name__} with {type(o).__name__}" for m, o in pairs)
     left_alone = [type(item).__name__ for item in unpaired]
-    tell_replaced(names + remark, accelerator.num_processes, left_alone, config or DecentConfig.load())
+    announce(accelerator, names + remark, left_alone, config)
 
 
 def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> AbstractContextManager[None]:

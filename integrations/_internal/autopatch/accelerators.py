@@ -29,6 +29,11 @@ def leave_to_trainer(accelerator: Any) -> None:
     _of_trainers.add(accelerator)
 
 
+def has_trainer() -> bool:
+    """Return whether this process has a Trainer."""
+    return bool(_of_trainers)
+
+
 def _connect_cpu_ranks(module: Any) -> None:
     """Make Accelerate connect the ranks on machines without a GPU, where each would otherwise train alone.
 

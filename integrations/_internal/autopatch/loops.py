@@ -8,6 +8,7 @@ local steps begin with the second one. The quantized all-reduce needs none of th
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -20,11 +21,13 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.autopatch.accelerators import has_trainer
 from decent_opt.integrations._internal.autopatch.activity import is_active
 from decent_opt.integrations._internal.autopatch.advice import engines, lines_to_add
 from decent_opt.integrations._internal.autopatch.averaging import watch_meetings, will_meet
 from decent_opt.integrations._internal.autopatch.ddp_scripts import (
     has_allreduce,
+    is_in_integration,
     leave_to_local_steps,
     takes_local_steps,
     trains,
@@ -73,9 +76,12 @@ def watch_loops() -> None:
 @functools.cache
 def watch_local_steps() -> None:
     """Patch clipping, data loaders and barriers, which a script uses as if all replicas were identical."""
-    clip = _clip_for_mean(torch.nn.utils.clip_grad_norm_)
-    torch.nn.utils.clip_grad_norm_ = clip
-    torch.nn.utils.clip_grad.clip_grad_norm_ = clip
+    original = torch.nn.utils.clip_grad_norm_
+    clip = _clip_for_mean(original)
+    # When a checkpoint selects the method, the script may already have imported the function by name.
+    for name, module in list(sys.modules.items()):
+        if getattr(module, "__dict__", {}).get("clip_grad_norm_") is original and not name.startswith("decent_opt."):
+            vars(module)["clip_grad_norm_"] = clip
     watch_meetings()
 
 
@@ -178,7 +184,8 @@ def _report_unserved(optimizer: Optimizer) -> None:
         ConfigError: If nothing else in this process uses decent-opt.
     """
     name = type(optimizer).__name__
-    if not is_active():
+    # DeepSpeed and torch's checkpoint loader step an optimizer before the integration has connected.
+    if not (is_active() or is_in_integration() or has_trainer()):
         raise ConfigError(
             "The model must be trained by the Trainer, Accelerate, DistributedDataParallel, FSDP2 or DeepSpeed, got "
             f"{name} on a model that none of them wraps. Add to the script:{lines_to_add(optimizer)}"

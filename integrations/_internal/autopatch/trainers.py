@@ -8,10 +8,8 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.autopatch.accelerators import leave_to_trainer
 from decent_opt.integrations._internal.autopatch.after_import import after_import
-from decent_opt.integrations._internal.autopatch.messages import tell_replaced
 from decent_opt.integrations._internal.autopatch.options import DEFAULT_ALGORITHM
 
 
@@ -41,6 +39,7 @@ def _with_mixin(trainer: type) -> type:
     # Import lazily: these modules import transformers, which may still be initializing when the patch is applied.
     from transformers import TrainerCallback
 
+    from decent_opt.integrations._internal.autopatch.accelerate_prepare import announce
     from decent_opt.integrations.transformers import DecentTrainerMixin
 
     if issubclass(trainer, DecentTrainerMixin):
@@ -52,10 +51,8 @@ def _with_mixin(trainer: type) -> type:
         def __init__(self, instance: DecentTrainerMixin) -> None:
             self.instance = instance
 
-        def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
-            side = self.instance.decent
-            config = getattr(side, "options", None) or DecentConfig.load(side.config)
-            tell_replaced(trainer.__name__, args.world_size, [], config)
+        def on_train_begin(self, *_: Any, **__: Any) -> None:
+            announce(self.instance.accelerator, trainer.__name__, [], self.instance.decent.source)
 
     class Unchanged(DecentTrainerMixin):
         decent_default_algorithm = DEFAULT_ALGORITHM
