@@ -6,9 +6,10 @@
 
 The script trains a small Llama in float32 on the bytes of a text. Each cell appends a row to
 `benchmarks/results/sharded_trainer.jsonl`, and cells that are there are not measured again. `seconds` is the mean time
-of a step, `bytes` is what the first host sends per step, `bytes_before` is what it has sent by the end of the first
-step, and `loss` is that of held-out text after the last step. The speed-up depends on the computation per step, which
-`--tokens` sets. Needs root and iproute2, see cluster.py, and a machine that does nothing else.
+of a step, `processor` is rank 0's CPU time per step, `bytes` is what the first host sends per step, `bytes_before` is
+what it has sent by the end of the first step, and `loss` is that of held-out text after the last step. The speed-up
+depends on the computation per step, which `--tokens` sets. Needs root and iproute2, see cluster.py, and a machine that
+does nothing else.
 """
 
 from __future__ import annotations

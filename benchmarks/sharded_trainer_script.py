@@ -1,4 +1,4 @@
-"""The Trainer script that `benchmarks/sharded_trainer.py` runs with and without the launcher. It never imports us.
+"""The Trainer script that `benchmarks/sharded_trainer.py` runs with and without the launcher. It is the same in both.
 
 It trains the model in ./base on the bytes in ./text.bin, and rank 0 writes ./numbers.json.
 """
@@ -8,9 +8,8 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import statistics
 import time
-from itertools import pairwise
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -39,15 +38,23 @@ SHARDINGS: dict[str, dict[str, Any]] = {
 
 
 class Clock(TrainerCallback):
-    """Record the time and the bytes that this host has sent at the end of each step."""
+    """Record the time, this process's CPU time and the bytes that this host has sent at the end of each step."""
 
     def __init__(self) -> None:
         self.times: list[float] = []
+        self.processor: list[float] = []
         self.sent: list[int] = []
 
     def on_step_end(self, *args: Any, **kwargs: Any) -> None:
         self.times.append(time.perf_counter())
+        self.processor.append(time.process_time())
         self.sent.append(int(Path("/sys/class/net/eth0/statistics/tx_bytes").read_text("utf-8")))
+
+
+def per_step(counts: Sequence[float]) -> float:
+    """Return the mean increase per step, without the first steps, in which ZeRO-3 records its order of parameters."""
+    steady = counts[2:]
+    return (steady[-1] - steady[0]) / (len(steady) - 1)
 
 
 def shard_on_cpus(sharding: str) -> None:
@@ -91,10 +98,10 @@ def main() -> None:
     trainer.train()
     loss = trainer.evaluate(rows[:EVAL_ROWS])["eval_loss"]
     if arguments.process_index == 0:
-        first = 2  # ZeRO-3 records the order of its parameters in the first steps.
         numbers = {
-            "seconds": statistics.mean(end - start for start, end in pairwise(clock.times[first:])),
-            "bytes": round(statistics.mean(end - start for start, end in pairwise(clock.sent[first:]))),
+            "seconds": per_step(clock.times),
+            "processor": per_step(clock.processor),
+            "bytes": round(per_step(clock.sent)),
             "bytes_before": clock.sent[0],
             "loss": loss,
         }
