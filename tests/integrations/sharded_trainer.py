@@ -109,7 +109,7 @@ def trainer_of(root: Path, setup: Setup, kind: Any = DecentTrainer) -> Any:
         from peft import LoraConfig, get_peft_model
 
         with seeded(1):
-            model = get_peft_model(model, LoraConfig(r=4, target_modules="all-linear", task_type="CAUSAL_LM"))
+            model = get_peft_model(model, LoraConfig(r=16, target_modules="all-linear", task_type="CAUSAL_LM"))
     return kind(model=model, args=args, train_dataset=ROWS, eval_dataset=ROWS[:EVALUATED])
 
 
