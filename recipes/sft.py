@@ -63,6 +63,8 @@ def train(settings: Settings, arguments: Arguments) -> None:
     """Fine-tune the model and save it, or its adapters, in the output folder. All ranks must call this."""
     if settings.lora < 0 or (settings.target_modules and not settings.lora):
         raise ConfigError(f"--lora must be a positive rank to train adapters, got {settings.lora}.")
+    if arguments.use_cpu and (arguments.fsdp or arguments.deepspeed):
+        raise ConfigError("--fsdp and --deepspeed need GPUs, because on CPUs the Trainer silently uses DDP. Omit them.")
     with one_first():
         tokenizer = pretrained(AutoTokenizer, settings.model)
         train_set, test_set, digests = load_data(settings, arguments, tokenizer)

@@ -36,7 +36,7 @@ def launch(folder: Path, recipe: str, launcher: str, flags: Sequence[str] = (), 
     return run([*launcher.split(), *words[:script], *ours, *words[script:], *flags], folder)
 
 
-def run(command: Sequence[str], folder: Path) -> str:
+def run(command: Sequence[str], folder: Path, timeout: float = 280) -> str:
     """Run a command that starts processes on the CPU; none of them is left, however it ends."""
     mark = f"DECENT_OPT_TEST={uuid.uuid4()}"
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
@@ -48,7 +48,7 @@ def run(command: Sequence[str], folder: Path) -> str:
         **dict([mark.split("=")]),
     }
     try:
-        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
+        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=timeout)
         left = marked(mark)
     finally:
         for process in marked(mark):

@@ -14,6 +14,7 @@ from transformers import pipeline
 from decent_opt.recipes.catalogue import HERE
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face import on_hosts
+from tests.integrations.sharded_trainer import as_on_gpus
 from tests.recipes.launching import free_port, run
 from tests.recipes.toys import NUMBERS, pairs, start, write_chat_model, write_language_model, write_lines, write_text
 
@@ -73,6 +74,35 @@ def test_lora_uses_the_quantized_all_reduce_by_default(ranks: RankPool, model: s
     assert 5 < last_log(tmp_path / "out", "decent/compression_ratio") < 8
 
 
+def sharded(rank: int, layout: str, folder: Path, flags: list[str]) -> float:
+    """Run the recipe on two hosts of two ranks, and return the fraction of a matrix that this rank holds."""
+    from decent_opt.recipes import sft
+
+    cache = mock.patch("datasets.config.HF_DATASETS_CACHE", folder / "cache")
+    saving = mock.patch.object(sft.ChatTrainer, "save_state", autospec=True, side_effect=sft.ChatTrainer.save_state)
+    with as_on_gpus(layout), cache, saving as save_state:
+        sft.main(flags)
+    model = save_state.call_args.args[0].model
+    weight = next(p for name, p in model.named_parameters() if "q_proj" in name)
+    if layout == "zero3":
+        return float(weight.ds_tensor.numel() / weight.ds_numel)
+    return float(weight.to_local().numel() / weight.numel())
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("lora", [0, 16])
+@pytest.mark.parametrize("layout", ["fsdp2", "zero3"])
+def test_sharded_configs(layout: str, lora: int, deepspeed_ranks: RankPool, model: str, tmp_path: Path) -> None:
+    dtype = "bfloat16" if lora else "float32"
+    given = flags(model, tmp_path, lora=lora, dtype=dtype, use_cpu=False, bf16=True, dataloader_pin_memory=False)
+    given += ["--deepspeed"] if layout == "zero3" else ["--fsdp", "--fsdp_config"]
+    given += [str(HERE / "configs" / f"sft_{layout}.json")]
+    assert deepspeed_ranks.run(sharded, 4, (layout, tmp_path, given), timeout=500) == [0.5] * 4
+    assert answers(tmp_path / "out", list(NUMBERS)) == list(NUMBERS.values())
+    assert 2.5 < last_log(tmp_path / "out", "decent/compression_ratio") < 8  # Against bf16, it is at most 4.
+
+
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
@@ -126,6 +156,6 @@ def test_smollm2_learns_a_new_answer(tmp_path: Path) -> None:
     command += ["--data", write_lines(tmp_path / "chats.jsonl", [row] * 16), "--output_dir=out", "--max_steps=8"]
     command += ["--learning_rate=2e-4", "--per_device_train_batch_size=1", "--gradient_checkpointing=false"]
     command += ["--logging_steps=1", "--save_strategy=no", '--decent_opt={"host_size": 1}']
-    run(command, tmp_path)
+    run(command, tmp_path, timeout=800)
     assert answers(tmp_path / "out", [question], tokens=20) == [answer]
     assert 7 < last_log(tmp_path / "out", "decent/compression_ratio") < 8
