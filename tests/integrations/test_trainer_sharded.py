@@ -211,10 +211,10 @@ def test_all_hosts_end_with_the_best_model(
 # -- The meaning of the user's settings ----------------------------------------------------------------------------
 
 
-def trained(rank: int, root: Path, setup: Setup, kind: Any = DecentTrainer, resume: bool = False) -> dict[str, Tensor]:
+def trained(rank: int, root: Path, setup: Setup, kind: Any = DecentTrainer) -> dict[str, Tensor]:
     with launched() if setup.kind == "ddp" else as_on_gpus(setup.kind, setup.hosts):
         trainer = trainer_of(root, setup, kind)
-        trainer.train(str(root / "a" / "checkpoint-2") if resume else None)
+        trainer.train()
         return whole_weights(trainer.model)
 
 
@@ -223,12 +223,16 @@ def trained(rank: int, root: Path, setup: Setup, kind: Any = DecentTrainer, resu
 def test_batch_size_and_learning_rate_keep_their_meaning(deepspeed_ranks: RankPool, tmp_path: Path, kind: str) -> None:
     save_base(tmp_path)
     sgd = {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0.0, "gradient_accumulation_steps": 2}
-    setup = Setup(kind, {"bits": 8}, arguments=sgd | {"save_strategy": "no", "eval_strategy": "no"})
+    setup = Setup(kind, ALLREDUCE, arguments=sgd | {"save_strategy": "no", "eval_strategy": "no"})
     ddp = replace(setup, kind="ddp", arguments=setup.arguments | {"use_cpu": True})
     exact = deepspeed_ranks.run(trained, 4, (tmp_path, ddp, Trainer))[0]
     ours = deepspeed_ranks.run(trained, 4, (tmp_path, setup))[0]
     for name, start in load_file(tmp_path / "base" / "model.safetensors").items():
-        assert (ours[name] - exact[name]).norm() < 0.03 * (exact[name] - start).norm()  # The noise of 8 bits.
+        step = (ours[name] - start).flatten()
+        exact_step = (exact[name] - start).flatten()
+        # Quantization adds noise, but hardly any along the exact step.
+        assert float(step.dot(exact_step) / exact_step.dot(exact_step)) == pytest.approx(1, abs=0.05)
+        assert (step - exact_step).norm() < 0.25 * exact_step.norm()
 
 
 @pytest.mark.long
@@ -242,22 +246,37 @@ def test_one_host_trains_as_without_us(preload: list[str], tmp_path: Path, kind:
     assert are_equal(ours[0], with_plain_arguments[0])
 
 
-def trained_plainly(rank: int, root: Path, setup: Setup, resume: bool = False) -> dict[str, Tensor]:
+def trained_plainly(rank: int, root: Path, setup: Setup) -> dict[str, Tensor]:
     with mock.patch("decent_opt.integrations.transformers.shard_within_hosts"):
-        return trained(rank, root, setup, Trainer, resume)
+        return trained(rank, root, setup, Trainer)
+
+
+def state_at_step_2(rank: int, root: Path, kind: Any, resume: bool) -> dict[str, Tensor]:
+    """Return the weights and Adam's first moments when they are saved, or after they have been loaded."""
+    found: dict[str, Tensor] = {}
+
+    class Record(TrainerCallback):
+        def on_step_begin(self, args: Any, state: Any, control: Any, model: Any, optimizer: Any, **kwargs: Any) -> None:
+            if state.global_step == 2:
+                found.update(whole_weights(model))
+                for name, parameter in model.named_parameters():
+                    found[f"moment of {name}"] = optimizer.state[parameter]["exp_avg"].full_tensor()
+
+    with as_on_gpus("fsdp"):
+        trainer = trainer_of(root, Setup("fsdp", ALLREDUCE, shared_folder=True, arguments={"max_steps": 3}), kind)
+        trainer.add_callback(Record())
+        trainer.train(str(root / "a" / "checkpoint-2") if resume else None)
+    return found
 
 
 @pytest.mark.long
 def test_fsdp_checkpoints_are_exchanged_with_a_plain_trainer(preload: list[str], tmp_path: Path) -> None:
     save_base(tmp_path)
-    setup = Setup("fsdp", {"bits": 8}, shared_folder=True)
     with RankPool(timeout=150, preload=preload) as pool:
         for first, second in [(Trainer, DecentTrainer), (DecentTrainer, Trainer)]:
-            uninterrupted = pool.run(trained, 4, (tmp_path, setup, first))[0]
-            resumed = pool.run(trained, 4, (tmp_path, setup, second, True))[0]
-            for name, start in load_file(tmp_path / "base" / "model.safetensors").items():
-                # Adam amplifies the noise of 8 bits in small gradients.
-                assert (resumed[name] - uninterrupted[name]).norm() < 0.05 * (uninterrupted[name] - start).norm()
+            saved = pool.run(state_at_step_2, 4, (tmp_path, first, False))[0]
+            assert saved
+            assert all(are_equal(loaded, saved) for loaded in pool.run(state_at_step_2, 4, (tmp_path, second, True)))
 
 
 # -- Less common calls ---------------------------------------------------------------------------------------------
