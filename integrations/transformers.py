@@ -129,7 +129,7 @@ class DecentTrainerMixin(_Base):
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train. A checkpoint is resumed with the method that saved it, and all workers return with the same model."""
         asked = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
-        checkpoint = agree_on_resume(self, asked)
+        checkpoint = agree_on_resume(self, asked, self.decent.is_sharded)
         choose_for_training(self, checkpoint if isinstance(checkpoint, str) else None)
         self.decent.restart()
         with self.decent.sharding_by_host():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -43,6 +44,7 @@ KINDS = ("zero2", "zero3", "fsdp")
 BF16 = {"bf16": True, "gradient_accumulation_steps": 2}
 DEEPSPEEDS_ADAM = {"type": "AdamW", "params": {"lr": "auto", "weight_decay": "auto", "torch_adam": True}}
 DEEPSPEEDS_SCHEDULER = {"type": "WarmupLR", "params": {"warmup_min_lr": 0.005, "warmup_max_lr": "auto"}}
+WRAPPERS = r"base_model\.model\.|\.base_layer|\._checkpoint_wrapped_module"  # In the names of parameters.
 OFFLOAD = {"offload_optimizer": {"device": "cpu"}}
 OWN_OFFLOADED_OPTIMIZER = {"zero_force_ds_cpu_optimizer": False}
 
@@ -92,9 +94,7 @@ def check(pool: RankPool, root: Path, setup: Setup, shards: int = 2, is_saved: b
     base = load_file(root / "base" / "model.safetensors")
     for own in found:
         assert own["shards"] == shards
-        start = {
-            name.replace("base_model.model.", "").replace(".base_layer", ""): t for name, t in own["start"].items()
-        }
+        start = {re.sub(WRAPPERS, "", name): weight for name, weight in own["start"].items()}
         assert all(torch.equal(start[name], weight.to(start[name].dtype)) for name, weight in base.items())
         assert are_equal(own["end"], found[0]["end"])
         assert are_equal(own["resumed"], own["end"])

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, cast
 from decent_opt.checkpoint.transfer import copy_files
 from decent_opt.communication import Transport, agreement, connect
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.hugging_face.layout import is_sharded
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -35,7 +34,7 @@ _SHARD_FOLDERS = ("global_step*", "pytorch_model_fsdp_*")
 _INCOMPLETE = f"a folder without {_STATE_FILE}"
 
 
-def agree_on_resume(trainer: Trainer, asked: Any) -> Any:
+def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> Any:
     """Return the checkpoint to resume from for `train(resume_from_checkpoint=asked)`. This is a collective call.
 
     True, or "true" from a command line, selects the newest checkpoint. If saving a checkpoint was interrupted, the
@@ -43,6 +42,7 @@ def agree_on_resume(trainer: Trainer, asked: Any) -> Any:
     has them, because transformers writes the weights on one machine only.
 
     Raises:
+        ConfigError: On every rank, if the model `is_sharded` and a machine lacks the folders of its shards.
         Disagreement: On every rank, if the checkpoints are from different steps or only some have per-rank parts.
     """
     asked = True if asked in ("true", "True") else asked
@@ -68,7 +68,7 @@ def agree_on_resume(trainer: Trainer, asked: Any) -> Any:
             own = descriptions[transport.rank]
             fingerprint["resume_from_checkpoint"] = known[0] if known and own == _INCOMPLETE else own
         if found is not None:
-            not_needed = _check_shards(found, transport) if is_sharded(trainer.accelerator) else set()
+            not_needed = _check_shards(found, transport) if is_sharded else set()
             copy_files(found, _STATE_FILE, "rng_state", transport, not_needed)
         return asked if found is None else str(found)
     finally:
