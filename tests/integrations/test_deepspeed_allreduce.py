@@ -72,6 +72,8 @@ def full_masters(engine: Any) -> Tensor:
 
     if not engine.zero_optimization():
         return torch.cat([p.detach().flatten() for p in engine.decent.master_weights().values()])
+    if engine.zero_round_robin_gradients():  # DeepSpeed's getter ignores the reordering; the test uses float32
+        return torch.cat([p.detach().flatten() for p in engine.module.parameters() if p.requires_grad])
     return torch.cat([safe_get_full_fp32_param(p).flatten() for p in engine.module.parameters() if p.requires_grad])
 
 
@@ -202,8 +204,8 @@ def test_hosts_are_detected_and_only_differences_are_broadcast(
     assert len(list(tmp_path.rglob("*sent_MB.csv"))) == 1
     assert_identical([nn.utils.parameters_to_vector(Model().parameters()), *(result["weights"] for result in results)])
     assert sorted(sample for result in results for sample in result["samples"]) == list(range(40))
+    assert [result["sent"] for result in results] == ([25, 24] * 2 if stage == 3 else [WIDTH] * 4)  # without padding
     for result in results:
-        assert result["sent"] == (25 if stage == 3 else WIDTH)
         assert result["across hosts"] == 0
         assert result["workers"] == 2
 
