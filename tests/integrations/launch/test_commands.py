@@ -148,7 +148,9 @@ def test_deepspeed_over_pdsh(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_deepspeed_is_not_turned_into_ddp_on_cpus(tmp_path: Path) -> None:
     pytest.importorskip("deepspeed")
-    code = "from transformers import TrainingArguments\n"
+    code = "import deepspeed.comm.torch\n"
+    code += "deepspeed.comm.torch.build_shm_op = lambda: None\n"  # Compiling it takes minutes.
+    code += "from transformers import TrainingArguments\n"
     code += "state = TrainingArguments('out', deepspeed={'zero_optimization': {'stage': 2}}).distributed_state\n"
     code += "assert (state.distributed_type, state.num_processes) == ('DEEPSPEED', 2), state"
     (tmp_path / "state.py").write_text(code, "utf-8")
