@@ -148,8 +148,8 @@ def test_deepspeed_over_pdsh(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_deepspeed_is_not_turned_into_ddp_on_cpus(tmp_path: Path) -> None:
     pytest.importorskip("deepspeed")
-    code = "import deepspeed.comm.torch\n"
-    code += "deepspeed.comm.torch.build_shm_op = lambda: None\n"  # Compiling it takes minutes.
+    code = "import deepspeed\n"
+    code += "deepspeed.ops.__compatible_ops__['deepspeed_shm_comm'] = False\n"  # Compiling it takes minutes.
     code += "from transformers import TrainingArguments\n"
     code += "state = TrainingArguments('out', deepspeed={'zero_optimization': {'stage': 2}}).distributed_state\n"
     code += "assert (state.distributed_type, state.num_processes) == ('DEEPSPEED', 2), state"
