@@ -50,7 +50,8 @@ class Arguments(DecentArguments, SFTConfig):  # (*) adds --decent_opt
     report_to: str = "none"
     # Without use_cpu, each process would train alone on a machine without GPUs.
     use_cpu: bool = not torch.cuda.is_available()
-    bf16: bool | None = None if torch.cuda.is_available() else False  # None: TRL enables it unless --fp16 is given
+    # With None, TRL enables bf16 unless --fp16 is given.
+    bf16: bool | None = None if torch.cuda.is_available() else False  # type: ignore[assignment]
 
 
 class ChatTrainer(DecentTrainerMixin, SFTTrainer):  # (*)
@@ -79,7 +80,7 @@ def train(settings: Settings, arguments: Arguments) -> None:
             task_type="CAUSAL_LM", r=settings.lora, lora_alpha=2 * settings.lora, target_modules=targets
         )
     options = {"dtype": getattr(torch, settings.dtype), "trust_remote_code": arguments.trust_remote_code}
-    trainer = ChatTrainer(
+    trainer: Any = ChatTrainer(
         model=pretrained(AutoModelForCausalLM, settings.model, **options),
         args=arguments,
         train_dataset=train_set,
@@ -113,7 +114,7 @@ def load_data(settings: Settings, arguments: Arguments, tokenizer: Any) -> tuple
     return train_set, test_set, (train_digest, test_digest)
 
 
-def loss_covers(trainer: ChatTrainer) -> str:
+def loss_covers(trainer: Any) -> str:
     """Describe which tokens are trained on, which depends on the format of the data."""
     if trainer.completion_only_loss:
         return "the completions"
