@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import functools
 from typing import Any
-from weakref import WeakSet
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
 from decent_opt.integrations._internal.autopatch.after_import import after_import
-from decent_opt.integrations._internal.autopatch.ddp_scripts import in_integration, is_in_integration, trains
+from decent_opt.integrations._internal.autopatch.ddp_scripts import (
+    in_integration,
+    is_in_integration,
+    trainer_accelerators,
+    trains,
+)
 from decent_opt.optim import Decentralized
-
-_of_trainers: WeakSet[Any] = WeakSet()
 
 
 def watch_accelerators() -> None:
@@ -26,12 +28,7 @@ def watch_accelerators() -> None:
 
 def leave_to_trainer(accelerator: Any) -> None:
     """Keep the original `prepare` for a Trainer's accelerator, because the Trainer integration does the work."""
-    _of_trainers.add(accelerator)
-
-
-def has_trainer() -> bool:
-    """Return whether this process has a Trainer."""
-    return bool(_of_trainers)
+    trainer_accelerators.add(accelerator)
 
 
 def _connect_cpu_ranks(module: Any) -> None:
@@ -62,7 +59,7 @@ def _patch_accelerator(module: Any) -> None:
     def prepare(self: Any, *objects: Any, device_placement: list[Any] | None = None) -> Any:
         from decent_opt.integrations._internal.autopatch.accelerate_prepare import prepare_pairs
 
-        if self in _of_trainers or is_in_integration():
+        if self in trainer_accelerators or is_in_integration():
             with in_integration():
                 return original_prepare(self, *objects, device_placement=device_placement)
         pairs = _find_pairs(self, objects)

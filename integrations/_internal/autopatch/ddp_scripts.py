@@ -39,6 +39,7 @@ _AVERAGING_HOOKS = ("allreduce_hook", "bf16_compress_hook", "fp16_compress_hook"
 _pending: WeakKeyDictionary[DistributedDataParallel, _State] = WeakKeyDictionary()  # Connected, but without the hook.
 _hooked: WeakSet[DistributedDataParallel] = WeakSet()
 _own_optimizers: WeakSet[Decentralized] = WeakSet()
+trainer_accelerators: WeakSet[Any] = WeakSet()  # Whatever these prepare belongs to the Trainer integration.
 _in_integration = ContextVar("in_integration", default=False)
 
 

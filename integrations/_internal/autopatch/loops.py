@@ -21,7 +21,6 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.autopatch.accelerators import has_trainer
 from decent_opt.integrations._internal.autopatch.activity import is_active
 from decent_opt.integrations._internal.autopatch.advice import engines, lines_to_add
 from decent_opt.integrations._internal.autopatch.averaging import watch_meetings, will_meet
@@ -30,6 +29,7 @@ from decent_opt.integrations._internal.autopatch.ddp_scripts import (
     is_in_integration,
     leave_to_local_steps,
     takes_local_steps,
+    trainer_accelerators,
     trains,
 )
 from decent_opt.integrations._internal.autopatch.messages import print_rank0, tell_replaced, workers
@@ -185,7 +185,7 @@ def _report_unserved(optimizer: Optimizer) -> None:
     """
     name = type(optimizer).__name__
     # DeepSpeed and torch's checkpoint loader step an optimizer before the integration has connected.
-    if not (is_active() or is_in_integration() or has_trainer()):
+    if not (is_active() or is_in_integration() or trainer_accelerators):
         raise ConfigError(
             "The model must be trained by the Trainer, Accelerate, DistributedDataParallel, FSDP2 or DeepSpeed, got "
             f"{name} on a model that none of them wraps. Add to the script:{lines_to_add(optimizer)}"

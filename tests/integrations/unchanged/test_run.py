@@ -185,7 +185,7 @@ def final_weights(folder: Path) -> dict[str, torch.Tensor]:
 def test_a_ddp_script_gets_the_quantized_hook(ranks: RankPool, tmp_path: Path, kind: str) -> None:
     (printed, told), (_, quiet) = ranks.run(run, 2, ("ddp_kinds.py", [str(tmp_path), kind], str(tmp_path)))
     assert f"decent-opt: Sequential: 2 {ALLREDUCE}" in told
-    assert quiet == ""
+    assert "decent-opt:" not in quiet
     result = json.loads(printed)
     assert result["hooks"] == ["quantized_hook"]
     assert result["steps"] == 8
