@@ -8,7 +8,7 @@ Replicas stay bit-identical, the optimizer is untouched, and there is no state t
 
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -87,7 +87,7 @@ class QuantizedState:
 
 def quantized_hook(state: QuantizedState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """Average a bucket of gradients with the quantized all-reduce, overlapped with the rest of the backward pass."""
-    if isinstance(bucket, tuple):
+    if isinstance(cast(object, bucket), tuple):  # a gradient and its parameter
         raise ConfigError('optimize_ddp must not be "python_reducer" with quantized_hook, which needs DDP\'s buckets.')
     allreduce = state.allreduce
     if bucket.index() <= state._last_bucket:  # `skip_all_reduce_unused_params` skipped the previous step's last bucket.

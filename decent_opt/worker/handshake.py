@@ -16,13 +16,13 @@ from decent_opt.algorithms.onebit.first_moment import corrected_groups
 from decent_opt.algorithms.onebit.sgd_momentum import groups_with_momentum
 from decent_opt.algorithms.reference_copies import digests
 from decent_opt.algorithms.setup import make_setup
-from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import Transport, agreement
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.state import param_groups
 from decent_opt.state.consistency import digest_of, fingerprint_of
 from decent_opt.state.ddp_ignored import is_ddp_ignored
+from decent_opt.state.initial_sync import broadcast_differing_
 from decent_opt.state.replica import Replica, describe
 from decent_opt.state.sharding import Transports, check_layout
 from decent_opt.topology.factory import COMMON
@@ -95,6 +95,7 @@ def take_values_of_rank_0(
 ) -> None:
     """Broadcast rank 0's parameters (optimized or not), weight-like optimizer state and buffers. Collective.
 
+    Tensors whose checksums are already equal, such as pretrained weights, are not sent.
     A buffer whose shape differs between workers, such as a cache, is left unchanged on all of them.
     """
     others: list[Tensor] = [] if model is None else [p for p in model.parameters() if not is_ddp_ignored(p)]
@@ -102,7 +103,7 @@ def take_values_of_rank_0(
     layouts = cast("list[list[object]]", transport.gather([(tuple(b.shape), b.dtype) for b in buffers]))
     matching = [buffer for buffer, *seen in zip(buffers, *layouts, strict=True) if all(one == seen[0] for one in seen)]
     everything = {id(t): t for t in (*replica.parameters().values(), *others, *matching)}
-    broadcast_(transport, list(everything.values()), bucket_bytes)
+    broadcast_differing_(transport, {f"tensor {i}": t for i, t in enumerate(everything.values())}, bucket_bytes)
 
 
 def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | None) -> None:

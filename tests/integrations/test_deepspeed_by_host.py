@@ -154,7 +154,7 @@ def test_each_host_loads_pretrained_weights_itself(deepspeed_ranks: RankPool, tm
     base.save_pretrained(tmp_path)
     found = deepspeed_ranks.run(fine_tune_head, 4, (method, tmp_path))
     assert [own["shard"] for own in found] == [(65 * 15 + 1) // 2] * 4
-    assert max(own["broadcast"] for own in found) <= (0 if method == "allreduce" else 100)  # at most the trainable norm
+    assert max(own["broadcast"] for own in found) == 0
     assert [own["weights"] is not None for own in found] == [True, False, True, False]
     for own in found[::2]:
         torch.testing.assert_close(dict(own["weights"]), dict(base.state_dict()), rtol=0, atol=0)
