@@ -351,7 +351,8 @@ class DecentConfig(BaseModel):
             if name in _WITHOUT_NEUTRAL_VALUE or value != type(self).model_fields[name].default:
                 raise ConfigError(
                     f'{name} must not be set with algorithm="allreduce", which averages the gradients of all workers '
-                    f"at every step, got {short_repr(value)}. Remove it, or remove algorithm and bits."
+                    f"at every step, got {short_repr(value)}. Remove it, or remove algorithm and bits, either of "
+                    "which selects the all-reduce."
                 )
 
     def _check_reducer_options(self) -> None:
