@@ -44,6 +44,8 @@ def install_mesh(accelerator: Accelerator, source: Source) -> None:
         mesh._flatten("dp_cp")
     parallelism = ParallelismConfig(dp_replicate_size=len(groups), dp_shard_size=len(groups[0]))
     parallelism.device_mesh = mesh
+    if not hasattr(parallelism, "sp_size"):  # Accelerate 1.11 lacks these attributes, which transformers 5 reads.
+        vars(parallelism).update(sp_size=1, sp_enabled=False, sp_backend=None)
     accelerator.state.parallelism_config = parallelism
     accelerator.state.device_mesh = mesh
     if len(groups) == 1 and accelerator.is_main_process:
