@@ -98,7 +98,7 @@ def check(pool: RankPool, root: Path, setup: Setup, shards: int = 2, is_saved: b
         assert all(torch.equal(start[name], weight.to(start[name].dtype)) for name, weight in base.items())
         assert are_equal(own["end"], found[0]["end"])
         assert are_equal(own["resumed"], own["end"])
-        if setup.options.get("algorithm") == "allreduce" and shards == setup.hosts.count("a"):
+        if shards == setup.hosts.count("a"):
             assert own["broadcast"] < 100  # No weights, also not to resume: the smallest matrix has 128 values.
     log = found[0]["log"]
     losses = logged(log, "eval_loss")
