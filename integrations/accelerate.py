@@ -66,11 +66,12 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
         raise ConfigError("optimizer: it is prepared already; call this prepare() in the place of accelerator.prepare")
     own = next((optimizer for optimizer in optimizers if isinstance(optimizer, Decentralized)), None)
     if accelerator.distributed_type == DistributedType.DEEPSPEED:
-        _only_pair(objects)
+        module, _ = _only_pair(objects)
         source = agree_on_config(accelerator, config, own) or config
         with preparing_by_host(accelerator, source):
             prepared = accelerator.prepare(*objects)
-        attach_deepspeed(accelerator, source)
+        engine = next(result for item, result in zip(objects, prepared, strict=True) if item is module)
+        attach_deepspeed(accelerator, source, engine)
         return prepared
     with preparing_by_host(accelerator, config):
         options = agree_on_config(accelerator, config, own)
@@ -134,14 +135,15 @@ def _prepare_local_steps(accelerator: Accelerator, objects: tuple[Any, ...], con
     return result
 
 
-def attach_deepspeed(accelerator: Accelerator, config: Source) -> Any:
-    """Hand the engine that the accelerator has just made to `integrations.deepspeed`, and return it.
+def attach_deepspeed(accelerator: Accelerator, config: Source, engine: Any = None) -> Any:
+    """Hand an engine, by default the accelerator's first one, to `integrations.deepspeed`, and return it.
 
     Without `config` the block `decent_opt` of DeepSpeed's settings counts, without that DECENT_OPT_CONFIG.
     """
     from decent_opt.integrations.deepspeed import attach
 
-    engine = accelerator.deepspeed_engine_wrapped.engine
+    if engine is None:
+        engine = accelerator.deepspeed_engine_wrapped.engine
     attach(engine, config)
     if not hasattr(engine, "decent"):
         attach(engine, DecentConfig.load())

@@ -18,7 +18,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from decent_opt.communication import connect
+from decent_opt.communication import connect, time_limit
 from decent_opt.communication.hosts import groups_of
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
@@ -201,7 +201,7 @@ def shard_groups(size: int | None = None) -> ShardGroups:
     init_distributed()
     with told_to_all():
         check_world(DecentConfig(shard_group_size=size), dist.get_world_size())
-    return ShardGroups(groups_of(shard_ranks(size)))
+    return ShardGroups(groups_of(shard_ranks(size), time_limit()))
 
 
 def _method(config: DecentConfig) -> dict[str, str]:

@@ -25,6 +25,7 @@ from decent_opt.config import Source
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
+from decent_opt.integrations._internal.hugging_face.saving import raising_if_not_saved
 from decent_opt.integrations._internal.hugging_face.sharding import engines_by_host
 from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerSide
 from decent_opt.integrations._internal.hugging_face.trainer_method import choose_for_new_run, choose_for_training
@@ -174,7 +175,7 @@ class DecentTrainerMixin(_Base):
             super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        with self.decent.saving_optimizer(output_dir):
+        with self.decent.saving_optimizer(output_dir), raising_if_not_saved(self.deepspeed):
             super()._save_optimizer_and_scheduler(output_dir)
 
     def _save_rng_state(self, output_dir: str) -> None:

@@ -10,6 +10,9 @@ from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import Transport, agreement
 from decent_opt.state.checksums import checksums
 
+# Large tensors are compared in pieces of this many elements, so that a new head does not cost a whole flat ZeRO shard.
+_PIECE = 2**22
+
 
 def differing(transport: Transport, tensors: dict[str, Tensor]) -> list[str]:
     """Return the names of the tensors whose checksums are not the same on all ranks. Collective.
@@ -25,7 +28,15 @@ def differing(transport: Transport, tensors: dict[str, Tensor]) -> list[str]:
 
 
 def broadcast_differing_(transport: Transport, tensors: dict[str, Tensor], bucket_bytes: int) -> list[str]:
-    """Overwrite the tensors that differ between ranks with those of rank 0, and return their names. Collective."""
-    names = differing(transport, tensors)
-    broadcast_(transport, [tensors[name].detach() for name in names], bucket_bytes)
-    return names
+    """Overwrite whatever differs between ranks with rank 0's values, and return those tensors' names. Collective."""
+    pieces: dict[str, Tensor] = {}
+    owners: dict[str, str] = {}
+    for name, tensor in tensors.items():
+        is_large = tensor.numel() > _PIECE and tensor.is_contiguous()
+        for index, piece in enumerate(tensor.detach().view(-1).split(_PIECE) if is_large else [tensor.detach()]):
+            label = f"{name} of shape {tuple(tensor.shape)}, piece {index}" if is_large else name
+            pieces[label] = piece
+            owners[label] = name
+    labels = differing(transport, pieces)
+    broadcast_(transport, [pieces[label] for label in labels], bucket_bytes)
+    return list(dict.fromkeys(owners[label] for label in labels))

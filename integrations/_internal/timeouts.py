@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
 
 from decent_opt.communication import DistributedTransport, time_limit
+from decent_opt.communication.groups import set_time_limit
 from decent_opt.worker.worker import Worker
 
 
@@ -25,3 +27,15 @@ def wait_as_long_as(process_group: dist.ProcessGroup | None, rounds: Worker) -> 
     for transport in rounds.transports:
         if isinstance(transport, DistributedTransport) and (limit := time_limit(process_group)) is not None:
             transport.wait_up_to(limit)
+
+
+def mesh_of_shard_groups(device_type: str, groups: list[list[int]], names: tuple[str, str]) -> DeviceMesh:
+    """Return a mesh with one row per shard group, whose process groups have the default group's timeout. Collective.
+
+    They replace the default group for FSDP2, and would otherwise get the backend's timeout of 10 or 30 minutes.
+    """
+    mesh = DeviceMesh(device_type, groups, mesh_dim_names=names)
+    if (limit := time_limit()) is not None:
+        for group in mesh.get_all_groups():
+            set_time_limit(group, limit)
+    return mesh

@@ -13,13 +13,14 @@ from typing import Any
 
 import torch.distributed as dist
 
-from decent_opt.config import DecentConfig
+from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import deepspeed as integration
 from decent_opt.integrations._internal.autopatch.activity import record_active
 from decent_opt.integrations._internal.autopatch.after_import import after_import
 from decent_opt.integrations._internal.autopatch.averaging import meet, will_meet
 from decent_opt.integrations._internal.autopatch.loops import watch_local_steps
 from decent_opt.integrations._internal.autopatch.messages import tell_replaced
+from decent_opt.integrations._internal.autopatch.options import launcher_options
 from decent_opt.integrations._internal.autopatch.sharded_scripts import called_by_integration, tell_one_shard_group
 from decent_opt.integrations._internal.deepspeed.by_host import initialize_by_host, settings_in, shard_by_host
 from decent_opt.integrations._internal.deepspeed.checkpoint import saved_options
@@ -56,14 +57,15 @@ def _patch(deepspeed: Any) -> None:
         settings = settings_in(signature(original).bind(*args, **kwargs).arguments)
         if has_block(settings) and BLOCKS in settings:  # `has_block` reports misspelled blocks.
             return integration.initialize(*args, **kwargs)
-        config = DecentConfig.load(settings[BLOCK]) if BLOCK in settings else _options()
+        block = settings.get(BLOCK)
+        config = _options() if block is None else launcher_options(block)
         record_active()  # DeepSpeed steps some optimizers while it builds the engine.
         result = initialize_by_host(config, *args, attach=False, **kwargs)
         engine = result[0]
         if engine.basic_optimizer is None:
             return result
-        if config.algorithm == "allreduce" and BLOCK not in settings and DecentConfig.load().algorithm != "allreduce":
-            _attach_default(engine, config)
+        if config.algorithm == "allreduce" and DecentConfig.load(block).algorithm != "allreduce":
+            _attach_default(engine, config, block)
         else:
             _attach(engine, config)
         return result
@@ -103,10 +105,11 @@ def _attach(engine: Any, config: DecentConfig) -> None:
     engine.load_checkpoint = load_checkpoint
 
 
-def _attach_default(engine: Any, config: DecentConfig) -> None:
+def _attach_default(engine: Any, config: DecentConfig, block: Source) -> None:
     """Give the engine the quantized all-reduce until it loads a checkpoint of another method."""
     attributes = vars(engine)
     before = dict(attributes)
+    step = engine.optimizer.step
     _attach(engine, config)
     changed = [name for name, value in attributes.items() if name not in before or before[name] is not value]
     load = engine.load_checkpoint
@@ -123,7 +126,9 @@ def _attach_default(engine: Any, config: DecentConfig) -> None:
         for name in changed:
             del attributes[name]
         attributes.update({name: before[name] for name in changed if name in before})
-        _attach(engine, DecentConfig.load(saved | DecentConfig.load().model_dump(exclude_unset=True)))
+        if engine.zero_optimization():
+            engine.optimizer.step = step
+        _attach(engine, DecentConfig.load(saved | DecentConfig.load(block).model_dump(exclude_unset=True)))
         return engine.load_checkpoint(*args, **kwargs)
 
     engine.load_checkpoint = load_checkpoint

@@ -28,6 +28,7 @@ from decent_opt.integrations._internal.autopatch.sharded_scripts import called_b
 from decent_opt.integrations._internal.deepspeed.checks import group_size
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 from decent_opt.integrations._internal.shard_ranks import shard_ranks
+from decent_opt.integrations._internal.timeouts import mesh_of_shard_groups
 from decent_opt.islands import VARIABLE
 
 _options: Callable[[], DecentConfig] = DecentConfig
@@ -90,7 +91,7 @@ def _mesh_of_hosts(device_type: str) -> DeviceMesh | None:
     size = group_size(_options())
     if (device_type, size) not in meshes:
         groups = shard_ranks(size)
-        mesh = DeviceMesh(device_type, groups, mesh_dim_names=("replicate", "shard")) if len(groups) > 1 else None
+        mesh = mesh_of_shard_groups(device_type, groups, ("replicate", "shard")) if len(groups) > 1 else None
         meshes[device_type, size] = mesh
         sys.excepthook = partial(_report_with_advice, sys.excepthook, len(groups[0]), dist.get_world_size())
     return meshes[device_type, size]

@@ -15,7 +15,6 @@ from accelerate import Accelerator
 from accelerate.parallelism_config import ParallelismConfig
 from accelerate.utils import fsdp_utils
 from torch import Tensor, nn
-from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, distribute_tensor
 
@@ -24,6 +23,7 @@ from decent_opt.integrations._internal.deepspeed.checks import said_by_all
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, hosts, is_sharded, shard_groups
 from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
+from decent_opt.integrations._internal.timeouts import mesh_of_shard_groups
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ def install_mesh(accelerator: Accelerator, source: Source) -> None:
     if present is not None and present.mesh_dim_names != (SHARD,):
         return
     groups = shard_groups(accelerator, source)
-    mesh = DeviceMesh(accelerator.device.type, groups, mesh_dim_names=(REPLICATE, SHARD))
+    mesh = mesh_of_shard_groups(accelerator.device.type, groups, (REPLICATE, SHARD))
     # Accelerate's own builder would assume consecutive ranks, and leave out a dimension of size 1.
     mesh[SHARD]._flatten("dp_shard_cp")
     if present is not None:  # The script knows of a mesh, and may use its other names.

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from typing import TYPE_CHECKING, Any, cast
 
-from decent_opt.communication import agreement, connect, time_limit
-from decent_opt.communication.hosts import consecutive_ranks, ranks_by_name
+from decent_opt.communication.hosts import ranks_by_name
 from decent_opt.communication.two_levels import host_name
 from decent_opt.config import DecentConfig, Source
-from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.checks import group_size, said_by_all, stage_of
+from decent_opt.integrations._internal.deepspeed.checks import group_size, said_by_all, stage_of, told_to_all
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK
+from decent_opt.integrations._internal.shard_ranks import shard_ranks
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -50,21 +48,9 @@ def shard_groups(accelerator: Accelerator, source: Source) -> list[list[int]]:
     Raises:
         ConfigError, Disagreement: On every rank, if the ranks cannot be divided into such groups.
     """
-    world = accelerator.num_processes
-    with closing(connect(None, time_limit())) as transport, agreement(transport) as fingerprint:
+    with told_to_all():
         size = group_size(load_options(source, accelerator.state.deepspeed_plugin))
-        fingerprint["shard_group_size"] = str(size)
-    if size is not None:
-        if world % size:
-            raise ConfigError(f"shard_group_size must be a divisor of the {world} ranks, got {size}.")
-        return consecutive_ranks(size)
-    groups = hosts()
-    sizes = [len(ranks) for ranks in groups]
-    if len(set(sizes)) > 1:
-        raise ConfigError(
-            f"All hosts must have the same number of ranks to form shard groups, got {sizes}. Set shard_group_size."
-        )
-    return groups
+    return shard_ranks(size)
 
 
 def hosts() -> list[list[int]]:

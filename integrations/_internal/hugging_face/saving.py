@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -14,6 +14,7 @@ from torch import nn
 from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.communication import Transport
+from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.workers import on_any_rank
 from decent_opt.optim import Decentralized
 
@@ -94,6 +95,23 @@ def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable
             return save(*args, **kwargs)
 
     return save_state
+
+
+def raising_if_not_saved(engine: Any) -> AbstractContextManager[None]:
+    """Return a context in which a DeepSpeed engine of ours raises `NoRoom` on all ranks if a disk is full.
+
+    Its `save_checkpoint` returns False then. The Trainer would ignore that, and delete the earlier checkpoints.
+    """
+    if not hasattr(engine, "decent"):
+        return nullcontext()
+    save = engine.save_checkpoint
+
+    @wraps(save)  # The Trainer inspects the signature.
+    def save_checkpoint(*args: Any, **kwargs: Any) -> None:
+        if save(*args, **kwargs) is False:
+            raise NoRoom
+
+    return replaced(engine, save_checkpoint=save_checkpoint)
 
 
 def follow_rotation(earlier: list[Path], transports: Sequence[Transport]) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +15,7 @@ from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, continue_from, unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
-from decent_opt.integrations._internal.hugging_face.saving import follow_rotation
+from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
 from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.islands import refuse_to_meet
@@ -38,6 +40,7 @@ class AllReduceSide(TrainerSide):
         super().__init__(trainer, config)
         self.options = options
         self._worker: AllReduceWorker | None = None
+        self._saving: Saving | None = None
         self._attached_to: tuple[object, object] | None = None
 
     @property
@@ -84,12 +87,28 @@ class AllReduceSide(TrainerSide):
 
     @contextmanager
     def saving_checkpoint(self, folder: Path) -> Iterator[None]:
-        """Add the run file. Under DDP nothing is collective, because single ranks save just-in-time checkpoints."""
-        args = self.trainer.args
+        """Add the run file. With FSDP2 and DeepSpeed, save on all hosts or on none, and rotate checkpoints on each."""
+        trainer: Any = self.trainer
+        args = trainer.args
+        best = trainer.state.best_model_checkpoint
         earlier = self.make_folder(folder)
         if args.should_save:
             write_run_file(folder, self.options.bits, self.metrics)
-        yield
-        if self.is_sharded and args.save_total_limit:
-            with closing(connect(None, args.ddp_timeout)) as transport:
+        if not (self.is_sharded or trainer.is_deepspeed_enabled):
+            yield  # Nothing here may be collective, because single ranks save just-in-time checkpoints.
+            return
+        with closing(connect(None, args.ddp_timeout)) as transport:
+            self._saving = Saving(lambda: [transport], wait=lambda: None)  # The transport's timeout is long enough.
+            with self._saving.checkpoint(folder, partial(shutil.rmtree, ignore_errors=True)):
+                yield
+            if self.is_sharded and args.save_total_limit:
                 follow_rotation(earlier, [transport])
+        if trainer.state.best_model_checkpoint == str(folder) and not folder.exists():
+            trainer.state.best_model_checkpoint = best
+
+    def saving_optimizer(self, folder: str) -> AbstractContextManager[None]:
+        """Wait for all hosts afterward, because rank 0 then marks the checkpoint as complete and deletes older ones."""
+        return self.writing()
+
+    def writing(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._saving is None else self._saving.step()
