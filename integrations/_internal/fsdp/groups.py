@@ -10,7 +10,10 @@ from __future__ import annotations
 
 import logging
 import os
+from functools import partial
+from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
@@ -73,6 +76,9 @@ def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:
     inter_node = replicate_dimension(model, mesh)
     intra_node = [name for name in names if name != inter_node]
     _disable_hsdp_all_reduce(model)
+    if torch.__version__ < "2.11":
+        for shard in (shard for group in fsdp_groups(model) for shard in group.fsdp_params):
+            shard.reset_sharded_param = partial(_reset_if_moved, shard)  # type: ignore[method-assign]
     group = mesh.get_group(intra_node[0]) if len(intra_node) == 1 else mesh[tuple(intra_node)]._flatten().get_group()
     return ShardedHosts(group, mesh.get_group(inter_node))
 
@@ -209,6 +215,17 @@ def _no_common_dimension_error(names: tuple[str, ...], copies_over: dict[str, se
         f"{over[other]}; if the latter has no copies, as an expert may have none, name all that is like it: "
         f'DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["{other}"])'
     )
+
+
+def _reset_if_moved(parameter: Any) -> None:
+    """Call FSDP2's `reset_sharded_param` only for a shard that has new memory, as newer versions of torch do.
+
+    torch 2.9 reallocates every padded shard in the first forward pass, so the optimizer would update a stale copy.
+    """
+    current = getattr(parameter._module_info.module, parameter._module_info.param_name)
+    address = parameter._sharded_param_data.untyped_storage().data_ptr()
+    if current is not parameter.sharded_param or current._local_tensor.untyped_storage().data_ptr() != address:
+        type(parameter).reset_sharded_param(parameter)
 
 
 def _disable_hsdp_all_reduce(model: nn.Module) -> None:
