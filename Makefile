@@ -49,7 +49,7 @@ test-all: $(HOROVOD)  ## run every test, long proofs and Horovod included
 	$(BIN)/python -m pytest -m "" -n 3 --dist loadfile --ignore tests/horovod
 	$(BIN)/python -m pytest -m "" tests/horovod
 
-# What stands on other packages. PyPI has torch 2.11 for Linux on x86-64 with CUDA only, which takes 5 GB of disk.
+# What stands on other packages. PyPI has torch 2.9 for Linux on x86-64 with CUDA only, which takes 5 GB of disk.
 OLDEST := tests/integrations tests/optim/test_contract.py tests/cli tests/config tests/monitoring
 
 test-oldest:  ## run the tests of the integrations with the oldest versions that pyproject.toml allows, in .venv-oldest

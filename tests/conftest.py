@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from importlib.metadata import version
 
 import pytest
 import torch
@@ -57,6 +58,13 @@ def pytest_configure(config: pytest.Config) -> None:
     # Triton asks for this when it is imported.
     if not torch.cuda.is_available():
         os.environ.setdefault("TRITON_INTERPRET", "1")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    cell = item.callspec.params.get("cell") if hasattr(item, "callspec") else None
+    is_stage_0_in_bf16 = (getattr(cell, "stage", None), getattr(cell, "dtype", None)) == (0, "bf16")
+    if is_stage_0_in_bf16 and version("deepspeed").startswith("0.18."):
+        pytest.skip("DeepSpeed 0.18 neither scales nor zeroes gradients correctly in stage 0 with bf16")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

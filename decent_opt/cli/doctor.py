@@ -23,7 +23,7 @@ from decent_opt.testing import run_ranks
 
 # Distribution -> the lowest version that this package is tested for, as in pyproject.toml.
 REQUIRED: dict[str, tuple[int, ...]] = {
-    "torch": (2, 11),
+    "torch": (2, 9),
     "numpy": (1, 26),
     "networkx": (3, 0),
     "pydantic": (2, 7),

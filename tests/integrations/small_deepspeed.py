@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator
+from copy import deepcopy
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -78,6 +80,24 @@ def block_of(cell: Cell, **more: Any) -> dict[str, Any]:
     return found
 
 
+@functools.cache
+def serialize_gathers() -> None:
+    """Make gloo finish all-gathers in order, as NCCL does. DeepSpeed 0.18 waits only for the last one of a series."""
+    import deepspeed
+
+    def waiting(gather: Any) -> Any:
+        def gather_and_wait(*args: Any, **kwargs: Any) -> Any:
+            if (handle := gather(*args, **kwargs)) is not None:
+                handle.wait()
+            return handle
+
+        return gather_and_wait
+
+    if deepspeed.__version__.startswith("0.18."):
+        deepspeed.comm.all_gather = waiting(deepspeed.comm.all_gather)
+        deepspeed.comm.all_gather_into_tensor = waiting(deepspeed.comm.all_gather_into_tensor)
+
+
 def ready() -> None:
     """Forget the groups of the engine before, and of another world, which DeepSpeed keeps in globals.
 
@@ -93,6 +113,7 @@ def ready() -> None:
     from deepspeed.utils import groups
 
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    serialize_gathers()
     comm.cdb = groups._WORLD_GROUP = groups.mpu = None
     Init.param_id = 0
     (modules,) = DeepSpeedZeRoOffload._register_deepspeed_module.__defaults__
@@ -110,6 +131,8 @@ def engine_of(cell: Cell, config: dict[str, Any], model: nn.Module | None = None
         get_accelerator().is_fp16_supported = lambda: True  # it says so of new CPUs only, but all can
     model = net() if model is None else model
     chosen = {"optimizer": sgd(model, cell.groups)} if client else {"model_parameters": list(model.parameters())}
+    if "optimizer" in config:  # DeepSpeed 0.18 removes "torch_adam" from it, and would compile Adam the next time.
+        config = config | {"optimizer": deepcopy(config["optimizer"])}
     return initialize(model=model, config=config, **chosen)[0]
 
 

@@ -125,6 +125,7 @@ def complex_gradient(rank):
     return relative_error(gradients(model), gradients(plain))
 
 
+@pytest.mark.skipif(torch.__version__ < "2.11", reason="the quantized hook does not support complex ones on torch 2.9")
 def test_complex_parameters(ranks):
     assert all(0 < error < TOLERANCE for error in ranks.run(complex_gradient, 2))
 

@@ -106,8 +106,7 @@ def run_steps(rank: int, cell: Cell, more: dict[str, Any]) -> dict[str, Any]:
     assert engine.consensus_distance() == 0
     engine.decent.close()
     steps = [(record.kind, record.step) for record in engine.decent.monitor.records]
-    scale = engine.optimizer.loss_scale if engine.zero_optimization() else engine._get_optimizer_loss_scale()
-    skips = (engine.skipped_steps, scale if cell.dtype == "fp16" else None)
+    skips = (engine.skipped_steps, engine.optimizer.loss_scale if cell.dtype == "fp16" else None)
     return {"update": update, "weights": torch.stack(weights), "records": steps, "skips": skips}
 
 

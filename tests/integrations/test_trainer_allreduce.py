@@ -262,6 +262,7 @@ def exchanged_with_plain(rank: int, folder: str) -> None:
     assert logged(resumed, "decent/compression_ratio") == pytest.approx(logged(ours, "decent/compression_ratio")[1:])
 
 
+@pytest.mark.skipif(not NEW, reason="the plain Trainer of transformers 4 cannot resume on CPUs")
 def test_checkpoints_are_exchanged_with_a_plain_trainer(ranks: RankPool, tmp_path: Path) -> None:
     ranks.run(exchanged_with_plain, 2, (str(tmp_path),))
 

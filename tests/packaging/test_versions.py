@@ -18,4 +18,5 @@ def test_lower_bounds_are_the_same_everywhere() -> None:
     assert promised.keys() == tested.keys()
     for name, lowest in promised.items():
         assert f"{tested[name]}.".startswith(f"{lowest}."), name
-    assert {name: ".".join(map(str, lowest)) for name, lowest in REQUIRED.items()}.items() <= promised.items()
+    for name, release in REQUIRED.items():  # The doctor compares only the major and minor version.
+        assert tuple(map(int, promised[name].split(".")[:2])) == release, name

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from decent_opt.errors import ConfigError
 
-TESTED = ("0.19.8", "0.20.3")
+TESTED = ("0.18.4", "0.19.8", "0.20.3")
 """The DeepSpeed versions that this package is tested with."""
 
 
