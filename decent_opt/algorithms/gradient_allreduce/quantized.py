@@ -209,7 +209,7 @@ class QuantizedAllReduce:
         if self.step == 1 and self.transport.rank == 0 and costs.message_bytes >= costs.gradient_bytes > 0:
             logger.warning(
                 "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "
-                "quantized: %d bytes of gradients take %d bytes. Use plain DDP.",
+                "quantized: %d bytes of gradients take %d bytes. Unless the model is sharded, use plain DDP.",
                 costs.gradient_bytes,
                 costs.message_bytes,
             )

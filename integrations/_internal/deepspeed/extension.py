@@ -24,6 +24,10 @@ class EngineExtension:
         self.config = config
         self.monitor = Monitor([self._write])
 
+    def deepspeed_io(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the engine's `deepspeed_io`, which builds a data loader that gives each rank its own data."""
+        return self.engine.deepspeed_io(*args, **kwargs)
+
     def _install(self) -> None:
         """Become `engine.decent`, and give the engine the consensus methods and, with ZeRO, the data loader."""
         engine = self.engine
