@@ -125,4 +125,4 @@ def test_different_shapes_are_an_error_on_all_ranks():
 def test_a_model_of_vectors_is_told_to_use_plain_ddp(caplog):
     with caplog.at_level(logging.WARNING):
         on_threads(bits_per_parameter, 2, [(1000,)])
-    assert caplog.text.count("Use plain DDP") == 1
+    assert caplog.text.count("use plain DDP") == 1
