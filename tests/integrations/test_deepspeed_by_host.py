@@ -147,7 +147,7 @@ def fine_tune_head(rank: int, method: str, folder: Path) -> dict[str, Any]:
 
 @pytest.mark.parametrize("method", ["allreduce", pytest.param("onebit", marks=long)])
 def test_each_host_loads_pretrained_weights_itself(deepspeed_ranks: RankPool, tmp_path: Path, method: str) -> None:
-    transformers = pytest.importorskip("transformers")
+    transformers = pytest.importorskip("transformers", minversion="5")
     sizes = {"vocab_size": 65, "hidden_size": 15, "intermediate_size": 33, "head_dim": 4}  # odd, so shards are padded
     torch.manual_seed(0)
     base = transformers.LlamaForCausalLM(transformers.LlamaConfig(num_hidden_layers=1, num_attention_heads=3, **sizes))
