@@ -19,6 +19,7 @@ import torch.distributed as dist
 
 from decent_opt.config import VARIABLE
 from decent_opt.integrations._internal.autopatch import activity
+from decent_opt.integrations._internal.autopatch.ddp_scripts import trainer_accelerators
 from decent_opt.integrations._internal.autopatch.loops import _known
 from decent_opt.integrations._internal.autopatch.messages import describe_method
 from decent_opt.integrations._internal.autopatch.options import launcher_options
@@ -52,6 +53,7 @@ def run(rank: int, script: str, flags: Sequence[str], cache: str, config: str = 
 
     activity._process.is_active = False  # Earlier tests have used this process.
     _known.clear()
+    trainer_accelerators.clear()
     out, errors = io.StringIO(), io.StringIO()
     datasets = {"HF_DATASETS_CACHE": f"{cache}/{rank}", "HF_HUB_OFFLINE": "1"}  # a rank cannot wait for another's lock
     patches = contextlib.ExitStack()
