@@ -63,6 +63,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     cell = item.callspec.params.get("cell") if hasattr(item, "callspec") else None
     is_stage_0_in_bf16 = (getattr(cell, "stage", None), getattr(cell, "dtype", None)) == (0, "bf16")
+    is_stage_0_in_bf16 |= item.get_closest_marker("stage_0_in_bf16") is not None
     if is_stage_0_in_bf16 and version("deepspeed").startswith("0.18."):
         pytest.skip("DeepSpeed 0.18 neither scales nor zeroes gradients correctly in stage 0 with bf16")
 

@@ -89,6 +89,7 @@ def test_steps_are_those_of_the_estimator(
         assert 0 < found[1]["sent"][-1] < 0.5  # a quarter of the gradient where the all-reduce sends 1.5 of it
 
 
+@pytest.mark.stage_0_in_bf16
 def test_bfloat16_workers_stay_equal(pool: RankPool) -> None:
     found = pool.run(under_deepspeed, 4, (Cell(dtype="bf16"), OPTIONS, ""))
     assert all(torch.equal(f["weights"], found[0]["weights"]) for f in found)

@@ -384,6 +384,7 @@ def fused(rank: int) -> tuple[float, bool]:
     return float((flat - each).abs().max()), torch.equal(flat.bfloat16().float(), model_of_flat)
 
 
+@pytest.mark.stage_0_in_bf16
 def test_flat_masters_of_fused_optimizers(pool: RankPool) -> None:
     for distance, follows in pool.run(fused, 2):
         assert distance == 0.0

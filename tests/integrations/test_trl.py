@@ -22,7 +22,7 @@ from tests.integrations.sharded_trainer import (
     save_base,
     shards_of,
 )
-from tests.integrations.test_trainer import gpt2
+from tests.integrations.test_trainer import NEW, gpt2
 
 pytest.importorskip("trl", reason="trl is not installed")
 pytestmark = pytest.mark.timeout(200)
@@ -90,7 +90,7 @@ def test_trainers_of_trl_train_evaluate_and_log_as_ever(ranks: RankPool, tmp_pat
     first, second = ranks.run(trained, 2, (kind, str(tmp_path)))
     assert first == second
     assert first["rounds"] == 2
-    assert len(first["evaluated"]) == 2  # after 3 steps, and at the end
+    assert len(first["evaluated"]) == 1 + NEW  # after 3 steps, and in transformers 5 also at the end
     assert first["theirs"]
     assert first["ours"]
     assert (tmp_path / "checkpoint-3" / "decent_opt").is_dir()

@@ -62,7 +62,8 @@ def masters_of(engine: Any) -> Masters:
     kind = type(engine.optimizer).__name__
     if engine.optimizer is engine.basic_optimizer:
         return Masters(engine)
-    if kind not in _MASTERS_BY_OPTIMIZER:
+    # DeepSpeed 0.18 takes an unsharded optimizer for the same settings.
+    if kind not in _MASTERS_BY_OPTIMIZER or (engine.zero_optimization() and kind.startswith("FP16_")):
         raise ConfigError(
             f"decent_opt: allowed is DeepSpeed with one of its optimizers {', '.join(_MASTERS_BY_OPTIMIZER)}, "
             f"got {kind}, which is what data_types.grad_accum_dtype makes of bf16 in stage 1; leave that out"
