@@ -169,7 +169,7 @@ def test_images_of_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_json_of_another_kind_is_refused(tmp_path: Path) -> None:
     for content, sentence in (
-        ('{"text": ["a"]}\n[1]', "line 1 has a list as text"),
+        ('{"text": ["a"], "label": "b"}\n[1]', "line 1 has a list as text"),
         ("[1]", "entry 1 is no JSON object with text and label"),
         ("text,label", r"line 1 is no JSON \(Expecting value\)"),
         ('{"text": "a", "text": "b", "label": "c"}', r"line 1 is no JSON \(a name stands twice in an object\)"),
