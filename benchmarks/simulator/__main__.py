@@ -6,7 +6,7 @@
     python -m benchmarks.simulator table
 
 The task is in task.py, with the schedule of benchmarks/workers.py, which runs the package itself. Methods are in
-ours.py, allreduce.py and rivals.py, and take their arguments after a colon; `default` is what runs without an option.
+ours.py, allreduce.py and rivals.py, and take their arguments after a colon; `default` is `decentralize`'s default.
 A row a run goes to `benchmarks/results/simulator.jsonl`, and what is there is not run again.
 """
 

@@ -56,9 +56,7 @@ def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
     kind = path.suffix.lower()
     if kind not in (".json", ".yaml", ".yml"):
         names = "" if kind else f"; the algorithms are {', '.join(ALGORITHMS)}"
-        raise ConfigError(
-            f"{field}: allowed are files that end in .json, .yaml or .yml, got {short_repr(str(path))}{names}"
-        )
+        raise ConfigError(f"{field} must be a .json, .yaml or .yml file, got {short_repr(str(path))}{names}")
     try:
         too_large = path.stat().st_size > LARGEST
         text = "" if too_large else decode(path.read_bytes())

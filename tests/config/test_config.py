@@ -237,8 +237,8 @@ def test_an_unknown_option_is_named_with_those_that_exist(options: dict[Any, Any
 FILES: list[tuple[str, str | bytes | None, str]] = [  # name, content, end of the sentence; None: no such file
     ("gone.json", None, "config: allowed is a file that can be read, got {path}, No such file or directory"),
     ("gone.yaml", None, "config: allowed is a file that can be read, got {path}, No such file or directory"),
-    ("run.toml", "period = 4", "config: allowed are files that end in .json, .yaml or .yml, got {path}"),
-    ("run", "period: 4", "config: allowed are files that end in .json, .yaml or .yml, got {path}"),
+    ("run.toml", "period = 4", "config must be a .json, .yaml or .yml file, got {path}"),
+    ("run", "period: 4", "config must be a .json, .yaml or .yml file, got {path}"),
     ("a.json", "", "config: allowed is valid JSON, got {name}: expecting value in line 1, column 1"),
     ("a.json", '{"period": 4,}', "config: allowed is valid JSON, got {name}: "),
     ("a.json", "[" * 100_000, "config: allowed is valid JSON, got {name}: a number too long or brackets too deep"),
@@ -307,7 +307,7 @@ def test_an_environment_variable_that_is_wrong_is_named(monkeypatch: pytest.Monk
         ),
         ("{", f"{VARIABLE}: allowed is valid JSON, got JSON text: ", "in line 1, column 2"),
         ('{"period": 0}', "period: ", f"got 0 (in {VARIABLE})"),
-        ("ring", f"{VARIABLE}: allowed are files that end in .json, .yaml or .yml, got 'ring'", ""),
+        ("ring", f"{VARIABLE} must be a .json, .yaml or .yml file, got 'ring'", ""),
     ]:
         monkeypatch.setenv(VARIABLE, value)
         message = sentence_of(DecentConfig.load)

@@ -13,7 +13,7 @@ from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.theory.evidence import FAR, estimate, studies
 from decent_opt.theory.methods import DDP, MOST_NEIGHBOURS, SHARDED_DDP, leaving, methods, neighbours, quantized_key
 from decent_opt.theory.plan import Row, plan
-from decent_opt.theory.time import FORWARD, Job, Link, Processor
+from decent_opt.theory.time import FORWARD, Job, Link, Processor, seconds_per_step
 from decent_opt.topology import make_topology
 
 SMALL = Job(4, 5e6, 0.275, optimizer="sgd")
@@ -50,7 +50,11 @@ def test_7b_on_64_gpus(gbit: float, plain: bool) -> None:
     best, *others = plan(LARGE, cluster(gbit), GPU)
     assert best.plain == plain
     assert best.method.sharded and not best.too_large  # no GPU holds it whole
-    assert best.seconds < 1.1 * LARGE.step  # little time is lost to communication
+    # The quantized all-reduce can win by its loss although its step is longer, so the bound is for the other methods.
+    assert best.method.quantized == (gbit == 10)
+    first_other = next(row for row in (best, *others) if not row.method.quantized)
+    assert first_other.seconds < 1.05 * LARGE.step  # little time is lost to communication
+    assert best.to_loss <= first_other.to_loss
     whole = next(row for row in others if row.method.name == DDP)
     assert "in shards" in whole.too_large and whole.needs > 80e9
 
@@ -173,6 +177,7 @@ def test_the_quantized_all_reduce_overlaps_only_with_the_backward_pass() -> None
 def test_the_quantized_all_reduce_uses_rdma_and_little_more_memory_than_ddp() -> None:
     job = Job(8, 1e9, 0.1)
     sockets = Link.nominal(100e9, 1e-5)
-    assert quantized_row(job, cluster(100)).seconds < quantized_row(job, sockets).seconds - 0.05  # even with more bits
+    exchange = next(method.exchange for method in methods(job) if method.key == quantized_key(4))
+    assert seconds_per_step(job, cluster(100), GPU, exchange) < seconds_per_step(job, sockets, GPU, exchange) - 0.15
     ddp = next(row for row in plan(job, sockets, GPU) if row.method.name == DDP)
     assert 0 < quantized_row(job, sockets).needs - ddp.needs < 10e6

@@ -78,7 +78,7 @@ def check_trainer(folder: Path, told: str, trainer: str, method: str = ALLREDUCE
     assert told.count("decent-opt:") == 1
     assert f"decent-opt: {trainer}: 2 {method}" in told
     log = history(folder)
-    assert any(entry.get("decent/compression_ratio", 0) > 3 for entry in log)
+    assert any(entry.get("decent/compression_ratio", 0) > 4 for entry in log)
     assert (folder / "checkpoint-3" / "decent_opt").is_dir() == (method == ONEBIT)
     return [entry["eval_loss"] for entry in log if "eval_loss" in entry]
 
