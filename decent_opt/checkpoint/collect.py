@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from decent_opt.buckets.bucket import MIXABLE
 from decent_opt.checkpoint.files import as_bytes, emptied, entries_of, filled, is_complete, part_of
 from decent_opt.checkpoint.layout import About, Here, bare
+from decent_opt.checkpoint.origin import run_ids
 from decent_opt.checkpoint.rank_local import OF_ONE_WORKER, without
 from decent_opt.checkpoint.sharing import Held, Kind, averages, deal_out, kinds, stop_marking, who_sees, with_averages
 from decent_opt.communication import Transport, agreement, connect, place, time_limit
@@ -115,7 +116,7 @@ def collect(
         host = cast(Decentralized, given.optimizer).rounds.transports[1]
         held = Held(rank, socket.gethostname(), (), 0, kinds(tensors, host))
         tensors = _share_to_write(about, held, cast("list[Held]", host.gather(held)), tensors)
-    return path, {**tensors, **as_bytes({**rest, "about": about.write()})}
+    return path, {**tensors, **_non_tensors(given, rest, about, ranks)}
 
 
 def collect_together(
@@ -151,7 +152,7 @@ def collect_together(
                 entries = _share_to_write(about, held, everyone, tensors)
             else:
                 entries = _averaged_share(given, about, held, everyone, tensors, transport)
-    return path, {**entries, **as_bytes({**rest, "about": about.write()})}
+    return path, {**entries, **_non_tensors(given, rest, about, ranks)}
 
 
 def averaged_state(optimizer: Decentralized, kept: bool) -> dict[str, Any]:
@@ -177,6 +178,11 @@ def to_all(process_group: dist.ProcessGroup | None) -> Transport:
     The transport uses the timeout of the program's own process group, because writing can take a long time.
     """
     return connect(process_group, time_limit(process_group) if dist.is_initialized() else None)
+
+
+def _non_tensors(given: Given, rest: dict[str, Any], about: About, ranks: int) -> dict[str, Tensor]:
+    """Return the entry of a part that holds everything but the tensors."""
+    return as_bytes({**rest, "about": about.write(), "run_ids": run_ids(given.optimizer, ranks)})
 
 
 def _share_to_write(

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from decent_opt.checkpoint.files import Part, saved_ranks
+from decent_opt.checkpoint.files import Part, check_complete, saved_ranks
 from decent_opt.checkpoint.layout import Here
 from decent_opt.checkpoint.replica import Replica
 from decent_opt.checkpoint.summary import parts_of
@@ -40,22 +40,37 @@ def export(folder: str | os.PathLike[str], out: str | os.PathLike[str]) -> Path:
         The file with the weights, or the first of them.
 
     Raises:
-        ConfigError: there is no checkpoint, it is not complete, or has no model; or there is a model in `out`.
+        ConfigError: there is no checkpoint, it is incomplete or damaged, or has no model; or `out` already has a model
+            or cannot be written.
+        Disagreement: its parts are from different steps or runs.
     """
     source, target = Path(folder), Path(out)
+    try:
+        return _export(source, target)
+    except OSError as error:
+        raise ConfigError(f"cannot export {os.fspath(folder)!r} to {os.fspath(out)!r}: {error}") from error
+
+
+def _export(source: Path, target: Path) -> Path:
     if list(target.glob(_WEIGHTS)):
-        raise ConfigError(f"out: allowed is a folder without a model, got {os.fspath(out)!r}, which has one")
+        raise ConfigError(f"out: allowed is a folder without a model, got {os.fspath(target)!r}, which has one")
     if not list(source.glob(_WEIGHTS)):
         return _average(parts_of(source), target)
     # A framework's folder has the average already, in files that its tools know.
     target.mkdir(parents=True, exist_ok=True)
-    for file in source.iterdir():
-        if file.is_file() and not file.name.startswith((".", *_OF_TRAINING)):
+    files = [file for file in source.iterdir() if file.is_file() and not file.name.startswith((".", *_OF_TRAINING))]
+    try:
+        for file in files:
             shutil.copy2(file, target / file.name)
+    except OSError:
+        for weights in list(target.glob(_WEIGHTS)):  # an incomplete model must not look like an exported one
+            weights.unlink()
+        raise
     return min(target.glob(_WEIGHTS))
 
 
 def _average(folder: Path, target: Path) -> Path:
+    check_complete(folder)
     ranks, whole = saved_ranks(folder), Here(0, 1, [0], {})
     about = Part(folder, 0, ranks).about
     count = len(about.replicas(ranks)) if about.exact and not about.identical else 1
@@ -95,9 +110,12 @@ def write(file: Path, sizes: Mapping[str, Tensor], read: Callable[[str], Tensor]
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
     unfinished = file.with_suffix(".tmp")
-    with unfinished.open("wb") as stream:
-        stream.write(len(text).to_bytes(8, "little") + text)
-        for name in sizes:
-            data = read(name).contiguous().reshape(-1).view(torch.uint8)
-            stream.write(data.numpy().data)
-    return unfinished.replace(file)
+    try:
+        with unfinished.open("wb") as stream:
+            stream.write(len(text).to_bytes(8, "little") + text)
+            for name in sizes:
+                data = read(name).contiguous().reshape(-1).view(torch.uint8)
+                stream.write(data.numpy().data)
+        return unfinished.replace(file)
+    finally:
+        unfinished.unlink(missing_ok=True)

@@ -2,30 +2,33 @@
 
 A part is a checkpoint of torch.distributed.checkpoint's own, with an entry per tensor and one more, as bytes, for all
 that is no tensor. Of a sharded tensor it holds this rank's shard. What several ranks hold alike lies in one part, and
-the others say in which (`layout.About`).
+the others say in which (`layout.About`). `storage.py` writes and verifies the files.
 """
 
 from __future__ import annotations
 
 import hashlib
 import io
+import logging
 import os
 import re
-import warnings
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed.checkpoint as dcp
 from torch import Tensor
-from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.tensor import DTensor
 
 from decent_opt.checkpoint.layout import About
+from decent_opt.checkpoint.origin import Origin, check_same_save, step_of
+from decent_opt.checkpoint.storage import MANIFEST, Storage, readable, store
+from decent_opt.checkpoint.storage import reason as reason  # earlier releases had it here
+from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.errors import ConfigError
+
+logger = logging.getLogger(__name__)
 
 _REST = "the rest"
 _TENSOR = "\0tensor:"
@@ -39,7 +42,7 @@ def part_of(folder: Path, rank: int, ranks: int) -> Path:
 
 def is_complete(part: Path) -> bool:
     """Are its metadata there, which are written last?"""
-    return (part / ".metadata").exists()
+    return (part / METADATA).exists()
 
 
 def parts_in(folder: Path) -> dict[int, list[int]]:
@@ -54,19 +57,36 @@ def parts_in(folder: Path) -> dict[int, list[int]]:
 
 
 def latest(folder: str | os.PathLike[str]) -> Path | None:
-    """The checkpoint in this folder of checkpoints that was completed last; None if there is none.
+    """Return the most recently completed checkpoint in a folder of checkpoints, or None if there is none.
 
-    A save that was interrupted is passed over, so a restarted run finds the one before it.
+    A checkpoint with a missing or truncated file, or with parts of different saves, is skipped with a warning, so that
+    a restarted run finds the one before it. The checksums of the tensors are verified only when they are read.
     """
-    complete: list[tuple[float, Path]] = []
-    for path in Path(folder).iterdir() if Path(folder).is_dir() else ():
+    candidates = [path for path in Path(folder).iterdir() if parts_in(path)] if Path(folder).is_dir() else []
+    for path in sorted(candidates, key=lambda path: (_saved_at(path), path), reverse=True):
         try:
-            ranks = saved_ranks(path)
-        except ConfigError:
-            continue
-        times = [(part_of(path, rank, ranks) / ".metadata").stat().st_mtime for rank in range(ranks)]
-        complete.append((max(times), path))
-    return max(complete)[1] if complete else None
+            check_complete(path)
+        except ConfigError as error:
+            logger.warning("Skipping %s; remove it before saving to that folder again. Reason: %s", path, error)
+        else:
+            return path
+    return None
+
+
+def _saved_at(folder: Path) -> float:
+    """Return the time at which the last part was completed, or that of the folder if none is complete."""
+    return max((file.stat().st_mtime for file in folder.glob(f"rank-*/{METADATA}")), default=folder.stat().st_mtime)
+
+
+def check_complete(folder: Path) -> None:
+    """Verify that a checkpoint has all of its files at their full size, and that they belong to one save.
+
+    Raises:
+        ConfigError: If a part or a file is missing or truncated.
+        Disagreement: If the parts are from different steps or runs.
+    """
+    ranks = saved_ranks(folder)
+    check_same_save({part_of(folder, rank, ranks): Part(folder, rank, ranks).origin for rank in range(ranks)})
 
 
 def saved_ranks(folder: str | os.PathLike[str]) -> int:
@@ -100,7 +120,7 @@ def the_one_number(folder: str | os.PathLike[str], sizes: Iterable[int]) -> int:
 
 def identity(part: Path) -> str:
     """What this part has wherever it was copied to, and that of no other save: torch writes a name into each."""
-    return hashlib.sha256((part / ".metadata").read_bytes()).hexdigest()[:8]
+    return hashlib.sha256((part / METADATA).read_bytes()).hexdigest()[:8]
 
 
 # -- reading ---------------------------------------------------------------------------------------------------------
@@ -112,6 +132,8 @@ class Part:
     Attributes:
         rest: the state that was saved, with names in the places of tensors.
         about: what the part says of itself and the others.
+        origin: the step and the run that saved it.
+        storage: its files.
 
     Raises:
         ConfigError: it cannot be read; so do the methods.
@@ -120,11 +142,15 @@ class Part:
     def __init__(self, folder: Path, rank: int, ranks: int) -> None:
         self.folder, self.rank, self.ranks = folder, rank, ranks
         path = part_of(folder, rank, ranks)
-        with _readable(path):
-            self.rest: dict[str, Any] = torch.load(
-                io.BytesIO(_load(path, [_REST])[_REST].numpy().tobytes()), weights_only=True
-            )
-        self.about = About.read(self.rest.pop("about", {}), rank)
+        self.storage = Storage(path)
+        with readable(path):
+            data = self.storage.read(_REST).numpy().tobytes()
+            self.rest: dict[str, Any] = torch.load(io.BytesIO(data), weights_only=True)
+            self.about = About.read(self.rest.pop("about", {}), rank)
+        if "run_ids" in self.rest and not self.storage.has_manifest:  # both were introduced together
+            raise ConfigError(f"folder: {os.fspath(path / MANIFEST)!r} cannot be read: it is missing")
+        self.origin = Origin(step_of(self.rest), self.rest.pop("run_ids", {}))
+        self._storages = {rank: self.storage}
 
     def read(self, names: Iterable[str]) -> dict[str, Tensor]:
         """Tensors by name, wherever they lie."""
@@ -136,7 +162,8 @@ class Part:
                 rank, key = self.about.elsewhere.get(name, (self.rank, name))
                 there[rank][name] = key
         for rank, keys in there.items():
-            tensors = _load(part_of(self.folder, rank, self.ranks), sorted(set(keys.values())))
+            with readable(part_of(self.folder, rank, self.ranks)):
+                tensors = {key: self._storage_of(rank).read(key) for key in sorted(set(keys.values()))}
             used = Counter(keys.values())  # what is changed in place may not be the memory of two
             found.update({name: tensors[key].clone() if used[key] > 1 else tensors[key] for name, key in keys.items()})
         return found
@@ -144,36 +171,16 @@ class Part:
     def sizes(self) -> dict[str, Tensor]:
         """Name -> a tensor of the same shape and dtype without values."""
         about, names = self.about, names_in(self.rest)
-        known = {rank: _sizes(part_of(self.folder, rank, self.ranks)) for rank in about.needs(self.rank)}
+        known = {rank: self._storage_of(rank).sizes() for rank in about.needs(self.rank)}
         places = {name: about.elsewhere.get(name, (self.rank, name)) for name in names if name not in about.zeros}
         return {name: zeros.to("meta") for name, zeros in about.zeros.items()} | {
             name: known[rank][key] for name, (rank, key) in places.items()
         }
 
-
-def _sizes(part: Path) -> dict[str, Tensor]:
-    with _readable(part):
-        metadata: Any = dcp.FileSystemReader(part).read_metadata().state_dict_metadata
-    return {
-        name: torch.empty(entry.size, dtype=entry.properties.dtype, device="meta") for name, entry in metadata.items()
-    }
-
-
-def _load(part: Path, keys: list[str]) -> dict[str, Tensor]:
-    sizes = _sizes(part)
-    with _readable(part), _expected():
-        entries: dict[str, Any] = {key: torch.empty_like(sizes[key], device="cpu") for key in keys}
-        if entries:
-            dcp.load(entries, checkpoint_id=part, no_dist=True)
-    return entries
-
-
-@contextmanager
-def _readable(part: Path) -> Iterator[None]:
-    try:
-        yield
-    except (Exception, CheckpointException) as error:  # the latter is none of the former
-        raise ConfigError(f"folder: {os.fspath(part)!r} cannot be read: {reason(error)}") from error
+    def _storage_of(self, rank: int) -> Storage:
+        if rank not in self._storages:
+            self._storages[rank] = Storage(part_of(self.folder, rank, self.ranks))
+        return self._storages[rank]
 
 
 def read(folder: Path, rank: int, ranks: int) -> dict[str, Any]:
@@ -244,25 +251,7 @@ def as_bytes(rest: dict[str, Any]) -> dict[str, Tensor]:
 
 def write(part: Path, entries: dict[str, Tensor]) -> None:
     """Write a part."""
-    part.mkdir(parents=True, exist_ok=True)
-    # The metadata are written last, under another name first: a part that has them is complete.
-    with _expected():
-        dcp.save(dict(entries), checkpoint_id=part, no_dist=True)
-
-
-@contextmanager
-def _expected() -> Iterator[None]:
-    """Without a warning that this rank reads or writes alone: it is meant to."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", message="torch.distributed is disabled")
-        yield
-
-
-def reason(error: BaseException) -> str:
-    """The kind and the text of an error, also of one that torch has wrapped."""
-    if isinstance(error, CheckpointException):
-        (error, _), *_ = error.failures.values()
-    return f"{type(error).__name__} {error}".strip()
+    store(part, entries)
 
 
 def _emptied(value: Any, path: str, entries: dict[str, Tensor]) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -14,8 +14,10 @@ from torch.distributed.tensor import DTensor
 
 from decent_opt._moved import earlier_names
 from decent_opt.checkpoint.collect import HasState, base_of, to_all
+from decent_opt.checkpoint.files import Part, part_of
 from decent_opt.checkpoint.layout import Here, bare
 from decent_opt.checkpoint.mixture import own_is_wanted
+from decent_opt.checkpoint.origin import Origin, check_same_save
 from decent_opt.checkpoint.resized import resized
 from decent_opt.checkpoint.source import Source, first_there, goes_on, saved_replicas, share_of
 from decent_opt.checkpoint.transfer import Found, find, lend
@@ -47,8 +49,8 @@ def load(
 
     Raises:
         ConfigError, Disagreement: on every rank, also if only one cannot read its part: no checkpoint, one that is
-            not complete, one whose ranks were saved at different steps, one of another save than the others', or one
-            of another model or optimizer.
+            not complete or is damaged, one whose parts are from different steps or runs, one of another save than the
+            others', or one of another model or optimizer.
     """
     path, bare_model = Path(folder), None if model is None else bare(model)
     asked = {"model": bare_model, "optimizer": optimizer, "hook": hook}
@@ -59,13 +61,12 @@ def load(
         found = find(path, transport)
         with own_is_wanted():
             state = _read(path, keys, found, bare_model, optimizer, transport)
-        with agreement(transport) as fingerprint:
+        with agreement(transport):
             for name in keys:
                 if state[name] is None:
                     raise ConfigError(f"{name}: there is none in the checkpoint {os.fspath(folder)!r}")
             if optimizer is not None:
                 _check_kind(optimizer, state)
-            fingerprint["step of the optimizer"] = str(_step_of(state))
         with agreement(transport), own_is_wanted():
             if bare_model is not None:
                 _load_model(bare_model, state["model"])
@@ -110,7 +111,9 @@ def _read(
         if here.cuts:  # the ranks that hold the same shard want the same tensors
             across = optimizer.rounds.transport if isinstance(optimizer, Decentralized) else LoopbackTransport()
         shares = share_of(folder, found, here, across)
-    lend(folder, found, {rank for source in (home, *shares) for rank in source.parts}, transport)
+    needed = {rank for source in (home, *shares) for rank in source.parts}
+    lend(folder, found, needed, transport)
+    _check_parts(folder, found.ranks, needed, transport)
     with agreement(transport):
         replica = home.open(folder, found, None if own else here)
         if not averages:
@@ -123,6 +126,17 @@ def _read(
     if not own and state["hook"] is not None and "workers" in state["hook"]:
         state["hook"] = {**state["hook"], "workers": here.ranks, "rank": here.rank}
     return state
+
+
+def _check_parts(folder: Path, ranks: int, needed: set[int], transport: Transport) -> None:
+    """Verify that the parts that any rank reads can be opened and belong to one save. Collective."""
+    with agreement(transport):
+        parts = {rank: Part(folder, rank, ranks) for rank in sorted(needed)}
+        referenced = {other for rank, part in parts.items() for other in part.about.needs(rank)}
+        parts.update({rank: Part(folder, rank, ranks) for rank in sorted(referenced - needed)})
+    own = {part_of(folder, rank, ranks): part.origin for rank, part in parts.items()}
+    gathered = cast("list[dict[Path, Origin]]", transport.gather(own))
+    check_same_save({path: origin for origins in gathered for path, origin in origins.items()})
 
 
 def _has_its_host(found: Found, here: Here, optimizer: torch.optim.Optimizer | None) -> bool:
@@ -145,14 +159,6 @@ def _say_what_begins_anew(found: Found, here: Here) -> None:
             len(here.replicas),
             len(saved_replicas(found)),
         )
-
-
-def _step_of(state: dict[str, Any]) -> int | None:
-    """The step at which a part was saved; None if there is no optimizer of ours in it."""
-    if state["optimizer"] is None:
-        return None
-    step: int | None = state["optimizer"]["param_groups"][0].get(STEP, state.get("step"))
-    return step
 
 
 def _allreduce_worker(optimizer: torch.optim.Optimizer | None) -> AllReduceWorker | None:

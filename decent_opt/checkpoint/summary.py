@@ -1,4 +1,4 @@
-"""What is in a checkpoint, without reading its tensors."""
+"""Describe a checkpoint and verify its files."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from decent_opt.checkpoint.files import Part, parts_in, the_one_number
+from decent_opt.checkpoint.files import Part, part_of, parts_in, the_one_number
+from decent_opt.checkpoint.origin import check_same_save
+from decent_opt.checkpoint.storage import readable
 from decent_opt.errors import ConfigError
-from decent_opt.state.param_groups import STEP
 
 BESIDE = "decent_opt"
 """The folder of the workers' parts in that of a framework's checkpoint."""
@@ -28,6 +29,8 @@ class Summary:
         options: those of the run.
         nbytes: of all files.
         missing: ranks whose parts are not there -> the machine that has written them, or "".
+        damaged: a message for each part that has a damaged file, and one if the parts are from different saves.
+        run_id: that of the first part; None for plain optimizers and earlier releases.
     """
 
     step: int | None
@@ -37,6 +40,8 @@ class Summary:
     options: dict[str, Any]
     nbytes: int
     missing: dict[int, str] = field(default_factory=dict)
+    damaged: list[str] = field(default_factory=list)
+    run_id: str | None = None
 
 
 def parts_of(folder: Path) -> Path:
@@ -46,7 +51,7 @@ def parts_of(folder: Path) -> Path:
 
 
 def summary(folder: str | os.PathLike[str]) -> Summary:
-    """Look at a checkpoint of `save`, the Trainer or Accelerate.
+    """Describe a checkpoint of `save`, the Trainer or Accelerate. This reads all parts to verify their checksums.
 
     Raises:
         ConfigError: there is none, or none of its parts can be read.
@@ -57,22 +62,45 @@ def summary(folder: str | os.PathLike[str]) -> Summary:
     ranks = the_one_number(folder, found)
     if not found[ranks]:
         raise ConfigError(f"folder: no part of the checkpoint {os.fspath(folder)!r} is complete")
-    part = Part(path, found[ranks][0], ranks)
+    parts, damaged = _verified_parts(path, found[ranks], ranks)
+    if not parts:
+        raise ConfigError(damaged[0])
+    part = parts[0]
     machines, extra = part.about.machines, part.rest["extra"]
     beside = isinstance(extra, dict) and extra.get("in_files", False)
     return Summary(
-        step=_step(given, part.rest),
+        step=_step(given, part),
         workers=len(part.about.replicas(ranks)),
         ranks=ranks,
         exact=part.about.exact and not beside,
         options=json.loads(part.about.options),
         nbytes=sum(file.stat().st_size for file in given.rglob("*") if file.is_file()),
         missing={rank: machines.get(rank, "") for rank in range(ranks) if rank not in found[ranks]},
+        damaged=damaged,
+        run_id=next(iter(part.origin.run_ids.values()), None),
     )
 
 
-def _step(folder: Path, rest: dict[str, Any]) -> int | None:
+def _verified_parts(folder: Path, present: list[int], ranks: int) -> tuple[list[Part], list[str]]:
+    """Return the parts that can be opened, and a message for each problem."""
+    parts = list[Part]()
+    problems = list[str]()
+    for rank in present:
+        try:
+            parts.append(Part(folder, rank, ranks))
+            parts[-1].storage.verify()
+        except ConfigError as error:
+            problems.append(str(error))
+    try:
+        check_same_save({part_of(folder, part.rank, ranks): part.origin for part in parts})
+    except ConfigError as error:
+        problems.append(str(error))
+    return parts, problems
+
+
+def _step(folder: Path, part: Part) -> int | None:
     state = folder / "trainer_state.json"
-    if rest["optimizer"] is not None:
-        return rest["optimizer"]["param_groups"][0].get(STEP, rest.get("step"))
-    return int(json.loads(state.read_text("utf-8"))["global_step"]) if state.is_file() else None
+    if part.rest["optimizer"] is not None or not state.is_file():
+        return part.origin.step
+    with readable(state):
+        return int(json.loads(state.read_text("utf-8"))["global_step"])

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from decent_opt.checkpoint.files import Part, identity, part_of, parts_in, the_one_number
 from decent_opt.checkpoint.layout import About
+from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.communication import Transport, agreement
 from decent_opt.errors import ConfigError, Disagreement
 
@@ -101,7 +102,8 @@ def copy_files(folder: Path, last: str, own: str, transport: Transport, skip: Co
 
     Args:
         last: The name of the file that is written last. A machine without it is incomplete and is not copied from.
-        own: The name prefix of machine-specific files, which are ignored when the folders are compared.
+        own: The name prefix of machine-specific files, which are ignored when the folders are compared, and never
+            replace a file of the same name.
         skip: The names of files that are neither compared nor copied.
     """
     with agreement(transport):
@@ -111,7 +113,7 @@ def copy_files(folder: Path, last: str, own: str, transport: Transport, skip: Co
     whole = max((found for _, found in answers if last in found), key=len, default=set())
     source = next((rank for rank, (_, found) in enumerate(answers) if found == whole), 0)
     targets = {place: rank for rank, (place, found) in reversed(list(enumerate(answers))) if not found >= whole}
-    _copy([(folder, source, target) for target in targets.values()], transport, skip)
+    _copy([(folder, source, target) for target in targets.values()], transport, skip, own)
 
 
 class _Seen(NamedTuple):
@@ -122,14 +124,16 @@ class _Seen(NamedTuple):
     about: About | None
 
 
-def _copy(transfers: list[tuple[Path, int, int]], transport: Transport, skip: Collection[str] = ()) -> None:
+def _copy(
+    transfers: list[tuple[Path, int, int]], transport: Transport, skip: Collection[str] = (), own: str | None = None
+) -> None:
     """Copy the files of each (folder, source rank, target rank) entry. All ranks must pass the same list."""
     failures = list[OSError]()
     for path, source, target in transfers:
         if transport.rank == source:
             _send(path, target, transport, skip)
         elif transport.rank == target:
-            _receive(path, source, transport, failures)
+            _receive(path, source, transport, failures, own)
     with agreement(transport):
         if failures:
             raise ConfigError(f"folder: files that are missing here cannot be written: {failures[0]}")
@@ -141,9 +145,10 @@ def _scan_folder(folder: Path) -> _Seen:
     known = [rank for rank in sorted({0, *parts.get(ranks, [])[:1]}) if rank in parts.get(ranks, ())]
     try:
         about = Part(folder, known[0], ranks).about if known else None
-    except ConfigError:  # reported later, by the rank that needs this part
-        about = About([known[0]])
-    return _Seen(parts, {rank: identity(part_of(folder, rank, ranks)) for rank in known}, about)
+        identities = {rank: identity(part_of(folder, rank, ranks)) for rank in known}
+    except (ConfigError, OSError):  # reported later, by the rank that needs this part
+        return _Seen(parts, {}, About([known[0]]))
+    return _Seen(parts, identities, about)
 
 
 def _compare_identities(seen: list[_Seen]) -> None:
@@ -177,7 +182,7 @@ def _folder_id(folder: Path) -> str:
 
 def _send(folder: Path, target: int, transport: Transport, skip: Collection[str]) -> None:
     files = [file for file in folder.iterdir() if file.is_file() and file.name not in skip]
-    files.sort(key=lambda file: file.stat().st_mtime_ns)
+    files.sort(key=lambda file: (file.name == METADATA, file.stat().st_mtime_ns))
     names = json.dumps([(file.name, file.stat().st_size) for file in files]).encode()
     _send_bytes(torch.tensor([len(names)]).view(torch.uint8), target, transport)
     _send_bytes(torch.frombuffer(bytearray(names), dtype=torch.uint8), target, transport)
@@ -187,10 +192,11 @@ def _send(folder: Path, target: int, transport: Transport, skip: Collection[str]
                 _send_bytes(torch.frombuffer(bytearray(chunk), dtype=torch.uint8), target, transport)
 
 
-def _receive(folder: Path, source: int, transport: Transport, failures: list[OSError]) -> None:
+def _receive(folder: Path, source: int, transport: Transport, failures: list[OSError], own: str | None) -> None:
     """Receive a folder's files from `source`, so that the file that was written last also appears last.
 
     A write error is appended to `failures`. The remaining data is still received, because the source sends all of it.
+    Existing files whose names start with `own` are kept.
     """
     length = int(_receive_bytes(8, source, transport).view(torch.int64))
     files: list[tuple[str, int]] = json.loads(_receive_bytes(length, source, transport).numpy().tobytes())
@@ -208,8 +214,10 @@ def _receive(folder: Path, source: int, transport: Transport, failures: list[OSE
                 stream.write(data.numpy().data)
         folder.mkdir(exist_ok=True)
         for name, _ in files:
-            (temp_folder / Path(name).name).replace(folder / Path(name).name)
-        temp_folder.rmdir()
+            target = folder / Path(name).name
+            if own is None or not (name.startswith(own) and target.exists()):
+                (temp_folder / target.name).replace(target)
+        shutil.rmtree(temp_folder)
     except OSError as error:
         failures.append(error)
         shutil.rmtree(temp_folder, ignore_errors=True)

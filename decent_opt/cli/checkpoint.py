@@ -7,9 +7,8 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.console import Console
 
-from decent_opt.cli.tables import table
+from decent_opt.cli.tables import plain_console, table
 
 app = typer.Typer(help="Checkpoints: what is in one, and its model as safetensors.", no_args_is_help=True)
 Folder = Annotated[Path, typer.Argument(help="Of checkpoint.save, the Trainer or Accelerate.", show_default=False)]
@@ -17,9 +16,9 @@ Folder = Annotated[Path, typer.Argument(help="Of checkpoint.save, the Trainer or
 
 @app.command()
 def show(folder: Folder) -> None:
-    """Show step, workers, options and size of a checkpoint, and what is missing.
+    """Show the step, workers, options and size of a checkpoint, and verify its checksums.
 
-    Exits with 1 if a part is missing here, and with 2, and says why, if there is no checkpoint.
+    Exits with 1 if a part is missing here, damaged or from another save, and with 2 if nothing can be read.
     """
     from decent_opt.checkpoint.summary import summary  # imports torch, which `--help` can do without
     from decent_opt.errors import ConfigError
@@ -31,6 +30,7 @@ def show(folder: Folder) -> None:
         raise typer.Exit(2) from None
     rows = table(str(folder), "what", "found")
     rows.add_row("step", "unknown" if found.step is None else str(found.step))
+    rows.add_row("run id", found.run_id or "unknown")
     rows.add_row("workers", f"{found.workers}, saved by {found.ranks} ranks")
     rows.add_row("holds", "each worker's own state" if found.exact else "the workers' average")
     rows.add_row("options", ", ".join(f"{name}={json.dumps(value)}" for name, value in found.options.items()))
@@ -39,8 +39,10 @@ def show(folder: Folder) -> None:
         rows.add_row(
             "missing", f"the part of rank {rank}" + (f", written by {machine}" if machine else ""), style="red"
         )
-    Console().print(rows)
-    if found.missing:
+    plain_console().print(rows)
+    for problem in found.damaged:  # not in the table, which would break a long path into lines
+        typer.echo(f"decent-opt: {problem}", err=True)
+    if found.missing or found.damaged:
         raise typer.Exit(1)
 
 
@@ -51,7 +53,8 @@ def export(
 ) -> None:
     """Write the average of the workers' models as safetensors, for from_pretrained and others.
 
-    Needs no GPU, no training script, and memory for one tensor. Exits with 2, and says why, if it cannot be done.
+    Needs no GPU and no training script, and reads one tensor at a time. Exits with 2, and says why, if the checkpoint
+    is incomplete or damaged, or the model cannot be written.
     """
     from decent_opt.checkpoint.export import export as write
     from decent_opt.errors import ConfigError

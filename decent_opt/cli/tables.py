@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from decimal import Decimal
 
+from rich.console import Console
 from rich.table import Table
+
+
+def plain_console() -> Console:
+    """Return a console that prints text as it is. By default, rich interprets "[bn]" and ":smile:" in users' text."""
+    return Console(markup=False, emoji=False)
 
 
 def table(title: str, *columns: str) -> Table:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+import uuid
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -41,6 +42,11 @@ def release_spare_groups() -> None:
     """Does nothing: no group is kept after `close()`. Programs that call it go on to work."""
 
 
+def session_in(store: dist.Store) -> str:
+    """Return a random id that is equal for all users of a store. The first caller chooses it, and nobody waits."""
+    return store.compare_set("session", "", uuid.uuid4().hex[:12]).decode()
+
+
 def _is_gloo(group: Any, device: torch.device) -> bool:
     return bool(group._get_backend(device).name() == dist.Backend.GLOO)
 
@@ -59,10 +65,12 @@ class DistributedTransport:
         in_world: what the launcher calls the ranks of this group.
         through_host: do messages from an accelerator go through host memory? Else over its own backend.
         message_thread: exchanges messages while the main thread computes.
+        session: a random id of this connection, equal on all of its ranks. Checkpoints store it as the run id.
     """
 
     progress: tuple[int, int]
     in_world: Sequence[int]
+    session: str
     through_host = True
     _group: dist.ProcessGroup | None
     _board: StatusBoard | None
@@ -88,6 +96,7 @@ class DistributedTransport:
         self.size = dist.get_world_size(self.group)
         store = dist.PrefixStore(f"decent_opt {self.group.group_name}", dist.distributed_c10d._get_default_store())
         self._board = StatusBoard(store, self.rank)
+        self.session = session_in(store)
         end_dropped_groups(self, self.group)
         self.wait_up_to(timeout)  # not before: a rank may have collected its garbage for long
         self._drop = note_drop(self, self.group)

@@ -10,6 +10,7 @@ import math
 import queue
 import threading
 import time
+import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -72,6 +73,7 @@ class LoopbackWorld:
         self.barrier = threading.Barrier(size, timeout=timeout)
         self.aborted = False
         self.turns = Turns()
+        self.name = uuid.uuid4().hex[:12]
 
     def mailbox(self, channel: int, sender: int, receiver: int) -> queue.Queue[Any]:
         """What one rank sends to another on one channel."""
@@ -106,6 +108,7 @@ class LoopbackTransport:
         self.world = world if world is not None else LoopbackWorld(1)
         self.rank, self.channel = rank, channel
         self.size = self.world.size
+        self.session = f"{self.world.name}-{channel}"  # see `DistributedTransport`
         self._channels = channel
         self.timeout, self._have_met = min(timeout, self.world.timeout), False
 

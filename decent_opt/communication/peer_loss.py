@@ -25,7 +25,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.communication.distributed import DistributedPending, DistributedTransport
+from decent_opt.communication.distributed import DistributedPending, DistributedTransport, session_in
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.network_interface import reachable_address, told_to_gloo
 from decent_opt.communication.transport import Transport, ring_all_reduce_bytes
@@ -168,6 +168,7 @@ class SurvivorsTransport(DistributedTransport):
         self._board = None
         self._group = None
         self.message_thread = MessageThread()
+        self.session = session_in(store)
         make = partial(dist.ProcessGroupGloo, store, rank, size, timedelta(seconds=timeout))
         with told_to_gloo():
             self._group = cast(dist.ProcessGroup, self._guarded(make, None, -1))

@@ -32,6 +32,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
+from decent_opt.checkpoint.unpickling import RestrictedReader
 from decent_opt.integrations._internal.deepspeed.checks import said_by_all
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
@@ -99,7 +100,8 @@ def _load_model(
     free_gathered(model)
     full = _read(accelerator, _file(folder, FSDP_MODEL_NAME, index))
     if full is None or not _is_full(plugin):
-        return fsdp_utils.load_fsdp_model(plugin, accelerator, model, folder, index, adapter_only)
+        with replaced(dcp, FileSystemReader=RestrictedReader):
+            return fsdp_utils.load_fsdp_model(plugin, accelerator, model, folder, index, adapter_only)
     options = _model_options(model, adapter_only)
     return set_model_state_dict(model, _sharded(full, get_model_state_dict(model, options=options)), options=options)
 
@@ -117,7 +119,8 @@ def _load_optimizer(
     if full == {}:  # See `write_empty_optimizer`.
         return
     if full is None or not _is_full(plugin):
-        fsdp_utils.load_fsdp_optimizer(plugin, accelerator, optimizer, model, folder, index, adapter_only)
+        with replaced(dcp, FileSystemReader=RestrictedReader):
+            fsdp_utils.load_fsdp_optimizer(plugin, accelerator, optimizer, model, folder, index, adapter_only)
         return
     base = unwrap_optimizer(optimizer)
     set_optimizer_state_dict(model, base, _sharded(full, get_optimizer_state_dict(model, base)))

@@ -135,8 +135,12 @@ def _complete_steps(folder: Path) -> list[int]:
 
 
 def _is_complete(checkpoint: Path) -> bool:
-    """Return whether a checkpoint contains the file that the Trainer writes last."""
-    return (checkpoint / _STATE_FILE).is_file()
+    """Return whether a checkpoint contains the whole of the file that the Trainer writes last."""
+    try:
+        json.loads((checkpoint / _STATE_FILE).read_bytes())
+    except (OSError, ValueError):
+        return False
+    return True
 
 
 def _check_same_on_all_ranks(name: str, found: Callable[[], str], timeout: float | None = None) -> None:
