@@ -239,7 +239,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     draw(outcomes, options.out / "demo.png")
     (options.out / "demo.json").write_text(json.dumps(summary(outcomes), indent=1) + "\n", "utf-8")
     print_whole(tabulate(outcomes), console)
-    console.print(f"{options.out}/demo.png and demo.json written; {time.perf_counter() - began:.0f} s in all.")
+    print(f"{options.out}/demo.png and demo.json written; {time.perf_counter() - began:.0f} s in all.")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """Images as cameras, scanners and people save them, as one tensor of bytes."""
 
 import logging
+import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -19,12 +20,19 @@ logger = logging.getLogger(__name__)
 Example = tuple[str, Any, int]  # where it is from, a Pillow image, the number of its class
 
 
+def class_folders(folder: Path) -> list[tuple[str, Path]]:
+    """Return (class name, folder) for each subfolder. Names are in NFC, because macOS stores accents decomposed."""
+    found = sorted(path for path in folder.glob("*") if path.is_dir() and is_data(path))
+    return [(unicodedata.normalize("NFC", path.name), path) for path in found]
+
+
 def folder_examples(folder: Path, names: Sequence[str]) -> Iterator[Example]:
     """The images of a folder that has a folder for each class."""
     from PIL import Image
 
+    folders = class_folders(folder)
     for number, name in enumerate(names):
-        for file in sorted(Path(folder, name).glob("*")):
+        for file in sorted(file for found, path in folders if found == name for file in path.glob("*")):
             if is_data(file):
                 try:
                     with Image.open(file) as image:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import csv
 import gzip
 import importlib.util
+import logging
 import re
 import sys
 import unicodedata
@@ -23,10 +24,11 @@ import torch
 from torch import Tensor
 
 from decent_opt.errors import ConfigError
-from decent_opt.recipes.files import is_data
-from decent_opt.recipes.images import folder_examples, hub_examples, range_of, read_images, to_tensor
+from decent_opt.recipes.images import class_folders, folder_examples, hub_examples, range_of, read_images, to_tensor
 from decent_opt.recipes.rows import same
 from decent_opt.recipes.tables import read_rows
+
+logger = logging.getLogger(__name__)
 
 FASHION = Path("/usr/share/datasets/fashion-mnist")
 
@@ -174,26 +176,37 @@ def _own_images(folder: str, side: int) -> tuple[Labelled, Labelled]:
     splits = ("train", "test")
     names: Sequence[str]
     if Path(folder).exists():
-        classes = [
-            [(p.name, str(p)) for p in Path(folder, split).glob("*") if p.is_dir() and is_data(p)] for split in splits
-        ]
+        classes = [[(name, str(path)) for name, path in class_folders(Path(folder, split))] for split in splits]
         if not all(classes):
-            there = ", ".join(sorted(p.name for p in Path(folder).glob("*") if p.is_dir() and is_data(p)))
+            there = ", ".join(name for name, _ in class_folders(Path(folder)))
             raise ConfigError(
                 f"data: a folder with train/CLASS/IMAGE and test/CLASS/IMAGE, got {folder!r} with the folders "
                 f"{there or 'none'}"
             )
         names = class_names(*classes)
         parts = [read_images(folder_examples(Path(folder, s), names), side, str(Path(folder, s))) for s in splits]
+        if empty := _without_examples(names, parts[0][1]):
+            raise ConfigError(
+                f"data: every class must have training images, got none for {empty} in {Path(folder, 'train')}. "
+                "Add images, or remove the class from train and test."
+            )
     else:
         parts = []
         for split in splits:
             examples, names = hub_examples(folder, split)
             parts.append(read_images(examples, side, f"{folder}:{split}"))
+        if empty := _without_examples(names, parts[0][1]):  # not an error, because users cannot edit such a data set
+            logger.warning("data: %s has no training images for %s", folder, empty)
     darkest, brightest = range_of(parts[0][0])
     found = (darkest, brightest) if darkest < brightest else None
     first, second = (Labelled(to_tensor(a, darkest, brightest), labels, tuple(names), found) for a, labels in parts)
     return first, second
+
+
+def _without_examples(names: Sequence[str], labels: Tensor) -> str:
+    """List the classes that no example has."""
+    present = set(labels.tolist())
+    return ", ".join(repr(name) for number, name in enumerate(names) if number not in present)
 
 
 _orders: dict[tuple[int, ...], Any] = {}

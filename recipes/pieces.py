@@ -25,17 +25,20 @@ def read_text(data: Sequence[str] = ()) -> str:
     return "".join(pieces_of(data))
 
 
-def pieces_of(data: Sequence[str] = ()) -> Iterator[str]:
-    """`read_text` in pieces that end with a line, if lines are not very long."""
+def pieces_of(data: Sequence[str] = (), end_of_row: str = "") -> Iterator[str]:
+    """`read_text` in pieces that end with a line, if lines are not very long.
+
+    `end_of_row`, such as a tokenizer's end-of-text token, is appended to each row of a table that does not end with it.
+    """
     separator = ""
-    for source in _sources(data):
+    for source in _sources(data, end_of_row):
         for piece in source:
             yield separator + piece
             separator = ""
         separator = "\n"
 
 
-def _sources(data: Sequence[str]) -> Iterator[Iterator[str]]:
+def _sources(data: Sequence[str], end_of_row: str) -> Iterator[Iterator[str]]:
     if not data:
         yield _cut(io.StringIO(_default_text()))
     for pattern in data:
@@ -43,15 +46,15 @@ def _sources(data: Sequence[str]) -> Iterator[Iterator[str]]:
         if not files and ":" not in pattern and not os.path.isdir(pattern):
             raise ConfigError(f"data: no file matches {pattern!r}")
         if not files:
-            yield _column(pattern)
+            yield _column(pattern, end_of_row)
         for file in files:
-            yield _of_file(file, detail)
+            yield _of_file(file, detail, end_of_row)
 
 
-def _of_file(file: Path, detail: str) -> Iterator[str]:
+def _of_file(file: Path, detail: str, end_of_row: str) -> Iterator[str]:
     try:
         if is_table(file):
-            yield from _column(f"{file}:{detail}" if detail else str(file))
+            yield from _column(f"{file}:{detail}" if detail else str(file), end_of_row)
         elif not detail and is_plain(file):
             with open_plain(file) as stream:
                 yield from (piece.replace("\ufeff", "") for piece in _cut(stream))  # as `text_of` does
@@ -61,11 +64,13 @@ def _of_file(file: Path, detail: str) -> Iterator[str]:
         raise ConfigError(f"data: {file} cannot be read ({error})") from None
 
 
-def _column(table: str) -> Iterator[str]:
+def _column(table: str, end_of_row: str) -> Iterator[str]:
     """A text a row, each with a line of its own at least."""
     held = io.StringIO()
     for number, (_, (text,)) in enumerate(each_row(table, ("text",))):
         held.write(f"\n{text}" if number else text)
+        if not text.endswith(end_of_row):
+            held.write(end_of_row)
         if held.tell() > 4 * PIECE:
             held.seek(0)
             *whole, begun = _cut(held)

@@ -95,6 +95,8 @@ def load_corpus(
 ) -> Corpus:
     """Read, split and encode a text. The token ids stay on disk, so memory does not grow with the text.
 
+    Each row of a table is a document, and ends with the tokenizer's end-of-text token.
+
     Args:
         data: text files or glob patterns, as `read_text` takes them; none means the default text.
         vocabulary: size of the tokenizer that is trained on the text, once, and kept in the cache.
@@ -104,8 +106,9 @@ def load_corpus(
     Raises:
         ConfigError: a file is missing or no text, the default text is not installed, or there is too little text.
     """
+    end = END_OF_TEXT if tokenizer is None else tokenizer.eos_token or ""
     length, digest = 0, hashlib.sha256(f"2 {VALIDATION_SHARE} ".encode())
-    for piece in pieces_of(data):
+    for piece in pieces_of(data, end):
         length += len(piece)
         digest.update(piece.encode())
     if not length:
@@ -122,10 +125,10 @@ def load_corpus(
                 digest.update(file.read_bytes())
         folder = root / f"bpe-{vocabulary if tokenizer is None else len(tokenizer)}-{digest.hexdigest()[:20]}"
         if not folder.is_dir():
-            seen = itertools.takewhile(lambda part: part[0] == "train", _parts(data, length))
+            seen = itertools.takewhile(lambda part: part[0] == "train", _parts(data, end, length))
             made = tokenizer or train_tokenizer((text for _, text in seen), vocabulary)
             made.save_pretrained(draft)
-            _write_ids(made, _parts(data, length), length, draft)
+            _write_ids(made, _parts(data, end, length), length, draft)
             try:
                 draft.rename(folder)
             except OSError:
@@ -148,10 +151,10 @@ def _cut_within(text: str, cut: int, length: int) -> int:
     return line_break + 1 if line_break >= 0 else cut
 
 
-def _parts(data: Sequence[str], length: int) -> Iterator[tuple[str, str]]:
+def _parts(data: Sequence[str], end: str, length: int) -> Iterator[tuple[str, str]]:
     """The pieces of a text of this length as (part, text): `split`, without holding all of it."""
     left, part = int(length * (1 - VALIDATION_SHARE)), "train"
-    for piece in pieces_of(data):
+    for piece in pieces_of(data, end):
         if part == "train" and len(piece) > left:
             cut = _cut_within(piece, left, length)
             yield part, piece[:cut]
@@ -178,7 +181,8 @@ def train_tokenizer(texts: Iterator[str], vocabulary: int) -> PreTrainedTokenize
         initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),  # so that any text can be encoded
         show_progress=False,
     )
-    bpe.train_from_iterator((line for text in texts for line in text.splitlines(keepends=True)), trainer)
+    lines = (line for text in texts for line in text.replace(END_OF_TEXT, "").splitlines(keepends=True))
+    bpe.train_from_iterator(lines, trainer)
     bpe.pre_tokenizer = words
     end = dict.fromkeys(("bos_token", "eos_token", "pad_token"), END_OF_TEXT)
     return PreTrainedTokenizerFast(tokenizer_object=bpe, **end)

@@ -115,3 +115,16 @@ def test_images_that_others_would_see_otherwise_are_named(
         Image.new(mode, (4, 4), pixel).save(tmp_path / split / "a" / "1.png")
     load_images(str(tmp_path))
     assert ("1 images, such as" in caplog.text) == (pixel != (9, 9, 9, 255))
+
+
+def test_class_names_are_normalized_and_need_training_images(tmp_path: Path) -> None:
+    composed = "caf\u00e9"
+    decomposed = "cafe\u0301"
+    for number, place in enumerate([f"train/{composed}", f"train/{decomposed}", "train/bar", f"test/{decomposed}"]):
+        (tmp_path / place).mkdir(parents=True, exist_ok=True)
+        Image.new("L", (2, 2)).save(tmp_path / place / f"{number}.png")
+    train, test = load_images(str(tmp_path))
+    assert (train.names, train.labels.tolist(), test.labels.tolist()) == (("bar", composed), [0, 1, 1], [1])
+    (tmp_path / "train/bar/2.png").rename(tmp_path / "train/bar/.DS_Store")
+    with pytest.raises(ConfigError, match="every class must have training images, got none for 'bar'"):
+        load_images(str(tmp_path))

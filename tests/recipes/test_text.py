@@ -160,3 +160,15 @@ def test_the_default_text() -> None:
     bible = text.read_text()
     assert bible.startswith("In the beginning God created the heaven and the earth.")
     assert len(bible) > 4_000_000
+
+
+def test_each_row_of_a_table_ends_with_one_end_of_text_token(tmp_path: Path) -> None:
+    rows = [f"Question {number}? Answer." for number in range(299)] + [f"Already marked.{text.END_OF_TEXT}"]
+    file = tmp_path / "rows.csv"
+    file.write_text("\n".join(["text", *rows]), "utf-8")
+    trained = text.load_corpus([str(file)], vocabulary=300, cache=tmp_path / "cache")
+    given = text.load_corpus([str(file)], tokenizer=trained.tokenizer, cache=tmp_path / "cache")
+    for corpus in (trained, given):
+        ids = corpus.train.tolist() + corpus.validation.tolist()
+        assert ids.count(corpus.tokenizer.eos_token_id) == 300
+        assert corpus.tokenizer.decode(ids).startswith(f"Question 0? Answer.{text.END_OF_TEXT}\nQuestion 1?")
