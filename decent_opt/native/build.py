@@ -2,6 +2,7 @@
 
 The result is kept in the user's cache folder, under a name that says what it was made from and for: home folders are
 shared between unlike machines. Many ranks may start at once, so each compiles to a name of its own and renames.
+The name ends with a digest of the file, because loading a truncated library kills the process with SIGBUS.
 """
 
 from __future__ import annotations
@@ -57,9 +58,10 @@ def load() -> ctypes.CDLL:
     try:
         made_from = [file.read_bytes() for file in (SOURCE, SIGNS, MIX, HADAMARD, HEADER, SIGNS_HEADER)]
         made_from += [text.encode() for text in (*options, platform.platform())]
-        name = f"kernels-{hashlib.sha256(b'|'.join(made_from)).hexdigest()[:16]}.so"
-        with suppress(OSError, RuntimeError):  # not there yet, or damaged; RuntimeError: there is no home folder
-            return ctypes.CDLL(str(cache_folder() / name))
+        name = f"kernels-{hashlib.sha256(b'|'.join(made_from)).hexdigest()[:16]}"
+        with suppress(OSError, RuntimeError):  # RuntimeError: there is no home folder
+            if (cached := _intact_library(cache_folder(), name)) is not None:
+                return ctypes.CDLL(str(cached))
         with suppress(OSError, RuntimeError, Unavailable):  # a folder that is full or read-only, also for the compiler
             cache_folder().mkdir(parents=True, exist_ok=True)
             return _make(options, cache_folder(), name)
@@ -71,6 +73,20 @@ def load() -> ctypes.CDLL:
 def cache_folder() -> Path:
     """Where compiled code of this user is kept."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "decent_opt"
+
+
+def _intact_library(folder: Path, name: str) -> Path | None:
+    """Return a cached library whose contents match its file name, if there is one."""
+    for file in folder.glob(f"{name}-*.so"):
+        if file.name == _file_name(name, file):
+            return file
+        logger.warning("The cached library %s is damaged and is compiled again.", file)
+        file.unlink(missing_ok=True)
+    return None
+
+
+def _file_name(name: str, library: Path) -> str:
+    return f"{name}-{hashlib.sha256(library.read_bytes()).hexdigest()[:16]}.so"
 
 
 def _instructions() -> tuple[str, ...]:
@@ -98,5 +114,5 @@ def _make(options: list[str], folder: Path, name: str | None = None) -> ctypes.C
             raise Unavailable(f"{command[0]} failed: {done.stderr.strip()[-300:]}")
         loaded = ctypes.CDLL(str(made))
         if name is not None:
-            os.replace(made, folder / name)
+            os.replace(made, folder / _file_name(name, made))
         return loaded

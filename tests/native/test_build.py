@@ -95,3 +95,16 @@ def test_without_a_compiler_there_is_a_reason(
         build.library.cache_clear()
     assert len(caplog.messages) == 1
     assert reason in caplog.messages[0]
+
+
+@pytest.mark.long  # compiles twice
+@needs_compiler
+def test_a_damaged_library_is_not_loaded(empty_cache: Path, caplog: pytest.LogCaptureFixture) -> None:
+    build.load()
+    (kept,) = empty_cache.iterdir()
+    whole = kept.read_bytes()
+    (empty_cache / "half").write_bytes(whole[: len(whole) // 2])  # a new file, because the loaded one must not change
+    os.replace(empty_cache / "half", kept)
+    build.load()
+    assert [file.stat().st_size for file in empty_cache.iterdir()] == [len(whole)]
+    assert f"{kept} is damaged" in caplog.text
