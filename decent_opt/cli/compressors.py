@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import torch
-from rich.markup import escape
 from rich.table import Table
 
 from decent_opt.compression import Layout, make_compressor, names
@@ -31,7 +30,7 @@ def table(specs: Sequence[str] | None, elements: int) -> Table:
         if delta is not None and one.typical_delta(layout) != delta:
             law += f" (Gaussian {one.typical_delta(layout):.3g})"
         found.add_row(
-            escape(one.spec),
+            one.spec,
             law,
             f"{one.bits(layout, torch.float32):.4g}",
             f"{one.gamma:.3g}",

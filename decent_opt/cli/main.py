@@ -5,11 +5,10 @@ from __future__ import annotations
 from typing import Annotated
 
 import typer
-from rich.console import Console
 
 from decent_opt._version import __version__
 from decent_opt.cli import checkpoint, config, plan, recipes, reproduce, run, status, topology
-from decent_opt.cli.tables import table
+from decent_opt.cli.tables import plain_console, table
 
 app = typer.Typer(
     name="decent-opt",
@@ -72,7 +71,7 @@ def doctor(
         "network": report.messages(),
         "live checks": checks,
     }
-    console = Console()
+    console = plain_console()
     for title, findings in sections.items():
         rows = table(title, "what", "found")
         for finding in findings:
@@ -108,7 +107,7 @@ def compressors(
     from decent_opt.errors import ConfigError
 
     try:
-        Console().print(found.table(specs, elements))
+        plain_console().print(found.table(specs, elements))
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
         raise typer.Exit(2) from None

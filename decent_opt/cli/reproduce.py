@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from rich.console import Console
 
+from decent_opt.cli.tables import plain_console
 from decent_opt.errors import ConfigError
 
 app = typer.Typer(
@@ -54,7 +54,7 @@ def reproduce(name: str, module: str, out: Path, full: bool) -> None:
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
         raise typer.Exit(2) from None
-    console = Console()
+    console = plain_console()
     if not console.is_terminal:
         console.width = 120
     for table in claims.tables(rows):

@@ -6,10 +6,9 @@ import time
 from typing import Annotated, Any
 
 import typer
-from rich.console import Console
 from rich.table import Table
 
-from decent_opt.cli.tables import table
+from decent_opt.cli.tables import plain_console, table
 
 
 def status(
@@ -25,7 +24,7 @@ def status(
 
     try:
         while True:
-            Console().print(rows(address, ask_status(address)))
+            plain_console().print(rows(address, ask_status(address)))
             if not every:
                 return
             time.sleep(every)

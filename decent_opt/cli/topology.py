@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.console import Console
-from rich.markup import escape
 
-from decent_opt.cli.tables import table
+from decent_opt.cli.tables import plain_console, table
+
+_MAX_SHOWN = 1024  # the spectral gap and the mixing time take O(n^3) operations
 
 app = typer.Typer(help="Graphs: who mixes with whom, how fast that mixes, and what it costs.", no_args_is_help=True)
 
@@ -26,14 +26,14 @@ def list_topologies() -> None:
     for name, named in NAMED.items():
         options = [(o.key, o.allowed, "needed" if o.default is REQUIRED else o.default) for o in named.options]
         lines = [f"{key}: {allowed}" + f" [{default}]" * (default is not None) for key, allowed, default in options]
-        rows.add_row(name, named.about, escape("\n".join(lines)))
-    Console().print(rows)
+        rows.add_row(name, named.about, "\n".join(lines))
+    plain_console().print(rows)
 
 
 @app.command("show")
 def show_topology(
     name: Annotated[str, typer.Argument(help="A name, with options after a colon: ring, torus:4x8, base:k=1 ...")],
-    size: Annotated[int, typer.Option("--size", "-n", min=1, help="How many workers.")],
+    size: Annotated[int, typer.Option("--size", "-n", min=1, help=f"How many workers, at most {_MAX_SHOWN}.")],
     model: Annotated[
         str | None,
         typer.Option("--bytes", metavar="MODEL_BYTES", help="Size of the model's parameters: 500000000, 500MB, 1.2GB."),
@@ -48,12 +48,14 @@ def show_topology(
     from decent_opt.topology import make_topology
 
     try:
+        if size > _MAX_SHOWN:
+            raise ConfigError(f"--size must be at most {_MAX_SHOWN} to analyze a graph, got {size}.")
         model_bytes = None if model is None else _bytes(model)
         topology = make_topology(name, size)
         rows = table(f"{topology.name}, {size} worker{'s' * (size > 1)}", "what", "found")
         for what, value in report.rows(report.facts(topology), model_bytes):
             rows.add_row(what, value)
-        Console().print(rows)
+        plain_console().print(rows)
         of_round = f" of round {round % topology.period}" if topology.period > 1 else ""
         if size <= report.READABLE:
             typer.echo(f"\nW{of_round} (row = who receives)\n{report.weights_text(topology, round)}\n")
@@ -61,7 +63,9 @@ def show_topology(
                 typer.echo(f"round {r}: {report.links_text(topology, r)}")
             typer.echo(f"\n{drawing.draw(topology)}")
         else:
-            typer.echo(f"W and the drawing are shown for up to {report.READABLE} workers; --png FILE draws any number.")
+            typer.echo(
+                f"W and the drawing are shown for up to {report.READABLE} workers; --png FILE draws larger graphs."
+            )
         if png is not None:
             drawing.save_png(topology, png)
             typer.echo(f"\ndrawn into {png}")

@@ -81,7 +81,8 @@ class NonFiniteRecovery:
             return
         my_rank = global_rank(transport, transport.rank)
         parameters = self._replica.parameters()
-        found = f"{len(bad)} tensors that are not finite, the first is {bad[0]}" if bad else ""
+        # `repr` without its quotes keeps the message on one line if the name contains a line break.
+        found = f"{len(bad)} tensors that are not finite, the first is {repr(bad[0])[1:-1]}" if bad else ""
         if self._raises:
             others = [global_rank(transport, rank) for rank in stats.empty_from]
             whose = f"rank {my_rank} has {found}" if bad else f"ranks {others or 'other than this one'} have some"

@@ -26,6 +26,9 @@ from decent_opt.topology.weights import graph_weights, metropolis_hastings, unif
 # networkx.Graph is one of them too; the name stands in no annotation, so that nobody needs networkx for it
 TopologySpec: TypeAlias = "str | ArrayLike | Topology | Sequence[Any]"
 
+MAX_WORKERS = 8192
+"""Mixing matrices are dense, and one of this size takes 512 MiB on every rank."""
+
 _WEIGHTS = {"metropolis": metropolis_hastings, "uniform": uniform_weights}
 
 
@@ -122,10 +125,15 @@ def make_topology(spec: TopologySpec, size: int) -> CyclicTopology:
             Metropolis-Hastings; or a schedule, one round after the other: an array (period, n, n) or a list of
             matrices, graphs and names; or an object with `name`, `size`, `period` and `matrix(round)`, read over one
             period. Peers follow from the matrices, so that no two workers disagree about who sends to whom.
-        size: how many workers there are.
+        size: how many workers there are, at most `MAX_WORKERS`.
     """
     if isinstance(size, bool) or not isinstance(size, int) or size < 1:
         raise ConfigError(f"size: the number of workers must be a whole number from 1 on, got {size!r}")
+    if size > MAX_WORKERS:
+        raise ConfigError(
+            f"size must be at most {MAX_WORKERS} workers for a topology, got {size}. "
+            "Use host_size to make each host one worker."
+        )
     topology = spec if isinstance(spec, CyclicTopology) else CyclicTopology(_matrices(spec, size), _name(spec))
     if topology.size != size:
         raise ConfigError(
