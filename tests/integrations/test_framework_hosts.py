@@ -290,7 +290,8 @@ def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
     optimizer = decentralize(model, torch.optim.AdamW(groups, lr=0.01, weight_decay=0), hosts=hosts)
     for number, (_, batch, tokens) in enumerate(call.args for call in steps.call_args_list):
         with nullcontext() if number % 2 else model.no_sync():
-            model(**batch, num_items_in_batch=tokens).loss.backward()
+            # `tokens` counts those of all ranks, and gradients are averaged, not summed.
+            (model(**batch, num_items_in_batch=tokens).loss * dist.get_world_size()).backward()
         if number % 2:
             optimizer.clip_grad_norm_(model.parameters(), CLIP)
             optimizer.step()

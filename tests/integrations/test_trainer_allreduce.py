@@ -232,9 +232,10 @@ def test_saving_adds_no_collective(ranks: RankPool, tmp_path: Path) -> None:
 # -- checkpoints -------------------------------------------------------------------------------------------------
 
 
-def run(folder: Path, config: Any, kind: Any = DecentTrainer, resume: Path | None = None) -> Any:
+def run(folder: Path, config: Any, kind: Any = DecentTrainer, resume: Path | None = None, **more: Any) -> Any:
+    options = SAVING | more
     with launched():
-        trainer = hooked_by_hand(folder, **SAVING) if kind is Trainer else trainer_of(folder, config, kind, **SAVING)
+        trainer = hooked_by_hand(folder, **options) if kind is Trainer else trainer_of(folder, config, kind, **options)
         trainer.train(resume_from_checkpoint=resume)
         dist.barrier()
         if kind is not Trainer:
@@ -290,7 +291,7 @@ def test_it_resumes_bit_exactly_without_repeating_the_options(ranks: RankPool, t
 def resumed_onebit(rank: int, folder: str) -> None:
     root = Path(folder)
     checkpoint = root / "first" / "checkpoint-3"
-    first = run(root / "first", None)
+    first = run(root / "first", None, average_tokens_across_devices=False)  # As in earlier releases.
     if rank == 0:
         (checkpoint / "decent_opt.json").unlink()  # Earlier releases did not write it.
     dist.barrier()

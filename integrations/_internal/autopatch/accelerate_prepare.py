@@ -6,6 +6,7 @@ checkpoint was saved with another one, the same models and optimizers are prepar
 
 from __future__ import annotations
 
+import functools
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
@@ -16,11 +17,14 @@ from torch.optim import Optimizer
 
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import accelerate
-from decent_opt.integrations._internal.autopatch.averaging import will_meet
+from decent_opt.integrations._internal.autopatch.averaging import meet_before, script, will_meet
 from decent_opt.integrations._internal.autopatch.loops import ddp_around, watch_local_steps
 from decent_opt.integrations._internal.autopatch.messages import tell_replaced
 from decent_opt.integrations._internal.autopatch.options import DEFAULT_ALGORITHM
+from decent_opt.integrations._internal.autopatch.rendezvous import Point
+from decent_opt.integrations._internal.autopatch.scalars import with_shared_norm
 from decent_opt.integrations._internal.autopatch.sharded_scripts import tell_one_shard_group
+from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
 from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, is_sharded, load_options
 from decent_opt.integrations._internal.hugging_face.method import allreduce_config
 from decent_opt.integrations._internal.hugging_face.patching import replaced
@@ -132,8 +136,32 @@ def _attach_local_steps(accelerator: Any, pairs: list[Pair], rest: list[Any]) ->
             continue
         ready |= _prepare(accelerator, [model, optimizer, *(rest if optimizer is pairs[-1][1] else ())], None)
         engine = ready[id(model)]
-        will_meet(engine if hasattr(engine, "decent") else accelerate.decentralized(ready[id(optimizer)]))
+        if hasattr(engine, "decent"):
+            will_meet(engine)
+        else:
+            decentralized = accelerate.decentralized(ready[id(optimizer)])
+            will_meet(decentralized)
+            meet_before(model, decentralized.rounds, "eval")
+            wrap_clipping(accelerator, with_shared_norm)
+            _require_all_ranks_to_save(accelerator)
     return ready
+
+
+def _require_all_ranks_to_save(accelerator: Any) -> None:
+    """Make `save_state` raise, instead of waiting until the timeout, if only some ranks call it."""
+    save_state = accelerator.save_state
+
+    @functools.wraps(save_state)
+    def save_together(*args: Any, **kwargs: Any) -> Any:
+        if (rendezvous := script.rendezvous) is not None and not rendezvous.all_arrive(Point.SAVE):
+            rendezvous.fail(
+                "save_state must be called on all ranks with local steps, because each has its own optimizer state, "
+                f"but rank {rendezvous.rank} called it without the others. Remove the check for the main process "
+                "around it, or run with --config allreduce."
+            )
+        return save_state(*args, **kwargs)
+
+    accelerator.save_state = save_together
 
 
 def _prepare(accelerator: Any, objects: list[Any], config: DecentConfig | None) -> dict[int, Any]:

@@ -1,52 +1,156 @@
 """Average the replicas of an unmodified script, so that it evaluates and saves the averaged model.
 
-A training loop does not announce that it is about to evaluate. Replicas are therefore averaged at points that all
-workers reach after the same step: at barriers, and at the start and end of each pass over a distributed data loader,
-where DDP requires the same number of steps on every rank.
+A training loop does not announce that it is about to evaluate. Replicas are therefore averaged at two kinds of points:
+
+* Barriers and the end of an epoch, which DDP also requires all ranks to reach after the same step.
+* The start of a pass over a distributed data loader, `model.eval()` and `model.state_dict()`, but only if all ranks get
+  there (`rendezvous.py`). A rank that is alone continues with its own replica.
 """
 
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
 
+import torch
 import torch.distributed as dist
+from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
 
+from decent_opt._compile import untraced
 from decent_opt.integrations._internal.autopatch.after_import import after_import
-from decent_opt.state.param_groups import STEP
+from decent_opt.integrations._internal.autopatch.rendezvous import Point, Rendezvous
+from decent_opt.state.param_groups import STEP, WARMUP
+from decent_opt.worker.worker import Worker
 
-# The step at which the replicas of each registered optimizer or engine were last averaged.
-_last_averaged_step: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+logger = logging.getLogger(__name__)
+
+# A script that calls `eval()` or `state_dict()` after fewer steps uses it for training, for example to update a moving
+# average. Averaging that often would send more than the rounds do.
+MIN_STEPS_BETWEEN_READS = 16
+
+
+class _Reads:
+    """Decide whether a call that reads a model is an evaluation or a save of the weights that are being trained.
+
+    It is not if the script has swapped in other weights, such as a moving average, and will swap them out again. A few
+    elements are copied after each step to notice that, because writes through `.data` leave no other trace.
+    """
+
+    def __init__(self, rounds: Worker, methods: tuple[str, ...]) -> None:
+        trained = [p for p in rounds.replica.trainable().values() if p.numel()]
+        self._sampled = trained[:1] + trained[-2:]
+        self._after_step = self._sample()
+        self._steps = 0
+        self._called_at = dict.fromkeys(methods, 0)
+
+    @untraced
+    def count_step(self) -> None:
+        """Record a step that has ended."""
+        self._steps += 1
+        self._after_step = self._sample()
+
+    def wants_average(self, method: str) -> bool:
+        """Record a call of one of the model's methods, and return whether it should see the workers' average."""
+        if method not in self._called_at:
+            return False
+        steps_between = self._steps - self._called_at[method]
+        self._called_at[method] = self._steps
+        return steps_between >= MIN_STEPS_BETWEEN_READS and all(map(torch.equal, self._sample(), self._after_step))
+
+    def _sample(self) -> list[Tensor]:
+        return [p.detach().as_strided((min(p.numel(), 64),), (1,)).clone() for p in self._sampled]
+
+
+@dataclass
+class _Script:
+    """What this process trains with local steps.
+
+    Attributes:
+        averaged_at: The step at which the replicas of each optimizer or engine were last averaged.
+        reads: The models whose replicas are averaged when the script reads them.
+        rendezvous: None if there is only one worker, or if training continues after the loss of a peer.
+        warned: Whether this rank has reported that it uses its own replica.
+    """
+
+    averaged_at: WeakKeyDictionary[Any, int] = field(default_factory=WeakKeyDictionary)
+    reads: WeakKeyDictionary[nn.Module, _Reads] = field(default_factory=WeakKeyDictionary)
+    rendezvous: Rendezvous | None = None
+    warned: bool = False
+
+
+script = _Script()
 
 
 def will_meet(mixing: Any) -> None:
-    """Register an optimizer or engine whose replicas `meet` should average.
+    """Register an optimizer or engine whose replicas `meet` should average. This is a collective call.
 
     Args:
         mixing: An optimizer with `consensus_`, or a DeepSpeed engine.
     """
-    _last_averaged_step[mixing] = _steps(mixing)
+    rounds = _rounds(mixing)
+    is_new = mixing not in script.averaged_at
+    script.averaged_at[mixing] = rounds.group[STEP]
+    if not is_new:
+        return
+    if script.rendezvous is not None:
+        script.rendezvous.close()
+        script.rendezvous = None
+    if any(worker.alone or worker.elastic is not None for worker in registered()):
+        return
+    script.rendezvous = Rendezvous([transport for worker in registered() for transport in worker.transports])
+    before_step = rounds.before_step
+
+    def count_step() -> None:
+        if script.rendezvous is not None:
+            script.rendezvous.count_step()
+        before_step()
+
+    rounds.before_step = count_step  # type: ignore[method-assign]
+
+
+def meet_before(model: nn.Module, rounds: Worker, *methods: str) -> None:
+    """Average the replicas when all ranks call one of these methods of a model: "eval" or "state_dict"."""
+    if script.rendezvous is None:
+        return
+    reads = _Reads(rounds, methods)
+    script.reads[model] = reads
+    after_step = rounds.after_step
+
+    def count_step() -> None:
+        after_step()
+        reads.count_step()
+
+    rounds.after_step = count_step  # type: ignore[method-assign]
+
+
+def registered() -> list[Worker]:
+    """Return the workers of the registered optimizers and engines."""
+    return [_rounds(mixing) for mixing in script.averaged_at]
 
 
 def meet() -> None:
     """Average the replicas of each registered model that has been stepped since it was last averaged.
 
-    All workers must call this after the same step.
+    Raises:
+        Disagreement: If the ranks do not call this after the same step.
     """
-    for mixing, since in list(_last_averaged_step.items()):
-        if (steps := _steps(mixing)) != since:
-            _last_averaged_step[mixing] = steps
-            mixing.consensus_()
+    if _stepped() and script.rendezvous is not None:
+        script.rendezvous.barrier()
+    _average()
 
 
 def watch_meetings() -> None:
-    """Patch distributed data loaders and `dist.barrier` to average the replicas."""
+    """Patch distributed data loaders, `dist.barrier` and the methods that read a model to average the replicas."""
     DataLoader.__iter__ = _average_if_distributed(DataLoader.__iter__)  # type: ignore[method-assign]
     after_import("accelerate.data_loader", _watch_accelerate)
     barrier = dist.barrier
+    train = nn.Module.train
+    state_dict = nn.Module.state_dict
 
     @functools.wraps(barrier)
     def average_at_barrier(group: dist.ProcessGroup | None = None, *args: Any, **kwargs: Any) -> Any:
@@ -54,11 +158,61 @@ def watch_meetings() -> None:
             meet()
         return barrier(group, *args, **kwargs)
 
+    @functools.wraps(train)
+    def average_at_eval(self: nn.Module, mode: bool = True) -> Any:
+        if not mode:
+            _before_read(self, "eval")
+        return train(self, mode)
+
+    @functools.wraps(state_dict)
+    def average_at_state_dict(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        _before_read(self, "state_dict")
+        return state_dict(self, *args, **kwargs)
+
     dist.barrier = average_at_barrier
+    nn.Module.train = average_at_eval  # type: ignore[method-assign]
+    nn.Module.state_dict = average_at_state_dict  # type: ignore[method-assign]
 
 
-def _steps(mixing: Any) -> int:
-    return int(getattr(mixing, "decent", mixing).rounds.group[STEP])
+def _rounds(mixing: Any) -> Worker:
+    rounds: Worker = getattr(mixing, "decent", mixing).rounds
+    return rounds
+
+
+def _stepped() -> list[Any]:
+    """Return the optimizers and engines that have been stepped since their replicas were last averaged."""
+    return [mixing for mixing, step in script.averaged_at.items() if _rounds(mixing).group[STEP] != step]
+
+
+def _average() -> None:
+    for mixing in _stepped():
+        script.averaged_at[mixing] = _rounds(mixing).group[STEP]
+        mixing.consensus_()
+
+
+def _meet_if_all_arrive() -> None:
+    """Average the replicas, unless some ranks go on without coming here."""
+    if script.rendezvous is None:
+        _average()
+        return
+    groups = [_rounds(mixing).group for mixing in _stepped()]
+    # Replicas are equal during the warm-up, in which the other ranks would wait for this one in their backward pass.
+    if all(group[STEP] < group[WARMUP] for group in groups):
+        return
+    if script.rendezvous.all_arrive(Point.AVERAGE):
+        _average()
+    elif not script.warned:
+        script.warned = True
+        logger.warning(
+            "Rank %d evaluates or saves without the other ranks, so it uses its own replica instead of their average. "
+            "To use the average, call a barrier on all ranks first.",
+            script.rendezvous.rank,
+        )
+
+
+def _before_read(model: nn.Module, method: str) -> None:
+    if (reads := script.reads.get(model)) is not None and reads.wants_average(method):
+        _meet_if_all_arrive()
 
 
 def _watch_accelerate(module: Any) -> None:
@@ -79,8 +233,16 @@ def _average_if_distributed(iterate: Callable[[Any], Any]) -> Callable[[Any], An
 def _average_before_and_after(iterate: Callable[[Any], Any]) -> Callable[[Any], Any]:
     @functools.wraps(iterate)
     def __iter__(self: Any) -> Iterator[Any]:
-        meet()
-        yield from iterate(self)
-        meet()
+        _meet_if_all_arrive()
+        before = {id(rounds): rounds.group[STEP] for rounds in registered()}
+        batches = 0
+        for batch in iterate(self):
+            batches += 1
+            yield batch
+        # An epoch has a batch for each step. A loader that one rank samples from now and then has fewer.
+        if any(0 < rounds.group[STEP] - before.get(id(rounds), 0) <= batches for rounds in registered()):
+            meet()
+        else:
+            _meet_if_all_arrive()
 
     return __iter__

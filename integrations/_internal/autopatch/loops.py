@@ -23,7 +23,7 @@ from decent_opt.config import DecentConfig, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.autopatch.activity import is_active
 from decent_opt.integrations._internal.autopatch.advice import engines, lines_to_add
-from decent_opt.integrations._internal.autopatch.averaging import watch_meetings, will_meet
+from decent_opt.integrations._internal.autopatch.averaging import meet_before, watch_meetings, will_meet
 from decent_opt.integrations._internal.autopatch.ddp_scripts import (
     has_allreduce,
     is_in_integration,
@@ -34,6 +34,7 @@ from decent_opt.integrations._internal.autopatch.ddp_scripts import (
 )
 from decent_opt.integrations._internal.autopatch.messages import print_rank0, tell_replaced, workers
 from decent_opt.integrations._internal.autopatch.options import uses_allreduce
+from decent_opt.integrations._internal.autopatch.scalars import watch_scalars, with_shared_norm
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
 from decent_opt.integrations.ddp import GossipState, gossip_hook, silence
 from decent_opt.islands import refuse_to_meet
@@ -75,14 +76,15 @@ def watch_loops() -> None:
 
 @functools.cache
 def watch_local_steps() -> None:
-    """Patch clipping, data loaders and barriers, which a script uses as if all replicas were identical."""
+    """Patch the functions that a script uses as if all replicas were identical."""
     original = torch.nn.utils.clip_grad_norm_
-    clip = _clip_for_mean(original)
+    clip = with_shared_norm(_clip_for_mean(original))
     # When a checkpoint selects the method, the script may already have imported the function by name.
     for name, module in list(sys.modules.items()):
         if getattr(module, "__dict__", {}).get("clip_grad_norm_") is original and not name.startswith("decent_opt."):
             vars(module)["clip_grad_norm_"] = clip
     watch_meetings()
+    watch_scalars()
 
 
 def ddp_around(module: nn.Module) -> DistributedDataParallel | None:
@@ -172,7 +174,9 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
 
 def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     if (model := _in_first_step.pop(optimizer, None)) is not None:
-        will_meet(InPlace(optimizer, model))
+        state = InPlace(optimizer, model)
+        will_meet(state)
+        meet_before(model.module, state.rounds, "eval", "state_dict")
         names = f"{type(model.module).__name__} with {type(optimizer).__name__}"
         tell_replaced(names, workers(), [], DecentConfig.load())
 

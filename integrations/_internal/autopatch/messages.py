@@ -52,7 +52,7 @@ def describe_method(config: DecentConfig) -> str:
     if config.algorithm == "allreduce":
         method = f"average their gradients with the {config.bits}-bit all-reduce"
     elif not has_exchange_options(config) and config.sync_init:
-        method = "exchange compressed parameter updates"
+        method = "exchange parameter updates with the 1-bit sync"
     elif config.algorithm == "cpd":
         method = "exchange compressed parameter updates (CPD-SGDM)"
     else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 from weakref import ref
 
@@ -19,11 +20,18 @@ def clip_for_mean(accelerator: Accelerator, optimizer: Decentralized) -> None:
     accelerator.clip_grad_norm_.optimizers.insert(0, ref(optimizer))
 
 
+def wrap_clipping(accelerator: Accelerator, wrapper: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
+    """Decorate the function that `clip_for_mean` has installed. A later call replaces the decorator."""
+    accelerator.clip_grad_norm_.wrapper = wrapper
+
+
 class _Clip:
     """A replacement for `Accelerator.clip_grad_norm_`.
 
     It holds only weak references to the optimizers, and copies and pickles of it hold none.
     """
+
+    wrapper: Callable[[Callable[..., Any]], Callable[..., Any]] = staticmethod(lambda clip: clip)
 
     def __init__(self, accelerator: Accelerator) -> None:
         self.accelerator = accelerator
@@ -33,6 +41,9 @@ class _Clip:
         return {"accelerator": self.accelerator, "optimizers": []}
 
     def __call__(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
+        return self.wrapper(self._clip)(parameters, max_norm, norm_type)
+
+    def _clip(self, parameters: Any, max_norm: float, norm_type: float) -> Any:
         parameters = listed(parameters)
         for optimizer in (reference() for reference in self.optimizers):
             if optimizer is not None and norm_type == 2 and estimates_mean(optimizer.rounds, parameters):

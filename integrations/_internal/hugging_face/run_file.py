@@ -1,6 +1,6 @@
 """The small JSON file in a checkpoint of the Trainer or Accelerate with the method and the metrics' counters.
 
-Nothing else depends on it: the frameworks ignore it, and a checkpoint without it can be resumed.
+The frameworks ignore it, and a checkpoint without it can be resumed.
 """
 
 from __future__ import annotations
@@ -19,12 +19,17 @@ from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMe
 RUN_FILE = "decent_opt.json"
 
 
-def write_run_file(folder: Path, bits: int | None, metrics: RoundMetrics) -> None:
-    """Write the file. `bits` is that of the quantized all-reduce, or None for a method with local steps."""
+def write_run_file(folder: Path, bits: int | None, metrics: RoundMetrics, averages_tokens: bool | None = None) -> None:
+    """Write the file.
+
+    Args:
+        bits: That of the quantized all-reduce, or None for a method with local steps.
+        averages_tokens: `average_tokens_across_devices` of a Trainer with local steps.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     if bits is not None:
         shutil.rmtree(folder / PARTS, ignore_errors=True)  # Of another method's checkpoint that is being overwritten.
-    content = {"allreduce_bits": bits, "metrics": metrics.state_dict()}
+    content = {"allreduce_bits": bits, "metrics": metrics.state_dict(), "averages_tokens": averages_tokens}
     (folder / RUN_FILE).write_text(json.dumps(content), "utf-8")
 
 
@@ -50,6 +55,16 @@ def saved_method(folder: str, timeout: float | None) -> SavedMethod | None:
         if content is not None:
             return SavedMethod(folder, content["allreduce_bits"])
     return SavedMethod(folder, None) if any(has_parts for _, has_parts in found) else None
+
+
+def saved_without_token_average(folder: str, timeout: float | None) -> bool:
+    """Return whether a run with local steps had `average_tokens_across_devices` off. This is a collective call."""
+    saved = saved_method(folder, timeout)
+    if saved is None or saved.bits is not None:
+        return False
+    content = _read(folder) or {}  # Earlier releases always turned it off, and did not record that.
+    with closing(connect(None, timeout)) as transport:
+        return not any(transport.gather(content.get("averages_tokens")))
 
 
 def _read(folder: str) -> dict[str, Any] | None:

@@ -31,6 +31,7 @@ from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, meet
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation, shown_as, without_tensors
+from decent_opt.integrations._internal.hugging_face.token_average import settle_token_average
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.integrations.accelerate import attach_deepspeed
@@ -53,7 +54,6 @@ class LocalStepsSide(TrainerSide):
 
     def __init__(self, trainer: Trainer, config: Source) -> None:
         super().__init__(trainer, config)
-        self._averaged_tokens = trainer.args.average_tokens_across_devices
         self._optimizer: Decentralized | None = None
         self._workers: Workers | None = None
         self._view: AveragedView | None = None  # Set while the workers' parameters may differ.
@@ -71,10 +71,6 @@ class LocalStepsSide(TrainerSide):
         """Patch the Trainer so that evaluation, saving and callbacks see the averaged model during training."""
         trainer: Any = self.trainer
         check_trainer_for_local_steps(trainer)
-        if self._averaged_tokens and trainer.args.world_size > 1:
-            # It gathers the number of tokens at every micro-batch, and weighs gradients that are to be summed.
-            logger.info("average_tokens_across_devices is set to False: each worker's loss is the mean of its tokens")
-            trainer.args.average_tokens_across_devices = False
         handler = trainer.callback_handler
         for name in LOOKS:
             if hasattr(trainer, name):
@@ -82,10 +78,6 @@ class LocalStepsSide(TrainerSide):
         trainer._save_checkpoint = self._with_sync_before(trainer._save_checkpoint)
         handler.on_save = self._with_averaged_model(handler.on_save)
         handler.on_epoch_end = self._with_averaged_model(handler.on_epoch_end, lambda: self._epochs_are_watched)
-
-    def uninstall(self) -> None:
-        """Restore the Trainer's arguments. The patched methods have no effect unless `begin` has been called."""
-        self.trainer.args.average_tokens_across_devices = self._averaged_tokens
 
     def _with_averaged_model(
         self, method: Callable[..., Any], wanted: Callable[[], bool] = lambda: True
@@ -164,6 +156,7 @@ class LocalStepsSide(TrainerSide):
                 self._take_over_ddp()
             if self.resumed_from is not None:
                 self._load_part(self.resumed_from)
+        settle_token_average(trainer.args, self.rounds.config, self.resumed_from)
         self.resumed_from = None
         if self._view is not None:  # Left over from an interrupted training run.
             self._view.close()
@@ -273,7 +266,7 @@ class LocalStepsSide(TrainerSide):
             with self.own(), self.saving.step():
                 self.save_part(folder)
                 if self.trainer.args.should_save:
-                    write_run_file(Path(folder), None, self.metrics)
+                    write_run_file(Path(folder), None, self.metrics, self.trainer.args.average_tokens_across_devices)
 
     def writing(self) -> AbstractContextManager[None]:
         return self.saving.step()

@@ -6,6 +6,7 @@ import contextlib
 import io
 import json
 import os
+import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import redirect_stderr, redirect_stdout
@@ -18,7 +19,7 @@ import torch
 import torch.distributed as dist
 
 from decent_opt.config import VARIABLE
-from decent_opt.integrations._internal.autopatch import activity
+from decent_opt.integrations._internal.autopatch import activity, averaging
 from decent_opt.integrations._internal.autopatch.ddp_scripts import trainer_accelerators
 from decent_opt.integrations._internal.autopatch.loops import _known
 from decent_opt.integrations._internal.autopatch.messages import describe_method
@@ -36,7 +37,7 @@ TRAINER = [
     "--disable_tqdm", "true", "--dataloader_pin_memory", "false",
 ]  # fmt: skip
 ALLREDUCE = "ranks average their gradients with the 4-bit all-reduce"
-ONEBIT = "ranks exchange compressed parameter updates"
+ONEBIT = "ranks exchange parameter updates with the 1-bit sync"
 pytestmark = pytest.mark.timeout(300)
 
 
@@ -53,6 +54,7 @@ def run(rank: int, script: str, flags: Sequence[str], cache: str, config: str = 
 
     activity._process.is_active = False  # Earlier tests have used this process.
     _known.clear()
+    averaging.script.averaged_at.clear()
     trainer_accelerators.clear()
     out, errors = io.StringIO(), io.StringIO()
     datasets = {"HF_DATASETS_CACHE": f"{cache}/{rank}", "HF_HUB_OFFLINE": "1"}  # a rank cannot wait for another's lock
@@ -337,9 +339,9 @@ def test_srun_says_what_torchrun_would(hosts: str, tasks: str, first: str, here:
         ({}, "average their gradients with the 4-bit all-reduce"),
         ({"bits": 2, "timeout": 9.0}, "average their gradients with the 2-bit all-reduce, with timeout=9.0"),
         ({"host_size": "auto"}, "average their gradients with the 4-bit all-reduce, with host_size=auto"),
-        ({"algorithm": "onebit"}, "exchange compressed parameter updates"),
-        ({"shard_state": True}, "exchange compressed parameter updates, with shard_state=True"),
-        ({"period": "auto"}, "exchange compressed parameter updates, with period=auto"),
+        ({"algorithm": "onebit"}, "exchange parameter updates with the 1-bit sync"),
+        ({"shard_state": True}, "exchange parameter updates with the 1-bit sync, with shard_state=True"),
+        ({"period": "auto"}, "exchange parameter updates with the 1-bit sync, with period=auto"),
         ({"period": 8}, "exchange uncompressed parameters (PD-SGDM), with period=8"),
         ({"algorithm": "cpd"}, "exchange compressed parameter updates (CPD-SGDM)"),
     ],
@@ -347,3 +349,97 @@ def test_srun_says_what_torchrun_would(hosts: str, tasks: str, first: str, here:
 def test_the_options_select_the_method(config: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLE, json.dumps(config))
     assert describe_method(launcher_options()) == said
+
+
+# -- scripts that rely on identical replicas, with the 1-bit sync ------------------------------------------------
+
+FRAMEWORKS = pytest.mark.parametrize("framework", ["DDP", "Accelerate"])
+
+
+def decisions(ranks: RankPool, folder: Path, kind: str, framework: str = "DDP", config: str = "onebit") -> Any:
+    """Return what each rank of `decisions.py` has printed on stdout and stderr."""
+    flags = [kind, str(folder)] if framework == "Accelerate" else [kind]
+    return ranks.run(run, 2, ("decisions.py", flags, str(folder), config))
+
+
+def observed(ranks: RankPool, folder: Path, kind: str, framework: str = "DDP") -> list[Any]:
+    results = decisions(ranks, folder, kind, framework)
+    assert ONEBIT in results[0][1]
+    return [json.loads(printed) for printed, _ in results]
+
+
+@pytest.mark.parametrize(
+    ("kind", "framework"),
+    [("skip_by_norm", "DDP"), ("skip_by_norm", "Accelerate"), ("skip_by_query", "DDP"), ("skip_nonfinite", "DDP")],
+)
+def test_all_ranks_skip_the_bad_batch_of_one(ranks: RankPool, tmp_path: Path, kind: str, framework: str) -> None:
+    first, second = observed(ranks, tmp_path, kind, framework)
+    assert first["norms"] == second["norms"]
+    assert first["skipped"] == second["skipped"] == [40]
+    # The part of the bad gradient that lies along the momentum is not divided by sqrt(2) a second time.
+    assert float(first["norms"][40]) == pytest.approx(first["ddp"], rel=0.25, nan_ok=True)
+
+
+def test_rank_0_alone_may_measure_and_read_the_norm(ranks: RankPool, tmp_path: Path) -> None:
+    logged, _ = observed(ranks, tmp_path, "log_on_rank_0")
+    assert logged[0::2] == pytest.approx(logged[1::2], rel=0.25)  # Its own estimate, and that of both ranks.
+
+
+@FRAMEWORKS
+def test_clipping_does_not_wait_for_the_other_ranks(ranks: RankPool, tmp_path: Path, framework: str) -> None:
+    first, second = observed(ranks, tmp_path, "unread_norm", framework)
+    assert first == second > 0
+
+
+def test_an_overflow_on_one_rank_lowers_every_loss_scale(ranks: RankPool, tmp_path: Path) -> None:
+    assert observed(ranks, tmp_path, "overflow") == [512, 512]
+
+
+def test_a_plateau_is_judged_by_the_mean_metric(ranks: RankPool, tmp_path: Path) -> None:
+    assert observed(ranks, tmp_path, "plateau") == [[2.5, pytest.approx(0.001)]] * 2
+
+
+@FRAMEWORKS
+def test_eval_averages_the_replicas_unless_it_is_frequent(ranks: RankPool, tmp_path: Path, framework: str) -> None:
+    late = json.dumps({**ONEBIT_CONFIG, "waiting_rounds": 0})
+    first, second = (json.loads(printed) for printed, _ in decisions(ranks, tmp_path, "evaluate", framework, late))
+    assert [one == other for one, other in zip(first, second, strict=True)] == [False, True, False]
+
+
+def test_eval_leaves_swapped_weights_alone(ranks: RankPool, tmp_path: Path) -> None:
+    assert observed(ranks, tmp_path, "swapped_weights") == [True, True]
+
+
+def test_rank_0_saves_the_average_while_the_others_wait(ranks: RankPool, tmp_path: Path) -> None:
+    saved, after_barrier = observed(ranks, tmp_path, "save_on_rank_0")
+    assert saved == after_barrier
+
+
+@FRAMEWORKS
+def test_rank_0_alone_may_pass_over_a_distributed_loader(ranks: RankPool, tmp_path: Path, framework: str) -> None:
+    late = json.dumps({**ONEBIT_CONFIG, "waiting_rounds": 0})
+    results = decisions(ranks, tmp_path, "evaluate_on_rank_0", framework, late)
+    first, second = (json.loads(printed) for printed, _ in results)
+    assert [one == other for one, other in zip(first, second, strict=True)] == [False, False, True]
+
+
+def test_save_state_on_rank_0_alone_is_refused_on_all_ranks(ranks: RankPool, tmp_path: Path) -> None:
+    for _, told in decisions(ranks, tmp_path, "save_state_on_rank_0", "Accelerate"):
+        assert "save_state must be called on all ranks with local steps" in told
+
+
+def test_a_step_that_one_rank_skips_is_reported_at_the_next_barrier(ranks: RankPool, tmp_path: Path) -> None:
+    # With this period no round is due, which would keep rank 0 waiting, because the pool's processes do not exit.
+    for _, told in decisions(ranks, tmp_path, "skip_alone", config='{"period": 8}'):
+        assert "rank 1 has reached a barrier or the end of an epoch after fewer steps than rank 0" in told
+        assert "--config allreduce" in told
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("kind", "where"), [("skip_alone", "a barrier"), ("skip_alone_and_reduce", "a collective")])
+def test_a_step_that_one_rank_skips_ends_the_job(kind: str, where: str) -> None:
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
+    script = ["-m", "decent_opt.run", "--config", "onebit", str(HERE / "decisions.py"), kind]
+    ended = subprocess.run([*launcher, "--nproc-per-node", "2", *script], capture_output=True, text=True, timeout=200)
+    assert ended.returncode != 0
+    assert f"rank 1 has reached {where}" in ended.stderr

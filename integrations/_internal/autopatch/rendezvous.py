@@ -1,0 +1,287 @@
+"""Find out whether all ranks of an unmodified script have reached the same point, without starting a collective.
+
+Under DDP, one rank may evaluate, save or read a norm on its own, so a patch cannot simply start a collective there.
+Each rank instead publishes its `Position` in torch's store. A rank at such a point waits until all others have arrived
+too, or until one of them has moved past it. A thread publishes the position of a rank that is training, so that steps
+never wait for the store.
+
+The same positions reveal ranks that have taken different numbers of steps, which would otherwise wait for each other
+until the timeout.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from enum import IntEnum
+from typing import Any
+from weakref import WeakSet
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed import distributed_c10d
+
+from decent_opt._compile import untraced
+from decent_opt.communication import DistributedTransport, Transport, time_limit
+from decent_opt.errors import Disagreement, PeerLost
+
+PUBLISH_SECONDS = 0.1  # The interval at which the thread publishes a position that has changed.
+STALL_SECONDS = 5.0  # How long a rank must stand still before the thread checks for a deadlock.
+CHECK_SECONDS = 30.0  # After this, a barrier waits in a collective instead, which also notices a peer that has died.
+_COUNTING = ("gloo", "nccl", "xccl")  # The backends that number their collectives.
+_ADVICE = (
+    "With local steps, losses, gradients and metrics differ between ranks, so a condition on them can skip a step or "
+    "stop training on one rank only. Decide on a value that you have all-reduced, or on the norm that clip_grad_norm_ "
+    "returns, or run with --config allreduce."
+)
+
+
+class Point(IntEnum):
+    """What a rank is waiting for. If ranks are at different points, those at the lower one continue on their own."""
+
+    NONE = 0
+    NORM = 1
+    METRIC = 2
+    AVERAGE = 3
+    SAVE = 4
+    BARRIER = 5
+
+
+@dataclass(frozen=True)
+class Position:
+    """How far a rank has come.
+
+    Attributes:
+        steps: The number of optimizer steps that it has begun.
+        recent: The number of collectives, in any group of the script, that it has started since its last step.
+        total: The number of collectives of all ranks that it has started.
+        point: The `Point` at which it is waiting.
+        declined: The points at which it has stopped waiting since its last step.
+        ended: Whether its script has ended.
+    """
+
+    steps: int
+    recent: int
+    total: int
+    point: int = Point.NONE
+    declined: list[int] = field(default_factory=list)
+    ended: bool = False
+
+    @property
+    def progress(self) -> tuple[int, int]:
+        """A value that grows as the script runs, and is equal on ranks that are at the same point."""
+        return self.steps, self.recent
+
+
+class Rendezvous:
+    """The positions of all ranks, and a process group for scalars. Construction is a collective call.
+
+    The group has connections of its own, so scalars do not queue behind the messages of a round.
+
+    Args:
+        ignored: The workers' transports. Their messages are sent in the background, and do not mark progress.
+    """
+
+    def __init__(self, ignored: Sequence[Transport]) -> None:
+        own_groups = [transport.group for transport in ignored if isinstance(transport, DistributedTransport)]
+        self._world = WeakSet([distributed_c10d._get_default_group()])
+        self._groups = WeakSet(group for group in distributed_c10d._world.pg_map if group not in own_groups)
+        self._is_on_gloo = "gloo" in dist.get_backend_config()
+        self._transport = DistributedTransport(None, time_limit() or dist.default_pg_timeout.total_seconds())
+        self.rank = self._transport.rank
+        self.size = self._transport.size
+        prefix = f"{self._transport.group.group_name} positions"
+        self._store = dist.PrefixStore(prefix, distributed_c10d._get_default_store())
+        self._counting = threading.Lock()  # Never held while waiting for the store, because each step takes it.
+        self._publishing = threading.Lock()
+        self._closed = threading.Event()
+        self._steps = 0
+        self._sums = 0
+        self._before_step = _collectives(self._groups)
+        self._point = Point.NONE
+        self._declined: list[int] = []
+        self._last_sum: Any = None
+        self._published: Position | None = None
+        self._publish()
+        self._confirm()
+        self._thread = threading.Thread(target=self._watch, daemon=True, name="decent_opt positions")
+        self._thread.start()
+        atexit.register(self._end)
+
+    @untraced
+    def count_step(self) -> None:
+        """Record that this rank begins an optimizer step."""
+        with self._counting:
+            self._steps += 1
+            self._before_step = _collectives(self._groups) + self._sums
+            self._declined = []
+
+    def start_sum_(self, value: Tensor) -> Callable[[], Tensor]:
+        """Start to sum a tensor over all ranks, and return a function that waits for the sum and returns it.
+
+        With NCCL that function makes the current stream wait, not the host.
+        """
+        self._sums += 1
+        work: Any = dist.all_reduce(value, group=self._transport.group, async_op=True)
+        self._last_sum = work
+
+        def wait() -> Tensor:
+            work.wait()
+            return value
+
+        return wait
+
+    def all_arrive(self, point: Point) -> bool:
+        """Return whether all ranks come to this point. The answer is the same on those that do.
+
+        Raises:
+            PeerLost: If a rank neither arrives nor moves on within the timeout.
+        """
+        for own, positions in self._poll(point, self._transport.timeout):
+            if any(_has_passed(other, own) for other in positions):
+                self._declined = [*{*self._declined, point}]
+                self._leave()
+                return False
+            if all(_has_arrived(other, own) for other in positions):
+                self._confirm()
+                return True
+        raise PeerLost(
+            f"rank {self.rank}: the other ranks have not moved for {self._transport.timeout:g} s.", rank=None, round=-1
+        )
+
+    def barrier(self) -> None:
+        """Wait at a point that all ranks must reach after the same step.
+
+        Raises:
+            Disagreement: If another rank has taken more steps.
+        """
+        for own, positions in self._poll(Point.BARRIER, CHECK_SECONDS):
+            for rank, other in enumerate(positions):
+                if other.steps > own.steps:
+                    self.fail(self._describe_lag(rank, "a barrier or the end of an epoch"))
+            if all(other.steps == own.steps and other.point in (Point.AVERAGE, Point.BARRIER) for other in positions):
+                break
+        self._confirm()
+
+    def fail(self, message: str) -> None:
+        """Raise `Disagreement` here, and on every rank that waits at a point."""
+        self._store.set("error", message)
+        raise Disagreement(message)
+
+    def close(self) -> None:
+        """Stop the thread and release the process group. This is a collective call."""
+        self._end()
+        atexit.unregister(self._end)
+        self._transport.close()
+
+    def _poll(self, point: Point, seconds: float) -> Iterator[tuple[Position, list[Position]]]:
+        """Announce a point, and repeatedly yield this rank's position and those of all ranks."""
+        self._point = point
+        own = self._publish()
+        began = time.monotonic()
+        while (waited := time.monotonic() - began) < seconds:
+            if self._store.check(["error"]):
+                raise Disagreement(self._store.get("error").decode())
+            yield own, self._read()
+            time.sleep(min(0.001 + waited / 10, PUBLISH_SECONDS))
+
+    def _confirm(self) -> None:
+        """Leave a point together, so that no rank withdraws its position before the others have read it."""
+        self.start_sum_(torch.zeros(1, dtype=torch.float64))()
+        self._leave()
+
+    def _leave(self) -> None:
+        self._point = Point.NONE
+        self._publish()
+
+    def _read(self) -> list[Position]:
+        return [Position(**json.loads(text)) for text in self._store.multi_get(list(map(str, range(self.size))))]
+
+    def _publish(self) -> Position:
+        """Write this rank's position if it has changed, and return it. It stays as it is while the rank waits."""
+        with self._publishing:
+            if self._published is not None and self._published.point == self._point != Point.NONE:
+                return self._published
+            with self._counting:
+                recent = _collectives(self._groups) + self._sums - self._before_step
+                total = _collectives(self._world) + self._sums
+                ended = self._closed.is_set() or not dist.is_initialized()
+                position = Position(self._steps, recent, total, self._point, self._declined, ended)
+            if position != self._published:
+                self._store.set(str(self.rank), json.dumps(asdict(position)))
+                self._published = position
+            return position
+
+    def _watch(self) -> None:
+        """Publish this rank's position, and check for a deadlock whenever it has not changed for a while."""
+        last = None
+        since = time.monotonic()
+        with suppress(dist.DistError):  # The store is gone, because its host has ended.
+            while not self._closed.wait(PUBLISH_SECONDS) and not (own := self._publish()).ended:
+                if own != last:
+                    last = own
+                    since = time.monotonic()
+                elif time.monotonic() - since > STALL_SECONDS:
+                    since = time.monotonic()
+                    self._exit_if_deadlocked(own)
+
+    def _exit_if_deadlocked(self, own: Position) -> None:
+        """End the process if it waits in a collective that another rank will only join after a further step.
+
+        That step needs this rank's message. No exception can interrupt the main thread's wait.
+        """
+        # gloo also counts point-to-point messages, so its counters alone do not prove that this rank is waiting.
+        if own.point != Point.NONE or (self._is_on_gloo and not _main_thread_is_in_collective()):
+            return
+        for rank, other in enumerate(self._read()):
+            if other.steps > own.steps and other.total < own.total:
+                print(f"decent-opt: {self._describe_lag(rank, 'a collective')}", file=sys.stderr, flush=True)
+                os._exit(1)
+
+    def _describe_lag(self, ahead: int, where: str) -> str:
+        return (
+            f"All ranks must call optimizer.step() equally often, but rank {self.rank} has reached {where} after fewer "
+            f"steps than rank {ahead}. {_ADVICE}"
+        )
+
+    def _end(self) -> None:
+        """Tell the other ranks not to wait for this one, and let the last sum finish before the interpreter does."""
+        self._closed.set()
+        self._thread.join(STALL_SECONDS)
+        if not self._thread.is_alive():  # Otherwise the store does not answer.
+            with suppress(dist.DistError):
+                self._leave()
+        deadline = time.monotonic() + STALL_SECONDS
+        while not self._last_sum.is_completed() and time.monotonic() < deadline:
+            time.sleep(0.01)
+
+
+def _has_arrived(other: Position, own: Position) -> bool:
+    if (own.point, other.point) == (Point.AVERAGE, Point.BARRIER):  # Replicas are averaged at a barrier, too.
+        return other.steps == own.steps
+    return other.point == own.point and other.progress == own.progress
+
+
+def _has_passed(other: Position, own: Position) -> bool:
+    if other.ended or (other.steps == own.steps and own.point in other.declined):
+        return True
+    return not _has_arrived(other, own) and (other.progress, other.point) > (own.progress, own.point)
+
+
+def _collectives(groups: WeakSet[Any]) -> int:
+    """Return the number of collectives that this rank has started in these process groups."""
+    backends = {group._get_backend(device) for group in groups for device in group._device_types}
+    return sum(backend._get_sequence_number_for_group() for backend in backends if backend.name() in _COUNTING)
+
+
+def _main_thread_is_in_collective() -> bool:
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    return frame is not None and frame.f_globals.get("__name__") in (distributed_c10d.__name__, __name__)

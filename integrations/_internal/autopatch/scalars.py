@@ -1,0 +1,135 @@
+"""Make the scalars on which an unmodified script bases its decisions equal on all ranks, as they are under DDP.
+
+These are the norm that `clip_grad_norm_` returns, the loss scale of a GradScaler, and the metric of
+`ReduceLROnPlateau`. Each costs an all-reduce of one number (`rendezvous.py`).
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.amp import GradScaler
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.utils._pytree import tree_map_only
+
+from decent_opt._compile import untraced
+from decent_opt.integrations._internal.autopatch.averaging import registered, script
+from decent_opt.integrations._internal.autopatch.rendezvous import Point, Rendezvous
+from decent_opt.worker.clip_grad import listed
+
+QUERY_NORM = 1e6  # From this `max_norm` on, a call is taken to only measure the norm, which one rank may do alone.
+
+_is_clipping = ContextVar("is_clipping", default=False)
+
+
+def watch_scalars() -> None:
+    """Patch GradScaler and `ReduceLROnPlateau` to make the same decision on all ranks."""
+    update = GradScaler.update
+    step = ReduceLROnPlateau.step
+
+    @functools.wraps(update)
+    def update_together(self: GradScaler, new_scale: Any = None) -> None:
+        if self.is_enabled() and new_scale is None:
+            _share_overflow(self)
+        update(self, new_scale)
+
+    @functools.wraps(step)
+    def step_together(self: ReduceLROnPlateau, metrics: Any, *args: Any, **kwargs: Any) -> None:
+        rendezvous = _rendezvous_for([p for group in self.optimizer.param_groups for p in group["params"]])
+        if rendezvous is not None and rendezvous.all_arrive(Point.METRIC):
+            total = rendezvous.start_sum_(torch.tensor([float(metrics)], dtype=torch.float64))()
+            metrics = float(total) / rendezvous.size
+        step(self, metrics, *args, **kwargs)
+
+    GradScaler.update = update_together  # type: ignore[method-assign]
+    ReduceLROnPlateau.step = step_together  # type: ignore[method-assign]
+
+
+def with_shared_norm(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Wrap a `clip_grad_norm_` so that it returns the root mean square of the ranks' results.
+
+    Each rank's result estimates the norm of the mean gradient (`worker/clip_grad.py`). A bad batch of norm b on one of
+    n workers is noise to that estimate and counts as b / sqrt(n), so the root mean square is DDP's b / n.
+
+    Clipping itself uses the rank's own result, so nothing waits for the all-reduce until the script reads the norm.
+    """
+
+    @functools.wraps(clip)
+    def clip_grad_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
+        return _clip_and_share(clip, listed(parameters), max_norm, *args, **kwargs)
+
+    return clip_grad_norm_
+
+
+@untraced
+def _clip_and_share(
+    clip: Callable[..., Tensor], parameters: list[Tensor], max_norm: float, *args: Any, **kwargs: Any
+) -> Tensor:
+    rendezvous = None if _is_clipping.get() else _rendezvous_for(parameters)
+    token = _is_clipping.set(True)  # Accelerate's function may call torch's.
+    try:
+        norm = clip(parameters, max_norm, *args, **kwargs)
+    finally:
+        _is_clipping.reset(token)
+    if rendezvous is None:
+        return norm
+    own = norm.full_tensor() if hasattr(norm, "full_tensor") else norm
+    own = own.to(parameters[0].device)  # Without gradients, the norm is on the CPU.
+    if max_norm < QUERY_NORM:
+        return _Deferred(own, _start_root_mean_square(rendezvous, own))
+    return _Deferred(own, functools.partial(_norm_of_all_or_own, rendezvous, own))
+
+
+class _Deferred(Tensor):
+    """A tensor whose value is computed when it is first used."""
+
+    compute: Callable[[], Tensor]
+
+    def __new__(cls, like: Tensor, compute: Callable[[], Tensor]) -> Any:
+        deferred: Any = Tensor._make_wrapper_subclass(cls, like.shape, dtype=like.dtype, device=like.device)
+        deferred.compute = functools.cache(compute)
+        return deferred
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        args, kwargs = tree_map_only(cls, lambda deferred: deferred.compute(), (args, kwargs or {}))
+        return func(*args, **kwargs)
+
+    # Collectives and constructors such as `torch.tensor` bypass `__torch_function__`.
+    __torch_dispatch__: Any = __torch_function__
+
+
+def _rendezvous_for(parameters: list[Tensor]) -> Rendezvous | None:
+    """Return the rendezvous if the script trains any of these parameters with local steps."""
+    wanted = set(map(id, parameters))
+    groups = (group for rounds in registered() for group in rounds.optimizer.param_groups)
+    # Under FSDP2 the optimizer holds shards of the model's parameters.
+    stepped = (tensor for group in groups for p in group["params"] for tensor in (p, getattr(p, "whole", p)))
+    return script.rendezvous if any(id(tensor) in wanted for tensor in stepped) else None
+
+
+def _start_root_mean_square(rendezvous: Rendezvous, own: Tensor) -> Callable[[], Tensor]:
+    total = rendezvous.start_sum_(own.double().square().reshape(1))
+    return lambda: (total()[0] / rendezvous.size).sqrt().to(own.dtype)
+
+
+def _norm_of_all_or_own(rendezvous: Rendezvous, own: Tensor) -> Tensor:
+    return _start_root_mean_square(rendezvous, own)() if rendezvous.all_arrive(Point.NORM) else own
+
+
+def _share_overflow(scaler: GradScaler) -> None:
+    """Make the scaler see an overflow of any rank. Only the ranks that overflowed have skipped their update."""
+    if script.rendezvous is None:
+        return
+    # The scaler knows the registered optimizer under Accelerate, and the script's own one in a plain loop.
+    known = {*map(id, script.averaged_at), *(id(rounds.optimizer) for rounds in registered())}
+    for key, state in scaler._per_optimizer_states.items():
+        if key in known and (found := state["found_inf_per_device"]):
+            device = next(iter(found))
+            own = torch.stack([flag.to(device).sum() for flag in found.values()]).sum().double().reshape(1)
+            state["found_inf_per_device"] = {device: script.rendezvous.start_sum_(own)()[0].float()}
