@@ -50,7 +50,7 @@ def parse_metadata(data: bytes) -> Metadata:
 class RestrictedReader(FileSystemReader):
     """A `FileSystemReader` for `dcp.load` that raises `pickle.UnpicklingError` instead of running code from a file."""
 
-    def read_metadata(self) -> Metadata:  # type: ignore[override]  # with **kwargs, torch retries per-rank metadata
+    def read_metadata(self) -> Metadata:  # no **kwargs, so torch does not fall back to per-rank metadata
         return parse_metadata(Path(self.path, METADATA).read_bytes())
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:

@@ -221,3 +221,16 @@ def test_where_nothing_finite_is_left_all_stop(options: dict[str, Any]) -> None:
     # The first to stop ends this world, and may be missed by the others before they come to the same end.
     assert any("nothing is left to go on from but a checkpoint" in text for text in last)
     assert all("NotFinite" in text or "PeerLost" in text for text in last)
+
+
+def _step_with_a_line_break_in_a_name(rank: int) -> None:
+    model = torch.nn.ParameterDict({"two\nlines": torch.nn.Parameter(torch.ones(4))})
+    optimizer = Decentralized(torch.optim.SGD(model.parameters(), lr=0.1), model=model, period=1)
+    model["two\nlines"].grad = torch.full((4,), float("nan") if rank else 1.0)
+    optimizer.step()
+    optimizer.close()
+
+
+def test_a_line_break_in_a_name_does_not_split_the_warning(caplog: pytest.LogCaptureFixture) -> None:
+    run_ranks(_step_with_a_line_break_in_a_name, 2, "loopback")
+    assert any(r"the first is two\nlines;" in message for message in caplog.messages)
