@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import resource
 from collections.abc import Mapping, Sequence
 
 import pytest
@@ -17,6 +16,7 @@ from decent_opt.compression import Layout, make_compressor
 from decent_opt.testing import RankPool
 from decent_opt.topology import make_topology
 from tests.combinations import each_once
+from tests.memory import peak_mb, return_freed_memory
 
 BUCKET_MB = 25  # the default
 ROWS, WIDTH, MATRICES = 1250, 1000, 20  # 25M parameters, 100 MB
@@ -50,10 +50,6 @@ class Echo:
     def close(self) -> None: ...
 
 
-def peak_mb() -> float:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e6
-
-
 def growth_mb(rank: int, topology: str, size: int, spec: str) -> float:
     """By how much wrapping SGD with momentum, and three rounds, raise this process's peak of resident memory."""
 
@@ -63,6 +59,7 @@ def growth_mb(rank: int, topology: str, size: int, spec: str) -> float:
         for _ in range(3):
             optimizer.step()
 
+    return_freed_memory()
     three_rounds(stepped(1, 8))  # what the first round of a process loads is not the model's
     base = stepped(MATRICES, WIDTH)
     before = peak_mb()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import resource
-
 import pytest
 import torch
 
@@ -12,23 +10,25 @@ from decent_opt.communication import connect
 from decent_opt.testing import RankPool
 from decent_opt.topology import make_topology
 from tests.combinations import quick
+from tests.memory import peak_mb, return_freed_memory
 
 MODEL_MB, BUCKET_MB = 240, 8
 
 
 def peak_growth_mb(rank: int, name: str) -> float:
     """By how much a round raises this process's peak of resident memory."""
+    return_freed_memory()
     transport = connect(timeout=60)
     gossip = PeriodicGossip(transport, make_topology(name, transport.size), BUCKET_MB * 10**6)
     small = [torch.ones(1000)]
     gossip.start(small, 0)  # connections and library buffers are there from now on
     gossip.finish()
     model = [torch.ones(MODEL_MB * 10**6 // 4 // 3) for _ in range(3)]
-    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    before = peak_mb()
     gossip.start(model, 1)
     gossip.finish()
     transport.close()
-    return (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1e3
+    return peak_mb() - before
 
 
 @pytest.mark.parametrize(("name", "degree"), quick([("ring", 2)], [("ring", 2), ("complete", 3)]))
