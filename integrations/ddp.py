@@ -55,6 +55,7 @@ def decentralize(
     config: Source = None,
     hosts: Hosts | None = None,
     meet: str | None = None,
+    choose_method: bool = True,
     **options: Any,
 ) -> Decentralized: ...
 @overload
@@ -65,6 +66,7 @@ def decentralize(
     config: Source = None,
     hosts: Hosts | None = None,
     meet: str | None = None,
+    choose_method: bool = True,
     **options: Any,
 ) -> list[Decentralized]: ...
 def decentralize(
@@ -74,9 +76,13 @@ def decentralize(
     config: Source = None,
     hosts: Hosts | None = None,
     meet: str | None = None,
+    choose_method: bool = True,
     **options: Any,
 ) -> Decentralized | list[Decentralized]:
-    """Train a DDP model with gossip: its gradients stay local and silent, and parameters are mixed instead.
+    """Replace DDP's all-reduce with a method for slow networks, and return the optimizer to step.
+
+    By default that is the 1-bit sync for Adam and its variants, and for SGD with momentum on up to 8 workers. Other
+    optimizers get the quantized all-reduce, which then runs in the optimizer's step.
 
     With `algorithm="allreduce"` (or `bits`), DDP keeps averaging gradients, through `quantized_hook`, and its
     `no_sync`, buffers and `find_unused_parameters` work as before. The gradients of a plain module are averaged in
@@ -94,8 +100,8 @@ def decentralize(
         meet: "host:port" where any machine of a run listens that others join and leave while it goes on; this one
             begins the run if the address is its own and nobody is there. Default: the environment variable
             DECENT_OPT_MEET. See docs/machines.md.
-        config, options: as in `Decentralized`. `process_group` is by default the DDP model's, and `timeout` that of
-            this group.
+        choose_method, config, options: as in `Decentralized`. `process_group` is by default the DDP model's, and
+            `timeout` that of this group.
 
     Returns:
         The optimizer to step; schedulers and GradScaler take it as they took the old one.
@@ -124,28 +130,28 @@ def decentralize(
         if inner.process_group is not dist.group.WORLD:
             options.setdefault("process_group", inner.process_group)
     if isinstance(optimizer, Sequence):
-        wrappers = together(optimizer, model=module, config=config, **options)
-        _take_over(inner, wrappers[-1], hosts)
-        return wrappers
-    if isinstance(optimizer, Decentralized):
+        wrappers = together(optimizer, model=module, config=config, choose_method=choose_method, **options)
+    elif isinstance(optimizer, Decentralized):
         if config is not None or options.keys() - {"process_group"}:
             given = sorted([*options, *(["config"] if config is not None else [])])
             raise ConfigError(f"options: {given} belong to the optimizer, which is decentralised already")
+        wrappers = [optimizer]
     else:
-        optimizer = Decentralized(optimizer, model=module, config=config, **options)
-    _take_over(inner, optimizer, hosts)
+        wrappers = [Decentralized(optimizer, model=module, config=config, choose_method=choose_method, **options)]
+    last = wrappers[-1]
+    _take_over(inner, last, hosts)
     if isinstance(inner, DistributedDataParallel):
-        wait_as_long_as(inner.process_group, optimizer.rounds)
-    if optimizer.allreduce_worker is None:
-        watch(module, optimizer)
-    return optimizer
+        wait_as_long_as(inner.process_group, last.rounds)
+    watch(module, last)
+    return wrappers if isinstance(optimizer, Sequence) else last
 
 
 def _take_over(model: nn.Module, optimizer: Decentralized, hosts: Hosts | None) -> None:
     """Replace DDP's all-reduce by the quantized one, or turn it off unless it runs inside hosts."""
     if not isinstance(model, DistributedDataParallel):
         return
-    if (worker := optimizer.allreduce_worker) is not None:
+    # A script without options may rely on a silent DDP: on skipping a step on one rank, or on unused parameters.
+    if (worker := optimizer.allreduce_worker) is not None and not optimizer.defaulted_to_allreduce:
         register_quantized_hook(model, worker, inside_hosts=hosts is not None)
     elif hosts is None:
         silence(model)

@@ -43,6 +43,7 @@ from decent_opt.integrations._internal.fsdp.slices import check_same_slices
 from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.islands import VARIABLE, decentralize_shards
 from decent_opt.optim import Decentralized
+from decent_opt.optim.default_method import leaves_method_open
 from decent_opt.optim.multi import together
 
 __all__ = ["ShardedModel", "decentralize", "quantize_all_reduce", "shard_groups"]
@@ -60,6 +61,7 @@ def decentralize(
     *,
     mesh: DeviceMesh | None = None,
     meet: str | None = None,
+    choose_method: bool = True,
     config: Source = None,
     **options: Any,
 ) -> Decentralized: ...
@@ -70,6 +72,7 @@ def decentralize(
     *,
     mesh: DeviceMesh | None = None,
     meet: str | None = None,
+    choose_method: bool = True,
     config: Source = None,
     **options: Any,
 ) -> list[Decentralized]: ...
@@ -79,6 +82,7 @@ def decentralize(
     *,
     mesh: DeviceMesh | None = None,
     meet: str | None = None,
+    choose_method: bool = True,
     config: Source = None,
     **options: Any,
 ) -> Decentralized | list[Decentralized]:
@@ -94,7 +98,7 @@ def decentralize(
             sharded, including tensor parallelism. Defaults to the mesh that the model was sharded over.
         meet: As in `integrations.ddp.decentralize`, for a model that is sharded over all ranks. The optimizer must then
             be a torch optimizer, and keeps stepping DTensors.
-        config, options: As in `Decentralized`.
+        choose_method, config, options: As in `Decentralized`.
 
     Returns:
         The optimizer to step. Clip with its `clip_grad_norm_(model.parameters(), ...)`, which uses the norm of the
@@ -115,7 +119,7 @@ def decentralize(
     free_gathered(model)
     with closing(connect()) as transport:
         with agreement(transport) as fingerprint:
-            uses_allreduce = _uses_allreduce(optimizer, config, options)
+            uses_allreduce = _replaces_all_reduce(optimizer, config, options, choose_method)
             fingerprint["algorithm"] = "allreduce" if uses_allreduce else "pd or cpd"
             if uses_allreduce:
                 _check_for_allreduce(model, optimizer)
@@ -134,9 +138,9 @@ def decentralize(
         check_same_slices(model, groups.inter_node, transport)
     own: dict[str, Any] = {"model": shards, "process_group": groups, "config": config, **options}
     if isinstance(optimizer, Sequence):
-        made = together(optimizer, **own)
+        made = together(optimizer, choose_method=choose_method, **own)
     elif isinstance(optimizer, torch.optim.Optimizer):
-        made = [Decentralized(optimizer, **own)]
+        made = [Decentralized(optimizer, choose_method=choose_method, **own)]
     else:
         made = [optimizer(list(shards.named_parameters()), **own)]
     for decentral in made:
@@ -173,11 +177,14 @@ def check_optimizer(optimizer: Any) -> None:
         logger.warning("%s steps this rank's shards: right if it takes every element for itself, as Adam does", name)
 
 
-def _uses_allreduce(optimizer: Any, config: Source, options: dict[str, Any]) -> bool:
-    """Return whether the options select the quantized all-reduce."""
+def _replaces_all_reduce(optimizer: Any, config: Source, options: dict[str, Any], choose_method: bool) -> bool:
+    """Return whether the options select the quantized all-reduce, or leave it open and the optimizer needs DTensors."""
     settings = resolve(config, {name: value for name, value in options.items() if name != "sinks"})
     if not isinstance(settings, ConfigError):
-        return settings.algorithm == "allreduce"
+        optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
+        names = {type(one).__name__ for one in optimizers if not isinstance(one, torch.optim.Muon)}
+        by_default = choose_method and leaves_method_open(settings) and bool(names & _BY_MATRIX)
+        return by_default or settings.algorithm == "allreduce"
     if callable(optimizer):
         return False  # a factory's optimizer class has defaults of its own, with which the options may be valid
     raise settings
@@ -199,6 +206,7 @@ def _with_allreduce(
 ) -> Decentralized | list[Decentralized]:
     """Attach the quantized all-reduce to the model, and return wrappers that only step the optimizers."""
     sinks = options.pop("sinks", ())
+    options["algorithm"] = "allreduce"
     allreduce = quantize_all_reduce(model, mesh=mesh, config=config, sinks=sinks, **options)
     wrap = together if isinstance(optimizer, Sequence) else Decentralized
     return wrap(optimizer, model=model, allreduce=allreduce, config=config, **options)

@@ -67,6 +67,8 @@ def load(
                     raise ConfigError(f"{name}: there is none in the checkpoint {os.fspath(folder)!r}")
             if optimizer is not None:
                 _check_kind(optimizer, state)
+        if isinstance(optimizer, Decentralized) and STEP in state["optimizer"]["param_groups"][0]:
+            optimizer.fall_back_to_rounds()
         with agreement(transport), own_is_wanted():
             if bare_model is not None:
                 _load_model(bare_model, state["model"])
@@ -167,9 +169,12 @@ def _allreduce_worker(optimizer: torch.optim.Optimizer | None) -> AllReduceWorke
 
 def _check_kind(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
     """Raise `ConfigError` if a saved state is of another optimizer. Rounds may begin with a plain one's."""
-    if (worker := _allreduce_worker(optimizer)) is not None:
+    can_fall_back = isinstance(optimizer, Decentralized) and optimizer.defaulted_to_allreduce
+    if (worker := _allreduce_worker(optimizer)) is not None and not can_fall_back:
         worker.check_loadable(state["optimizer"])
-    kind, base, mixes = type(optimizer).__name__, base_of(optimizer), STEP in optimizer.param_groups[0]
+    kind = type(optimizer).__name__
+    base = base_of(optimizer)
+    mixes = can_fall_back or STEP in optimizer.param_groups[0]
     saved_mixes = STEP in state["optimizer"]["param_groups"][0]
     named, own = ("base", base) if "base" in state else ("kind", kind)  # once the wrapper alone was named
     if state[named] not in {own, *earlier_names(own)} or (saved_mixes and not mixes):

@@ -37,7 +37,8 @@ def own_is_wanted() -> Iterator[None]:
 def watch(model: nn.Module, optimizer: Decentralized) -> None:
     """Warn, once, when the model's state is asked for while the workers' models differ."""
     stop_watching(model)
-    _handles[model] = model.register_state_dict_pre_hook(_Reads(optimizer))
+    if optimizer.allreduce_worker is None or optimizer.defaulted_to_allreduce:  # the latter may load another method
+        _handles[model] = model.register_state_dict_pre_hook(_Reads(optimizer))
 
 
 def stop_watching(model: nn.Module) -> None:

@@ -13,29 +13,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any, ClassVar, cast
 
 import torch
 import torch.distributed as dist
 
-from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.communication import (
-    DistributedTransport,
-    Hosts,
-    ShardedHosts,
-    SurvivorsTransport,
-    Transport,
-    connect,
-    time_limit,
-)
+from decent_opt.communication import Hosts, ShardedHosts, SurvivorsTransport, Transport, connect
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.optim.default_method import DefaultAllReduce, reason_for_allreduce
 from decent_opt.state.optimizer_state import apart_from_base, for_base, restore_own_entries, without_own_entries
 from decent_opt.state.param_groups import ROUND, STEP
-from decent_opt.state.sharding import needs_closure
-from decent_opt.worker.allreduce import AllReduceWorker
+from decent_opt.state.sharding import Transports, needs_closure
+from decent_opt.worker.allreduce import AllReduceWorker, connect_allreduce
 from decent_opt.worker.clip_grad import clip_grad_norm_
 from decent_opt.worker.local_step import Scaling, called, is_state_probe
 from decent_opt.worker.worker import Worker
@@ -72,6 +65,8 @@ class Decentralized(torch.optim.Optimizer):
             arrive averaged. It implies `algorithm="allreduce"` and its own `bits`. The wrapper then only steps `base`
             and never inspects its parameters, which may be DTensors. It does not communicate at construction, shares
             `allreduce.monitor`, and closes `allreduce` in `close`. Calling `end_step` is up to the integration.
+        choose_method: Whether to use the quantized all-reduce where the options name no method and the 1-bit sync does
+            not suit the optimizer (`default_method.py`), as `decentralize` does.
         options: The fields of `DecentConfig`, such as period, topology, warmup_steps, global_every, outer_momentum,
             momentum_sync, algorithm, bits, compressor, order, gamma, bucket_mb, timeout and sync_init.
 
@@ -96,6 +91,8 @@ class Decentralized(torch.optim.Optimizer):
     _at_start: dict[str, int] | None
     _subset: bool
     _rounds: Worker | AllReduceWorker | None
+    _chooses_method: bool
+    _default: DefaultAllReduce | None
     _steps: int  # with "allreduce", the step counter of a copy that has not connected yet
 
     def __init__(
@@ -108,6 +105,7 @@ class Decentralized(torch.optim.Optimizer):
         process_group: dist.ProcessGroup | Hosts | None = None,
         transport: Transport | None = None,
         allreduce: QuantizedAllReduce | None = None,
+        choose_method: bool = False,
         **options: Any,
     ) -> None:
         if isinstance(base, Decentralized) or not isinstance(base, torch.optim.Optimizer):
@@ -122,6 +120,7 @@ class Decentralized(torch.optim.Optimizer):
         resolved = self._resolve(config, options)
         self.__setstate__({"base": base, "_config": resolved, "_model": model, "_at_start": None})
         self.monitor = Monitor(sinks)
+        self._chooses_method = choose_method
         self._subset = process_group is not None or transport is not None or allreduce is not None
         self.connect(process_group, transport=transport, allreduce=allreduce)
 
@@ -165,56 +164,59 @@ class Decentralized(torch.optim.Optimizer):
         finds_hosts = transport is None and intra_node is None
         if transport is None:
             transport = connect(process_group, timeout)
+        transports = Transports(transport, intra_node, sharded)
+        if self._chooses_method:
+            self._choose_method(transport.size)
         if isinstance(config := self._config, DecentConfig) and config.algorithm == "allreduce":
-            if sharded:
-                raise ConfigError(
-                    'process_group must not be ShardedHosts with algorithm="allreduce". '
-                    "Use decent_opt.integrations.fsdp.decentralize()."
-                )
-            transports = [transport] if intra_node is None else [transport, intra_node]
-            self._connect_allreduce(config, transports, process_group, finds_hosts)
-            return self.rounds
+            make = partial(connect_allreduce, config, transports, self.monitor, process_group, finds_hosts)
+            fresh = self._at_start is None
+            self._rounds = AllReduceWorker.connect(self.mixed, config, make, transports, self._model, fresh)
+            self._rounds.resume_at(self._steps)
+            self._at_start = {}
+        else:
+            self._start_rounds(transports)
+        return self.rounds
+
+    def _choose_method(self, workers: int) -> None:
+        """Select the quantized all-reduce if the options name no method and the 1-bit sync does not suit this run."""
+        self._chooses_method = False
+        if isinstance(self._config, ConfigError):
+            return
+        optimizers = getattr(self.mixed, "optimizers", [self.mixed])
+        if (reason := reason_for_allreduce(optimizers, self._config, workers)) is not None:
+            self._default = DefaultAllReduce(self._config, reason, frozenset(self.mixed.param_groups[0]))
+            self._config = DecentConfig.load(self._config, algorithm="allreduce")
+
+    def _start_rounds(self, transports: Transports) -> None:
         self._rounds = Worker(
             self.mixed,
             self._config,
-            transport,
+            transports.inter_node,
             self.monitor,
             buffers=self._buffers,
             model=self._model,
-            intra_node=intra_node,
+            intra_node=transports.intra_node,
             at_start=self._at_start,
-            sharded=sharded,
+            sharded=transports.sharded,
         )
         self._at_start = self._rounds.non_optimized.at_start
-        return self._rounds
 
-    def _connect_allreduce(
-        self,
-        config: DecentConfig,
-        transports: list[Transport],
-        process_group: dist.ProcessGroup | None,
-        finds_hosts: bool,
-    ) -> None:
-        """Create an all-reduce over the transports, or with `finds_hosts` over the hosts of the process group."""
+    @property
+    def defaulted_to_allreduce(self) -> bool:
+        """Whether this run uses the quantized all-reduce although its options do not ask for it."""
+        return self._default is not None
 
-        def make_allreduce() -> QuantizedAllReduce:
-            options: dict[str, Any] = {"monitor": self.monitor, "bucket_bytes": bytes_of_buckets(config)}
-            if not finds_hosts:
-                intra_node = transports[1] if len(transports) > 1 else None
-                return QuantizedAllReduce(transports[0], config.bits, intra_node=intra_node, **options)
-            timeout = config.timeout if "timeout" in config.model_fields_set else None
-            return QuantizedAllReduce.connect(
-                process_group, config.bits, host_size=config.host_size, timeout=timeout, **options
-            )
+    def fall_back_to_rounds(self) -> None:
+        """Replace an all-reduce that was chosen by default with the method of earlier releases. Collective.
 
-        if "timeout" not in config.model_fields_set:  # Like DDP, wait while one rank evaluates or saves.
-            for transport in transports:
-                if isinstance(transport, DistributedTransport) and (limit := time_limit(process_group)) is not None:
-                    transport.wait_up_to(limit)
-        fresh = self._at_start is None
-        self._rounds = AllReduceWorker.connect(self.mixed, config, make_allreduce, transports, self._model, fresh)
-        self._rounds.resume_at(self._steps)
-        self._at_start = {}
+        It is called for a saved run of that method, and when the script sets an option of rounds in `param_groups`.
+        """
+        if self._default is None:
+            return
+        self._config = self._default.requested
+        self._default = None
+        if isinstance(worker := self._rounds, AllReduceWorker):
+            self._start_rounds(worker.hand_over_transports())
 
     def _adopt(self, allreduce: QuantizedAllReduce) -> None:
         """Step on the gradients that an integration averages with this all-reduce."""
@@ -222,7 +224,7 @@ class Decentralized(torch.optim.Optimizer):
             raise self._config
         allreduce.monitor.sinks += self.monitor.sinks
         self.monitor = allreduce.monitor
-        transports = [one for one in (allreduce.transport, allreduce.intra_node) if one is not None]
+        transports = Transports(allreduce.transport, allreduce.intra_node)
         self._rounds = AllReduceWorker(self.mixed, self._config, allreduce, transports, self._model)
         self._rounds.steps = self._steps
 
@@ -297,6 +299,7 @@ class Decentralized(torch.optim.Optimizer):
         own = {name: self.__dict__[name] for name in ("_config", "_model", "_buffers", "_at_start", "_subset")}
         if self._uses_allreduce:
             own["_steps"] = self.decent_step
+            own["_default"] = self._default
         return {"base": base, "_bare": bare, **own}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -308,6 +311,8 @@ class Decentralized(torch.optim.Optimizer):
         self._at_start = {}
         self._subset = False
         self._steps = 0
+        self._chooses_method = False
+        self._default = None
         self.equal_at = 0  # the last step at which all replicas are known to be identical
         self.monitor = Monitor()
         super().__setstate__(state)
@@ -348,11 +353,14 @@ class Decentralized(torch.optim.Optimizer):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state dict of this optimizer or of a plain base optimizer.
 
-        After loading the state of a plain optimizer, rounds are counted from 0.
+        After loading the state of a plain optimizer, rounds are counted from 0. A run that defaulted to the quantized
+        all-reduce continues with the method of the saved state; all ranks must then load at the same time.
 
         Raises:
             ConfigError: If `algorithm` is "allreduce" and the state was saved by another method.
         """
+        if any(STEP in group for group in state_dict["param_groups"]):
+            self.fall_back_to_rounds()
         if self._uses_allreduce:
             AllReduceWorker.check_loadable(state_dict)
             self.base.load_state_dict(state_dict)
@@ -389,6 +397,8 @@ class Decentralized(torch.optim.Optimizer):
         Returns:
             The result of the base optimizer's step: the closure's loss, or None.
         """
+        if self._default is not None and self._default.is_overridden(self.mixed.param_groups[0]):
+            self.fall_back_to_rounds()
         rounds = self.rounds
         probe = is_state_probe(self.base, closure)
         if (worker := self.allreduce_worker) is not None:
@@ -441,8 +451,8 @@ class Decentralized(torch.optim.Optimizer):
         All workers must count the same steps. A worker that omits `step` instead misses a round, and the others wait
         for it. During the warm-up, the mean gradient of the other workers is still applied.
 
-        With `algorithm="allreduce"`, all workers skip the update. Once the gradients are averaged (under DDP, or after
-        `clip_grad_norm_`), all of them must call this. Before that, one is enough.
+        With `algorithm="allreduce"`, all workers skip the update. If a hook averages the gradients in the backward
+        pass, all of them must call this. Otherwise, as in a run that chose this method by default, one is enough.
         """
         if (worker := self.allreduce_worker) is not None:
             worker.skip(self.base)
@@ -532,8 +542,8 @@ class Decentralized(torch.optim.Optimizer):
 
     @property
     def decent_round(self) -> int:
-        """The number of completed communication rounds, of which `algorithm="allreduce"` has none."""
-        return 0 if self._uses_allreduce else int(self.param_groups[0][ROUND])
+        """The number of completed communication rounds. With `algorithm="allreduce"`, every step counts as one."""
+        return self.decent_step if self._uses_allreduce else int(self.param_groups[0][ROUND])
 
     @property
     def place_among_survivors(self) -> tuple[int, int] | None:

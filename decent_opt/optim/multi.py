@@ -21,6 +21,11 @@ from torch import Tensor
 from decent_opt.errors import ConfigError
 from decent_opt.optim.decentralized import Decentralized
 
+_COPIED = (
+    "optimizer: a copy of one that was wrapped with others has no rounds; wrap the copies of all of them, "
+    "decentralize(model, [first.base, second.base])"
+)
+
 
 def together(optimizers: Sequence[torch.optim.Optimizer], **options: Any) -> list[Decentralized]:
     """Wrap several optimizers so that they share their rounds, and return the wrappers in the same order.
@@ -49,6 +54,12 @@ class Last(Decentralized):
         self.earlier: list[Earlier] = []
         super().__init__(optimizers[-1], **options)
 
+    def fall_back_to_rounds(self) -> None:
+        """Replace the method of all optimizers. See `Decentralized.fall_back_to_rounds`."""
+        super().fall_back_to_rounds()
+        for earlier in self.__dict__.get("earlier", ()):  # a copy has none
+            earlier.follow(self)
+
     @contextmanager
     def join(self) -> Iterator[None]:
         """Return one context manager for uneven inputs that covers all optimizers. See `Decentralized.join`."""
@@ -59,10 +70,7 @@ class Last(Decentralized):
     def mixed(self) -> torch.optim.Optimizer:
         """A combined view of all optimizers, whose parameters are mixed in the communication rounds."""
         if "_joined" not in self.__dict__:
-            raise ConfigError(
-                "optimizer: a copy of one that was wrapped with others has no rounds; wrap the copies of all of them, "
-                "decentralize(model, [first.base, second.base])"
-            )
+            raise ConfigError(_COPIED)
         return self._joined
 
 
@@ -72,18 +80,48 @@ class Earlier(Decentralized):
     counts_steps: ClassVar[bool] = False
 
     def __init__(self, base: torch.optim.Optimizer, last: Last) -> None:
-        self.__setstate__({"base": base, "_config": last._config})
-        self.monitor = last.monitor
+        self.__setstate__({"base": base})
+        self.follow(last)
+
+    def follow(self, last: Last) -> None:
+        """Share the last optimizer's method and worker."""
+        self._config = last._config
+        self._default = last._default
         self._rounds = last.rounds
         self._last = last
+        self.monitor = last.monitor
+
+    def fall_back_to_rounds(self) -> None:
+        """Replace the method of all optimizers. See `Decentralized.fall_back_to_rounds`."""
+        if self._default is not None:
+            self._leader.fall_back_to_rounds()
 
     @contextmanager
     def join(self) -> Iterator[None]:
         """Return the last optimizer's context manager for uneven inputs, which covers all optimizers."""
-        with self._last.join():
+        with self._leader.join():
             yield
 
-    mixed = Last.mixed
+    def consensus_(self) -> None:
+        """Average the parameters of all optimizers. See `Decentralized.consensus_`."""
+        self._leader.consensus_()
+
+    @contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Hold the average of the parameters of all optimizers. See `Decentralized.averaged`."""
+        with self._leader.averaged():
+            yield
+
+    @property
+    def _leader(self) -> Last:
+        if "_last" not in self.__dict__:
+            raise ConfigError(_COPIED)
+        return self._last
+
+    @property
+    def mixed(self) -> torch.optim.Optimizer:
+        """The combined view of all optimizers."""
+        return self._leader.mixed
 
 
 class Joined(torch.optim.Optimizer):

@@ -9,7 +9,7 @@ consecutive steps without the mixer taking one.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import chain, count
 from typing import cast
 from weakref import WeakMethod, ref
@@ -46,6 +46,15 @@ def mixer_of(parameter: Tensor) -> Mixer | None:
     return None if mixer is None else mixer()
 
 
+def wait_for_mixers_of(parameters: Iterable[Tensor], besides: Mixer | None = None) -> None:
+    """Wait for the rounds that are still reading any of these parameters."""
+    if not _mixers:
+        return
+    for mixer in {mixer_of(parameter) for parameter in parameters} - {besides}:
+        if mixer is not None and (wait := mixer._wait_ref()) is not None:
+            wait()
+
+
 class Mixer:
     """Coordinates an optimizer's rounds with those of other optimizers that share some of its parameters."""
 
@@ -78,9 +87,7 @@ class Mixer:
 
     def wait_for_mixers(self) -> None:
         """Wait for other optimizers' rounds that are still reading shared parameters. Call it before a step."""
-        for mixer in {mixer_of(parameter) for parameter in self._shared.values()} - {self, None}:
-            if mixer is not None and (wait := mixer._wait_ref()) is not None:
-                wait()
+        wait_for_mixers_of(self._shared.values(), besides=self)
 
     def take_turn(self) -> None:
         """Update which optimizer mixes the shared parameters. Call it after a step, the same one on all workers."""

@@ -5,7 +5,8 @@ optimizer. It perturbs one weight-like entry in the middle of a run and classifi
 
     steering     The parameters differ. Examples are Schedule-Free's z, Lookahead's slow weights and float32 master
                  weights. A round that mixed only the parameters would be undone, or would let the workers drift apart.
-    following    The entry differs, but the parameters do not. An example is a running average of the weights.
+    following    The entry differs, but the parameters do not. An example is a running average of the weights. An
+                 entry that equals the parameters after a step counts too: ASGD starts averaging only at step `t0`.
     neither      Nothing differs. An example is the copy from which SAM restores the weights within a step.
 
 An entry that no step changes, such as Prodigy's p0, records where training started and is left untouched.
@@ -196,7 +197,7 @@ def _find(optimizer: torch.optim.Optimizer, begun: bool) -> WeightLikeState:
         other = _Trial(optimizer, begun, moved=key)
         if other.differs(plain):
             steering.append(key)
-        elif other.differs(plain, key):
+        elif other.differs(plain, key) or plain.equals_parameters(key):
             following.append(key)
     return WeightLikeState(tuple(steering), tuple(following), recomputed=not steering and not plain.keeps_changes())
 
@@ -258,6 +259,10 @@ class _Trial:
     def moves(self, key: str) -> bool:
         """Return whether a state entry has changed since it first appeared."""
         return not _equal([entry for entry, _ in self._entries(key)], self._initial_values[key])
+
+    def equals_parameters(self, key: str) -> bool:
+        """Return whether a state entry is a copy of the updated parameters."""
+        return all(torch.allclose(entry, parameter) for entry, parameter in self._entries(key))
 
     def differs(self, other: _Trial, key: str | None = None) -> bool:
         """Return whether two trials ended with different parameters or, if `key` is given, different entries."""

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import io
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, cast
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.utils import clip_grad_norm_  # bound here because `decent_opt.run` patches it
 
@@ -22,22 +24,26 @@ from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.reference_copies import digests
 from decent_opt.buckets.collectives import average_, broadcast_
-from decent_opt.communication import Transport, agreement
-from decent_opt.config import DecentConfig
+from decent_opt.communication import DistributedTransport, Transport, agreement, time_limit
+from decent_opt.config import DecentConfig, short_repr
 from decent_opt.errors import ConfigError, PeerLost
+from decent_opt.monitoring import Monitor
 from decent_opt.state.buffer_rules import asked_rule, check_patterns, persistent_buffers
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
-from decent_opt.state.initial_sync import broadcast_differing_
+from decent_opt.state.initial_sync import broadcast_differing_, differing
 from decent_opt.state.param_groups import STEP
-from decent_opt.state.replica import describe
-from decent_opt.state.sharding import needs_closure
+from decent_opt.state.replica import describe, mixer_of, place_in_model, wait_for_mixers_of
+from decent_opt.state.sharding import Transports, needs_closure
+from decent_opt.worker.averaging import distance, restored
 from decent_opt.worker.gradient_exchange import GradientExchange
+from decent_opt.worker.handshake import PIPELINE_HINT
 from decent_opt.worker.local_step import Closure, Scaling, scaled_step
 
 logger = logging.getLogger(__name__)
 
 Join = Callable[[], AbstractContextManager[object]]
 _COMPARED = ("bits", "bucket_mb", "buffers", "host_size", "sync_init")
+_CHECKED_STEP = 2  # by now every other optimizer has stepped once, whether before or after this one
 
 
 class AllReduceWorker:
@@ -47,7 +53,7 @@ class AllReduceWorker:
 
     Args:
         optimizer: the base optimizer, or a combined view of several.
-        transports: for small collectives. The first connects the replicas, and a second one the ranks of a host.
+        layout: the transports for small collectives, and how a replica is laid out over the ranks of a host.
 
     Attributes:
         steps: the number of optimizer steps taken.
@@ -55,23 +61,26 @@ class AllReduceWorker:
 
     # No rank holds a shard of our state, because there is none.
     sharded_state = None
-    shards = None
 
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
         config: DecentConfig,
         allreduce: QuantizedAllReduce,
-        transports: Sequence[Transport],
+        layout: Transports,
         model: nn.Module | None,
     ) -> None:
         self.optimizer = optimizer
         self.config = config
         self.allreduce = allreduce
-        self.transports = list(transports)
-        self.transport = transports[0]
-        self.copies = transports[1] if len(transports) > 1 else None
-        self.alone = all(transport.size == 1 for transport in transports)
+        self.transport = layout.inter_node
+        self.transports = [one for one in (layout.inter_node, layout.intra_node) if one is not None]
+        self.copies = layout.intra_node if layout.have_copies else None
+        self.shards = layout.shards
+        self._layout = layout
+        # Together these reach all ranks that hold the same tensors as this one.
+        self._replicas = [one for one in (self.transport, self.copies) if one is not None]
+        self.alone = all(transport.size == 1 for transport in self._replicas)
         self.bucket_bytes = bytes_of_buckets(config)
         self.steps = 0
         self._exchange: GradientExchange | None = None  # None with a single rank, or if an integration does it all
@@ -85,7 +94,7 @@ class AllReduceWorker:
         optimizer: torch.optim.Optimizer,
         config: DecentConfig,
         make_allreduce: Callable[[], QuantizedAllReduce],
-        transports: Sequence[Transport],
+        layout: Transports,
         model: nn.Module | None,
         fresh: bool,
     ) -> AllReduceWorker:
@@ -99,14 +108,14 @@ class AllReduceWorker:
             ConfigError, Disagreement: an option is invalid, or the ranks differ in options or parameters.
         """
         # The nesting is that of `handshake.agree`, which a rank with another algorithm runs at this point.
-        on_host = agreement(transports[1]) if len(transports) > 1 else nullcontext(dict[str, str]())
-        with on_host as host_fingerprint, agreement(transports[0]) as fingerprint:
+        on_host = nullcontext(dict[str, str]()) if layout.intra_node is None else agreement(layout.intra_node)
+        with on_host as host_fingerprint, agreement(layout.inter_node, PIPELINE_HINT) as fingerprint:
             host_fingerprint["config"] = repr(config)
             fingerprint.update(_fingerprint(optimizer, config, model, fresh))
-        worker = cls(optimizer, config, make_allreduce(), transports, model)
+        worker = cls(optimizer, config, make_allreduce(), layout, model)
         if worker.alone:
             return worker
-        worker._exchange = GradientExchange(worker.allreduce, transports, optimizer, model)
+        worker._exchange = GradientExchange(worker.allreduce, worker._replicas, optimizer, model)
         if fresh and config.sync_init:
             buffers = worker._matching({} if model is None else dict(model.named_buffers()))
             worker._broadcast_(_named_parameters(optimizer, model) | buffers)
@@ -137,12 +146,21 @@ class AllReduceWorker:
         for transport in self.transports:
             transport.close()
 
+    def hand_over_transports(self) -> Transports:
+        """Stop working, and return the transports, still open, for another worker."""
+        if self._exchange is not None:
+            self._exchange.forget()
+        if self.allreduce.transport is not self.transport:
+            self.allreduce.close()
+        return self._layout
+
     # -- one optimizer step --------------------------------------------------------------------------------------
 
     def step(self, base: torch.optim.Optimizer, scaling: Scaling, closure: Closure | None) -> Any:
         """Step one base optimizer on the averaged gradients, unless they have overflowed or some rank skips."""
         parameters = _parameters(base)
         exchange = self.exchange
+        wait_for_mixers_of(parameters)
         try:
             if closure is not None:
                 with suppress(_Skipped):
@@ -162,6 +180,20 @@ class AllReduceWorker:
         self.steps += 1
         if self._exchange is not None:
             self._exchange.forget()
+        if self.steps == _CHECKED_STEP and self._is_plain_module and not self._is_in_join:
+            self._warn_about_other_parameters()
+
+    def _warn_about_other_parameters(self) -> None:
+        """Warn if an optimizer that is not wrapped trains part of the model on local gradients. Collective."""
+        own = set(_parameters(self.optimizer))
+        named = _named_parameters(self.optimizer, self._model).items()
+        others = {name: p for name, p in named if p.requires_grad and p not in own and mixer_of(p) is None}
+        if others and (names := differing(self.transport, others)) and self.transport.rank == 0:
+            logger.warning(
+                "The workers differ in %s, which this optimizer does not train. If another one does, pass both: "
+                "decentralize(model, [first, second]).",
+                short_repr(names),
+            )
 
     def _averaging(self, closure: Closure, base: torch.optim.Optimizer) -> Closure:
         """Return a closure that calls the given one and then averages what the base optimizer will read."""
@@ -179,7 +211,7 @@ class AllReduceWorker:
                 return loss
             # The loss determines how often LBFGS calls the closure, so it must be equal on all ranks.
             mean = torch.as_tensor(loss).detach().clone().reshape(1)
-            for transport in reversed(self.transports):
+            for transport in reversed(self._replicas):
                 transport.average_([mean])
             return mean[0]
 
@@ -194,9 +226,8 @@ class AllReduceWorker:
         parameters = _parameters(base)
         exchange = self.exchange
         if exchange is None or not exchange.is_dropped(parameters):
-            pending = [] if exchange is None else exchange.pending(parameters)
-            if exchange is not None and pending:
-                exchange.average_(pending, skip=True)
+            if exchange is not None and (own := exchange.own(parameters)):
+                exchange.average_(own, skip=True)
             elif not self._is_in_join:  # a rank that has run out of batches would not answer
                 self._check_that_all_skip()
         if exchange is not None:
@@ -206,7 +237,7 @@ class AllReduceWorker:
     def _check_that_all_skip(self) -> None:
         """Wait for the other ranks. If they applied the mean gradient instead, the replicas would differ for good."""
         try:
-            for transport in self.transports:
+            for transport in self._replicas:
                 transport.gather(None)
         except PeerLost as error:
             raise PeerLost(
@@ -220,8 +251,14 @@ class AllReduceWorker:
         """Clip the averaged gradients with torch's function."""
         listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         if self.exchange is not None:
-            self.exchange.average_for_clipping_(listed)
+            self.exchange.average_for_clipping_(listed if self.shards is None else self._shards_of(listed))
         return clip_grad_norm_(listed, *args, **kwargs)
+
+    def _shards_of(self, parameters: list[Tensor]) -> list[Tensor]:
+        """Return the local shards that stand for these DTensors in the optimizer."""
+        local = _named_parameters(self.optimizer, self._model).values()
+        shard_of = {getattr(shard, "whole", shard): shard for shard in local}
+        return [shard_of.get(parameter, parameter) for parameter in parameters]
 
     # -- uneven inputs -------------------------------------------------------------------------------------------
 
@@ -250,7 +287,7 @@ class AllReduceWorker:
             self._is_in_join = False
         if self.exchange is not None:
             self.exchange.shadow_until_all_are_done()
-        for transport in reversed(self.transports):
+        for transport in reversed(self._replicas):
             self._catch_up(bases, transport)
 
     def _catch_up(self, bases: Sequence[torch.optim.Optimizer], transport: Transport) -> None:
@@ -264,10 +301,31 @@ class AllReduceWorker:
             _broadcast_state_(base, transport, source, self.bucket_bytes)
         self.steps = max(steps)
 
-    # -- consensus: parameters are identical, so only the buffers of a plain module can differ -------------------
+    # -- consensus: training keeps parameters identical, but buffers and weights that the script sets may differ --
 
     @torch.no_grad()
     def consensus_(self) -> None:
+        """Average the parameters that differ, if any, and synchronize the buffers."""
+        self._average_(self._differing_parameters())
+        self._synchronize_buffers_()
+
+    def _average_(self, tensors: list[Tensor]) -> None:
+        for transport in reversed(self._replicas):
+            average_(transport, tensors, self.bucket_bytes)
+
+    def _differing_parameters(self) -> list[Tensor]:
+        """Return the parameters of a plain module whose checksums differ between workers. Collective."""
+        if not self._is_plain_module:
+            return []
+        named = _named_parameters(self.optimizer, self._model)
+        mixable = {name: p for name, p in named.items() if p.is_floating_point() or p.is_complex()}
+        names = set(differing(self.transport, mixable))
+        if self.copies is not None:
+            names.update(*cast("list[list[str]]", self.copies.gather([*names, *differing(self.copies, mixable)])))
+            names.update(*cast("list[list[str]]", self.transport.gather([*names])))
+        return [p for name, p in mixable.items() if name in names]
+
+    def _synchronize_buffers_(self) -> None:
         """Average running statistics, and take rank 0's value of other buffers, unless `buffers` says otherwise."""
         buffers = self._unsynchronized_buffers()
         if not buffers:
@@ -279,23 +337,25 @@ class AllReduceWorker:
             rule = asked_rule(self.config.buffers, name) or ("average" if is_statistic else "broadcast")
             (averaged if rule == "average" and buffer.is_floating_point() else broadcast)[name] = buffer
         self._broadcast_(broadcast)
-        for transport in reversed(self.transports):
-            average_(transport, list(averaged.values()), self.bucket_bytes)
+        self._average_(list(averaged.values()))
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Hold the result of `consensus_` inside the block, and restore this rank's own buffers after it."""
-        own = [(buffer.detach(), buffer.detach().clone()) for buffer in self._unsynchronized_buffers().values()]
-        self.consensus_()
-        try:
+        """Hold the result of `consensus_` inside the block, and restore this rank's own values after it."""
+        parameters = self._differing_parameters()
+        with restored([*parameters, *self._unsynchronized_buffers().values()]):
+            with torch.no_grad():
+                self._average_(parameters)
+                self._synchronize_buffers_()
             yield
-        finally:
-            for buffer, value in own:
-                buffer.copy_(value)
 
     def consensus_distance(self) -> float:
-        """Return 0 without communication, because all replicas apply the same updates."""
-        return 0.0
+        """Return the workers' distance from their average, which is 0 unless the script has set different weights."""
+        parameters = self._differing_parameters()
+        own = distance(self.transport, parameters, [None] * len(parameters), self.bucket_bytes) if parameters else 0.0
+        if self.shards is None:
+            return own
+        return math.hypot(*cast("list[float]", self.shards.gather(own)))
 
     def _unsynchronized_buffers(self) -> dict[str, Tensor]:
         """Return the buffers of a plain module. DDP broadcasts them itself, so there only the option asks for more."""
@@ -308,13 +368,13 @@ class AllReduceWorker:
     def _matching(self, buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the shared buffers that have the same shape and dtype on all ranks, unlike a cache. Collective."""
         layouts = {name: (tuple(b.shape), b.dtype) for name, b in buffers.items() if not is_ddp_ignored(b)}
-        for transport in reversed(self.transports):
+        for transport in reversed(self._replicas):
             everyone = cast("list[dict[str, object]]", transport.gather(layouts))
             layouts = {name: own for name, own in layouts.items() if all(one.get(name) == own for one in everyone)}
         return {name: buffers[name] for name in layouts}
 
     def _broadcast_(self, tensors: dict[str, Tensor]) -> None:
-        for transport in self.transports:
+        for transport in self._replicas:
             broadcast_differing_(transport, tensors, self.bucket_bytes)
 
     # -- changes of the optimizer --------------------------------------------------------------------------------
@@ -324,7 +384,7 @@ class AllReduceWorker:
         if self._exchange is None:
             return
         new = {f"{i} of the new group": p for i, p in enumerate(group["params"]) if not is_ddp_ignored(p)}
-        for transport in self.transports:
+        for transport in self._replicas:
             with agreement(transport) as fingerprint:
                 fingerprint.update(describe(new))
         if self.config.sync_init:
@@ -354,8 +414,33 @@ class AllReduceWorker:
     def flush_state(self) -> None:
         """Do nothing, because nothing is in flight between steps."""
 
+    def finish_round(self) -> None:
+        """Do nothing, because nothing is in flight between steps."""
+
     def wait_until_read(self) -> None:
         """Do nothing, because no other thread reads the parameters."""
+
+
+def connect_allreduce(
+    config: DecentConfig,
+    layout: Transports,
+    monitor: Monitor,
+    process_group: dist.ProcessGroup | None,
+    finds_hosts: bool,
+) -> QuantizedAllReduce:
+    """Create an all-reduce over the transports, or with `finds_hosts` over the hosts of the process group."""
+    timeout = config.timeout if "timeout" in config.model_fields_set else None
+    if timeout is None:  # Like DDP, wait while one rank evaluates or saves.
+        for transport in (layout.inter_node, layout.intra_node):
+            if isinstance(transport, DistributedTransport) and (limit := time_limit(process_group)) is not None:
+                transport.wait_up_to(limit)
+    options: dict[str, Any] = {"monitor": monitor, "bucket_bytes": bytes_of_buckets(config)}
+    if finds_hosts:
+        return QuantizedAllReduce.connect(
+            process_group, config.bits, host_size=config.host_size, timeout=timeout, **options
+        )
+    copies = layout.intra_node if layout.have_copies else None
+    return QuantizedAllReduce(layout.inter_node, config.bits, intra_node=copies, **options)
 
 
 class _Skipped(Exception):
@@ -387,7 +472,11 @@ def _fingerprint(
     parameters = _named_parameters(optimizer, model)
     fingerprint: dict[str, str] = {"algorithm": config.algorithm}
     fingerprint |= {name: repr(getattr(config, name)) for name in _COMPARED}
+    fingerprint["base optimizer"] = " and ".join(
+        type(o).__name__ for o in getattr(optimizer, "optimizers", [optimizer])
+    )
     fingerprint |= describe(parameters)
+    fingerprint |= place_in_model(model)
     fingerprint["order of the parameters"] = ", ".join(parameters)
     if fresh and not config.sync_init:
         fingerprint |= digests(parameters)  # replicas that start apart would stay apart

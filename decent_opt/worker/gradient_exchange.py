@@ -56,9 +56,9 @@ class GradientExchange:
         self._dropped: set[Tensor] = set()
         self._backward_hooks: list[RemovableHandle] = []
 
-    def pending(self, parameters: Iterable[Tensor]) -> list[Tensor]:
-        """Return those of the parameters whose gradients have yet to be averaged in this step."""
-        return [p for p in parameters if p not in self._averaged and self._is_ours(p)]
+    def own(self, parameters: Iterable[Tensor]) -> list[Tensor]:
+        """Return those of the parameters whose gradients this object averages, rather than a hook."""
+        return [p for p in parameters if self._is_ours(p)]
 
     def _is_ours(self, parameter: Tensor) -> bool:
         if self.hooked and (parameter in self.hooked or not parameter.requires_grad):
@@ -96,22 +96,23 @@ class GradientExchange:
                 )
         if self.is_dropped(parameters):
             return
-        self.average_([p for p in parameters if self._is_ours(p)])
+        self._averaged.difference_update(parameters)  # the script may have changed them since an earlier call
+        self.average_(self.own(parameters))
         # If the script now omits the step, or accumulates further, the next backward pass makes gradients local again.
-        self._backward_hooks += [
-            p.register_post_accumulate_grad_hook(lambda _: self.forget()) for p in parameters if p.requires_grad
-        ]
+        leaves = (getattr(p, "whole", p) for p in parameters if p.requires_grad)  # under FSDP2, p is a local shard
+        self._backward_hooks += [leaf.register_post_accumulate_grad_hook(lambda _: self.forget()) for leaf in leaves]
 
     def average_scaled_(self, parameters: Sequence[Tensor], scaling: Scaling) -> None:
         """Average the pending gradients of a step, and share a GradScaler's overflow among all ranks. Collective."""
         scaling.unscale_(parameters)
-        pending = [] if self.is_dropped(parameters) else self.pending(parameters)
+        own = [] if self.is_dropped(parameters) else self.own(parameters)
+        pending = [p for p in own if p not in self._averaged]
         dense = [p.grad for p in pending if p.grad is not None and not p.grad.is_sparse and p.numel()]
         if scaling.found_inf is not None and dense:
             # The script may have clamped the values that overflowed. A NaN reaches all ranks.
             dense[0].masked_fill_(scaling.found_inf.to(dense[0].device) > 0, math.nan)
-        if pending:
-            self.average_(pending)
+        if own:
+            self.average_(own)  # after clipping this sends only the flags, which tell whether any rank skips
         if scaling.found_inf is not None and not self.is_dropped(parameters):
             scaling.found_inf = _check_for_overflow_again()
 
@@ -130,7 +131,8 @@ class GradientExchange:
     def average_(self, selected: Sequence[Tensor], skip: bool = False) -> bool:
         """Average the gradients of the parameters that any rank selects, and return whether there are any. Collective.
 
-        A missing gradient counts as zero if another rank has one, and stays None otherwise.
+        A missing gradient counts as zero if another rank has one, and stays None otherwise. Gradients that were
+        already averaged in this step are not sent again.
 
         Args:
             skip: drop the selected gradients on all ranks instead.
@@ -138,7 +140,8 @@ class GradientExchange:
         # 1. All-reduce the flags. They are in host memory, so reading them does not synchronize with an accelerator.
         parameters = self._parameters()
         own = set(selected)
-        rows = [(p in own, p in own and _is_dense(p.grad), p in own and _is_sparse(p.grad), skip) for p in parameters]
+        pending = (p.grad if p in own and p not in self._averaged else None for p in parameters)
+        rows = [(p in own, _is_dense(g), _is_sparse(g), skip) for p, g in zip(parameters, pending, strict=True)]
         flags = torch.tensor(rows, dtype=torch.float32, device="cpu")
         for transport in self._transports:
             transport.average_([flags])

@@ -29,7 +29,7 @@ from decent_opt.topology.factory import COMMON
 
 logger = logging.getLogger(__name__)
 
-_PIPELINE_HINT = (
+PIPELINE_HINT = (
     ". Ranks that train another part of a model, as pipeline stages do, mix with those that train the same part: "
     "process_group=dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0], for two stages on two ranks each"
 )
@@ -58,7 +58,7 @@ def agree(
     optimizer = replica.optimizer
     # Each rank compares with its counterparts on the other hosts, and then with the ranks of its own host.
     on_host = nullcontext(dict[str, str]()) if transports.intra_node is None else agreement(transports.intra_node)
-    with on_host as host_fingerprint, agreement(transports.inter_node, _PIPELINE_HINT) as fingerprint:
+    with on_host as host_fingerprint, agreement(transports.inter_node, PIPELINE_HINT) as fingerprint:
         host_fingerprint["config"] = repr(config)
 
         # Validate locally. An error that is raised inside this block reaches the other ranks.

@@ -245,7 +245,7 @@ def test_unused_parameters_get_the_error_of_ddp(ranks: RankPool) -> None:
 def test_a_loop_of_ones_own_is_told_of_hosts() -> None:
     model = net()
     with pytest.raises(ConfigError, match=r"host_size: allowed is None or 1 here, got 2; .* takes hosts="):
-        decentralize(model, torch.optim.SGD(model.parameters()), host_size=2)
+        decentralize(model, torch.optim.AdamW(model.parameters()), host_size=2)
 
 
 class ChangesLast(TrainerCallback):

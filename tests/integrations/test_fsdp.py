@@ -433,6 +433,7 @@ def refused(rank: int, case: str) -> str:
         options["on_peer_loss"] = "continue"
     elif case == "adafactor":
         maker = torch.optim.Adafactor
+        options["algorithm"] = "onebit"
     optimizer = maker(model.parameters(), lr=0.1)
     if case == "mixes already":
         optimizer = LocalAdamW([nn.Parameter(torch.zeros(1))], warmup_steps=2)

@@ -92,7 +92,7 @@ def resumed(rank: int, folder: Path) -> list[Tensor]:
     found, saved = [], 66  # rounds no longer wait after 64
     for resumes in (False, True):
         model, _ = sharded(seed=resumes, hybrid=True)
-        optimizers = muon, adamw = decentralize(model, both(model), timeout=60)
+        optimizers = muon, adamw = decentralize(model, both(model), algorithm="onebit", timeout=60)
         train(model, optimizers, rank, range(0 if resumes else saved))
         call = checkpoint.load if resumes else checkpoint.save
         call(folder / "muon", model=model, optimizer=muon)
@@ -104,7 +104,7 @@ def resumed(rank: int, folder: Path) -> list[Tensor]:
     return found
 
 
-def test_without_an_option_a_run_goes_on_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
+def test_the_1_bit_sync_resumes_bit_exactly(ranks: RankPool, tmp_path: Path) -> None:
     for expected, found in ranks.run(resumed, 4, (tmp_path,)):
         assert torch.equal(found, expected)
 

@@ -140,6 +140,7 @@ NOTHING = WeightLikeState()
         (MeanOfWeights, WeightLikeState(following=("mean",))),
         (MeanFromZero, WeightLikeState(following=("mean",))),
         (lambda p: torch.optim.ASGD(p, t0=2), WeightLikeState(following=("ax",))),
+        (lambda p: torch.optim.ASGD(p, t0=5000), WeightLikeState(following=("ax",))),  # starts averaging late
         (WayBack, NOTHING),
         (DistanceFromStart, NOTHING),
         (SumOfGradients, WeightLikeState(recomputed=True)),
@@ -174,7 +175,8 @@ def test_moments_of_a_few_numbers_are_no_places(shape: tuple[int, ...]) -> None:
     """Of torch's optimizers, and of the base of `LocalAdamW`, which may then have outer momentum."""
     for kind in KINDS:
         if kind is not torch.optim.SparseAdam and (kind is not torch.optim.Muon or len(shape) == 2):
-            assert find_weight_like(kind([nn.Parameter(torch.zeros(shape))])) == NOTHING, kind
+            expected = WeightLikeState(following=("ax",)) if kind is torch.optim.ASGD else NOTHING
+            assert find_weight_like(kind([nn.Parameter(torch.zeros(shape))])) == expected, kind
     found = LocalAdamW([nn.Parameter(torch.zeros(shape))], warmup_steps=2)
     assert find_weight_like(found.base) == NOTHING
     assert find_weight_like(ScheduleFree([nn.Parameter(torch.zeros(shape))])) == WeightLikeState(steering=("fast",))

@@ -62,7 +62,7 @@ def decentralize_shards(
     layout = {name for name in ("shard_group_size", "host_size") if getattr(options, name) in ("auto", mesh.size(1))}
     others = DecentConfig(**{name: getattr(options, name) for name in options.model_fields_set - layout})
     base: torch.optim.Optimizer = optimizer.optimizer
-    inner = decentralize(model, base, mesh=mesh, config=others)
+    inner = decentralize(model, base, mesh=mesh, choose_method=False, config=others)
     optimizer.optimizer = inner
     return inner
 

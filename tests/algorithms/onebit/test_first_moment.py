@@ -62,7 +62,8 @@ def test_moments_of_a_long_memory_do_not_swing():
 
 def first_of_two_optimizers(rank):
     model = torch.nn.Linear(SIZE, 1)
-    optimizers = decentralize(model, [torch.optim.AdamW([model.weight]), torch.optim.SGD([model.bias])])
+    bases = [torch.optim.AdamW([model.weight]), torch.optim.SGD([model.bias])]
+    optimizers = decentralize(model, bases, algorithm="onebit")
     for _ in range(50):
         model((-1) ** rank * torch.ones(SIZE)).backward()
         for optimizer in optimizers:
