@@ -2,6 +2,7 @@
 
 The worker (`worker/worker.py`) decides when something happens, and the algorithm decides what is sent:
 
+    begin_step, end_step       around each optimizer step, including its round
     before_step, after_step    around each local step of the base optimizer
     run_round                  when a round is due; it calls `exchange`, or takes an exact average instead
     finish_round               before anything that needs the result of an overlapped round
@@ -153,6 +154,12 @@ class Algorithm(ABC):
         """Return the peers that this worker exchanges with in a round; None if it uses reducers."""
 
     # -- what an algorithm may override --------------------------------------------------------------------------
+
+    def begin_step(self) -> None:  # noqa: B027
+        """Take over the parameters from the program, which may have changed them since `end_step`."""
+
+    def end_step(self) -> None:  # noqa: B027
+        """Hand the parameters back to the program, after the step and its round."""
 
     def before_step(self, optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> str | None:
         """Prepare a step of Adam on this worker's own gradients. Called only with the option `averaged_moment`.

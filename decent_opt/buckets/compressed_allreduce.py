@@ -24,7 +24,17 @@ from torch import Tensor
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.fused_ops import CpuSignOps
 from decent_opt.buckets.host_copy import copying
-from decent_opt.buckets.message import check, flag_idle, is_empty, is_idle, say_the_same, seal, stamp
+from decent_opt.buckets.message import (
+    check,
+    flag_idle,
+    flag_jump,
+    has_jump,
+    is_empty,
+    is_idle,
+    say_the_same,
+    seal,
+    stamp,
+)
 from decent_opt.communication import Pending, Traffic, Transport
 from decent_opt.compression import Compressor, Key, Sign
 from decent_opt.native import cpu
@@ -70,6 +80,7 @@ class CompressedAllReduce:
         velocities: u, in the same form.
         empty_from: the workers whose values in this worker's buckets were not finite in the last round.
         idle: the ids of all buckets in which some worker had a parameter without a gradient before the last round.
+        jumped: whether some worker's messages of the last round were marked by `flag_jump`.
     """
 
     def __init__(
@@ -85,6 +96,7 @@ class CompressedAllReduce:
         self.velocities: dict[int, Tensor] = {}
         self.empty_from: list[int] = []
         self.idle: set[int] = set()
+        self.jumped = False
         self._all_equal: list[bool] = []
         # Message buffers by (bucket index, sender). They are kept between rounds, since new memory costs page faults.
         self._buffers: dict[tuple[int, int], Tensor] = {}
@@ -157,6 +169,7 @@ class CompressedAllReduce:
             traffic.include(pending.wait())
         means = [self._buffer(message, i, n) for i, message in enumerate(messages)]
         self.idle = {state.bucket_id for state, answer in zip(states, means, strict=True) if is_idle(answer)}
+        self.jumped = any(map(has_jump, means))
         if settings.is_direct(n):
             means[me::n] = [self._buffer(messages[i], i, 1 - me) for i in range(me, len(messages), n)]
         for i, message in enumerate(means):
@@ -187,6 +200,8 @@ class CompressedAllReduce:
         stamp(answer, round, me)
         if any(map(is_idle, received.values())):
             flag_idle(answer)
+        if any(map(has_jump, received.values())):
+            flag_jump(answer)
         seal(answer)
 
     def _encode_mean(

@@ -22,6 +22,7 @@ from functools import cache
 from inspect import signature
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -138,6 +139,13 @@ class HostTransport:
         self._posted += 1
         own = self.inter_node.post(sends, receives, round) if sender == self.intra_node.rank else None
         return _OnHost(self.intra_node, sender, own, receives, round)
+
+    def any_on_host(self, flag: bool, round: int) -> bool:
+        """Return whether any rank of this host passes True. Like `post`, this may run on the message thread."""
+        others = [rank for rank in range(self.intra_node.size) if rank != self.intra_node.rank]
+        received = {rank: torch.zeros(1, dtype=torch.uint8) for rank in others}
+        self.intra_node.post(dict.fromkeys(others, torch.tensor([flag], dtype=torch.uint8)), received, round).wait()
+        return flag or any(map(bool, received.values()))
 
     def average_(self, tensors: Sequence[Tensor]) -> int:
         return self.inter_node.average_(tensors)

@@ -33,6 +33,8 @@ when the optimizer is saved, and the next round reads it back:
     decent_second_moments  The last round's messages about second moments, in two rows: sent and received.
     decent_idle            The IDs of the buckets for which the next round skips the momentum correction of the first
                            moment, because some worker had not stepped all of their parameters.
+    decent_jumped          Present if the next round restarts the global model, because weights were changed outside
+                           a step.
 
 Other keys:
 
@@ -80,11 +82,12 @@ VELOCITIES = OWN_PREFIX + "owner_momentum"
 RESIDUAL_BUCKETS = OWN_PREFIX + "owed_places"
 MOMENTS = OWN_PREFIX + "second_moments"
 IDLE = OWN_PREFIX + "idle"
+JUMPED = OWN_PREFIX + "jumped"
 NORM = OWN_PREFIX + "gradient_norm"
 OF_ROUNDS = frozenset(
     [REMAINDER, CORRECTION, COPY, CONSENSUS_TERM, DRIFT, outer_momentum.X_PREV, outer_momentum.VELOCITY]
 )
-OF_BUCKETS = frozenset([RESIDUALS, VELOCITIES, RESIDUAL_BUCKETS, MOMENTS, IDLE])
+OF_BUCKETS = frozenset([RESIDUALS, VELOCITIES, RESIDUAL_BUCKETS, MOMENTS, IDLE, JUMPED])
 # Earlier releases computed Adam's second moment from these keys. The moment is saved too and is enough to resume.
 RETIRED = frozenset(OWN_PREFIX + name for name in ("squares", "own_squares", "heard"))
 _NOTHING = nullcontext()

@@ -171,6 +171,8 @@ class Worker:
         if not self._state_created and not self.alone:
             self.algorithm.own.create(self.replica.trainable().values(), bool(self.group[OUTER]))
         self._state_created = True
+        if not self.alone:
+            self.algorithm.begin_step()
 
     def hide_own_state(self) -> AbstractContextManager[None]:
         """Return a context for the base optimizer's step, in which it does not mistake our entries for its own."""
@@ -199,6 +201,7 @@ class Worker:
                     self._adapt_period(step_ended)
             if self._auto_period is not None:
                 self._auto_period.count_step(step_ended)
+            self.algorithm.end_step()
 
         if self.sharded_state is not None:
             self.sharded_state.broadcast_()

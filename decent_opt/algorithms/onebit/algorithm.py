@@ -24,6 +24,7 @@ Steps 3 and 4 overlap with the next local step. The first rounds block instead (
     first_moment.py, sgd_momentum.py   the momentum correction of step 1, for Adam and for SGD
     second_moment.py                   the correction of Adam's second moment, before each local step
     second_moment_sync.py              the occasional averaging of second moments
+    weight_jumps.py                    the restart after the program has changed the weights between two steps
     saved_state.py                     what a checkpoint stores of a round in flight
 
 Options and stored keys keep their earlier names: "common" for the global model, "owner" for a reducer, "owed" for its
@@ -48,6 +49,7 @@ from decent_opt.algorithms.onebit.keep_zeros import keep_shared_zeros
 from decent_opt.algorithms.onebit.saved_state import SavedState
 from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator
 from decent_opt.algorithms.onebit.sgd_momentum import SGDMomentumCorrection
+from decent_opt.algorithms.onebit.weight_jumps import JumpDetector, RestartBudget, spread_jumps_
 from decent_opt.algorithms.reference_copies import (
     ErrorMonitor,
     ModelBuckets,
@@ -59,10 +61,11 @@ from decent_opt.algorithms.reference_copies import (
     transport_for_deltas,
 )
 from decent_opt.buckets.bucket import Fragment
-from decent_opt.buckets.compressed import BucketState
+from decent_opt.buckets.compressed import BucketState, restart
 from decent_opt.buckets.compressed_allreduce import ReducerSettings
 from decent_opt.buckets.delta import can_encode_in_thread
 from decent_opt.buckets.fused_ops import EARLY_ROUNDS
+from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
 from decent_opt.compression import Compressor, Sign
@@ -107,6 +110,7 @@ class OneBitSync(Algorithm):
         super().__init__(replica, setup, monitor, non_optimized)
         self._copies = ReferenceCopies(replica, self.config, self.transports)
         self._errors = ErrorMonitor(replica, self.config, self.compressor)
+        self._jumps = JumpDetector(replica)
         self.second_moment: SecondMomentEstimator | None = None
         self.first_moment: FirstMomentCorrection | None = None
         self.sgd_momentum: SGDMomentumCorrection | None = None
@@ -148,6 +152,7 @@ class OneBitSync(Algorithm):
         )
         self.messages = OneBitExchange(transport_for_deltas(self.transports), config.seed, self.second_moment)
         self._saved = SavedState(self.replica, self.messages)
+        self._restarts = RestartBudget()  # workers that have just joined start with a full one
 
     def _compile_kernels(self) -> None:
         """Compile the Triton kernels now, rather than while other workers wait for a message."""
@@ -162,6 +167,12 @@ class OneBitSync(Algorithm):
             grad_noise.has_kernels(device)
 
     # -- the local step ------------------------------------------------------------------------------------------
+
+    def begin_step(self) -> None:
+        self._jumps.begin_step()
+
+    def end_step(self) -> None:
+        self._jumps.end_step()
 
     def before_step(self, optimizer: torch.optim.Optimizer, workers: int, found_inf: Tensor | None) -> str | None:
         if self.second_moment is None:
@@ -180,6 +191,10 @@ class OneBitSync(Algorithm):
     # -- one round -----------------------------------------------------------------------------------------------
 
     def exchange(self, tensors: dict[str, Tensor], round: int, checksums: Checksums | None) -> None:
+        self._saved.restore_jump()
+        if self._restart_if_jumped(tensors, round):
+            self.compare_non_optimized(checksums)
+            return
         blocking = self._blocks(round)
         self._begin_round(tensors, round, blocking)
         self.compare_non_optimized(checksums)
@@ -191,12 +206,15 @@ class OneBitSync(Algorithm):
         # 1. Apply the previous round's correction. A blocking round applies its own instead, at the end.
         encode_in_thread = False
         if not blocking:
+            if self._jumps.jumped is not None and self._restarts.allows(round):
+                self.messages.cancel_correction(self._buckets_of(round - 1), self._jumps.jumped.any())
             finite = self._correct(self._buckets_of(round - 1), tensors, round)
             encode_in_thread = finite and self._can_encode_in_thread(buckets)
 
         # 2. Encode q_k = Q(x_k - C).
         if encode_in_thread:
-            self.messages.send_in_thread(buckets, plan)
+            self._jumps.end_step()
+            self.messages.send_in_thread(buckets, plan, disturbed=self._jumps.has_jump_now)
         else:
             stats = self.messages.send(buckets, plan)
             self._errors.observe(stats, self.fragment_of(round))
@@ -206,6 +224,8 @@ class OneBitSync(Algorithm):
         # 3. and 4. Reduce to b, and apply C <- C + b. The next round completes an overlapped one.
         if blocking:
             self.finish_round()
+            if self._restart_if_jumped(tensors, round):
+                return
             # 1. Apply this round's own correction.
             self._correct(buckets, tensors, round)
             self.messages.pending = {}
@@ -227,6 +247,24 @@ class OneBitSync(Algorithm):
         if self.fragment_of(round).ends_pass:
             self._errors.warn_if_growing(round, self.transport)
         self.record("gossip", round, stats, self.last_mixed.tensors.values())
+
+    def _restart_if_jumped(self, tensors: dict[str, Tensor], round: int) -> bool:
+        """Restart from an exact average if the last messages reported a jump of the weights. Return whether it did."""
+        if not self.messages.all_reduce.jumped:
+            return False
+        self.messages.all_reduce.jumped = False
+        if not self._restarts.take(round, warn=self.transport.rank == 0):
+            self._jumps.reset()
+            return False
+        spread_jumps_(self.replica, self.transports, self._jumps.names(), self.bucket_bytes)
+        stats = self.average_(tensors, round)
+        # Each shard of a replica restarts by itself, so this must not reset the comparisons that shards make together.
+        parameters = self.replica.trainable()
+        restart(self._buckets.mixables(parameters.keys() - self.uninitialized(parameters)))
+        self._discard_corrections()
+        self.restart_outer_momentum()
+        self.record("average", round, stats, parameters.values())
+        return True
 
     def _blocks(self, round: int) -> bool:
         """Return whether a round waits for its own messages."""
@@ -268,7 +306,8 @@ class OneBitSync(Algorithm):
         if self.first_moment is not None:
             reducer = replace(reducer, lookahead=first_moment.uses_lookahead(self.transport.size, not blocking))
             idle = {state.bucket_id for state in buckets if self.first_moment.is_idle(state)}
-        return RoundPlan(round, round // self.parts, reducer, draws, idle)
+        jumped = None if self._jumps.jumped is None else HostCopy(self._jumps.jumped.any())
+        return RoundPlan(round, round // self.parts, reducer, draws, idle, jumped)
 
     def _correct(self, buckets: Sequence[BucketState], tensors: dict[str, Tensor], round: int) -> bool:
         """Run step 1 on these buckets, then outer momentum. Return False if the parameters are not finite."""
@@ -290,7 +329,9 @@ class OneBitSync(Algorithm):
     def _can_encode_in_thread(self, buckets: Sequence[BucketState]) -> bool:
         # Step 1 must have checked the very values that are encoded, since only the training thread can restore them.
         checked = self.parts == 1 and not self.group[OUTER]
-        return checked and can_encode_in_thread(self.messages.transport, buckets)
+        # The ranks of a host must encode the same values, even if the program changes them right after the step.
+        shared = self.transports.each_holds_all
+        return checked and not shared and can_encode_in_thread(self.messages.transport, buckets)
 
     def _recover(self, stats: RoundStats, round: int) -> None:
         """Replace non-finite parameters by the global model."""
@@ -321,6 +362,10 @@ class OneBitSync(Algorithm):
     def apply_pending(self, round: int) -> None:
         """Add the pending correction and the residuals to the parameters, so that their mean has both. Collective."""
         self.finish_round()
+        self._saved.restore_jump()
+        # After a jump, both belong to the old weights, or hold the error with which the jump was compressed.
+        if any(self.transport.gather(self.messages.all_reduce.jumped or bool(self._jumps.names()))):
+            return
         parameters = self.replica.trainable()
         tensors = list(parameters.values())
         with keep_shared_zeros(self.transport, tensors, self.own.remainders(tensors)):
@@ -333,8 +378,9 @@ class OneBitSync(Algorithm):
     def before_repartition(self) -> None:
         self.finish_round()
         round = self.group[ROUND] - 1
-        self.messages.apply_correction(self._buckets_of(round), self._zero_slack(round))
-        self._add_residuals(1 / self.config.outer_rate)
+        if not self.messages.all_reduce.jumped:  # otherwise the next round restarts without them
+            self.messages.apply_correction(self._buckets_of(round), self._zero_slack(round))
+            self._add_residuals(1 / self.config.outer_rate)
         self._average_second_moments(round, steps_since=0)
         self.messages.clear()
 
@@ -383,6 +429,8 @@ class OneBitSync(Algorithm):
         super().on_load(fresh)
         self._copies.on_load(self.matrix, fresh)
         self.messages.clear()
+        self.messages.all_reduce.jumped = False
+        self._jumps = JumpDetector(self.replica)  # the weights that belong to the state may be loaded before or after
         self.set_entry(GAMMA, 1.0)  # a state of another algorithm brings its own, which does not apply here
         if self.second_moment is not None:
             self.second_moment.on_load()
@@ -391,6 +439,12 @@ class OneBitSync(Algorithm):
 
     def on_synchronized(self, verified: bool = True) -> None:
         self._copies.restart(self._buckets, verified)
+        self._discard_corrections()
+
+    def _discard_corrections(self) -> None:
+        """Drop everything that earlier rounds have left to do, because the replicas are identical."""
+        self._jumps.reset()
+        self.messages.all_reduce.jumped = False
         self.messages.pending = {}
         self.messages.received_moments = []  # the next round would take them for those of the exact average
         self.messages.all_reduce.restart()

@@ -22,9 +22,10 @@ from decent_opt.buckets.compressed_allreduce import CompressedAllReduce, Reducer
 from decent_opt.buckets.delta import BackgroundRound, DeltaCodec, Term, encoded_bytes, record_norms
 from decent_opt.buckets.fused_ops import CpuSignOps
 from decent_opt.buckets.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
-from decent_opt.buckets.message import address, flag_idle, stamp
+from decent_opt.buckets.message import address, flag_idle, flag_jump, seal, stamp
 from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
+from decent_opt.communication.hosts import HostTransport
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import PHILOX, Sign
 from decent_opt.monitoring.ranges import phase
@@ -51,6 +52,7 @@ class RoundPlan:
         pass_index: how often the round's buckets have been exchanged before.
         draws: the generator of random compressors, see `compression.Key`.
         idle: the ids of the buckets in which this worker had a parameter without a gradient.
+        jumped: a boolean that tells whether this worker's weights have jumped (`weight_jumps.py`); None for False.
     """
 
     round: int = -1
@@ -58,6 +60,7 @@ class RoundPlan:
     reducer: ReducerSettings = ReducerSettings()  # noqa: RUF009 (it is immutable)
     draws: str = PHILOX
     idle: Set[int] = frozenset()
+    jumped: HostCopy | None = None
 
 
 class _Sent(NamedTuple):
@@ -162,6 +165,17 @@ class OneBitExchange:
         state.corrections = []
         return finite
 
+    def cancel_correction(self, states: Sequence[BucketState], condition: Tensor) -> None:
+        """Zero the pending correction of sign-compressed buckets if a boolean scalar is true, without a host sync."""
+        if condition.is_cpu and not condition:
+            return
+        keep = condition.logical_not()
+        for state in states:
+            if isinstance(state.compressor, Sign):  # other compressors may not decode zero bytes as zeros
+                messages = {id(term.message): term.message for term in self.pending.get(_identity(state), [])}
+                for tensor in (*map(state.encoded, messages.values()), *state.corrections):
+                    tensor.mul_(keep.to(tensor.device))
+
     def add_pending(self, state: BucketState, total: list[Tensor]) -> None:
         """Add the bucket's pending correction, if it has one, to `total`."""
         if terms := self.pending.get(_identity(state)):
@@ -195,10 +209,23 @@ class OneBitExchange:
         record_norms(self._stats, norms)
         return self._stats
 
-    def send_in_thread(self, states: Sequence[BucketState], plan: RoundPlan) -> None:
-        """Run steps 2 to 4 on the message thread. The parameters must not change until `wait_until_read` returns."""
+    def send_in_thread(self, states: Sequence[BucketState], plan: RoundPlan, disturbed: Callable[[], bool]) -> None:
+        """Run steps 2 to 4 on the message thread. The parameters must not change until `wait_until_read` returns.
+
+        Args:
+            disturbed: returns whether the program has replaced the parameters nevertheless, for example to evaluate
+                other weights. The worker then sends q_k = 0, so its update stays in x_k - C for the next round.
+        """
+
+        def send() -> None:
+            self.send(states, plan)
+            if disturbed():
+                for sent in self._sent:
+                    sent.state.encoded(sent.message).zero_()
+                    seal(sent.message)
+
         self._plan = plan
-        self._background.start(self._thread, self._reduce, send=lambda: self.send(states, plan))
+        self._background.start(self._thread, self._reduce, send)
 
     def wait_until_read(self) -> None:
         """Wait until the message thread has finished reading the parameters."""
@@ -230,14 +257,15 @@ class OneBitExchange:
     def _reduce(self) -> None:
         """Run the all-reduce, and update the global model of the buckets on the CPU."""
         plan = self._plan
-        messages = []
-        for sent in self._sent:
-            message = sent.on_host.read()
+        messages = [sent.on_host.read() for sent in self._sent]
+        jumped = self._has_jumped(plan)
+        for sent, message in zip(self._sent, messages, strict=True):
             if sent.mean_buffer is not None:  # the header of a message from an accelerator is completed on the host
                 address(message, plan.round, self.transport.rank)
             if sent.state.bucket_id in plan.idle:
                 flag_idle(message)
-            messages.append(message)
+            if jumped:
+                flag_jump(message)
         with phase("wait"):
             states = [sent.state for sent in self._sent]
             means, traffic = self.all_reduce.exchange(states, messages, plan.round, plan.reducer)
@@ -260,6 +288,13 @@ class OneBitExchange:
             self._stats.spread = self._stats.error.sqrt().float()
             if plan.round == 0:
                 self._stats.identical = (self._stats.error > 0) & self.all_reduce.identical
+
+    def _has_jumped(self, plan: RoundPlan) -> bool:
+        """Return whether this worker's weights have jumped. The ranks of a host must send the same answer."""
+        jumped = plan.jumped is not None and bool(plan.jumped.read())
+        if isinstance(self.transport, HostTransport):
+            return self.transport.any_on_host(jumped, plan.round)
+        return jumped
 
     def _update_global_model(self, state: BucketState, message: Tensor, mean: Tensor) -> None:
         """Apply C <- C + b, and note the pending correction b - q_k."""

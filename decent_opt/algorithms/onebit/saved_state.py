@@ -21,6 +21,7 @@ from decent_opt.state.optimizer_state import (
     COPY,
     DRIFT,
     IDLE,
+    JUMPED,
     MOMENTS,
     PENDING_CORRECTION,
     RESIDUAL_BUCKETS,
@@ -69,11 +70,13 @@ class SavedState:
             entries[RESIDUAL_BUCKETS] = torch.tensor(sizes)
 
     def store_last_round(self) -> None:
-        """Store the second moments that the last round delivered, and the buckets in which a worker was idle."""
+        """Store the second moments that the last round delivered, and the flags of its messages."""
         if received := self._exchange.received_moments:
             self._first_entries()[MOMENTS] = torch.cat([torch.stack(both) for _, *both in received], dim=1)
         if idle := self._all_reduce.idle:
             self._first_entries()[IDLE] = torch.tensor(sorted(idle))
+        if self._all_reduce.jumped:
+            self._first_entries()[JUMPED] = torch.ones(1)
 
     # -- restoring -----------------------------------------------------------------------------------------------
 
@@ -111,6 +114,11 @@ class SavedState:
         if (idle := self._first_entries().pop(IDLE, None)) is not None:
             self._all_reduce.idle = set(idle.tolist())
 
+    def restore_jump(self) -> None:
+        """Take the stored flag for a jump of the weights out of the state."""
+        if self._first_entries().pop(JUMPED, None) is not None:
+            self._all_reduce.jumped = True
+
     def restore_moments(self, buckets: Sequence[BucketState], pass_index: int) -> None:
         """Take the stored second moments out of the state, and drop received ones that are about other buckets."""
         stored = self._first_entries().pop(MOMENTS, None)
@@ -138,7 +146,7 @@ class SavedState:
 
     def restart(self) -> None:
         """Discard what an exact average makes obsolete: corrections, residuals and momentum."""
-        for key in (MOMENTS, RESIDUALS, RESIDUAL_BUCKETS, VELOCITIES):
+        for key in (MOMENTS, RESIDUALS, RESIDUAL_BUCKETS, VELOCITIES, JUMPED):
             self._first_entries().pop(key, None)
         self.discard_correction()
         for entries in self._entries():
