@@ -177,6 +177,9 @@ class Algorithm(ABC):
         """Complete the step that `before_step` prepared. By default, correct Adam's second moment locally."""
         correct_second_moment_(optimizer, workers, found_inf)
 
+    def abort_step(self) -> None:  # noqa: B027
+        """Leave a valid optimizer state after the step that `before_step` prepared has raised."""
+
     def wait_until_read(self) -> None:  # noqa: B027
         """Wait until the message thread has finished reading the parameters, so that they may change."""
 

@@ -37,6 +37,8 @@ Keys that are present only in some runs:
     decent_first_lr        The initial learning rate. It is in the first group only, during the first steps of 1-bit
                            sync, while `LONG_RAMP` of `algorithms/onebit/second_moment.py` applies.
     decent_own_moment      The reason why 1-bit sync must not modify this group's second moment, if there is one.
+    decent_rare_rows       The positions in this group of the tables whose rows few workers see, such as "0,3". See
+                           `algorithms/onebit/rare_rows.py`.
     decent_shard           With `shard_state`, the shard of the state that this rank holds, such as "2 of 8".
     decent_keepers         With `shard_state`, the shard owner of each parameter in this group, as ranks within the
                            host, such as "0 3 1".
@@ -77,6 +79,7 @@ MATRIX = "decent_matrix"
 DRAWS = "decent_draws"
 FIRST_LR = "decent_first_lr"
 OWN_MOMENT = "decent_own_moment"
+RARE_ROWS = "decent_rare_rows"
 SHARD = "decent_shard"
 KEEPERS = "decent_keepers"
 SHOWN = "decent_shown"
@@ -92,7 +95,7 @@ HYPERPARAMETERS = {
 
 OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, PRESET, DRAWS, SHOWN)
 # OWN_MOMENT, SHARD and KEEPERS are left out because they must stay with the moments.
-OURS += (FIRST_LR,)
+OURS += (FIRST_LR, RARE_ROWS)
 
 
 def in_force(optimizer: torch.optim.Optimizer) -> dict[str, Any]:

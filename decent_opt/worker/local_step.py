@@ -184,8 +184,12 @@ class LocalStep:
         if averages or self.algorithm.recovery.is_recovering() or not self.corrects(base):
             return self._run_step(base, scaling, closure, averages)
         closure = closure and called(closure)
-        with self._prepare_after_hooks(base, scaling):
-            result = self._run_step(base, scaling, closure, averages)
+        try:
+            with self._prepare_after_hooks(base, scaling):
+                result = self._run_step(base, scaling, closure, averages)
+        except BaseException:
+            self.algorithm.abort_step()
+            raise
         self.complete(base, scaling.found_inf)
         return result
 

@@ -78,6 +78,20 @@ def steps_as_adam(optimizer: torch.optim.Optimizer) -> bool:
     return isinstance(stepping_optimizer(optimizer), torch.optim.Adam) or getattr(optimizer, "steps_as_adam", False)
 
 
+def always_updates(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether the optimizer's step is known to update every parameter that has a gradient, unless it raises.
+
+    This holds for PyTorch's and DeepSpeed's own steps. A subclass or a patch that replaces `step` may skip updates.
+    """
+    step = stepping_optimizer(optimizer).step
+    while step is not None:
+        # `functools.wraps` copies `__module__`, so only the globals tell where a function was defined.
+        if not getattr(step, "__globals__", {}).get("__name__", "").startswith(("torch.", "deepspeed.")):
+            return False
+        step = getattr(step, "__wrapped__", None)
+    return True
+
+
 def has_plain_parameters(replica: Replica) -> bool:
     """Return whether all parameters of a replica are plain tensors rather than DTensors."""
     parameters = [p for optimizer in replica.stepping for group in optimizer.param_groups for p in group["params"]]

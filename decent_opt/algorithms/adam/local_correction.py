@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from decent_opt._compile import untraced
+from decent_opt.algorithms.adam.detect import always_updates
 from decent_opt.algorithms.adam.find_moments import SteppedParameters, moments_of
 
 
@@ -61,9 +62,11 @@ def correct_second_moment_(optimizer: torch.optim.Optimizer, workers: int, found
         found_inf: Nonzero if the gradients overflowed and the step was skipped. It is used without synchronizing with
             the device.
     """
+    may_skip = not always_updates(optimizer)
     for group, moments in moments_of(optimizer):
         for stepped in moments.after_step(optimizer.state, group, found_inf):
-            _correct_(stepped, group, workers, _skip_flag(found_inf, stepped.doubt, stepped.second[0].device))
+            skipped = _skip_flag(found_inf, stepped.doubt, stepped.second[0].device)
+            _correct_(stepped, group, workers, skipped, may_skip)
 
 
 def add_unless_(targets: list[Tensor], changes: Sequence[Tensor], skipped: Tensor) -> None:
@@ -91,10 +94,15 @@ def add_unless_(targets: list[Tensor], changes: Sequence[Tensor], skipped: Tenso
     )
 
 
-def _correct_(stepped: SteppedParameters, group: dict[str, Any], workers: int, skipped: Tensor | None) -> None:
+def _correct_(
+    stepped: SteppedParameters, group: dict[str, Any], workers: int, skipped: Tensor | None, may_skip: bool
+) -> None:
     """Correct v for a batch of parameters in a few kernel launches.
 
     The change factors into c (m - g) (m + k g), with k = (n - 1) / (n + 1) and c = (1 - b2) (1 + 1/n).
+
+    Args:
+        may_skip: Whether the optimizer may have skipped some updates although its step counts have changed.
     """
     beta1, beta2 = map(float, group["betas"])
     root = math.sqrt((1 - beta2) * (1 + 1 / workers))  # Each of the two factors is scaled by sqrt(c).
@@ -104,6 +112,10 @@ def _correct_(stepped: SteppedParameters, group: dict[str, Any], workers: int, s
     torch._foreach_add_(m, stepped.gradients, alpha=sign * (workers - 1) / (workers + 1))
     torch._foreach_mul_(change, m)
     v = stepped.second
+    if may_skip:
+        # After a full update, the corrected v is at least v / (n + 1). Anything far below that, or NaN, reveals a skip.
+        limits = torch._foreach_mul(v, 0.5 / (workers + 1) - 1)
+        change = tuple(piece.where(piece >= limit, 0) for piece, limit in zip(change, limits, strict=True))
     if skipped is None:
         torch._foreach_add_(v, change)
     else:

@@ -23,6 +23,7 @@ Steps 3 and 4 overlap with the next local step. The first rounds block instead (
     buckets/compressed_allreduce.py    step 3
     first_moment.py, sgd_momentum.py   the momentum correction of step 1, for Adam and for SGD
     second_moment.py                   the correction of Adam's second moment, before each local step
+    rare_rows.py                       how both corrections treat embedding tables with rare rows
     second_moment_sync.py              the occasional averaging of second moments
     weight_jumps.py                    the restart after the program has changed the weights between two steps
     saved_state.py                     what a checkpoint stores of a round in flight
@@ -46,6 +47,7 @@ from decent_opt.algorithms.onebit import first_moment, grad_noise, second_moment
 from decent_opt.algorithms.onebit.exchange import MomentumCorrection, OneBitExchange, RoundPlan
 from decent_opt.algorithms.onebit.first_moment import FirstMomentCorrection
 from decent_opt.algorithms.onebit.keep_zeros import keep_shared_zeros
+from decent_opt.algorithms.onebit.rare_rows import RareRowFinder
 from decent_opt.algorithms.onebit.saved_state import SavedState
 from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator
 from decent_opt.algorithms.onebit.sgd_momentum import SGDMomentumCorrection
@@ -111,6 +113,7 @@ class OneBitSync(Algorithm):
         self._copies = ReferenceCopies(replica, self.config, self.transports)
         self._errors = ErrorMonitor(replica, self.config, self.compressor)
         self._jumps = JumpDetector(replica)
+        self._rare_rows = RareRowFinder(replica)
         self.second_moment: SecondMomentEstimator | None = None
         self.first_moment: FirstMomentCorrection | None = None
         self.sgd_momentum: SGDMomentumCorrection | None = None
@@ -178,6 +181,7 @@ class OneBitSync(Algorithm):
         if self.second_moment is None:
             return super().before_step(optimizer, workers, found_inf)
         self.second_moment.before_step(optimizer, workers, found_inf)
+        self._rare_rows.before_step(optimizer)
         if self.first_moment is not None:
             self.first_moment.before_step(optimizer)
         return note_before_step(optimizer, corrects=False)
@@ -188,9 +192,15 @@ class OneBitSync(Algorithm):
         else:
             self.second_moment.after_step(optimizer, found_inf)
 
+    def abort_step(self) -> None:
+        if self.second_moment is not None:
+            self.second_moment.abort_step()
+
     # -- one round -----------------------------------------------------------------------------------------------
 
     def exchange(self, tensors: dict[str, Tensor], round: int, checksums: Checksums | None) -> None:
+        if self.second_moment is not None:
+            self._rare_rows.compare(self.transport, round)
         self._saved.restore_jump()
         if self._restart_if_jumped(tensors, round):
             self.compare_non_optimized(checksums)
@@ -416,6 +426,7 @@ class OneBitSync(Algorithm):
         if has_buckets:
             self._saved.store_correction(self._buckets_of(self.group[ROUND] - 1))
         if self.second_moment is not None:
+            self.second_moment.abort_step()  # a program may save after a step has raised
             self.second_moment.save_checks()
         if self.messages.all_reduce.residuals:
             self._saved.store_reducer(self._reduced_buckets() if has_buckets else None)

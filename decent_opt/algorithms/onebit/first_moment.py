@@ -29,7 +29,7 @@ or from rounding when the learning rate is nearly 0. The correction therefore ne
 
 Adam does not step a parameter that has no gradient, so momentum transferred to such a worker would be missing from the
 mean update. The worker marks this in its message (`flag_idle` in `buckets/message.py`), and no worker corrects that
-bucket in that round.
+bucket in that round. Tables with rare rows are never corrected (`rare_rows.py`).
 
 Only Adam and AdamW from PyTorch or DeepSpeed are corrected, because the correction must know which step follows from
 the moments. Other optimizers, such as LAMB, keep the same moments but take steps of a different length, and the
@@ -52,6 +52,7 @@ from decent_opt.algorithms.adam.detect import (
     on_accelerator,
     steps_as_adam,
 )
+from decent_opt.algorithms.onebit import rare_rows
 from decent_opt.buckets.bucket import Bucket, piece_of
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.fused_ops import add_but_to_zeros_
@@ -185,7 +186,9 @@ class FirstMomentCorrection:
             overlapped: Whether the worker took a step while the messages that it now applies were in flight.
         """
         self._hidden = overlapped
-        group_of = {id(p): group for group in corrected_groups(self._replica) for p in group["params"]}
+        groups = corrected_groups(self._replica)
+        tables = {key for group in groups for key in rare_rows.tables_in(group)}
+        group_of = {id(p): group for group in groups for p in group["params"] if id(p) not in tables}
         self._mixed = [(p, group_of.get(id(p))) for p in self._replica.mixed.values()]
         self._rates = {}
         self._numbers = {}

@@ -10,7 +10,8 @@ first moment m contains mu and the fraction `noise` of s^2. In place of g^2, the
     c m^2 + (w - c noise) g^2          w = n^-POWER,    c = min(1 - w, w / (2 noise))
 
 which is w s^2 in expectation if the gradients are pure noise. This estimate uses m without bias correction. It is
-applied by modifying v before Adam's own step, such that the step ends at the intended value.
+applied by modifying v before Adam's own step, such that the step ends at the intended value. Optimizers that
+may skip their update need a safer form of this (`guarded_estimate.py`). `rare_rows.py` adapts it to embedding tables.
 
 With many workers, c is below 1: the noise in m must not outweigh g^2, the only term that responds immediately when
 gradients grow. They can grow a thousandfold within a hundred steps, and a second moment that waited for messages would
@@ -50,14 +51,16 @@ from torch import Tensor
 from decent_opt._compile import untraced
 from decent_opt.algorithms.adam.detect import (
     adam_steps,
+    always_updates,
     groups_of_adam,
     on_accelerator,
     steps_as_adam,
 )
 from decent_opt.algorithms.adam.find_moments import GradientWatch, GroupMoments
 from decent_opt.algorithms.adam.local_correction import add_unless_
-from decent_opt.algorithms.onebit import second_moment_sync
+from decent_opt.algorithms.onebit import rare_rows, second_moment_sync
 from decent_opt.algorithms.onebit.grad_noise import are_plain
+from decent_opt.algorithms.onebit.guarded_estimate import GuardedEstimate
 from decent_opt.buckets.bucket import flatten, piece_of
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.host_copy import HostCopy
@@ -122,6 +125,9 @@ class SecondMomentEstimator:
         self._workers = 1
         self._watches: dict[GroupMoments, GradientWatch] = {}  # Active during a step.
         self._written: dict[GroupMoments, HostCopy] = {}  # The results of the watches.
+        # The modifications of v for the step in progress.
+        self._guarded: list[GuardedEstimate] = []
+        self._unguarded: list[Tensor] = []
 
     def on_load(self) -> None:
         """Reset cached lookups and recover Adam's step count after the optimizer state may have been replaced.
@@ -144,12 +150,14 @@ class SecondMomentEstimator:
 
         The gradients must already be unscaled. A nonzero `found_inf` means that the step will be skipped.
         """
+        self.abort_step()  # with step hooks, nothing else tells that the last step has raised
         self._workers = workers
         replica = self._replica
         self._watch_learning_rate()
         mixed = {id(p) for p in replica.trainable().values()}
         is_pulled = steps_as_adam(optimizer) or steps_as_adam(replica.optimizer)
         pull = is_pulled * self._pull / period_now(replica.optimizer.param_groups[0])
+        may_skip = not always_updates(optimizer)
         for group, moments in groups_of_adam(optimizer):
             self._apply_checks(group, moments)
             if moments.refuted:
@@ -158,20 +166,31 @@ class SecondMomentEstimator:
                 self._watches[moments] = GradientWatch(group)
 
             # Batch the parameters that share the same coefficients.
-            batches = defaultdict[tuple[float, torch.dtype, torch.device], list[tuple[Tensor, ...]]](list)
+            tables = rare_rows.tables_in(group)
+            batches = defaultdict[tuple[float, bool, torch.dtype, torch.device], list[tuple[Tensor, ...]]](list)
             for p in group["params"]:
                 if p.grad is None or p.grad.is_sparse or id(p) not in mixed:
                     continue
                 if (v := moments.second_of(optimizer.state, p)) is not None and (steps := adam_steps(replica, p)):
-                    batches[steps, v.dtype, v.device].append((v, moments.first_of(optimizer.state, p), p.grad))
+                    key = steps, id(p) in tables, v.dtype, v.device
+                    batches[key].append((v, moments.first_of(optimizer.state, p), p.grad))
             b1, b2 = map(float, group["betas"])
             self._beta2[id(group)] = b2
             if not b2:
                 continue
-            for (steps, dtype, _), rows in batches.items():
+            for (steps, are_tables, dtype, _), rows in batches.items():
                 second, first, gradients = map(list, zip(*rows, strict=True))
-                coefficients = weights(workers, steps, (b1, b2), pull, dtype, self._ramp)
-                prepare_(second, first, gradients, coefficients, found_inf)
+                coefficients = weights(workers, steps, (b1, b2), 0.0 if are_tables else pull, dtype, self._ramp)
+                if are_tables:
+                    gradients = [_of_table(g, v, workers, b2, coefficients) for v, _, g in rows]
+                if may_skip:
+                    parts = _batches(second)
+                    self._guarded += [
+                        GuardedEstimate(second[i], first[i], gradients[i], coefficients, b2) for i in parts
+                    ]
+                else:
+                    self._unguarded += second
+                    prepare_(second, first, gradients, coefficients, found_inf)
 
     def _watch_learning_rate(self) -> None:
         """Detect a learning-rate warm-up by comparing the current learning rate with the first one.
@@ -206,13 +225,29 @@ class SecondMomentEstimator:
         """The current length of the ramp, in steps."""
         return LONG_RAMP if FIRST_LR in self._replica.optimizer.param_groups[0] else RAMP
 
+    @untraced
     def after_step(self, optimizer: torch.optim.Optimizer, found_inf: Tensor | None) -> None:
-        """Check that v follows Adam's update rule. Only the first steps are checked."""
+        """Complete the estimate. In the first steps, also check that v follows Adam's update rule."""
         for group, moments in groups_of_adam(optimizer):
             if (watch := self._watches.pop(moments, None)) is not None:
                 self._written[moments] = watch.after_step()
             if moments.checks:
                 moments.after_step(optimizer.state, group, found_inf)
+        self._unguarded = []
+        self._complete_guarded()
+
+    @torch.no_grad()
+    def abort_step(self) -> None:
+        """Make v valid again if `before_step` was not followed by `after_step`, because the step has raised."""
+        if self._unguarded:
+            torch._foreach_clamp_min_(self._unguarded, 0.0)
+        self._unguarded = []
+        self._complete_guarded()
+
+    @torch.no_grad()
+    def _complete_guarded(self) -> None:
+        while self._guarded:
+            self._guarded.pop().complete_()
 
     def save_checks(self) -> None:
         """Record the results of the checks in the parameter groups.
@@ -367,6 +402,13 @@ def prepare_(v: list[Tensor], m: list[Tensor], g: list[Tensor], weights: Weights
     least = _ROUNDING_MARGIN * torch.finfo(v[0].dtype).eps * torch.finfo(v[0].dtype).tiny + _LEAST
     add_squares_ = gpu.add_squares_ if plain and has_kernels(device) else _add_squares_
     add_squares_(v, m, g, *weights, least, skipped)
+
+
+def _of_table(g: Tensor, v: Tensor, workers: int, beta2: float, weights: Weights) -> Tensor:
+    """Return the gradient that `prepare_` takes for a table with rare rows."""
+    weight = 1 + weights.of_g * beta2 / (1 - beta2)
+    least = 2 * _ROUNDING_MARGIN * torch.finfo(v.dtype).eps  # rescaling rounds once more
+    return rare_rows.rescaled(g, v, workers, beta2, weight, least)
 
 
 def has_kernels(device: torch.device) -> bool:
