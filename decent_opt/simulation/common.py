@@ -11,7 +11,7 @@ Row k of X is the model of worker k, and C is the global model, which all n work
 
 `GlobalModelSimulator.mix` is one round, and `common_moment.py` has Adam's second moment. Neither file imports
 arithmetic or constants from the distributed code. They do not model parameters that are exactly 0 or have no gradient,
-gradient clipping, or non-finite values.
+gradient clipping, non-finite values, or weights that are set between steps.
 """
 
 from __future__ import annotations
@@ -157,6 +157,9 @@ class GlobalModelSimulator(CompressedSimulator):
             # Adam's step is -lr M / sqrt(V), so late tells how far the mean first moment is from this worker's.
             distance = torch.where(lr > 0, self.late / (p * lr), 0.0).clamp(-3 * k, 3 * k)
             move = min(self.momentum_pull, 0.5 * (1 - b1**self.steps)) * distance
+            if isinstance(self.rule, MeanSquareAdamW):
+                for table in self.rule.rare_tables():
+                    move[:, table] = 0
 
             # The correction must not make |M| grow beyond k sqrt(V).
             M = self.rule.state["m"]

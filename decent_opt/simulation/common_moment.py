@@ -6,6 +6,7 @@ are repeated here on purpose: tests compare this file with the distributed code,
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from decent_opt.simulation.rules import AdamW
 
 SHORT_RAMP = 8  # steps
 LONG_RAMP = 24  # steps
+TABLES_FROM = 17  # the step whose round finds the tables with rare rows
 
 
 # -- the local estimate ----------------------------------------------------------------------------------------------
@@ -83,11 +85,13 @@ class MeanSquareAdamW(AdamW):
         pull: the option `momentum_pull`.
         ramp: the length of the ramp of `estimate_weights`, as chosen so far.
         first_lr: the learning rate of the first step.
+        tables: the tables with rare rows, each as a matrix of the columns that hold its elements.
     """
 
     pull: float = 0.0
     ramp: int = LONG_RAMP
     first_lr: float = 0.0
+    tables: Sequence[Tensor] = ()
 
     def step(self, X: Tensor, G: Tensor) -> Tensor:
         """Return X after one local step of every worker."""
@@ -108,9 +112,22 @@ class MeanSquareAdamW(AdamW):
         V = self.state["v"]
         weights = estimate_weights(len(X), self.steps, self.betas, self.pull, self.ramp)
         self.state["v"] = weights.of_v * V + weights.of_m * M**2 + weights.of_g * G**2
+
+        # Tables with rare rows have no momentum correction. A row that V does not remember gets 1 / n of the weight.
+        for table in self.rare_tables():
+            of_v, of_m, of_g = estimate_weights(len(X), self.steps, self.betas, 0.0, self.ramp)
+            added = of_g * G[:, table] ** 2
+            h = V[:, table].sum(dim=2, keepdim=True) / added.sum(dim=2, keepdim=True)
+            factor = ((h + 1 / len(X)) / (h + 1)).nan_to_num(nan=1.0)
+            self.state["v"][:, table] = of_v * V[:, table] + of_m * M[:, table] ** 2 + factor * added
+
         self.state["m"] = b1 * M + (1 - b1) * G
         self.steps += 1
         return self.move(X, self.corrected_v())
+
+    def rare_tables(self) -> Sequence[Tensor]:
+        """Return `tables` once the workers have found them."""
+        return self.tables if self.steps >= TABLES_FROM else ()
 
 
 # -- the periodic averaging ------------------------------------------------------------------------------------------
