@@ -216,7 +216,9 @@ class OneBitSync(Algorithm):
         # 1. Apply the previous round's correction. A blocking round applies its own instead, at the end.
         encode_in_thread = False
         if not blocking:
-            if self._jumps.jumped is not None and self._restarts.allows(round):
+            # The ranks of a host must correct their moments alike, even if only one of them has seen a jump.
+            can_cancel = self._restarts.allows(round) and not self.transports.each_holds_all
+            if self._jumps.jumped is not None and can_cancel:
                 self.messages.cancel_correction(self._buckets_of(round - 1), self._jumps.jumped.any())
             finite = self._correct(self._buckets_of(round - 1), tensors, round)
             encode_in_thread = finite and self._can_encode_in_thread(buckets)

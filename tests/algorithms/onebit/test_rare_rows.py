@@ -41,7 +41,9 @@ def train(rank: int, steps: int, rows: Rows = random_rows, saved_at: int = 0) ->
         optimizer.step()
         if step == saved_at:
             state = copy.deepcopy(optimizer.state_dict())
-            table, optimizer = make(table)
+            own = table.detach()
+            table, optimizer = make(START)
+            table.data.copy_(own)  # construction has broadcast rank 0's values
             optimizer.load_state_dict(state)
     optimizer.close()
     return table.detach(), optimizer.param_groups[0].get(RARE_ROWS)

@@ -93,7 +93,8 @@ JUMPS: dict[str, tuple[Edit, Tensor, dict[str, Any]]] = {
     "blocking": (once(load), NEW, {"waiting_rounds": 64}),
     "SGD": (once(load), NEW, {"sgd": True}),
     "parts": (once(load), NEW, {"period": 2, "parts": 2}),
-    "outer rate and momentum": (once(load), NEW, {"outer_rate": 1.3, "owner_momentum": 0.4, "outer_momentum": 0.2}),
+    "reducers' momentum": (once(load), NEW, {"outer_rate": 1.3, "owner_momentum": 0.4, "momentum_pull": 0.0}),
+    "outer momentum": (once(load), NEW, {"outer_momentum": 0.2}),
 }
 
 
@@ -254,4 +255,5 @@ def test_on_an_accelerator_the_host_waits_only_for_the_restart(path: str) -> Non
     expected, found = (run_ranks(on_device, 3, "loopback", (device,), timeout=60) for device in ("cpu", "cuda"))
     for (x, stops), (same, _) in zip(found, expected, strict=True):
         assert stops == [AT + 2]
-        torch.testing.assert_close(x, same, rtol=0, atol=1e-5)
+        torch.testing.assert_close(x, NEW, rtol=0, atol=NEAR)
+        assert float((x - same).abs().mean()) < LR / 1000  # single values may be quantized to another level
