@@ -42,7 +42,7 @@ class LogSummary:
                 return  # a run that goes on: how many steps led to this exchange is not known
         self._sent += sum(record.bytes_sent.values())
         self._waits.update(record.wait_seconds)
-        if record.kind == "gradient":
+        if record.kind == "gradient" and record.compressor is None:  # a quantized all-reduce counts as a round
             return
         self._rounds += 1
         if self._rounds < self.every:
@@ -58,7 +58,8 @@ class LogSummary:
         self._waits: Counter[int] = Counter()  # seconds per peer
 
     def _line(self, record: RoundRecord, since: int) -> str:
-        line = f"step {record.step}, round {record.round}: sent {self._sent / 1e6:.4g} MB"
+        position = f"step {record.step}" if record.round < 0 else f"step {record.step}, round {record.round}"
+        line = f"{position}: sent {self._sent / 1e6:.4g} MB"
         if all_reduce := record.allreduce_bytes * (record.step - since):
             line += f", {self._sent / all_reduce:.2g} of an all-reduce at every step"
         share = sum(self._waits.values()) / max(time.perf_counter() - self._began, 1e-9)

@@ -67,6 +67,15 @@ def test_averaged_gradients_count_but_are_no_rounds(caplog: pytest.LogCaptureFix
     assert line.endswith("longest for all together (5 s)")
 
 
+def test_each_quantized_all_reduce_is_a_round(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "decent_opt")
+    sink = LogSummary(every=2)
+    for step in (1, 2, 3):
+        sink(RoundRecord("gradient", step, -1, {1: 1000}, {1: 1000}, 8000, compressor="hadamard:bits=4"))
+    (line,) = lines(caplog)
+    assert line.startswith("step 2: sent 0.002 MB, 0.12 of an all-reduce at every step; ")
+
+
 def test_a_resumed_run_begins_at_its_first_record(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "decent_opt")
     sink = LogSummary(every=1)
