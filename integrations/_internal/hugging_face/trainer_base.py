@@ -98,9 +98,6 @@ class TrainerSide:
     def install(self) -> None:
         """Validate and adjust the Trainer when this method is chosen."""
 
-    def uninstall(self) -> None:
-        """Undo `install`, because the checkpoint to resume from needs another method."""
-
     def restart(self) -> None:
         """Release whatever an earlier `train()` has left that the next one cannot use."""
 

@@ -55,7 +55,6 @@ def _install(trainer: Any, config: DecentConfig | None) -> None:
     else:
         side = AllReduceSide(trainer, previous.config, config)
     side.install()
-    previous.uninstall()
     trainer.decent = side
 
 
