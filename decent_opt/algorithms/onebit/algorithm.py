@@ -76,6 +76,7 @@ from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
 from decent_opt.native.cpu import Moments
+from decent_opt.state import outer_momentum
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
 from decent_opt.state.optimizer_state import COPY
@@ -330,6 +331,8 @@ class OneBitSync(Algorithm):
             momentum = MomentumCorrection(self._first_moments_of, first_moment.pull_)
         finite = self.messages.apply_correction(buckets, self._zero_slack(round), momentum)
         if self.fragment_of(round).ends_pass:
+            if self.group[OUTER] and self._jumps.jumped is not None:  # it would extrapolate the jump
+                outer_momentum.restart_if(self.optimizer, tensors.values(), self._jumps.jumped.any())
             self.outer_step(list(tensors.values()))
         return finite
 
