@@ -81,6 +81,7 @@ class Given(NamedTuple):
         Raises:
             ConfigError: If the part already exists, or if the hook or the extra state cannot be saved.
         """
+        check_optimizer(self.optimizer)
         rank, ranks = place(process_group)
         if isinstance(self.optimizer, Decentralized):
             rank, ranks = self.optimizer.place_among_survivors or (rank, ranks)
@@ -94,6 +95,15 @@ class Given(NamedTuple):
             )
         entries_of({"extra": self.extra})
         return path, rank, ranks
+
+
+def check_optimizer(optimizer: object) -> None:
+    """Raise `ConfigError` for the list that `decentralize` returns for several optimizers."""
+    if isinstance(optimizer, (list, tuple)):
+        raise ConfigError(
+            f"optimizer must be one optimizer, got a {type(optimizer).__name__} of {len(optimizer)}. "
+            "Save and load each in a folder of its own."
+        )
 
 
 def base_of(optimizer: torch.optim.Optimizer | None) -> str:

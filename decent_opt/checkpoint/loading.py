@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from decent_opt._moved import earlier_names
-from decent_opt.checkpoint.collect import HasState, base_of, to_all
+from decent_opt.checkpoint.collect import HasState, base_of, check_optimizer, to_all
 from decent_opt.checkpoint.files import Part, part_of
 from decent_opt.checkpoint.layout import Here, bare
 from decent_opt.checkpoint.mixture import own_is_wanted
@@ -52,6 +52,7 @@ def load(
             not complete or is damaged, one whose parts are from different steps or runs, one of another save than the
             others', or one of another model or optimizer.
     """
+    check_optimizer(optimizer)
     path, bare_model = Path(folder), None if model is None else bare(model)
     asked = {"model": bare_model, "optimizer": optimizer, "hook": hook}
     keys = [name for name, given in asked.items() if given is not None]

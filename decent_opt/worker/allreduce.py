@@ -179,7 +179,7 @@ class AllReduceWorker:
         """End the step, after the last base optimizer has stepped or skipped."""
         self.steps += 1
         if self._exchange is not None:
-            self._exchange.forget()
+            self._exchange.end_step()
         if self.steps == _CHECKED_STEP and self._is_plain_module and not self._is_in_join:
             self._warn_about_other_parameters()
 

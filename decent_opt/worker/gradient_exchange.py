@@ -54,6 +54,7 @@ class GradientExchange:
         self.hooked: set[Tensor] = set()
         self._averaged: set[Tensor] = set()
         self._dropped: set[Tensor] = set()
+        self._has_sent = False
         self._backward_hooks: list[RemovableHandle] = []
 
     def own(self, parameters: Iterable[Tensor]) -> list[Tensor]:
@@ -124,7 +125,7 @@ class GradientExchange:
             for p in parameters:
                 p.grad = None
             active = self.average_([])
-        self.forget()
+            self.end_step()
 
     @untraced
     @torch.no_grad()
@@ -161,8 +162,15 @@ class GradientExchange:
         # 3. Average the gradients.
         if gradients:
             self._allreduce.average_(gradients)
-            self._allreduce.end_step()
+            self._has_sent = True
         return bool(flags.any())
+
+    def end_step(self) -> None:
+        """Emit one record for the gradients of all optimizers, and mark them as local again."""
+        self.forget()
+        if self._has_sent:
+            self._has_sent = False
+            self._allreduce.end_step()
 
     def _parameters(self) -> list[Tensor]:
         """Return every parameter that may be averaged, in the same order on all ranks."""

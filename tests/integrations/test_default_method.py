@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from decent_opt import DecentConfig, checkpoint
+from decent_opt import ConfigError, DecentConfig, checkpoint
 from decent_opt.integrations import fsdp
 from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.optim.default_method import reason_for_allreduce
@@ -204,6 +204,20 @@ def test_an_optimizer_that_is_not_wrapped_is_reported(caplog):
     with caplog.at_level(logging.WARNING):
         run_ranks(work, 2, backend="loopback")
     assert caplog.text.count("The workers differ in ['last.weight', 'last.bias']") == 1
+
+
+def test_several_optimizers_share_records_but_not_checkpoints(tmp_path):
+    def work(rank):
+        model = net()
+        parameters = list(model.parameters())
+        optimizers = decentralize(model, [optim.Adagrad(parameters[:2]), optim.AdamW(parameters[2:])])
+        train_all(model, optimizers, rank, range(3))
+        assert [record.step for record in optimizers[0].monitor.records] == [1, 2, 3]
+        for call in (checkpoint.save, checkpoint.load):
+            with pytest.raises(ConfigError, match="optimizer must be one optimizer, got a list of 2"):
+                call(tmp_path, model=model, optimizer=optimizers)
+
+    run_ranks(work, 2, backend="loopback")
 
 
 def saving_one_replica(rank):

@@ -73,7 +73,7 @@ def against_manual_loop(rank: int, clip: bool, several: bool) -> Tensor:
         assert wrapper.state_dict()["param_groups"] == optimizer.state_dict()["param_groups"]
         torch.testing.assert_close(wrapper.state_dict()["state"], optimizer.state_dict()["state"], rtol=0, atol=0)
         assert (wrapper.decent_step, wrapper.decent_round, wrapper.rounds.config.bits) == (3, 3, 3)
-    assert len(wrappers[0].monitor.records) == (6 if several and not clip else 3)
+    assert len(wrappers[0].monitor.records) == 3
     return flat(model)
 
 
