@@ -31,6 +31,8 @@ from decent_opt.communication.network_interface import told_to_gloo
 from decent_opt.communication.transport import Transport
 from decent_opt.errors import PeerLost
 
+GROUP_DESCRIPTION = "decent_opt"
+
 PATIENCE = 300.0  # seconds that a member may come later than the others: one may load its data for long
 # Groups in which a call has failed.
 broken: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
@@ -62,7 +64,9 @@ def new_group(
     with _unbound(), told_to_gloo():
         limit = timedelta(seconds=patience)
         backends = _backends(process_group)
-        group, _ = make(len(members), place, members, backends, store, name, timeout=limit, group_desc="decent_opt")
+        group, _ = make(
+            len(members), place, members, backends, store, name, timeout=limit, group_desc=GROUP_DESCRIPTION
+        )
     torch_groups._world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(members)}
     return group
 

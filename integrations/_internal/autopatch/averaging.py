@@ -212,7 +212,10 @@ def _meet_if_all_arrive() -> None:
 
 def _before_read(model: nn.Module, method: str) -> None:
     if (reads := script.reads.get(model)) is not None and reads.wants_average(method):
-        _meet_if_all_arrive()
+        # Between a forward and a backward pass, autograd would reject the changed weights. It uses them instead.
+        tensors = tuple(t for t in (*model.parameters(), *model.buffers()) if not t.is_inference())
+        with torch.autograd._unsafe_preserve_version_counter(tensors):
+            _meet_if_all_arrive()
 
 
 def _watch_accelerate(module: Any) -> None:

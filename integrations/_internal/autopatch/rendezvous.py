@@ -31,6 +31,7 @@ from torch.distributed import distributed_c10d
 
 from decent_opt._compile import untraced
 from decent_opt.communication import DistributedTransport, Transport, time_limit
+from decent_opt.communication.groups import GROUP_DESCRIPTION
 from decent_opt.errors import Disagreement, PeerLost
 
 PUBLISH_SECONDS = 0.1  # The interval at which the thread publishes a position that has changed.
@@ -93,7 +94,7 @@ class Rendezvous:
     def __init__(self, ignored: Sequence[Transport]) -> None:
         own_groups = [transport.group for transport in ignored if isinstance(transport, DistributedTransport)]
         self._world = WeakSet([distributed_c10d._get_default_group()])
-        self._groups = WeakSet(group for group in distributed_c10d._world.pg_map if group not in own_groups)
+        self._first_groups = WeakSet(group for group in distributed_c10d._world.pg_map if group not in own_groups)
         self._is_on_gloo = "gloo" in dist.get_backend_config()
         self._transport = DistributedTransport(None, time_limit() or dist.default_pg_timeout.total_seconds())
         self.rank = self._transport.rank
@@ -115,6 +116,12 @@ class Rendezvous:
         self._thread = threading.Thread(target=self._watch, daemon=True, name="decent_opt positions")
         self._thread.start()
         atexit.register(self._end)
+
+    @property
+    def _groups(self) -> WeakSet[Any]:
+        """The process groups whose collectives mark progress, including those that the script creates later."""
+        groups = list(distributed_c10d._world.pg_map)
+        return self._first_groups | WeakSet(group for group in groups if group.group_desc != GROUP_DESCRIPTION)
 
     @untraced
     def count_step(self) -> None:

@@ -81,13 +81,14 @@ def _clip_and_share(
     own = norm.full_tensor() if hasattr(norm, "full_tensor") else norm
     own = own.to(parameters[0].device)  # Without gradients, the norm is on the CPU.
     if max_norm < QUERY_NORM:
-        return _Deferred(own, _start_root_mean_square(rendezvous, own))
-    return _Deferred(own, functools.partial(_norm_of_all_or_own, rendezvous, own))
+        return _DeferredTensor(own, _start_root_mean_square(rendezvous, own))
+    return _DeferredTensor(own, functools.partial(_norm_of_all_or_own, rendezvous, own))
 
 
-class _Deferred(Tensor):
+class _DeferredTensor(Tensor):
     """A tensor whose value is computed when it is first used."""
 
+    __module__ = "torch.decent_opt"  # wandb recognizes tensors by a type name of the form "torch.*Tensor*".
     compute: Callable[[], Tensor]
 
     def __new__(cls, like: Tensor, compute: Callable[[], Tensor]) -> Any:

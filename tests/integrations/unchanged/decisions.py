@@ -144,6 +144,25 @@ def save_on_rank_0(training):
     return saved or training.model[0].bias.tolist()
 
 
+def save_before_backward(training):
+    training.steps(20)
+    loss = training.loss()
+    saved = training.model.state_dict()["0.bias"].tolist()
+    loss.backward()
+    training.optimizer.step()
+    return saved
+
+
+def save_while_others_use_a_new_group(training):
+    training.steps(20)
+    group = dist.new_group()
+    if training.rank == 0:
+        training.model.state_dict()
+    total = torch.ones(1)
+    dist.all_reduce(total, group=group)
+    return total.item()
+
+
 def evaluate_on_rank_0(training):
     """Rank 0 evaluates while rank 1 goes on training, and then while rank 1 waits for the result. Then both do."""
     losses = []

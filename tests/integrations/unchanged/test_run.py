@@ -410,6 +410,15 @@ def test_eval_leaves_swapped_weights_alone(ranks: RankPool, tmp_path: Path) -> N
     assert observed(ranks, tmp_path, "swapped_weights") == [True, True]
 
 
+def test_a_script_may_save_between_forward_and_backward(ranks: RankPool, tmp_path: Path) -> None:
+    first, second = observed(ranks, tmp_path, "save_before_backward")
+    assert first == second
+
+
+def test_rank_0_may_save_while_the_others_wait_in_a_new_group(ranks: RankPool, tmp_path: Path) -> None:
+    assert observed(ranks, tmp_path, "save_while_others_use_a_new_group") == [2, 2]
+
+
 def test_rank_0_saves_the_average_while_the_others_wait(ranks: RankPool, tmp_path: Path) -> None:
     saved, after_barrier = observed(ranks, tmp_path, "save_on_rank_0")
     assert saved == after_barrier
