@@ -67,7 +67,7 @@ def latest(folder: str | os.PathLike[str]) -> Path | None:
         try:
             check_complete(path)
         except ConfigError as error:
-            logger.warning("Skipping %s; remove it before saving to that folder again. Reason: %s", path, error)
+            logger.warning("Skipping %s, which is incomplete on this machine: %s", path, error)
         else:
             return path
     return None

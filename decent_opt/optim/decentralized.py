@@ -11,6 +11,7 @@ With `algorithm="allreduce"` there are no rounds: gradients are averaged at ever
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -18,6 +19,7 @@ from typing import Any, ClassVar, cast
 
 import torch
 import torch.distributed as dist
+from torch.nn.utils import clip_grad_norm_ as torch_clip_grad_norm_  # bound here because `decent_opt.run` patches it
 
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Hosts, ShardedHosts, SurvivorsTransport, Transport, connect
@@ -472,8 +474,11 @@ class Decentralized(torch.optim.Optimizer):
 
         With `momentum_pull`, which is enabled by default for AdamW and for SGD with momentum, that norm is estimated
         without communication and returned. Otherwise this calls torch's function, which uses the norm of the local
-        gradient. With `algorithm="allreduce"`, it clips the averaged gradients.
+        gradient. With `algorithm="allreduce"`, it averages the gradients and clips them, and is collective. In a run
+        that chose that method by default, an infinite `max_norm` returns the local norm without communication.
         """
+        if self._default is not None and max_norm == math.inf:  # a query, which a script may make on one rank only
+            return torch_clip_grad_norm_(parameters, max_norm, *args, **kwargs)
         if (worker := self.allreduce_worker) is not None:
             return worker.clip_grad_norm_(parameters, max_norm, *args, **kwargs)
         return clip_grad_norm_(self.rounds, parameters, max_norm, *args, **kwargs)

@@ -68,9 +68,11 @@ def leaves_method_open(config: DecentConfig) -> bool:
 
 
 def _needs_rounds(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether an optimizer is built for rounds, resumes a run with rounds, or shares parameters with one."""
+    """Return whether an optimizer is set up for rounds, resumes a run with rounds, or shares parameters with one."""
     groups = optimizer.param_groups
     if isinstance(optimizer, LearnsFromAverages) or any(STEP in group for group in groups):
+        return True
+    if any(key in groups[0] for key in ("period", *HYPERPARAMETERS.values())):  # `warmup_steps` may be its own
         return True
     return any(mixer_of(parameter) is not None for group in groups for parameter in group["params"])
 

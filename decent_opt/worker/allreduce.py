@@ -44,6 +44,7 @@ logger = logging.getLogger(__name__)
 Join = Callable[[], AbstractContextManager[object]]
 _COMPARED = ("bits", "bucket_mb", "buffers", "host_size", "sync_init")
 _CHECKED_STEP = 2  # by now every other optimizer has stepped once, whether before or after this one
+_COMPARE_EVERY = 100  # steps between comparisons of checksums, each of which synchronizes with an accelerator
 
 
 class AllReduceWorker:
@@ -87,6 +88,7 @@ class AllReduceWorker:
         self._model = model
         self._join: Join | None = None
         self._is_in_join = False
+        self._has_warned = False
 
     @classmethod
     def connect(
@@ -182,6 +184,24 @@ class AllReduceWorker:
             self._exchange.end_step()
         if self.steps == _CHECKED_STEP and self._is_plain_module and not self._is_in_join:
             self._warn_about_other_parameters()
+        if self.steps % _COMPARE_EVERY == 0 and not self._is_in_join:
+            self._reunite_replicas()
+
+    @torch.no_grad()
+    def _reunite_replicas(self) -> None:
+        """Average the parameters that differ, which equal gradients never bring together. Collective."""
+        parameters = self._differing_parameters()
+        if not parameters:
+            return
+        self._average_(parameters)
+        if not self._has_warned and self.transport.rank == 0:
+            logger.warning(
+                "The replicas differ at step %d, and are now averaged whenever a check finds that, every %d steps. "
+                "Set the same weights and learning rates on all ranks to avoid this traffic.",
+                self.steps,
+                _COMPARE_EVERY,
+            )
+        self._has_warned = True
 
     def _warn_about_other_parameters(self) -> None:
         """Warn if an optimizer that is not wrapped trains part of the model on local gradients. Collective."""

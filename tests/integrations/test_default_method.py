@@ -220,6 +220,24 @@ def test_several_optimizers_share_records_but_not_checkpoints(tmp_path):
     run_ranks(work, 2, backend="loopback")
 
 
+def test_replicas_that_the_script_separates_are_reunited(caplog):
+    def work(rank):
+        model, optimizer = start(wrap=lambda module: module)
+        torch.nn.init.constant_(model.last.bias, rank)
+        train(model, optimizer, rank, range(100))
+        if rank == 0:  # a query is not collective
+            assert optimizer.clip_grad_norm_(model.parameters(), float("inf")) > 0
+        return flat(model)
+
+    with caplog.at_level(logging.WARNING):
+        assert_identical(run_ranks(work, 2, backend="loopback"))
+    assert caplog.text.count("The replicas differ at step 100") == 1
+
+
+def test_a_period_in_a_parameter_group_keeps_rounds():
+    assert reason_for_allreduce([optim.RMSprop([{"params": matrix(), "period": 4}])], DecentConfig(), 4) is None
+
+
 def saving_one_replica(rank):
     model, optimizers = start_two(algorithm="onebit")
     with mock.patch("decent_opt.checkpoint.mixture.logger") as logger:

@@ -111,7 +111,7 @@ def accelerated(
             if step == 5:
                 network.requires_grad_(True)
             if (does, rank, step) == ("changes", 3, 6):
-                network[0].bias.data.add_(1)
+                network[0].bias.data.add_(1e-3)  # the 1-bit sync would copy a larger jump to all ranks
             for micro in range(2):
                 with accelerator.accumulate(model):
                     if (does, rank, step, micro) != ("skips", 3, 6, 1):
