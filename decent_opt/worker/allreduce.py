@@ -62,6 +62,8 @@ class AllReduceWorker:
 
     # No rank holds a shard of our state, because there is none.
     sharded_state = None
+    # The set of workers is fixed.
+    elastic = None
 
     def __init__(
         self,
