@@ -10,7 +10,8 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from decent_opt.config import DecentConfig
+from decent_opt.config import DecentConfig, Source, resolve
+from decent_opt.config.default_exchange import has_exchange_options
 from decent_opt.integrations._internal.hugging_face.run_file import saved_without_token_average
 
 if TYPE_CHECKING:
@@ -19,11 +20,18 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
+def settle_token_average_early(args: TrainingArguments, source: Source) -> None:
+    """Decide before training if the options fix the period, so that evaluation losses before and during it agree."""
+    config = resolve(source, {})
+    if isinstance(config, DecentConfig) and (has_exchange_options(config) or "period" in config.model_fields_set):
+        settle_token_average(args, config, None)
+
+
 def settle_token_average(args: TrainingArguments, config: DecentConfig, resumed_from: str | None) -> None:
     """Turn the argument off, with a warning, if this run cannot keep it. This is a collective call."""
     if not args.average_tokens_across_devices or args.world_size == 1:
         return
-    if config.period not in (1, "auto"):
+    if config.period != 1 and not isinstance(config.period, str):
         reason = f"workers with period={config.period} do not wait for each other at every step"
     elif config.on_peer_loss == "continue":
         reason = "the Trainer cannot gather token counts after the loss of a peer"

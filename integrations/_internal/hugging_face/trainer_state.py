@@ -31,7 +31,10 @@ from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, meet
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation, shown_as, without_tensors
-from decent_opt.integrations._internal.hugging_face.token_average import settle_token_average
+from decent_opt.integrations._internal.hugging_face.token_average import (
+    settle_token_average,
+    settle_token_average_early,
+)
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.integrations.accelerate import attach_deepspeed
@@ -71,6 +74,7 @@ class LocalStepsSide(TrainerSide):
         """Patch the Trainer so that evaluation, saving and callbacks see the averaged model during training."""
         trainer: Any = self.trainer
         check_trainer_for_local_steps(trainer)
+        settle_token_average_early(trainer.args, self.config)
         handler = trainer.callback_handler
         for name in LOOKS:
             if hasattr(trainer, name):
