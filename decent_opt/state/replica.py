@@ -36,6 +36,12 @@ By default, `state/weight_like.py` detects these keys. If the detection is wrong
 wrapping the optimizer: `WEIGHT_LIKE_STATE["MyOptimizer"] = ("z",)`.
 """
 
+PIPELINE_HINT = (
+    ". Ranks that train another part of a model, as pipeline stages do, mix with those that train the same part: "
+    "process_group=dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0], for two stages on two ranks each"
+)
+"""The advice for ranks whose parameters, or whose `place_in_model`, differ."""
+
 _mixers: WeakIdKeyDictionary = WeakIdKeyDictionary()
 _turns = count()
 

@@ -32,11 +32,10 @@ from decent_opt.state.buffer_rules import asked_rule, check_patterns, persistent
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
 from decent_opt.state.initial_sync import broadcast_differing_, differing
 from decent_opt.state.param_groups import STEP
-from decent_opt.state.replica import describe, mixer_of, place_in_model, wait_for_mixers_of
+from decent_opt.state.replica import PIPELINE_HINT, describe, mixer_of, place_in_model, wait_for_mixers_of
 from decent_opt.state.sharding import Transports, needs_closure
 from decent_opt.worker.averaging import distance, restored
 from decent_opt.worker.gradient_exchange import GradientExchange
-from decent_opt.worker.handshake import PIPELINE_HINT
 from decent_opt.worker.local_step import Closure, Scaling, scaled_step
 
 logger = logging.getLogger(__name__)

@@ -23,16 +23,11 @@ from decent_opt.state import param_groups
 from decent_opt.state.consistency import digest_of, fingerprint_of
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 from decent_opt.state.initial_sync import broadcast_differing_
-from decent_opt.state.replica import Replica, describe
+from decent_opt.state.replica import PIPELINE_HINT, Replica, describe
 from decent_opt.state.sharding import Transports, check_layout
 from decent_opt.topology.factory import COMMON
 
 logger = logging.getLogger(__name__)
-
-PIPELINE_HINT = (
-    ". Ranks that train another part of a model, as pipeline stages do, mix with those that train the same part: "
-    "process_group=dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0], for two stages on two ranks each"
-)
 
 
 def agree(
