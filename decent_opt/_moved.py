@@ -339,7 +339,11 @@ NAMES: dict[str, dict[str, str]] = {
     "optim": {"POSITIONS": "WEIGHT_LIKE_STATE"},
     "optim.decentralized": {"AroundBase": "Decentralized"},
     "optim.local_adamw": {"SharedMomentAdamW": "WarmupMomentAdamW"},
-    "recipes.labelled": {"load_split": "recipes.tables:load_split", "read_columns": "recipes.tables:read_columns"},
+    "recipes.labelled": {
+        "is_data": "recipes.files:is_data",
+        "load_split": "recipes.tables:load_split",
+        "read_columns": "recipes.tables:read_columns",
+    },
     "recipes.text": {
         "find": "recipes.files:find",
         "read_columns": "recipes.tables:read_columns",
