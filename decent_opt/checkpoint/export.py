@@ -53,7 +53,7 @@ def export(folder: str | os.PathLike[str], out: str | os.PathLike[str]) -> Path:
 
 def _export(source: Path, target: Path) -> Path:
     if list(target.glob(_WEIGHTS)):
-        raise ConfigError(f"out: allowed is a folder without a model, got {os.fspath(target)!r}, which has one")
+        raise ConfigError(f"out must be a folder without a model, got {os.fspath(target)!r}, which has one")
     if not list(source.glob(_WEIGHTS)):
         return _average(parts_of(source), target)
     # A framework's folder has the average already, in files that its tools know.

@@ -186,12 +186,13 @@ class AllReduceWorker:
         if self.steps == _CHECKED_STEP and self._is_plain_module and not self._is_in_join:
             self._warn_about_other_parameters()
         if self.steps % _COMPARE_EVERY == 0 and not self._is_in_join:
-            self._reunite_replicas()
+            self._average_diverged_parameters()
 
     @torch.no_grad()
-    def _reunite_replicas(self) -> None:
+    def _average_diverged_parameters(self) -> None:
         """Average the parameters that differ, which equal gradients never bring together. Collective."""
-        parameters = self._differing_parameters()
+        # Those that another optimizer exchanges in rounds are expected to differ.
+        parameters = [p for p in self._differing_parameters() if mixer_of(p) is None]
         if not parameters:
             return
         self._average_(parameters)

@@ -37,7 +37,7 @@ def test_what_is_exported_is_the_average(exact: bool, tmp_path: Path) -> None:
     average = torch.cat([found[name].flatten() for name in model.state_dict()])
     torch.testing.assert_close(average, mean, rtol=0, atol=1e-6)
     again = CliRunner().invoke(app, ["checkpoint", "export", str(folder), str(tmp_path / "out")])
-    assert again.exit_code == 2 and "out: allowed is a folder without a model" in again.output
+    assert again.exit_code == 2 and "out must be a folder without a model" in again.output
 
 
 def test_what_is_shown(tmp_path: Path) -> None:

@@ -234,6 +234,19 @@ def test_replicas_that_the_script_separates_are_reunited(caplog):
     assert caplog.text.count("The replicas differ at step 100") == 1
 
 
+def test_parameters_of_another_optimizer_with_local_steps_may_differ(caplog):
+    def work(rank):
+        model = net()
+        parameters = list(model.parameters())
+        bases = [optim.RMSprop(parameters[:2]), optim.AdamW(parameters[2:])]
+        train_all(model, [decentralize(model, base) for base in bases], rank, range(100))
+        return model.last.weight.detach()
+
+    with caplog.at_level(logging.WARNING):
+        assert not torch.equal(*run_ranks(work, 2, backend="loopback"))
+    assert "The replicas differ" not in caplog.text
+
+
 def test_a_period_in_a_parameter_group_keeps_rounds():
     assert reason_for_allreduce([optim.RMSprop([{"params": matrix(), "period": 4}])], DecentConfig(), 4) is None
 
