@@ -1,4 +1,4 @@
-"""Communication-efficient, decentralised optimizers for PyTorch."""
+"""Data-parallel training over slow networks for PyTorch."""
 
 from decent_opt._extras import name_missing_extras
 from decent_opt._moved import keep_old_names
@@ -7,6 +7,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, Disagreement, NotFinite, PeerLost
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+from decent_opt.integrations.dispatch import decentralize
 from decent_opt.monitoring import JsonLines, Monitor, RoundRecord
 from decent_opt.optim import CPDSGDM, IASGD, ISAGA, PDSGDM, AsynchronousISGD, Decentralized, LocalAdamW
 
@@ -29,6 +30,7 @@ __all__ = [
     "QuantizedState",
     "RoundRecord",
     "__version__",
+    "decentralize",
     "quantized_hook",
 ]
 

@@ -104,4 +104,6 @@ def with_preset(config: DecentConfig, rule: Mapping[str, Any]) -> DecentConfig:
     own = {name: getattr(config, name) for name in config.model_fields_set}
     if config.algorithm == "onebit":  # It stands for the preset's algorithm.
         del own["algorithm"]
+        if own.get("compressor") == "sign" and "compressor" in rule:  # The preset has the chunk size and gain for it.
+            del own["compressor"]
     return DecentConfig(**{**rule, **own})

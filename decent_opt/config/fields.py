@@ -12,7 +12,9 @@ setting only these two (`ADJUSTING`) adjusts the default preset instead of repla
 
 `algorithm="onebit"` names the default preset, and then every other option changes only itself.
 
-`algorithm="allreduce"` has no rounds and accepts only `ALLREDUCE_OPTIONS`. Setting `bits` alone selects it.
+`algorithm="allreduce"` has no rounds and accepts only `ALLREDUCE_OPTIONS`.
+
+Without an `algorithm`, `bits` and `compressor` select one that uses them: see `_implied_options`.
 """
 
 from __future__ import annotations
@@ -122,6 +124,22 @@ def replaces_default(given: Set[str], period: object) -> bool:
     return any(name != "period" or not isinstance(period, str) for name in given & EXCHANGE_OPTIONS - ADJUSTING)
 
 
+def _implied_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the algorithm, with its defaults, that `bits` or `compressor` selects if the options name none."""
+    if "algorithm" in options:
+        return {}
+    if "bits" in options:
+        return {"algorithm": "allreduce"}
+    if "compressor" not in options:
+        return {}
+    compressor = options["compressor"]
+    is_sign = isinstance(compressor, str) and compressor.partition(":")[0].strip() == "sign"
+    if is_sign and options.get("sync_init", True) and not options.keys() & {"topology", "gamma"}:
+        return {"algorithm": "onebit"}
+    # The 1-bit sync takes full consensus steps, with which sparsifying compressors converge slowly or diverge.
+    return {"algorithm": "cpd", "period": 1, "topology": "auto"}
+
+
 class DecentConfig(BaseModel):
     """Options of `Decentralized` and of everything built on it.
 
@@ -202,9 +220,10 @@ class DecentConfig(BaseModel):
     """For "allreduce", the number of bits per gradient element. Setting it without `algorithm` selects "allreduce"."""
 
     compressor: Any = Field(default="sign", json_schema_extra=lambda schema: replace_schema(schema, COMPRESSOR_SCHEMA))
-    """For "cpd", the compressor that is applied to the differences.
+    """For "cpd" and "onebit", the compressor that is applied to the differences.
 
-    It is a name with options or a `Compressor`. `decent-opt compressors` lists the names.
+    It is a name with options or a `Compressor`. `decent-opt compressors` lists the names. Without `algorithm`, "sign"
+    selects "onebit". Any other compressor, or "sign" with a `topology` or a `gamma`, selects "cpd" with a period of 1.
     """
 
     order: Literal["paper", "fresh"] = "paper"
@@ -307,8 +326,7 @@ class DecentConfig(BaseModel):
         for name in options:
             if name not in type(self).model_fields:
                 raise ConfigError(unknown(name, options[name], type(self).model_fields))
-        if "bits" in options:
-            options.setdefault("algorithm", "allreduce")
+        options = {**_implied_options(options), **options}
         try:
             super().__init__(**options)
         except ValidationError as error:

@@ -18,6 +18,7 @@ from decent_opt.algorithms.reference_copies import digests
 from decent_opt.algorithms.setup import make_setup
 from decent_opt.communication import Transport, agreement
 from decent_opt.config import DecentConfig
+from decent_opt.config.values import periods_of
 from decent_opt.errors import ConfigError
 from decent_opt.state import param_groups
 from decent_opt.state.consistency import digest_of, fingerprint_of
@@ -28,6 +29,7 @@ from decent_opt.state.sharding import Transports, check_layout
 from decent_opt.topology.factory import COMMON
 
 logger = logging.getLogger(__name__)
+_SIGN_BITS = 1 + 32 / 256  # per element: its sign, and its share of a chunk's float32 scale
 
 
 def agree(
@@ -99,6 +101,28 @@ def take_values_of_rank_0(
     matching = [buffer for buffer, *seen in zip(buffers, *layouts, strict=True) if all(one == seen[0] for one in seen)]
     everything = {id(t): t for t in (*replica.parameters().values(), *others, *matching)}
     broadcast_differing_(transport, {f"tensor {i}": t for i, t in enumerate(everything.values())}, bucket_bytes)
+
+
+def warn_about_bare_period(requested: DecentConfig, setup: AlgorithmSetup, replica: Replica) -> None:
+    """Warn if `period` without `algorithm` has selected PD-SGDM, and that sends more than the 1-bit sync would."""
+    config = setup.config
+    given = requested.model_fields_set
+    if "period" not in given or "algorithm" in given or config.algorithm != "pd" or isinstance(config.period, str):
+        return
+    parameters = replica.parameters().values()
+    element_bits = 8 * sum(p.nbytes for p in parameters) / max(1, sum(p.numel() for p in parameters))
+    if config.message_dtype is not None:
+        element_bits = min(element_bits, 16)
+    topology = setup.topology
+    bits = len(topology.peers(0, 0).send) * element_bits / periods_of(config.period)[-1]
+    onebit_bits = _SIGN_BITS * 2 * (1 - 1 / topology.size)  # each bucket goes to its reducer and back
+    if bits > onebit_bits and not replica.weight_like and config.sync_init:
+        logger.warning(
+            "decent-opt: period=%s without an algorithm selects PD-SGDM, which sends uncompressed parameters: %.1f "
+            'bits per parameter and step, where the 1-bit sync sends about %.1f. Add algorithm="onebit" to send 1-bit '
+            'messages with this period, or algorithm="pd" to keep PD-SGDM without this warning.',
+            *(config.period, bits, onebit_bits),
+        )
 
 
 def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | None) -> None:

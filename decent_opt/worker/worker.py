@@ -35,7 +35,7 @@ from decent_opt.state.sharding import ShardedState, Transports, check_part
 from decent_opt.topology import Topology
 from decent_opt.worker.auto_period import AutoPeriod
 from decent_opt.worker.averaging import Consensus
-from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_options
+from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_bare_period, warn_about_options
 from decent_opt.worker.local_step import LocalStep
 from decent_opt.worker.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
 
@@ -120,6 +120,7 @@ class Worker:
         self.non_optimized.begin(transport, at_start)
         self.enter_hyperparameters()
         if transport.rank == 0 and not self.alone:
+            warn_about_bare_period(config, setup, self.replica)
             warn_about_options(self.replica, self.config, self.group[GAMMA])
         self.algorithm.on_load(fresh)
 

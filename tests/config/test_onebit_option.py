@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 import torch
 
-from decent_opt import ConfigError, DecentConfig, Decentralized
+from decent_opt import CPDSGDM, PDSGDM, ConfigError, DecentConfig, Decentralized
+from decent_opt.testing import run_ranks
 
 OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
     "adamw": torch.optim.AdamW,
@@ -54,3 +55,67 @@ def test_a_name_is_a_configuration(name: str, monkeypatch: pytest.MonkeyPatch) -
 def test_options_that_onebit_lacks_are_rejected(options: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         DecentConfig(algorithm="onebit", **options)
+
+
+@pytest.mark.parametrize("name", ["adamw", "momentum", "rmsprop"])
+def test_the_default_compressor_alone_changes_nothing(name):
+    assert options_in_force(name, compressor="sign") == options_in_force(name)
+    assert options_in_force(name, compressor="sign", period=4) == options_in_force(name) | {"period": 4}
+
+
+@pytest.mark.parametrize(
+    ("options", "period", "topology"),
+    [
+        ({"compressor": "randk"}, 1, "auto"),
+        ({"compressor": "topk:share=0.1", "period": 4}, 4, "auto"),
+        ({"compressor": "sign", "topology": "ring"}, 1, "ring"),
+        ({"compressor": "sign", "gamma": 0.5}, 1, "auto"),
+        ({"compressor": "sign", "sync_init": False}, 1, "auto"),
+    ],
+    ids=str,
+)
+def test_other_compressors_select_cpd(options, period, topology):
+    config = DecentConfig.load(options)
+    assert (config.algorithm, config.period, config.topology) == ("cpd", period, topology)
+    assert DecentConfig(**config.to_dict()) == config
+    assert options_in_force("adamw", **options)["compressor"] == options["compressor"]
+
+
+def test_the_algorithm_of_an_optimizer_class_wins_over_the_compressor():
+    parameters = list(torch.nn.Linear(4, 4).parameters())
+    config = CPDSGDM(parameters, lr=0.1, compressor="sign").rounds.config
+    assert (config.algorithm, config.period, config.topology) == ("cpd", 8, "ring")
+    with pytest.raises(ConfigError, match="compressor"):
+        PDSGDM(torch.nn.Linear(4, 4).parameters(), lr=0.1, compressor="sign")
+
+
+def bits_sent(rank, options):
+    weight = torch.nn.Parameter(torch.ones(64, 256))
+    optimizer = Decentralized(torch.optim.AdamW([weight]), **options)
+    for _ in range(4):
+        weight.grad = torch.full_like(weight, rank + 1.0)
+        optimizer.step()
+    return 8 * optimizer.monitor.totals["gossip"].bytes_sent / (4 * weight.numel())
+
+
+def period_warnings(caplog):
+    return [message for message in caplog.messages if "without an algorithm" in message]
+
+
+def test_a_period_alone_warns_once_with_the_bits_that_it_sends(caplog):
+    sent = run_ranks(bits_sent, 4, "loopback", ({"period": 4},))[0]
+    (message,) = period_warnings(caplog)
+    assert f"uncompressed parameters: {sent:.1f} bits per parameter and step" in message
+    assert 'Add algorithm="onebit"' in message
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"period": 64}, {"period": 4, "algorithm": "pd"}, {"period": 4, "algorithm": "onebit"}, {"period": "auto"}, {}],
+    ids=str,
+)
+def test_no_warning_if_the_method_is_named_or_sends_little(options, caplog):
+    run_ranks(
+        lambda rank: Decentralized(torch.optim.AdamW(torch.nn.Linear(4, 4).parameters()), **options), 4, "loopback"
+    )
+    assert period_warnings(caplog) == []

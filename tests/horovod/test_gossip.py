@@ -13,6 +13,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+import decent_opt
 from decent_opt import CPDSGDM, PDSGDM, ConfigError, Decentralized
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations import horovod
@@ -120,7 +121,7 @@ def start_and_consensus(rank: int) -> tuple[bool, float, float, bool, float]:
             parameter.add_(rank)  # each starts elsewhere
     model.register_buffer("statistics", torch.tensor([float(rank)]))
     model.register_buffer("count", torch.tensor(rank))
-    optimizer = decentralize(model, sgd(model), period=2, topology="ring")
+    optimizer = decent_opt.decentralize(model, sgd(model), period=2, topology="ring")
     same_start = torch.equal(flat(model), flat(net())) and int(model.count) == 0
     train(model, optimizer, rank, range(3))
     mean = hvd.allreduce(flat(model), name="mean")
