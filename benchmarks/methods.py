@@ -160,6 +160,8 @@ SIGNS = {"algorithm": "cpd", "compressor": "sign", "period": 1}
 METHODS: dict[str, tuple[Make, dict[str, Any]]] = {
     "ddp": (ddp, {}),
     "ddp-bf16": (ddp_bf16, {}),
+    "allreduce": (quantized, {"bits": 4}),
+    "onebit": (ours, {"algorithm": "onebit"}),
     "quantized-4bit": (quantized, {"bits": 4}),
     "quantized-2bit": (quantized, {"bits": 2}),
     "powersgd": (power_sgd, {"rank": 4}),
