@@ -54,6 +54,7 @@ nav:
       - docs/choose.md
       - docs/slow_links.md
       - docs/run.md
+      - docs/report.md
       - docs/fine-tuning.md
       - docs/recipes.md
       - docs/clusters.md

@@ -19,6 +19,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.compression.tiles import Matrix, matrix_of
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.estimate import Usage
 
 __all__ = ["QuantizedState", "quantized_hook"]
 
@@ -34,6 +35,7 @@ class QuantizedState:
             "auto" detects the hosts. With 1, or on a single host, all traffic is quantized.
         timeout: Seconds to wait for a peer. Defaults to the timeout of the process group.
         sinks: Callables that receive one `RoundRecord` per synchronized backward pass.
+        report: Whether rank 0 prints the method, its costs and advice to stderr.
 
     Attributes:
         monitor: The records and their totals.
@@ -53,12 +55,15 @@ class QuantizedState:
         host_size: int | str | None = "auto",
         timeout: float | None = None,
         sinks: Iterable[Callable[[RoundRecord], object]] = (),
+        report: bool = True,
     ) -> None:
         ddp = getattr(model, "_orig_mod", model)
         if process_group is None and isinstance(ddp, DistributedDataParallel):
             process_group = ddp.process_group
         self.bits = bits
         self.monitor = Monitor(sinks)
+        self.monitor.report.enabled = report
+        self.monitor.report.usage = Usage.HOOK
         self._options: dict[str, Any] = {"host_size": host_size, "timeout": timeout}
         self._allreduce: QuantizedAllReduce | None = self._connect(process_group)
         self._is_subgroup = dist.is_initialized() and self._allreduce.size < dist.get_world_size()
@@ -79,7 +84,10 @@ class QuantizedState:
 
     def __getstate__(self) -> dict[str, Any]:
         # DDP keeps the states of its hooks, so copying or pickling the model must work.
-        return {**self.__dict__, "monitor": Monitor(), "_allreduce": None}
+        monitor = Monitor()
+        monitor.report.enabled = self.monitor.report.enabled
+        monitor.report.usage = self.monitor.report.usage
+        return {**self.__dict__, "monitor": monitor, "_allreduce": None}
 
     def _connect(self, process_group: dist.ProcessGroup | None) -> QuantizedAllReduce:
         return QuantizedAllReduce.connect(process_group, self.bits, monitor=self.monitor, **self._options)

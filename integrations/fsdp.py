@@ -206,8 +206,12 @@ def _with_allreduce(
 ) -> Decentralized | list[Decentralized]:
     """Attach the quantized all-reduce to the model, and return wrappers that only step the optimizers."""
     sinks = options.pop("sinks", ())
+    is_default = getattr(resolve(config, options), "algorithm", None) != "allreduce"
     options["algorithm"] = "allreduce"
     allreduce = quantize_all_reduce(model, mesh=mesh, config=config, sinks=sinks, **options)
+    if is_default:
+        allreduce.monitor.report.reason = "the 1-bit sync does not suit this optimizer under FSDP2"
+        allreduce.monitor.report.is_tunable = False
     wrap = together if isinstance(optimizer, Sequence) else Decentralized
     return wrap(optimizer, model=model, allreduce=allreduce, config=config, **options)
 

@@ -212,6 +212,11 @@ class Algorithm(ABC):
         return True
 
     @property
+    def will_overlap_later(self) -> bool:
+        """Whether the last round was one of the initial ones, which block although later rounds will not."""
+        return False
+
+    @property
     def message_transport(self) -> Transport:
         """The transport that carries the messages of a round."""
         return self.transport
@@ -480,4 +485,5 @@ def record_of(
         error=stats.error,
         not_finite=stats.reported,
         workers=workers,
+        overlapped_seconds=stats.overlapped_seconds,
     )

@@ -33,6 +33,7 @@ class RoundStats:
         lost: boolean scalars, one per bucket, that are true if neither this worker nor a neighbor has finite values.
         reported: the names of this worker's non-finite tensors, once the host has read the flags.
         norms: a host copy of `error` and `scale`.
+        overlapped_seconds: the time that messages took in addition to `wait_seconds`, while training continued.
     """
 
     sent: dict[int, int] = field(default_factory=dict)
@@ -49,6 +50,7 @@ class RoundStats:
     lost: list[Tensor] = field(default_factory=list)
     reported: list[str] = field(default_factory=list)
     norms: HostCopy | None = None
+    overlapped_seconds: float = 0.0
     _flags: HostCopy | None = None
 
     def copy_flags(self) -> None:
@@ -67,6 +69,7 @@ class RoundStats:
         _add_into(self.sent, traffic.sent)
         _add_into(self.received, traffic.received)
         _add_into(self.wait_seconds, traffic.wait_seconds)
+        self.overlapped_seconds += traffic.overlapped_seconds
 
     def limit_wait(self, seconds: float) -> None:
         """Scale the message thread's wait times down to the time that the main thread was blocked.
@@ -76,6 +79,7 @@ class RoundStats:
         """
         waited = sum(self.wait_seconds.values())
         share = min(1.0, max(0.0, seconds - self.decode_seconds) / waited) if waited else 0.0
+        self.overlapped_seconds += waited * (1 - share)
         self.wait_seconds = {peer: spent * share for peer, spent in self.wait_seconds.items()}
 
     def include(self, other: RoundStats) -> None:
@@ -83,6 +87,7 @@ class RoundStats:
         for total, part in ((self.sent, other.sent), (self.received, other.received)):
             _add_into(total, part)
         _add_into(self.wait_seconds, other.wait_seconds)
+        self.overlapped_seconds += other.overlapped_seconds
         self.encode_seconds += other.encode_seconds
         self.decode_seconds += other.decode_seconds
 

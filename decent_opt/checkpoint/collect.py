@@ -67,11 +67,13 @@ class Given(NamedTuple):
     def about(self, here: Here, tensors: dict[str, Tensor]) -> About:
         """Return the metadata of this rank's part."""
         rounds = self.optimizer.rounds if isinstance(self.optimizer, Decentralized) else None
+        options = {} if rounds is None else rounds.config.to_dict()
+        options.pop("report", None)  # it does not affect training
         return About(
             replica=here.replica,
             cuts={name: here.cuts_as_numbers(name) for name, tensor in tensors.items() if here.is_cut(name, tensor)},
             machines={here.rank: socket.gethostname()},
-            options=json.dumps({} if rounds is None else rounds.config.to_dict(), default=repr),
+            options=json.dumps(options, default=repr),
             blocks=here.blocks,
         )
 

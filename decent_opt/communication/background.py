@@ -41,13 +41,17 @@ class Background:
         # Without `devices`, a future does not make its consumer's stream wait.
         result: torch.futures.Future[Tensor] = torch.futures.Future(devices=[] if buffer.is_cpu else [device])
         job = partial(self._complete, exchange, buffer, ready, result)
-        if isinstance(self._transport, DistributedTransport) and self._transport.is_stream_ordered(device):
+        if self.is_stream_ordered(device):
             job()
             return result
         previous = self._jobs[-1] if self._jobs else None
         self._jobs.append(self._thread(partial(_run_after, previous, job, result)))
         # Only Python's `wait` raises the error of `set_exception`. A callback passes it on to C++ consumers like DDP.
         return result.then(torch.futures.Future.wait)
+
+    def is_stream_ordered(self, device: torch.device) -> bool:
+        """Return whether exchanges on this device only order streams, as with NCCL, and never block the host."""
+        return isinstance(self._transport, DistributedTransport) and self._transport.is_stream_ordered(device)
 
     def wait(self) -> None:
         """Wait for all exchanges, or make the current stream wait for them. Raises the first error."""

@@ -22,12 +22,14 @@ class Traffic:
     sent: dict[int, int] = field(default_factory=dict)  # peer -> bytes
     received: dict[int, int] = field(default_factory=dict)  # peer -> bytes
     wait_seconds: dict[int, float] = field(default_factory=dict)  # peer -> seconds until its message was there
+    overlapped_seconds: float = 0.0  # further seconds that another thread has waited while training continued
 
     def include(self, other: Traffic) -> None:
         """Add what another exchange has moved."""
         for mine, theirs in ((self.sent, other.sent), (self.received, other.received)):
             for peer, nbytes in theirs.items():
                 mine[peer] = mine.get(peer, 0) + nbytes
+        self.overlapped_seconds += other.overlapped_seconds
         for peer, seconds in other.wait_seconds.items():
             self.wait_seconds[peer] = self.wait_seconds.get(peer, 0.0) + seconds
 
@@ -35,6 +37,7 @@ class Traffic:
         """Another thread has waited, and the one that trains for so long only."""
         waited = sum(self.wait_seconds.values())
         if waited > seconds:
+            self.overlapped_seconds += waited - seconds
             self.wait_seconds = {peer: spent * seconds / waited for peer, spent in self.wait_seconds.items()}
 
 

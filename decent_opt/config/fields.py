@@ -63,6 +63,7 @@ ALLREDUCE_OPTIONS = frozenset(
         "buffers",
         "exact_checkpoints",
         "host_size",
+        "report",
         "shard_group_size",
         "sync_init",
         "timeout",
@@ -108,6 +109,7 @@ ALLOWED = {
     "host_size": f'None, "auto" or an integer {_COUNT.format(1)}',
     "shard_state": "True or False",
     "shard_group_size": f"None or an integer {_COUNT.format(1)}",
+    "report": "True or False",
 }
 
 
@@ -321,6 +323,9 @@ class DecentConfig(BaseModel):
 
     These are the ranks of one host. Rounds run across these groups.
     """
+
+    report: bool = Field(default=True, repr=False)  # ranks compare the repr, and may differ in this option
+    """Whether rank 0 prints the method, its costs and advice to stderr. DECENT_OPT_REPORT=0 also silences them."""
 
     def __init__(self, /, **options: Any) -> None:
         for name in options:

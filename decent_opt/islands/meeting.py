@@ -31,7 +31,7 @@ from decent_opt.worker.worker import Worker
 logger = logging.getLogger(__name__)
 VARIABLE = "DECENT_OPT_MEET"
 PAUSES = (1.0, 2.0, 4.0, 8.0, 8.0)  # seconds; the loss of a machine that says nothing is noticed after `island.SILENCE`
-_MAY_DIFFER = {"timeout", "sync_init", "on_peer_loss", "shard_group_size"}
+_MAY_DIFFER = {"timeout", "sync_init", "on_peer_loss", "shard_group_size", "report"}
 
 
 def decentralize(

@@ -8,9 +8,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 from torch import Tensor
+
+from decent_opt.monitoring.estimate import Costs
+from decent_opt.monitoring.report import RunReport
 
 
 @dataclass(frozen=True)
@@ -25,7 +29,8 @@ class RoundRecord:
         bytes_sent, bytes_received: bytes per peer; under the key -1 where an exact average does not tell peers.
         allreduce_bytes: what a ring all-reduce of the same tensors would have sent: 2 (n - 1) / n of their bytes.
         encode_seconds, decode_seconds: time to fill messages, and to mix what came.
-        wait_seconds: time per peer until its message was there. On CUDA the host does not wait: launch time only.
+        wait_seconds: time per peer until its message was there. With NCCL the host does not wait. The quantized
+            all-reduce then repeats the device's times of a recent step, and other methods have launch times only.
         distance: estimate of this worker's Euclidean distance to the workers' average before the round, from what
             was exchanged; exact independence of the workers is assumed (`gossip.exchange.Mixing.spread`).
         compressor: what the messages were encoded with; None where parameters were sent.
@@ -33,6 +38,7 @@ class RoundRecord:
         error: CPD-SGDM: ||x - xhat||^2 before the message was made; else None.
         not_finite: names of this worker's tensors that were infinite or NaN, and that the exchange has replaced.
         workers: how many mixed their parameters then; 0 where that is not known.
+        overlapped_seconds: time that the messages took in addition to `wait_seconds`, while training continued.
     """
 
     kind: str
@@ -50,6 +56,7 @@ class RoundRecord:
     error: Tensor | None = field(default=None, compare=False)
     not_finite: list[str] = field(default_factory=list)
     workers: int = 0
+    overlapped_seconds: float = 0.0
 
     @property
     def consensus_distance(self) -> float | None:
@@ -110,8 +117,21 @@ class Monitor:
         total.bytes_received += sum(record.bytes_received.values())
         total.allreduce_bytes += record.allreduce_bytes
         total.seconds += record.encode_seconds + sum(record.wait_seconds.values()) + record.decode_seconds
+        waited = sum(record.wait_seconds.values())
+        costs = Costs(
+            wait_seconds=waited,
+            codec_seconds=record.encode_seconds + record.decode_seconds,
+            sent_bytes=sum(record.bytes_sent.values()),
+            plain_bytes=record.allreduce_bytes,
+        )
+        self.report.add(costs, waited + record.overlapped_seconds if record.wait_seconds else None)
         for sink in self.sinks:
             sink(record)
+
+    @cached_property
+    def report(self) -> RunReport:
+        """The run's report. It is created at first use, because monitors in older pickles have none."""
+        return RunReport()
 
     @property
     def bytes_sent(self) -> int:

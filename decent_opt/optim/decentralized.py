@@ -70,7 +70,7 @@ class Decentralized(torch.optim.Optimizer):
         choose_method: Whether to use the quantized all-reduce where the options name no method and the 1-bit sync does
             not suit the optimizer (`default_method.py`), as `decentralize` does.
         options: The fields of `DecentConfig`, such as period, topology, warmup_steps, global_every, outer_momentum,
-            momentum_sync, algorithm, bits, compressor, order, gamma, bucket_mb, timeout and sync_init.
+            momentum_sync, algorithm, bits, compressor, order, gamma, bucket_mb, timeout, sync_init and report.
 
     Raises:
         ConfigError: If an option is invalid or a parameter's dtype cannot be averaged.
@@ -188,6 +188,8 @@ class Decentralized(torch.optim.Optimizer):
         if (reason := reason_for_allreduce(optimizers, self._config, workers)) is not None:
             self._default = DefaultAllReduce(self._config, reason, frozenset(self.mixed.param_groups[0]))
             self._config = DecentConfig.load(self._config, algorithm="allreduce")
+            self.monitor.report.reason = reason
+            self.monitor.report.is_tunable = False
 
     def _start_rounds(self, transports: Transports) -> None:
         self._rounds = Worker(
@@ -217,6 +219,7 @@ class Decentralized(torch.optim.Optimizer):
             return
         self._config = self._default.requested
         self._default = None
+        self.monitor.report.reason = None
         if isinstance(worker := self._rounds, AllReduceWorker):
             self._start_rounds(worker.hand_over_transports())
 
@@ -557,7 +560,7 @@ class Decentralized(torch.optim.Optimizer):
         return (transport.rank, transport.size) if isinstance(transport, SurvivorsTransport) else None
 
     def close(self) -> None:
-        """Finish any round in flight and release the process group.
+        """Finish any round in flight, print the run's summary, and release the process group.
 
         This is an optional collective operation, to be called after the last step.
         """

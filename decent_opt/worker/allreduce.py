@@ -456,6 +456,7 @@ def connect_allreduce(
         for transport in (layout.inter_node, layout.intra_node):
             if isinstance(transport, DistributedTransport) and (limit := time_limit(process_group)) is not None:
                 transport.wait_up_to(limit)
+    monitor.report.enabled = config.report
     options: dict[str, Any] = {"monitor": monitor, "bucket_bytes": bytes_of_buckets(config)}
     if finds_hosts:
         return QuantizedAllReduce.connect(

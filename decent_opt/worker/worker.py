@@ -24,9 +24,11 @@ from decent_opt.algorithms.reference_copies import digests
 from decent_opt.algorithms.setup import make_setup, make_setup_after_regrouping
 from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import DistributedTransport, Transport, agreement
+from decent_opt.communication.survey import one_worker_per_host, survey
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.monitoring import Monitor
+from decent_opt.monitoring.estimate import Method
 from decent_opt.state import param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, PRESET, ROUND, STEP, WARMUP, round_is_due
@@ -35,6 +37,7 @@ from decent_opt.state.sharding import ShardedState, Transports, check_part
 from decent_opt.topology import Topology
 from decent_opt.worker.auto_period import AutoPeriod
 from decent_opt.worker.averaging import Consensus
+from decent_opt.worker.description import adapted, method_of
 from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_bare_period, warn_about_options
 from decent_opt.worker.local_step import LocalStep
 from decent_opt.worker.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
@@ -101,6 +104,7 @@ class Worker:
         setup = agree(self.replica, config, transports, self.non_optimized.fingerprint, learner, fresh)
         assert isinstance(config, DecentConfig)
         self._requested = config
+        network = survey(transport, intra_node)
 
         # Create the algorithm.
         if isinstance(transport, DistributedTransport):
@@ -113,12 +117,15 @@ class Worker:
             self.sharded_state = ShardedState(self.replica, intra_node, bytes_of_buckets(config))
         self.algorithm = self._make_algorithm(setup)
         self.replica.wait_with(self.wait_until_read)
+        monitor.report.enabled = config.report
+        monitor.report.connect(adapted(network, self.algorithm))
 
         # Start from equal values.
         if self.config.sync_init and fresh and not self.alone:
             take_values_of_rank_0(self.replica, model, self.non_optimized.buffers(), transport, self.bucket_bytes)
         self.non_optimized.begin(transport, at_start)
         self.enter_hyperparameters()
+        self._is_resumed: bool = self.group[STEP] > 0
         if transport.rank == 0 and not self.alone:
             warn_about_bare_period(config, setup, self.replica)
             warn_about_options(self.replica, self.config, self.group[GAMMA])
@@ -143,6 +150,7 @@ class Worker:
             self.algorithm.finish_round()
             if self.sharded_state is not None and self.config.overlap_steps and not self._closed:
                 self.sharded_state.broadcast_()
+            self._monitor.report.finish()
         except PeerLost as error:
             if self.elastic is None:
                 raise
@@ -203,9 +211,14 @@ class Worker:
             if self._auto_period is not None:
                 self._auto_period.count_step(step_ended)
             self.algorithm.end_step()
+            is_steady = not (self._in_warmup or self.algorithm.will_overlap_later)
+            self._monitor.report.end_step(self._method, is_steady)
 
         if self.sharded_state is not None:
             self.sharded_state.broadcast_()
+
+    def _method(self) -> Method:
+        return method_of(self.algorithm, self._requested, self._is_resumed)
 
     def _end_warmup(self) -> None:
         self._in_warmup = False
@@ -277,6 +290,7 @@ class Worker:
         if preset_of(self._requested, self.replica) != self._preset:
             self._replace_algorithm(make_setup(self.replica, self._requested, self.algorithm.transports))
         self.enter_hyperparameters()
+        self._is_resumed = self.group[STEP] > 0
         self.algorithm.on_load()
 
     def enter_hyperparameters(self) -> None:
@@ -329,6 +343,8 @@ class Worker:
         self._auto_period = AutoPeriod.of(self.config)  # the preset is fixed: an island's other ranks would not see it
         self.algorithm.on_load()
         self.algorithm.regroup(setup)
+        network = one_worker_per_host(transport, setup.transports.intra_node)
+        self._monitor.report.connect(adapted(network, self.algorithm))
 
     def _regroup_survivors(self, transport: Transport) -> Topology:
         """Continue with the workers that remain after a loss, keeping gamma. Return their topology."""

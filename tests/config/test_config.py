@@ -139,6 +139,7 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("shard_group_size", 0, "0"),
     ("shard_group_size", True, "True"),
     ("shard_group_size", "8", "'8'"),
+    ("report", "no", "'no'"),
     ("sync_init", 1, "1"),
     ("sync_init", "yes", "'yes'"),
     ("sync_init", np.int64(0), "0"),

@@ -100,10 +100,19 @@ class Event:
     stream: Stream
     copies: int
 
-    def __init__(self, blocking: bool) -> None:
-        assert blocking  # else the thread that waits takes a core of its own
+    def __init__(self, blocking: bool = False, enable_timing: bool = False) -> None:
+        self.blocking = blocking
+
+    def query(self) -> bool:
+        return self.stream.done >= self.copies
+
+    def elapsed_time(self, end: Event) -> float:
+        """Every span takes one millisecond."""
+        assert self.query() and end.query()
+        return 1.0
 
     def synchronize(self) -> None:
+        assert self.blocking  # else the thread that waits takes a core of its own
         if self.stream.done < self.copies:
             _stop("synchronize")
         self.stream.run(self.copies)

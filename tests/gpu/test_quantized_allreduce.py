@@ -40,6 +40,7 @@ class AsNCCL(DistributedTransport):
     def __init__(self, size: int) -> None:
         self.rank = 0
         self.size = size
+        self.session = "session"
         self.streams: list[object] = []
         self.received: list[Tensor] = []
 
@@ -196,3 +197,17 @@ def test_faulty_kernels_are_replaced_by_torch_with_one_warning(fault: str, caplo
     assert torch.equal(message.cpu(), expected)
     assert ["Triton" in record.message for record in caplog.records] == [True]
     assert torch.equal(torch.get_rng_state(), random_state)
+
+
+def test_records_have_the_times_of_the_device_without_a_synchronization() -> None:
+    allreduce = QuantizedAllReduce(AsNCCL(2))
+    matrices = matrices_of(2, rows=32)
+    buffer = to_cuda(gradient(matrices))
+    with fake_triton(run=False), logged() as log:
+        for _ in range(12):
+            allreduce.start(buffer, matrices)
+            allreduce.end_step()
+    assert not log.stops
+    first, *_, last = allreduce.monitor.records
+    assert not first.wait_seconds
+    assert (last.encode_seconds, last.wait_seconds, last.decode_seconds) == (0.001, {-1: 0.001}, 0.001)

@@ -33,12 +33,15 @@ from decent_opt.algorithms.gradient_allreduce.partition import Partition, chunks
 from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
 from decent_opt.communication import Traffic, Transport, agreement, ring_all_reduce_bytes
 from decent_opt.communication.background import Background
+from decent_opt.communication.survey import survey
 from decent_opt.communication.transport import send_and_receive
 from decent_opt.communication.two_levels import connect_two_levels
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.device_timer import DeviceTimer
+from decent_opt.monitoring.estimate import Method
 from decent_opt.monitoring.ranges import phase
 
 logger = logging.getLogger(__name__)
@@ -59,6 +62,8 @@ class QuantizedAllReduce:
 
     Attributes:
         step: The number of calls of `end_step`. It only labels the records.
+        timer: Times the exchanges where the host does not wait for them, as with NCCL. A caller that averages on a
+            side stream of its own wraps the wait for that stream in `timer.span("exposed")`.
 
     Raises:
         ConfigError, Disagreement: On every rank, if `bits` is invalid or differs between ranks.
@@ -82,6 +87,8 @@ class QuantizedAllReduce:
             with agreement(level) as fingerprint:
                 fingerprint.update(_checked_options(bits, bucket_bytes))
         self.bits = int(bits)
+        self.monitor.report.connect(survey(transport, self.intra_node))
+        self.timer = DeviceTimer()
         self._background = Background(transport)
         self._scratch = Scratch()
         self._partitions = lru_cache(maxsize=4096)(self._make_partitions)
@@ -194,7 +201,8 @@ class QuantizedAllReduce:
             PeerLost: If a peer did not answer in time.
         """
         began = time.perf_counter()
-        self._background.wait()
+        with self.timer.span("blocked"):
+            self._background.wait()
         self._costs.blocked_seconds += time.perf_counter() - began
 
     def end_step(self) -> None:
@@ -205,7 +213,10 @@ class QuantizedAllReduce:
         self._costs = _Costs()
         if self.size == 1:
             return
+        if self.timer.device is not None:
+            costs.use_device_times(self.timer.end_step())
         self.monitor.emit(costs.record(self.step, self.bits, self.transport.size))
+        self.monitor.report.end_step(partial(Method, "allreduce", self.bits))
         if self.step == 1 and self.transport.rank == 0 and costs.message_bytes >= costs.gradient_bytes > 0:
             logger.warning(
                 "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "
@@ -215,7 +226,8 @@ class QuantizedAllReduce:
             )
 
     def close(self) -> None:
-        """Release the thread, the scratch memory and the transports."""
+        """Print the run's summary, and release the thread, the scratch memory and the transports."""
+        self.monitor.report.finish()
         self._background.close()
         self._scratch.clear()
         for level in self._levels:
@@ -238,6 +250,8 @@ class QuantizedAllReduce:
                 # NCCL connects a group in its first call, which all ranks must make. Some may have nothing to send.
                 level.average_([torch.zeros(1, device=device)])
         self._devices.add(device)
+        if device.type == "cuda" and self._background.is_stream_ordered(device):
+            self.timer.device = device
         host = (0, 1) if self.intra_node is None else (self.intra_node.rank, self.intra_node.size)
         bands = chunks(matrices, self.bucket_bytes)
         return [partition(chunk, self.bits, dtype, self.transport.size, *host) for chunk in bands]
@@ -257,23 +271,24 @@ class QuantizedAllReduce:
     def _blocking(self) -> Iterator[None]:
         self.wait()  # all ranks must send their messages in the same order
         began = time.perf_counter()
-        yield
+        with self.timer.span("blocked"):
+            yield
         self._costs.blocked_seconds += time.perf_counter() - began
 
     def _encode(self, buffer: Tensor, layout: hadamard.MessageLayout, message: Tensor, sender: int) -> None:
         began = time.perf_counter()
-        with phase("encode"):
+        with phase("encode"), self.timer.span("encode"):
             hadamard.encode(buffer, layout, message, sender)
         self._costs.encode_seconds += time.perf_counter() - began
 
     def _decode_mean(self, messages: Tensor, layout: hadamard.MessageLayout, buffer: Tensor) -> None:
         began = time.perf_counter()
-        with phase("decode"):
+        with phase("decode"), self.timer.span("decode"):
             hadamard.decode_mean(messages, layout, buffer)
         self._costs.decode_seconds += time.perf_counter() - began
 
     def _send_and_receive(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> None:
-        with phase("wait"):
+        with phase("wait"), self.timer.span("transfer"):
             self._costs.traffic.include(send_and_receive(self.transport, sends, receives))
 
 
@@ -289,6 +304,13 @@ class _Costs:
     decode_seconds: float = 0.0
     blocked_seconds: float = 0.0
 
+    def use_device_times(self, seconds: Mapping[str, float]) -> None:
+        """Replace the host's times, which are those of launching kernels. Peer -1 stands for all peers."""
+        self.traffic.wait_seconds = {-1: seconds["transfer"]} if "transfer" in seconds else {}
+        self.encode_seconds = seconds.get("encode", 0.0)
+        self.decode_seconds = seconds.get("decode", 0.0)
+        self.blocked_seconds = seconds.get("exposed", seconds.get("blocked", 0.0))
+
     def record(self, step: int, bits: int, workers: int) -> RoundRecord:
         self.traffic.waited_at_most(self.blocked_seconds)  # the rest overlapped with compute
         return RoundRecord(
@@ -303,6 +325,7 @@ class _Costs:
             decode_seconds=self.decode_seconds,
             compressor=f"hadamard:bits={bits}",
             workers=workers,
+            overlapped_seconds=self.traffic.overlapped_seconds,
         )
 
 

@@ -279,6 +279,10 @@ class OneBitSync(Algorithm):
         self.record("average", round, stats, parameters.values())
         return True
 
+    @property
+    def will_overlap_later(self) -> bool:
+        return self.config.order != "fresh" and self._blocks(max(0, self.group[ROUND] - 1))
+
     def _blocks(self, round: int) -> bool:
         """Return whether a round waits for its own messages."""
         blocking_rounds = self.config.waiting_rounds

@@ -141,7 +141,7 @@ class _State(QuantizedState):
     def __init__(self, model: DistributedDataParallel, config: DecentConfig) -> None:
         self.config = config
         timeout = config.timeout if "timeout" in config.model_fields_set else None
-        super().__init__(config.bits, model=model, host_size=config.host_size, timeout=timeout)
+        super().__init__(config.bits, model=model, host_size=config.host_size, timeout=timeout, report=config.report)
 
     def _connect(self, process_group: dist.ProcessGroup | None) -> QuantizedAllReduce:
         options = {**self._options, "monitor": self.monitor, "bucket_bytes": bytes_of_buckets(self.config)}

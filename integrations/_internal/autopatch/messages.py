@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 
 import torch.distributed as dist
 
@@ -11,6 +10,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import has_exchange_options
 from decent_opt.integrations._internal.autopatch.activity import record_active
 from decent_opt.integrations._internal.autopatch.options import launcher_options
+from decent_opt.monitoring import report
 
 replaced: list[str] = []  # Descriptions of what the patches have taken over in this process.
 
@@ -25,7 +25,7 @@ def workers() -> int:
 def print_rank0(sentence: str) -> None:
     """Print one line to stderr on rank 0."""
     if (dist.get_rank() if dist.is_initialized() else int(os.environ.get("RANK", "0"))) == 0:
-        print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
+        report.say(sentence)
 
 
 def tell_replaced(what: str, among: int, left_alone: list[str], config: DecentConfig | None = None) -> None:
@@ -44,7 +44,15 @@ def tell_replaced(what: str, among: int, left_alone: list[str], config: DecentCo
         return
     config = launcher_options() if config is None else config
     rest = f"; left alone: {', '.join(left_alone)}" if left_alone else ""
-    print_rank0(f"{what}: {among} ranks {describe_method(config)}{rest}")
+    report.introduced_by_launcher(_reason(config))
+    if config.report and report.is_enabled():
+        print_rank0(f"{what}: {among} ranks {describe_method(config)}{rest}")
+
+
+def _reason(config: DecentConfig) -> str | None:
+    """Return why the run uses the all-reduce if no option asks for it, and otherwise None."""
+    is_default = config.algorithm == "allreduce" and "algorithm" not in DecentConfig.load().model_fields_set
+    return "it is the default of `decent-opt run`" if is_default else None
 
 
 def describe_method(config: DecentConfig) -> str:
@@ -57,6 +65,6 @@ def describe_method(config: DecentConfig) -> str:
         method = "exchange compressed parameter updates (CPD-SGDM)"
     else:
         method = "exchange uncompressed parameters (PD-SGDM)"
-    names = sorted(config.model_fields_set - {"algorithm", "bits"})
+    names = sorted(config.model_fields_set - {"algorithm", "bits", "report"})
     options = ", ".join(f"{name}={getattr(config, name)}" for name in names)
     return f"{method}, with {options}" if options else method

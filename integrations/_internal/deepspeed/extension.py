@@ -8,6 +8,7 @@ from torch.utils.data import DistributedSampler
 
 from decent_opt.config import DecentConfig
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.estimate import Usage
 
 
 class EngineExtension:
@@ -23,6 +24,8 @@ class EngineExtension:
         self.engine = engine
         self.config = config
         self.monitor = Monitor([self._write])
+        self.monitor.report.enabled = config.report
+        self.monitor.report.usage = Usage.DEEPSPEED
 
     def deepspeed_io(self, *args: Any, **kwargs: Any) -> Any:
         """Call the engine's `deepspeed_io`, which builds a data loader that gives each rank its own data."""

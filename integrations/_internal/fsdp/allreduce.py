@@ -63,7 +63,7 @@ def quantize_all_reduce(
             without the replicate dimension.
         config: The source of options that are not passed as arguments, as in `Decentralized`.
         sinks: Callables that receive a `RoundRecord` for each backward pass that averages gradients.
-        options: `bits`, `sync_init`, `bucket_mb`, `host_size` and `timeout`, which defaults to the mesh's.
+        options: `bits`, `sync_init`, `bucket_mb`, `host_size`, `report` and `timeout`, which defaults to the mesh's.
 
     Returns:
         The all-reduce, which has a `monitor` and can be closed after training.
@@ -94,6 +94,7 @@ def quantize_all_reduce(
     allreduce = QuantizedAllReduce.connect(
         replicas, settings.bits, host_size=host_size, timeout=timeout, monitor=Monitor(sinks), bucket_bytes=bucket_bytes
     )
+    allreduce.monitor.report.enabled = settings.report
     QuantizedReplicateGroup(allreduce).install(groups, fsdp_states(model))
     _warn_of_unsharded(model)
     return allreduce

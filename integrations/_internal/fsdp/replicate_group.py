@@ -79,7 +79,8 @@ class QuantizedReplicateGroup:
     @torch.compiler.disable
     def _end_backward(self, state: FSDPState) -> None:
         """Run FSDP2's callback at the end of a backward pass, and record the traffic of that pass."""
-        type(state)._root_post_backward_final_callback(state)
+        with self._allreduce.timer.span("exposed"):  # the callback waits for the stream of the all-reduce
+            type(state)._root_post_backward_final_callback(state)
         if self._has_averaged:
             self._has_averaged = False
             self._allreduce.end_step()

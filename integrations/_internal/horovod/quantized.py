@@ -23,6 +23,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.reducer import Reducer
 from decent_opt.integrations._internal.horovod.transport import hvd
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.estimate import Usage
 
 
 def quantize_gradients(
@@ -33,6 +34,7 @@ def quantize_gradients(
     timeout: float = 1800.0,
     sinks: Iterable[Callable[[RoundRecord], object]] = (),
     bucket_bytes: int = 25_000_000,
+    report: bool = True,
 ) -> QuantizedCompression:
     """Make a Horovod optimizer average its gradients with the quantized all-reduce.
 
@@ -48,6 +50,7 @@ def quantize_gradients(
         timeout: Seconds after which waiting for another rank raises `PeerLost`.
         sinks: Callables that receive one record of kind "gradient" per step.
         bucket_bytes: The size of the gradients that are exchanged together.
+        report: Whether rank 0 prints the method, its costs and advice to stderr.
 
     Returns:
         The compression that the optimizer now uses. Its `monitor` counts the bytes.
@@ -55,7 +58,7 @@ def quantize_gradients(
     Raises:
         ConfigError: If an argument or an option of the optimizer is not supported.
     """
-    DecentConfig(bits=bits, host_size=host_size, timeout=timeout)  # Raises if a value is invalid.
+    DecentConfig(bits=bits, host_size=host_size, timeout=timeout, report=report)  # Raises if a value is invalid.
     if not hasattr(optimizer, "_allreduce_grad_async"):
         raise ConfigError(f"optimizer must come from hvd.DistributedOptimizer, got {type(optimizer).__name__}.")
     horovod: Any = optimizer
@@ -69,6 +72,8 @@ def quantize_gradients(
 
     parameters = {horovod._parameter_names[p]: p for p in horovod._requires_update}
     reducer = Reducer(parameters, horovod.process_set, bits, host_size or "auto", timeout, Monitor(sinks), bucket_bytes)
+    reducer.monitor.report.enabled = report
+    reducer.monitor.report.usage = Usage.HOROVOD
     compression = QuantizedCompression(horovod, reducer)
     horovod._compression = compression
     horovod._allreduce_grad_async = compression.start

@@ -7,26 +7,40 @@ from typing import Any
 import torch
 
 from decent_opt._compile import untraced
-from decent_opt.monitoring import RoundRecord
+from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.estimate import Usage
+from decent_opt.monitoring.report import RunReport
 from decent_opt.optim import Decentralized
 
 
 class RoundMetrics:
-    """A monitor sink that accumulates round records into three metrics.
+    """A monitor sink that accumulates round records into metrics.
 
         decent/bytes_sent            bytes sent by all ranks of this worker since the start of the run
         decent/compression_ratio     bytes that a ring all-reduce at every step would have sent, over bytes sent
         decent/consensus_distance    estimated distance to the mean before the last round (see `RoundRecord`)
+        decent/wait_share            the share of time spent waiting for the network, as in the run's report
+        decent/estimated_speedup     the estimated speed relative to a plain all-reduce, as in the run's report
 
     The counters are saved in checkpoints, so a resumed run continues from them.
+
+    Attributes:
+        report: The report of the monitor whose records these are.
     """
 
     def __init__(self) -> None:
+        self.report = RunReport()
         self.bytes_sent = 0
         self.allreduce_bytes = 0
         self.step = 0
         self._of_other_ranks = 0
         self._last: RoundRecord | None = None
+
+    def follow(self, monitor: Monitor, usage: Usage) -> None:
+        """Count the records of a monitor, whose report then words its advice for this kind of user."""
+        monitor.sinks.append(self)
+        self.report = monitor.report
+        self.report.usage = usage
 
     def __call__(self, record: RoundRecord) -> None:
         """Add a record, which covers all steps since the previous one."""
@@ -57,7 +71,7 @@ class RoundMetrics:
             known["decent/compression_ratio"] = self.allreduce_bytes / sent
         if self._last is not None and (distance := self._last.consensus_distance) is not None:
             known["decent/consensus_distance"] = distance
-        return known
+        return known | self.report.metrics()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the counters."""

@@ -6,6 +6,7 @@ from accelerate import Accelerator
 
 from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics, RoundMetrics
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.estimate import Usage
 from decent_opt.optim import Decentralized
 
 
@@ -13,7 +14,8 @@ def report_rounds(accelerator: Accelerator, optimizer: Decentralized) -> RoundMe
     """Log the main process's metrics after every round of a method with local steps."""
     metrics = RoundMetrics()
     trackers = _Trackers(accelerator, metrics, after_steps=optimizer.rounds.copies is not None)
-    optimizer.monitor.sinks.extend([metrics, trackers])
+    metrics.follow(optimizer.monitor, Usage.CONFIG)
+    optimizer.monitor.sinks.append(trackers)
     if trackers.after_steps:
         metrics.count_host(optimizer)
         optimizer.register_step_post_hook(trackers.tell)
@@ -28,7 +30,8 @@ def report_allreduce(accelerator: Accelerator, monitor: Monitor) -> RoundMetrics
         if accelerator.is_main_process and accelerator.trackers:
             accelerator.log(metrics.values(), step=record.step)
 
-    monitor.sinks.extend([metrics, log])
+    metrics.follow(monitor, Usage.CONFIG)
+    monitor.sinks.append(log)
     return metrics
 
 

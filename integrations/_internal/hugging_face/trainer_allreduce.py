@@ -14,11 +14,12 @@ from decent_opt.communication import connect
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, continue_from, unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics
-from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
+from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE, restore_metrics, write_run_file
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
 from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.islands import refuse_to_meet
+from decent_opt.monitoring.estimate import RESUMED
 from decent_opt.state.buffer_rules import persistent_buffers
 from decent_opt.state.initial_sync import broadcast_differing_
 from decent_opt.worker.allreduce import AllReduceWorker
@@ -58,6 +59,8 @@ class AllReduceSide(TrainerSide):
         elif not hasattr(trainer.deepspeed, "decent"):  # transformers 4 creates the scheduler before the engine.
             self.attach()
         if self.resumed_from is not None:
+            if Path(self.resumed_from, RUN_FILE).is_file():
+                self.metrics.report.reason = RESUMED
             restore_metrics(self.resumed_from, self.metrics, trainer.state.global_step)
             if self._worker is not None:  # A DeepSpeed engine restores its own step count.
                 continue_from(self._worker, self.metrics.step)

@@ -27,6 +27,7 @@ from decent_opt.integrations._internal.hugging_face.saving import written_where_
 from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.monitoring import Monitor
+from decent_opt.monitoring.estimate import Usage
 from decent_opt.worker.worker import Worker
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ class TrainerSide:
     def count_records(self, monitor: Monitor) -> None:
         """Start new metrics that count the records of this monitor."""
         self.metrics = self.metrics_class()
-        monitor.sinks.append(self.metrics)
+        self.metrics.follow(monitor, Usage.TRAINER)
 
     # -- Training, in the order of the calls ---------------------------------------------------------------------
 
@@ -197,4 +198,5 @@ class BeginAndEnd(TrainerCallback):
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
+        self.trainer.decent.metrics.report.finish()
         self.trainer.decent.agree()

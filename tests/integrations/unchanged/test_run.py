@@ -25,6 +25,7 @@ from decent_opt.integrations._internal.autopatch.loops import _known
 from decent_opt.integrations._internal.autopatch.messages import describe_method
 from decent_opt.integrations._internal.autopatch.options import launcher_options
 from decent_opt.integrations._internal.autopatch.slurm import variables_of_torchrun
+from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 from tests.combinations import quick
 from tests.integrations.hugging_face import launched
@@ -53,6 +54,7 @@ def run(rank: int, script: str, flags: Sequence[str], cache: str, config: str = 
     from decent_opt import run as launcher
 
     activity._process.is_active = False  # Earlier tests have used this process.
+    report._process = report._Process()
     _known.clear()
     averaging.script.averaged_at.clear()
     trainer_accelerators.clear()
@@ -75,9 +77,17 @@ def history(folder: Path) -> list[dict[str, Any]]:
     return json.loads((folder / "trainer_state.json").read_text("utf-8"))["log_history"]
 
 
+def check_announced_once(told: str) -> None:
+    """Check that the launcher's line is followed by the start of the report, and at most by its summary."""
+    _, start, *rest = [line for line in told.splitlines() if "decent-opt:" in line]
+    assert start.startswith("decent-opt: this method was chosen because")
+    assert len(rest) <= 1 and all("steps in total: sent" in line for line in rest)
+
+
 def check_trainer(folder: Path, told: str, trainer: str, method: str = ALLREDUCE) -> list[float]:
     """Check that the run names its method and compresses, and return its evaluation losses."""
-    assert told.count("decent-opt:") == 1
+    check_announced_once(told)
+    assert "steps in total: sent" in told
     assert f"decent-opt: {trainer}: 2 {method}" in told
     log = history(folder)
     assert any(entry.get("decent/compression_ratio", 0) > 4 for entry in log)
@@ -166,7 +176,7 @@ def test_nlp_example(ranks: RankPool, tmp_path: Path, config: str) -> None:
 def test_a_plain_loop_with_onebit_resumes_with_it(ranks: RankPool, tmp_path: Path, flag: str) -> None:
     for flags, config in (([flag], "onebit"), ([flag, "resume"], "")):
         (_, told), _ = ranks.run(run, 2, ("loop.py", [str(tmp_path), *flags], str(tmp_path), config))
-        assert told.count("decent-opt:") == 1
+        check_announced_once(told)
         assert f"decent-opt: Sequential with AdamW: 2 {ONEBIT}" in told
         assert "not finite" not in told
     first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
@@ -202,7 +212,8 @@ def test_a_ddp_script_gets_the_quantized_hook(ranks: RankPool, tmp_path: Path, k
 @pytest.mark.parametrize(("kind", "hooks"), [("own_allreduce", ["quantized_hook"]), ("own_rounds", [])])
 def test_a_script_that_calls_decent_opt_is_left_alone(ranks: RankPool, tmp_path: Path, kind: str, hooks: Any) -> None:
     (printed, told), _ = ranks.run(run, 2, ("ddp_kinds.py", [str(tmp_path), kind], str(tmp_path)))
-    assert "decent-opt:" not in told
+    (start,) = [line for line in told.splitlines() if "decent-opt:" in line]  # the script's own report
+    assert ", chosen because" in start
     assert json.loads(printed)["hooks"] == hooks
 
 
@@ -215,7 +226,7 @@ def test_the_allreduce_refuses_an_optimizer_state_with_local_steps(ranks: RankPo
 @pytest.mark.parametrize("kind", ["together", "apart", "two_optimizers"])
 def test_an_accelerate_script_keeps_its_metrics(ranks: RankPool, tmp_path: Path, kind: str) -> None:
     (printed, told), _ = ranks.run(run, 2, ("accelerate_kinds.py", [str(tmp_path), kind], str(tmp_path)))
-    assert told.count("decent-opt:") == 1
+    check_announced_once(told)
     assert ALLREDUCE in told
     result = json.loads(printed)
     assert result["exchanges"] == 8

@@ -1,0 +1,59 @@
+"""Find out what the run's report says about the workers: their hosts, their latency, and who prints."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import torch.distributed as dist
+
+from decent_opt.communication.distributed import DistributedTransport
+from decent_opt.communication.loopback import LoopbackTransport
+from decent_opt.communication.transport import Transport
+from decent_opt.communication.two_levels import host_name
+from decent_opt.monitoring.report import Network
+
+_MIN_LATENCY = 1e-3  # seconds; waking threads takes about this long on any network
+
+
+def survey(transport: Transport, intra_node: Transport | None) -> Network:
+    """Describe the workers. This is a collective call; make it right after another one, so that no rank is late."""
+    if transport.size == 1 or isinstance(transport, LoopbackTransport):
+        return Network(transport.size, hosts=1)
+    began = time.perf_counter()
+    hosts = len(set(transport.gather(host_name())))
+    # A gather passes two messages around a ring. An exchange takes one round trip, or two through reducers.
+    round_trip = (time.perf_counter() - began) / (transport.size - 1)
+    latency = max(_MIN_LATENCY, round_trip) * min(2, transport.size - 1)
+    network = replace(one_worker_per_host(transport, intra_node), hosts=hosts, latency=latency)
+    if not isinstance(transport, DistributedTransport):
+        return network
+    key = f"decent_opt seconds per byte {transport.session}"
+    return replace(network, share=partial(_share, key), shared=partial(_shared, key))
+
+
+def one_worker_per_host(transport: Transport, intra_node: Transport | None) -> Network:
+    """Describe workers that are hosts, such as islands, without communicating."""
+    is_first = transport.rank == 0 and (intra_node is None or intra_node.rank == 0)
+    is_first &= not dist.is_initialized() or dist.get_rank() == 0
+    prints = is_first and transport.size > 1 and not isinstance(transport, LoopbackTransport)
+    ranks = 1 if intra_node is None else intra_node.size
+    return Network(transport.size, transport.size, ranks, prints, _MIN_LATENCY)
+
+
+# The store is looked up at each use, because holding it would keep its port open. Training continues if it is gone.
+
+
+def _share(key: str, value: float) -> None:
+    with suppress(RuntimeError, ValueError):
+        dist.distributed_c10d._get_default_store().append(key, f"{value} ")  # type: ignore[attr-defined]
+
+
+def _shared(key: str) -> list[float]:
+    with suppress(RuntimeError, ValueError):
+        store = dist.distributed_c10d._get_default_store()
+        if store.check([key]):
+            return [float(word) for word in store.get(key).split()]
+    return []

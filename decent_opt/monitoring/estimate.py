@@ -1,0 +1,129 @@
+"""What the measured costs of a run say about plain DDP and about other options. Nothing here reads a clock.
+
+    t  seconds of training            w  of these, seconds spent waiting for messages
+    c  seconds in the codec           e  seconds that the sent bytes take at the measured bandwidth
+    P  seconds that the bytes of a plain all-reduce would take at that bandwidth
+
+Only min(w, e) is charged to the bandwidth. The rest of w is latency or a slower peer, for which DDP would wait too.
+With r = t - c - min(w, e), plain DDP is estimated to take r + max(0, P - 2 (t - c - w) / 3): it may overlap its
+all-reduce with the whole backward pass, which errs in its favor.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, fields
+from enum import Enum
+
+REQUESTED = "the options ask for it"
+RESUMED = "the resumed run was saved with it"
+
+BACKWARD_SHARE = 2 / 3  # of a step's compute
+NEGLIGIBLE = 0.05  # a share of the time that is not worth any compression
+SLOW = 0.2  # from this share of the time lost to the bandwidth, sending less is advised
+VERY_SLOW = 0.5  # from this one, fewer bits are not enough
+ONEBIT_RATIO = 10  # a method that saves more than this factor gains little from the 1-bit sync
+
+
+class Usage(Enum):
+    """How the user passes options, so that advice can be typed as it stands."""
+
+    KEYWORDS = "{keywords}"
+    HOOK = "QuantizedState({keywords})"
+    HOROVOD = "quantize_gradients(optimizer, {keywords})"
+    TRAINER = "decent_opt={json}"
+    CONFIG = "config={json}"
+    DEEPSPEED = '"decent_opt": {json} in DeepSpeed\'s config'
+    LAUNCHER = "decent-opt run --config '{json}'"
+
+    def spell(self, **options: object) -> str:
+        """Return these options as this user would type them."""
+        if self is Usage.LAUNCHER and list(options) == ["algorithm"]:
+            return f"decent-opt run --config {options['algorithm']}"
+        keywords = ", ".join(f"{name}={json.dumps(value)}" for name, value in options.items())
+        return self.value.format(keywords=keywords, json=json.dumps(options))
+
+
+@dataclass(frozen=True)
+class Method:
+    """The method of a run, as far as the report needs to know it.
+
+    Attributes:
+        algorithm: "allreduce", "onebit", "pd" or "cpd".
+        bits: The nominal size of a message per parameter and step. None if the period varies with the network.
+        reason: Why the run uses this method, as the clause after "because".
+        is_tunable: Whether the optimizer supports the 1-bit sync and `period="auto"`, as far as that is known.
+    """
+
+    algorithm: str
+    bits: float | None
+    reason: str = REQUESTED
+    is_tunable: bool = True
+
+
+@dataclass
+class Costs:
+    """The bytes and seconds of some steps on one rank. `plain_bytes` is what a ring all-reduce would have sent."""
+
+    steps: int = 0
+    seconds: float = 0.0
+    wait_seconds: float = 0.0
+    codec_seconds: float = 0.0
+    sent_bytes: int = 0
+    plain_bytes: int = 0
+
+    def include(self, other: Costs) -> None:
+        """Add other costs to these."""
+        for field in fields(self):
+            setattr(self, field.name, getattr(self, field.name) + getattr(other, field.name))
+
+    @property
+    def wait_share(self) -> float:
+        """The share of the time that was spent waiting for messages."""
+        return min(1.0, self.wait_seconds / self.seconds)
+
+
+def speedup(costs: Costs, seconds_per_byte: float) -> float:
+    """Return the estimated time of the same steps with a plain all-reduce, divided by their measured time."""
+    compute = max(0.0, costs.seconds - costs.wait_seconds - costs.codec_seconds)
+    other_waits = costs.wait_seconds - _lost_to_bandwidth(costs, seconds_per_byte)
+    exposed = max(0.0, costs.plain_bytes * seconds_per_byte - BACKWARD_SHARE * compute)
+    return (compute + other_waits + exposed) / costs.seconds
+
+
+def advice(method: Method, usage: Usage, costs: Costs, seconds_per_byte: float, is_steady: bool) -> str | None:
+    """Return one piece of advice, or None if the measurement supports none.
+
+    Args:
+        is_steady: Whether later steps will wait as long as these. If not, only the bandwidth itself is judged.
+    """
+    if costs.plain_bytes * seconds_per_byte <= costs.codec_seconds + NEGLIGIBLE * costs.seconds:
+        how = "run the command without `decent-opt run`" if usage is Usage.LAUNCHER else "train without decent-opt"
+        return f"the network is fast enough for plain DDP with this model; {how}"
+    lost = _lost_to_bandwidth(costs, seconds_per_byte) / costs.seconds
+    if not is_steady or lost < SLOW:
+        return None
+    remedy = _remedy(method, usage, costs, lost)
+    return None if remedy is None else f"bandwidth limits this run; {remedy}"
+
+
+def _remedy(method: Method, usage: Usage, costs: Costs, lost: float) -> str | None:
+    has_rounds = method.is_tunable and usage not in (Usage.HOOK, Usage.HOROVOD)
+    onebit = f"with Adam or momentum SGD, try {usage.spell(algorithm='onebit')} instead, which sends 1 bit"
+    onebit += " per parameter while the next step computes"
+    if method.algorithm == "allreduce":
+        if has_rounds and (lost >= VERY_SLOW or method.bits == 2):
+            return onebit
+        if method.bits == 2:
+            return None
+        return f"try {usage.spell(bits=2)}, which sends less at a slightly higher loss"
+    if not has_rounds or method.bits is None:
+        return None
+    if method.algorithm != "onebit" and costs.plain_bytes < ONEBIT_RATIO * costs.sent_bytes:
+        return onebit
+    options = usage.spell(algorithm=method.algorithm, period="auto")
+    return f"try {options}, which sends only what the network can carry, at a higher loss per step"
+
+
+def _lost_to_bandwidth(costs: Costs, seconds_per_byte: float) -> float:
+    return min(costs.wait_seconds, costs.sent_bytes * seconds_per_byte)

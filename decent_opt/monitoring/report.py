@@ -1,0 +1,309 @@
+"""The lines that a run prints about itself: its method at the start, and later what it has cost and gained.
+
+Every `Monitor` has a `RunReport`. The two classes that communicate for all integrations, `QuantizedAllReduce` and
+`Worker`, connect it and tell it when a step ends. Every rank measures, rank 0 prints, and nothing here is collective.
+If a process trains several models together, the first to finish a step reports for all of them.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from decent_opt.monitoring.estimate import Costs, Method, Usage, advice, speedup
+
+VARIABLE = "DECENT_OPT_REPORT"
+UNTIMED_STEPS = 5  # the first steps allocate, compile and connect
+EARLY_STEPS = 50
+_SAMPLES = 4  # exchanges that an estimate of the bandwidth needs
+_NAMES = {"allreduce": "quantized all-reduce", "onebit": "1-bit sync", "pd": "PD-SGDM", "cpd": "CPD-SGDM"}
+
+
+@dataclass(frozen=True)
+class Network:
+    """The workers of a run, as one rank sees them.
+
+    Attributes:
+        ranks_per_worker: The ranks that hold copies or shards of one replica, if they are known.
+        prints: Whether this rank prints the report.
+        latency: The seconds of an exchange that do not depend on its size.
+        turns: The number of ranks that take turns sending this worker's messages.
+        is_timed: Whether the records' seconds measure the network, and not just the launch of kernels.
+        share: Publishes this rank's seconds per byte, without waiting for other ranks.
+        shared: Returns what the ranks have published so far. It may be called only after `share`.
+    """
+
+    workers: int
+    hosts: int
+    ranks_per_worker: int = 1
+    prints: bool = False
+    latency: float = 0.0
+    turns: int = 1
+    is_timed: bool = True
+    share: Callable[[float], None] | None = None
+    shared: Callable[[], list[float]] = list
+
+
+@dataclass
+class _Process:
+    leader: RunReport | None = None  # the report that prints
+    is_introduced: bool = False  # whether the launcher has named the method of the next report
+    launcher_reason: str | None = None
+
+
+_process = _Process()
+
+
+def is_enabled() -> bool:
+    """Return whether the environment allows the report."""
+    return os.environ.get(VARIABLE, "").strip().lower() not in ("0", "false", "no", "off")
+
+
+def say(sentence: str) -> None:
+    """Print one line to stderr. It bypasses `logging`, which shows no information unless the program configures it."""
+    print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
+
+
+def introduced_by_launcher(reason: str | None) -> None:
+    """Note that `decent-opt run` has named the method of the run that starts next, and why if it has chosen it."""
+    _process.is_introduced = True
+    _process.launcher_reason = reason
+
+
+class RunReport:
+    """Measures one rank's steps, and prints the report on rank 0.
+
+    Attributes:
+        enabled: The option `report`. It silences the lines, but not `metrics`.
+        usage: How the user passes options.
+        reason: Why the method was chosen, if the caller knows better than the class that communicates.
+        is_tunable: False if the caller knows that the 1-bit sync does not suit the optimizer.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
+        self.enabled = True
+        self.usage = Usage.KEYWORDS
+        self.reason: str | None = None
+        self.is_tunable = True
+        self._clock = clock
+        self._network = Network(workers=1, hosts=1)
+        self._method: Method | None = None
+        self._earlier: RunReport | None = None  # the leader of a run that was under way when this one was connected
+        self._leader: RunReport | None = None  # the report that speaks for this one
+        self._steps = 0
+        self._step_ended: float | None = None
+        self._step = Costs()  # of the step in progress
+        self._total = Costs()
+        self._timed = Costs()
+        self._steady = Costs()  # of the timed steps after those that block only at the start of a run
+        self._is_steady = True
+        self._covered_steps = 0  # those whose plain all-reduce is counted
+        self._turn: list[tuple[int, float]] = []
+        self._samples: deque[float] = deque(maxlen=256)  # seconds per byte
+        self._has_shared = False
+        self._fastest_peer: float | None = None
+        self._summarized_at = 0
+        self._is_early_done = False
+        self._is_advised = False
+
+    def connect(self, network: Network) -> None:
+        """Set the workers, at the start and whenever they or the method change. The next step prints them."""
+        self._method = None
+        self._step_ended = None
+        self._network = network
+        self._samples.clear()
+        self._has_shared = False
+        self._fastest_peer = None
+        leader = _process.leader
+        self._earlier = leader if leader is not None and leader._steps > 1 else None
+
+    def add(self, costs: Costs, transfer_seconds: float | None) -> None:
+        """Count an exchange.
+
+        Args:
+            costs: Its `plain_bytes` are those of one step. They are counted for each step since the last exchange.
+            transfer_seconds: How long its messages took, overlapped or not; None if that was not measured.
+        """
+        if transfer_seconds is not None and self._steps >= UNTIMED_STEPS:
+            self._sample(costs.sent_bytes, transfer_seconds)
+        costs.sent_bytes *= self._network.turns
+        costs.plain_bytes *= self._steps + 1 - self._covered_steps
+        self._covered_steps = self._steps + 1
+        for report in (self, self._leader):
+            if report is not None:
+                report._step.include(costs)
+
+    def end_step(self, describe: Callable[[], Method], is_steady: bool = True) -> None:
+        """Count a step, and print what is due.
+
+        Args:
+            describe: Returns the method. It is first called now, because a loaded checkpoint may have changed it.
+            is_steady: False while the method blocks in steps that it will later overlap with compute.
+        """
+        now = self._clock()
+        if self._method is None:
+            self._start(describe())
+        step = self._step
+        self._step = Costs()
+        self._steps += 1
+        self._is_steady = is_steady
+        step.steps = 1
+        self._total.include(step)
+        if self._step_ended is not None and self._steps > UNTIMED_STEPS:
+            step.seconds = now - self._step_ended
+            self._timed.include(step)
+            if is_steady:
+                self._steady.include(step)
+        self._step_ended = now
+        self._share_bandwidth()
+        if not self._is_early_done:
+            self._report_early()
+        elif not self._is_advised and self._steady.steps >= EARLY_STEPS:
+            self._advise()
+
+    def finish(self) -> None:
+        """Print the summary at the end of training, unless there was no step since the last one."""
+        self._step_ended = None  # if training continues, the pause is not part of a step
+        if self._steps > self._summarized_at and self._total.sent_bytes:
+            self._summarize("in total")
+
+    def metrics(self) -> dict[str, float]:
+        """Return the numbers of the summary that depend on time, from the first summary on."""
+        if not (self._is_early_done and self._has_times):
+            return {}
+        found = {"decent/wait_share": self._timed.wait_share}
+        if (seconds_per_byte := self._seconds_per_byte()) is not None:
+            found["decent/estimated_speedup"] = speedup(self._timed, seconds_per_byte)
+        return found
+
+    # -- the bandwidth -------------------------------------------------------------------------------------------
+
+    def _sample(self, sent_bytes: int, seconds: float) -> None:
+        self._turn.append((sent_bytes, max(0.0, seconds - self._network.latency)))
+        if len(self._turn) >= self._network.turns:
+            if sent := sum(nbytes for nbytes, _ in self._turn) * self._network.turns:
+                self._samples.append(sum(spent for _, spent in self._turn) / sent)
+            self._turn = []
+
+    def _seconds_per_byte(self) -> float | None:
+        """Return the inverse bandwidth, from the fast exchanges of the rank that waits least.
+
+        A wait includes the time by which a peer is late. The last rank to arrive waits only for the network.
+        """
+        if len(self._samples) < _SAMPLES or not self._network.is_timed:
+            return None
+        own = sorted(self._samples)[len(self._samples) // 4]
+        return own if self._fastest_peer is None else min(own, self._fastest_peer)
+
+    def _share_bandwidth(self) -> None:
+        """Publish this rank's estimate once, early enough for rank 0's first summary."""
+        if self._has_shared or self._network.share is None or self._steps < EARLY_STEPS // 2:
+            return
+        if (seconds_per_byte := self._seconds_per_byte()) is not None:
+            self._network.share(seconds_per_byte)
+            self._has_shared = True
+
+    # -- the lines -----------------------------------------------------------------------------------------------
+
+    def _start(self, method: Method) -> None:
+        reason = self.reason or method.reason
+        title = _NAMES[method.algorithm] + ","
+        if self._network.prints:
+            self._lead_or_follow()
+            if _process.is_introduced:
+                _process.is_introduced = False
+                self.usage = Usage.LAUNCHER
+                reason = self.reason or _process.launcher_reason or reason
+                title = "this method was"
+        self._method = Method(method.algorithm, method.bits, reason, method.is_tunable and self.is_tunable)
+        network = self._network
+        workers = f"{network.workers} workers"
+        if network.ranks_per_worker > 1:
+            workers += f" of {network.ranks_per_worker} ranks"
+        hosts = "1 host" if network.hosts == 1 else f"{network.hosts} hosts"
+        size = "message size adapts to the network"
+        if method.bits is not None:
+            bits = f"{method.bits:.2g}" if method.bits < 10 else f"{method.bits:.0f}"
+            size = f"about {bits} bit{'' if bits == '1' else 's'} per parameter and step"
+        self._say(f"{title} chosen because {reason}; {workers} on {hosts}; {size}")
+
+    def _lead_or_follow(self) -> None:
+        leader = _process.leader
+        earlier = self._earlier
+        self._earlier = None
+        if leader is self or self._leader is not None:
+            return
+        if leader is not None and leader is not earlier and leader._step_ended is not None:
+            self._leader = leader
+            leader._step.include(self._step)
+            return
+        if leader is not None:
+            leader.finish()
+        _process.leader = self
+
+    def _report_early(self) -> None:
+        # With a long period, wait for enough rounds. The other ranks have published their estimates a round earlier.
+        if self._steps < EARLY_STEPS or len(self._samples) <= _SAMPLES:
+            return
+        self._is_early_done = True
+        if self._has_shared and self._network.prints:
+            self._fastest_peer = min(self._network.shared(), default=None)
+        self._summarize("so far")
+        if self._steady.steps == self._timed.steps or self._advice() is not None:
+            self._advise()
+
+    def _summarize(self, when: str) -> None:
+        self._summarized_at = self._steps
+        total = self._total
+        line = f"{self._steps} step{'' if self._steps == 1 else 's'} {when}: sent {_size(total.sent_bytes)}"
+        line += f" where a plain all-reduce sends {_size(total.plain_bytes)}"
+        if self._has_times:
+            line += f"; waited for the network {self._timed.wait_share:.0%} of the time"
+            # Before the other ranks' estimates are known, a slow peer would look like a slow network.
+            if self._is_early_done and (seconds_per_byte := self._seconds_per_byte()) is not None:
+                ratio = speedup(self._timed, seconds_per_byte)
+                line += f"; estimated speed {ratio:.1f}x that of a plain all-reduce on this network"
+            if not self._is_steady:
+                line += " (these first steps block; later ones overlap communication with compute)"
+        self._say(line)
+
+    def _advice(self) -> str | None:
+        seconds_per_byte = self._seconds_per_byte()
+        if self._method is None or seconds_per_byte is None or not self._has_times:
+            return None
+        is_steady = self._steady.steps >= EARLY_STEPS - UNTIMED_STEPS
+        return advice(self._method, self.usage, self._steady if is_steady else self._timed, seconds_per_byte, is_steady)
+
+    def _advise(self) -> None:
+        self._is_advised = True
+        if (sentence := self._advice()) is not None:
+            self._say(f"advice: {sentence}")
+
+    @property
+    def _has_times(self) -> bool:
+        return self._network.is_timed and self._timed.seconds > 0
+
+    def _say(self, sentence: str) -> None:
+        if self._network.prints and self._leader is None and self.enabled and is_enabled():
+            say(sentence)
+
+
+def _size(nbytes: int) -> str:
+    value = nbytes / 1e3
+    for unit in ("kB", "MB", "GB", "TB"):
+        if value < 999.5:
+            return f"{value:.3g} {unit}"
+        value /= 1e3
+    return f"{value:.3g} PB"
+
+
+@atexit.register
+def _finish_at_exit() -> None:
+    # After an uncaught exception, the traceback should remain the last thing that the user sees.
+    if _process.leader is not None and not hasattr(sys, "last_value"):
+        _process.leader.finish()

@@ -1,0 +1,271 @@
+"""The run's report: its numbers and advice on a simulated clock, and its lines from real ranks."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import redirect_stderr
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+
+from benchmarks.cluster import Cluster, wait_for, why_not
+from decent_opt import DecentConfig, Decentralized
+from decent_opt.integrations.ddp import decentralize
+from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+from decent_opt.monitoring import Monitor, RoundRecord, report
+from decent_opt.monitoring.estimate import Costs, Method, Usage, advice
+from decent_opt.monitoring.report import Network, RunReport
+from decent_opt.testing import RankPool, run_ranks
+
+NETWORK = Network(workers=2, hosts=2, prints=True)
+ALLREDUCE = Method("allreduce", 4)
+ONEBIT = Method("onebit", 1)
+
+
+@pytest.fixture(autouse=True)
+def new_process() -> Iterator[None]:
+    with mock.patch.object(report, "_process", report._Process()):
+        yield
+
+
+class Simulated:
+    """A rank that sends 1 MB per step in place of 8 MB, on a clock that only its steps advance."""
+
+    def __init__(self, method: Method = ALLREDUCE, network: Network = NETWORK) -> None:
+        self.now = 0.0
+        self.method = method
+        self.monitor = Monitor()
+        self.report = self.monitor.report = RunReport(lambda: self.now)
+        self.report.connect(network)
+
+    def train(self, steps: int, compute: float, wait: float, overlapped: float = 0.0, is_steady: bool = True) -> None:
+        record = RoundRecord("gradient", 0, -1, {1: 10**6}, {}, 8 * 10**6, 0.0, {1: wait})
+        for _ in range(steps):
+            self.now += compute + wait
+            self.monitor.emit(replace(record, overlapped_seconds=overlapped))
+            self.report.end_step(lambda: self.method, is_steady)
+
+
+def lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
+    printed = capsys.readouterr()
+    assert not printed.out
+    assert all(line.startswith("decent-opt: ") for line in printed.err.splitlines())
+    return [line.removeprefix("decent-opt: ") for line in printed.err.splitlines()]
+
+
+def test_a_run_reports_at_its_start_after_50_steps_and_at_its_end(capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated()
+    run.train(5, compute=9.0, wait=3.0)  # the first steps are not timed
+    run.train(95, compute=0.3, wait=0.1)
+    run.report.finish()
+    run.report.finish()
+    # DDP would take 0.3 s, and 0.8 s for its messages, of which 0.2 s overlap: 0.9 s against 0.4 s.
+    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
+    start, early, told, end = lines(capsys)
+    assert start == (
+        "quantized all-reduce, chosen because the options ask for it; 2 workers on 2 hosts; "
+        "about 4 bits per parameter and step"
+    )
+    assert early.startswith(
+        "50 steps so far: sent 50 MB where a plain all-reduce sends 400 MB; waited for the network 25% of the time; "
+        "estimated speed 2."
+    )
+    assert told == "advice: bandwidth limits this run; try bits=2, which sends less at a slightly higher loss"
+    assert end.startswith("100 steps in total: sent 100 MB where a plain all-reduce sends 800 MB; waited")
+
+
+def test_the_blocking_steps_of_onebit_give_no_advice(capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated(ONEBIT)
+    run.train(64, compute=0.1, wait=0.1, is_steady=False)
+    run.train(100, compute=0.1, wait=0.0, overlapped=0.1)
+    _, early = lines(capsys)
+    assert early.endswith("(these first steps block; later ones overlap communication with compute)")
+
+
+def test_advice_follows_the_blocking_steps_if_overlap_is_not_enough(capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated(ONEBIT)
+    run.train(64, compute=0.1, wait=0.5, is_steady=False)
+    assert len(lines(capsys)) == 2
+    run.train(200, compute=0.1, wait=0.4, overlapped=0.1)
+    (told,) = lines(capsys)
+    assert 'try algorithm="onebit", period="auto",' in told
+
+
+def test_messages_that_overlap_fully_do_not_look_like_a_fast_network(capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated(ONEBIT)
+    run.train(60, compute=0.3, wait=0.0, overlapped=0.1)
+    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0, "decent/estimated_speedup": 3})
+    assert len(lines(capsys)) == 2
+
+
+@pytest.mark.parametrize(
+    "network",
+    [replace(NETWORK, share=lambda _: None, shared=lambda: [1e-7, 1e-10]), replace(NETWORK, latency=0.0999)],
+    ids=["slow peer", "latency"],
+)
+def test_other_waits_are_not_taken_for_bandwidth(network: Network, capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated(network=network)
+    run.train(50, compute=0.1, wait=0.1)
+    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.5, "decent/estimated_speedup": 1}, abs=1e-3)
+    assert lines(capsys)[-1].startswith("advice: the network is fast enough for plain DDP")
+
+
+@pytest.mark.parametrize(
+    ("method", "usage", "wait", "expected"),
+    [
+        (ALLREDUCE, Usage.KEYWORDS, 0.1, None),
+        (ALLREDUCE, Usage.KEYWORDS, 0.7, 'try algorithm="onebit" instead'),
+        (ALLREDUCE, Usage.LAUNCHER, 0.7, "try decent-opt run --config onebit instead"),
+        (ALLREDUCE, Usage.LAUNCHER, 0.3, """try decent-opt run --config '{"bits": 2}',"""),
+        (ALLREDUCE, Usage.LAUNCHER, 0.001, "run the command without `decent-opt run`"),
+        (ALLREDUCE, Usage.TRAINER, 0.3, 'try decent_opt={"bits": 2},'),
+        (ALLREDUCE, Usage.DEEPSPEED, 0.3, """try "decent_opt": {"bits": 2} in DeepSpeed's config,"""),
+        (ALLREDUCE, Usage.HOOK, 0.7, "try QuantizedState(bits=2),"),
+        (Method("allreduce", 2), Usage.HOOK, 0.7, None),
+        (Method("allreduce", 2), Usage.CONFIG, 0.3, 'try config={"algorithm": "onebit"} instead'),
+        (Method("allreduce", 4, is_tunable=False), Usage.KEYWORDS, 0.7, "try bits=2,"),
+        (Method("pd", 4), Usage.KEYWORDS, 0.3, 'try algorithm="onebit" instead'),
+        (Method("onebit", None), Usage.KEYWORDS, 0.7, None),
+    ],
+)
+def test_advice_is_spelled_for_its_user(method: Method, usage: Usage, wait: float, expected: str | None) -> None:
+    costs = Costs(steps=1, seconds=1.0, wait_seconds=wait, sent_bytes=1, plain_bytes=8)
+    sentence = advice(method, usage, costs, seconds_per_byte=wait, is_steady=True)
+    assert sentence is None if expected is None else expected in str(sentence)
+
+
+def test_two_models_share_one_report_and_a_later_run_has_its_own(capsys: pytest.CaptureFixture[str]) -> None:
+    first = Simulated()
+    second = Simulated()
+    for _ in range(3):
+        first.train(1, compute=0.1, wait=0.1)
+        second.train(1, compute=0.1, wait=0.1)
+    first.train(1, compute=0.1, wait=0.1)
+    second.report.finish()
+    assert len(lines(capsys)) == 1
+    Simulated(ONEBIT).train(1, compute=0.1, wait=0.1)
+    end, start = lines(capsys)
+    assert end == "4 steps in total: sent 7 MB where a plain all-reduce sends 56 MB"
+    assert start.startswith("1-bit sync")
+
+
+def test_a_run_that_is_not_closed_reports_at_exit(capsys: pytest.CaptureFixture[str]) -> None:
+    Simulated().train(2, compute=0.1, wait=0.1)
+    with mock.patch.dict(vars(sys)):
+        vars(sys).pop("last_value", None)  # pytest sets it when a test fails
+        report._finish_at_exit()
+    assert lines(capsys)[-1].startswith("2 steps in total")
+
+
+def told(rank: int, kind: str, options: dict[str, Any], variable: str = "", steps: int = 8) -> list[str]:
+    """Train a small model on this rank, and return the lines on stderr."""
+    torch.manual_seed(rank)
+    model = nn.parallel.DistributedDataParallel(nn.Linear(256, 256, bias=False))
+    optimizer: Any = (torch.optim.Adagrad if kind == "Adagrad" else torch.optim.AdamW)(model.parameters())
+    with (
+        mock.patch.object(report, "_process", report._Process()),
+        mock.patch.dict(os.environ, {report.VARIABLE: variable}),
+        redirect_stderr(io.StringIO()) as errors,
+    ):
+        if kind == "hook":
+            closed: Any = QuantizedState(**options)
+            model.register_comm_hook(closed, quantized_hook)
+        else:
+            optimizer = closed = decentralize(model, optimizer, **options)
+        for step in range(steps):
+            if kind == "resumed" and step == 1:
+                saved = optimizer.state_dict()
+                optimizer.close()
+                optimizer = closed = decentralize(model, torch.optim.AdamW(model.parameters()))
+                optimizer.load_state_dict(saved)
+                errors.truncate(errors.seek(0))
+            model(torch.randn(4, 256)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        closed.close()
+    return [line for line in errors.getvalue().splitlines() if line.startswith("decent-opt: ")]
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "start", "bits"),
+    [
+        ("AdamW", {}, "1-bit sync, chosen because it is the default for AdamW", "1.1 bits"),
+        ("resumed", {}, "1-bit sync, chosen because the resumed run was saved with it", "1.1 bits"),
+        ("Adagrad", {}, "quantized all-reduce, chosen because the 1-bit sync does not suit Adagrad", "4 bits"),
+        ("AdamW", {"bits": 2}, "quantized all-reduce, chosen because the options ask for it", "2 bits"),
+        ("hook", {"bits": 3}, "quantized all-reduce, chosen because the options ask for it", "3 bits"),
+        ("AdamW", {"algorithm": "pd", "period": 4}, "PD-SGDM, chosen because the options ask for it", "8 bits"),
+        ("AdamW", {"algorithm": "cpd", "period": 2}, "CPD-SGDM, chosen because the options ask for it", "0.5"),
+    ],
+)
+def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], start: str, bits: str) -> None:
+    (first, last), quiet = ranks.run(told, 2, (kind, options))
+    assert first.startswith(f"decent-opt: {start}; 2 workers on 1 host; about {bits}")
+    # Eight steps of 65536 floats.
+    assert "steps in total: sent " in last and (kind == "resumed" or "plain all-reduce sends 2.1 MB" in last)
+    assert not quiet
+
+
+def silenced_on_rank_0(rank: int) -> list[str]:
+    return told(rank, "AdamW", {"report": rank != 0})
+
+
+def test_the_option_and_the_variable_silence_it(ranks: RankPool) -> None:
+    assert ranks.run(silenced_on_rank_0, 2) == [[], []]
+    assert ranks.run(told, 2, ("AdamW", {"bits": 4, "report": False})) == [[], []]
+    assert ranks.run(told, 2, ("hook", {"report": False})) == [[], []]
+    assert ranks.run(told, 2, ("AdamW", {}, "0")) == [[], []]
+    assert repr(DecentConfig(report=False)) == repr(DecentConfig())
+
+
+@pytest.mark.parametrize("algorithm", ["onebit", "pd", "cpd"])
+def test_the_advised_period_is_accepted(ranks: RankPool, algorithm: str) -> None:
+    (first, *_), _ = ranks.run(told, 2, ("AdamW", {"algorithm": algorithm, "period": "auto"}, "", 1))
+    assert first.endswith("message size adapts to the network")
+
+
+def train_on_a_thread(rank: int, algorithm: str) -> None:
+    model = nn.Linear(4, 4)
+    optimizer = Decentralized(torch.optim.AdamW(model.parameters()), algorithm=algorithm)
+    model(torch.full((4,), float(rank))).sum().backward()
+    optimizer.step()
+    optimizer.close()
+
+
+@pytest.mark.parametrize("algorithm", ["allreduce", "onebit"])
+def test_threads_and_single_workers_print_nothing(algorithm: str, capsys: pytest.CaptureFixture[str]) -> None:
+    run_ranks(partial(train_on_a_thread, algorithm=algorithm), 2, "loopback")
+    train_on_a_thread(0, algorithm)
+    assert "decent-opt:" not in capsys.readouterr().err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("algorithm", ["allreduce", "onebit"])
+def test_a_small_model_on_loopback_is_advised_to_use_plain_ddp(ranks: RankPool, algorithm: str) -> None:
+    printed, _ = ranks.run(told, 2, ("AdamW", {"algorithm": algorithm}, "", 60))
+    assert printed[2].startswith("decent-opt: advice: the network is fast enough for plain DDP"), printed
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("algorithm", ["allreduce", "onebit"])
+def test_the_waiting_share_agrees_with_the_clock_at_100_mbit(algorithm: str, tmp_path: Path) -> None:
+    if reason := why_not():
+        pytest.skip(reason)
+    file = tmp_path / "measured.json"
+    script = Path(__file__).with_name("clocked_run.py")
+    command = [sys.executable, str(script), algorithm, "1024", "0.02", "60", str(file)]
+    with Cluster(2, rate=10**8, name=f"do{os.getpid()}r") as cluster:
+        assert wait_for([cluster.start(host, command) for host in range(2)], 250) == [0, 0]
+    measured = json.loads(file.read_text())
+    assert measured["decent/wait_share"] == pytest.approx(measured["idle_share"], abs=0.1), measured
