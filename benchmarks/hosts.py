@@ -51,10 +51,10 @@ COMMON = {**DEFAULT_EXCHANGE_WITH_ADAM, "averaged_moment": False, "momentum_pull
 # What is measured, and the planner's name for it.
 PLANNED = {
     "ddp": (DDP, "ranks"),
-    "parameters": (f"parameters every {PERIOD} steps", "hosts"),
-    "signs": ("signs at every step", "ranks"),
-    "common": ("a common model, signs at every step", "ranks"),
-    "common, hosts": ("a common model, signs at every step", "hosts"),
+    "parameters": (f"pd, period {PERIOD}", "hosts"),
+    "signs": ("cpd", "ranks"),
+    "common": ("onebit", "ranks"),
+    "common, hosts": ("onebit", "hosts"),
 }
 
 

@@ -5,7 +5,7 @@
 A method that ends higher than DDP after equal steps is given more of them. How many a loss is worth follows from what
 one worker alone ends at, which has seen a part of the data: with n times the steps it would be where DDP is.
 
-What `decent-opt plan` prints changes with it, and a table in docs/choose.md: `tests/cli/test_plan.py` compares them.
+What `decent-opt plan` prints changes with it, and an example in docs/choose.md: `tests/cli/test_plan.py` compares them.
 A study stays in the file until the results have newer runs of it. Those of a common model with 16 and 32 workers, 2000
 steps or a period above 1 are of commit 28e33ba: without them the planner would not know that these cost loss.
 """

@@ -233,7 +233,9 @@ def main(
     deadline.cancel()
     if first:
         size, ranks = int(os.environ["WORLD_SIZE"]), ranks_of_a_host()
-        report(found, Job(size, numbers, seconds, ranks, optimizer.value, length, pretrained), device)
+        single_host = size == int(os.environ["LOCAL_WORLD_SIZE"])
+        job = Job(size, numbers, seconds, ranks, steps=length, pretrained=pretrained, single_host=single_host)
+        report(found, optimizer.applied_to(job), device)
 
 
 def report(found: Measurement, job: Job, device: torch.device) -> None:

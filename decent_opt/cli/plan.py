@@ -1,4 +1,4 @@
-"""`decent-opt plan`: what to take for such a cluster, model and link, and its configuration file."""
+"""`decent-opt plan`: read the description of a job and its cluster, and recommend a method."""
 
 from __future__ import annotations
 
@@ -6,20 +6,23 @@ import json
 import math
 import shlex
 from collections.abc import Callable
+from dataclasses import replace
 from enum import Enum
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from decent_opt.cli import quantities as ask
-from decent_opt.cli.plan_shown import as_data, show
+from decent_opt.cli.plan_model import read_shape
+from decent_opt.cli.plan_shown import as_data, show, wrapped
 from decent_opt.cli.quantities import Quantity
 from decent_opt.config.sources import VARIABLE, short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.theory.plan import Row
 from decent_opt.theory.plan import plan as ranked
-from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, LINK_SHARE, Job, Link, Processor
+from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, LINK_SHARE, SOCKETS, Job, Link, Processor
+from decent_opt.theory.workload import GPU_MODELS, UTILIZATION, Gpu, ModelShape
 
 ONE_MACHINE = 126e9  # bits per second each way between GPUs on 16 lanes of PCIe 3.0; NVLink has more
 
@@ -30,145 +33,291 @@ INSIDE = {"nvlink": 235e9, "pcie": LINK_SHARE * ONE_MACHINE / 8}
 RDMA_FROM = 100e9
 LATENCIES = {"rdma": 1e-5, "tcp": 5e-4}
 
-# What `decentralize` needs besides options where hosts are the workers: docs/ddp.md, docs/fsdp.md.
-BESIDE = {"ranks": [], "hosts": ["hosts=hosts"], "shards": ["mesh=mesh"]}
+# What `decentralize` needs besides the options when hosts are the workers: docs/ddp.md, docs/fsdp.md.
+LAYOUT_ARGUMENTS = {"ranks": [], "hosts": ["hosts=hosts"], "shards": ["mesh=mesh"]}
+
+MODEL = "Model and training"
+CLUSTER = "Cluster"
+OUTPUT = "Output"
 
 
 class Device(str, Enum):
-    """What the model is trained on, and what encodes messages."""
+    """The device that trains the model and encodes messages."""
 
     cpu = "cpu"
     gpu = "gpu"
 
 
 class Network(str, Enum):
-    """How all-reduces go from host to host."""
+    """The transport of all-reduces between hosts."""
 
     tcp = "tcp"
     rdma = "rdma"
 
 
 class Optimizer(str, Enum):
-    """The base optimizer, as far as it matters."""
+    """The base optimizer: AdamW or one like it, with full or 8-bit moments, or SGD with momentum."""
 
     adamw = "adamw"
+    adamw8bit = "adamw8bit"
     sgd = "sgd"
+
+    def applied_to(self, job: Job) -> Job:
+        """Return the job with this optimizer."""
+        return replace(job, optimizer=self.value.removesuffix("8bit"), eight_bit=self is Optimizer.adamw8bit)
+
+
+class Precision(str, Enum):
+    """The dtypes of weights and compute."""
+
+    fp32 = "fp32"
+    mixed = "bf16-mixed"
+    bf16 = "bf16"
+
+
+def _option(panel: str, metavar: str | None, text: str, *names: str) -> Any:
+    """Return an option that `--help` lists under the heading `panel`."""
+    return typer.Option(*names, help=text, metavar=metavar, rich_help_panel=panel)
 
 
 def plan(
-    parameters: Annotated[str, typer.Option(help="Of the model: 2.5e8, 250M, 7B.", show_default=False)],
-    step: Annotated[str, typer.Option(help="Time of a step of one host alone: 0.25, 250ms.", show_default=False)],
-    bandwidth: Annotated[
-        str, typer.Option(help='Of a host: 100mbit, 10gbit; "local": all are on one machine.', show_default=False)
-    ],
-    workers: Annotated[
-        str | None, typer.Option("--workers", "-n", help="How many GPUs, or processes, train together.")
+    model: Annotated[
+        str | None, _option(MODEL, "NAME", "A Hugging Face model name or folder. Only its config.json is read.")
     ] = None,
-    hosts: Annotated[str | None, typer.Option(help="In place of --workers: how many hosts.")] = None,
-    gpus_per_host: Annotated[str, typer.Option(help="They share the host's network card.")] = "1",
-    inside: Annotated[str, typer.Option(help="Between the GPUs of a host: nvlink, pcie, 200gbit.")] = "nvlink",
-    network: Annotated[
-        Network | None, typer.Option(help="Between hosts; rdma: InfiniBand, RoCE, EFA, the default from 100gbit on.")
+    parameters: Annotated[str | None, _option(MODEL, "N", "The model's size, instead of --model: 250M, 7B.")] = None,
+    tokens: Annotated[str | None, _option(MODEL, "N", "Tokens per optimizer step over all GPUs: 64K, 1M.")] = None,
+    step: Annotated[
+        str | None,
+        _option(MODEL, "TIME", "Measured time of an optimizer step on one host, instead of --gpu with --tokens: 0.25."),
     ] = None,
-    latency: Annotated[str | None, typer.Option(help="One way; default 0.5ms, with rdma 10us.")] = None,
-    device: Annotated[Device, typer.Option(help="What encodes messages: the device that trains.")] = Device.gpu,
-    memory: Annotated[str, typer.Option(help="Of a GPU.")] = "80gb",
-    activations: Annotated[str, typer.Option(help="What a GPU holds of them: 20gb.")] = "0",
-    optimizer: Annotated[Optimizer, typer.Option(help="AdamW and its like, or SGD with momentum.")] = Optimizer.adamw,
-    steps: Annotated[str, typer.Option(help="Of the whole run.")] = "10000",
-    pretrained: Annotated[bool, typer.Option("--pretrained", help="The model is fine-tuned.")] = False,
-    trainer: Annotated[
-        bool,
-        typer.Option("--trainer", help="Only what the Trainer, Accelerate and decent_opt.run do."),
+    micro_batch: Annotated[
+        str, _option(MODEL, "N", "Tokens per GPU and forward pass. Larger steps accumulate gradients.")
+    ] = "2048",
+    precision: Annotated[
+        Precision | None,
+        _option(MODEL, "NAME", "fp32, bf16-mixed (float32 weights; the default with --gpu) or bf16 (bf16 weights)."),
+    ] = None,
+    optimizer: Annotated[
+        Optimizer, _option(MODEL, "NAME", "adamw, adamw8bit, or sgd with momentum.")
+    ] = Optimizer.adamw,
+    lora: Annotated[str | None, _option(MODEL, "RANK", "Train LoRA adapters on all linear layers.")] = None,
+    activations: Annotated[
+        str | None, _option(MODEL, "SIZE", "Activations per GPU: 20gb. Estimated with --model or --gpu, otherwise 0.")
+    ] = None,
+    steps: Annotated[str, _option(MODEL, "N", "Optimizer steps in the whole run.")] = "10000",
+    pretrained: Annotated[
+        bool, _option(MODEL, None, "The run fine-tunes a model. Implied by --lora.", "--pretrained")
     ] = False,
-    row: Annotated[str, typer.Option(help="The row that --write takes.")] = "1",
+    trainer: Annotated[
+        bool, _option(MODEL, None, "Compare only what the Trainer and Accelerate support.", "--trainer")
+    ] = False,
+    hosts: Annotated[str | None, _option(CLUSTER, "N", "The number of hosts.")] = None,
+    gpus_per_host: Annotated[str, _option(CLUSTER, "N", "The GPUs in each host.")] = "1",
+    workers: Annotated[
+        str | None, _option(CLUSTER, "N", "The total number of GPUs, instead of --hosts.", "--workers", "-n")
+    ] = None,
+    gpu: Annotated[str | None, _option(CLUSTER, "NAME", f"One of {', '.join(GPU_MODELS)}.")] = None,
+    memory: Annotated[str | None, _option(CLUSTER, "SIZE", "Memory per GPU. Default: that of --gpu, or 80gb.")] = None,
+    bandwidth: Annotated[
+        str | None, _option(CLUSTER, "RATE", "Network bandwidth per host: 100mbit, 10gbit, or local for one host.")
+    ] = None,
+    inside: Annotated[
+        str | None,
+        _option(CLUSTER, "LINK", "The link inside a host: nvlink, pcie, 200gbit. Default: that of --gpu, or nvlink."),
+    ] = None,
+    network: Annotated[
+        Network | None, _option(CLUSTER, "NAME", "tcp, or rdma (InfiniBand, RoCE, EFA), the default from 100gbit.")
+    ] = None,
+    latency: Annotated[
+        str | None, _option(CLUSTER, "TIME", "One-way latency. Default: 0.5ms, or 10us with rdma.")
+    ] = None,
+    device: Annotated[Device, _option(CLUSTER, "NAME", "The device that trains: gpu or cpu.")] = Device.gpu,
+    show_all: Annotated[
+        bool, _option(OUTPUT, None, "Show all methods and the evidence on their loss.", "--all")
+    ] = False,
     write: Annotated[
-        Path | None, typer.Option(help="Write a row's configuration into this new .yaml or .json file.")
+        Path | None, _option(OUTPUT, "FILE", "Write a method's configuration to a new .yaml or .json file.")
     ] = None,
+    row: Annotated[str, _option(OUTPUT, "N", "The row that --write uses.")] = "1",
     picture: Annotated[
-        Path | None, typer.Option(help="Draw time against bandwidth into this .svg, .png or .pdf file.")
+        Path | None, _option(OUTPUT, "FILE", "Plot step time against bandwidth to a .svg, .png or .pdf file.")
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, for tools.")] = False,
+    as_json: Annotated[bool, _option(OUTPUT, None, "Print all rows as JSON.", "--json")] = False,
 ) -> None:
-    """Rank what you could take, from plain DDP to signs at every step, by the time to DDP's loss.
+    """Estimate the step time of each method on your cluster and recommend one.
 
-    Example: decent-opt plan --hosts 8 --gpus-per-host 8 --parameters 7B --step 8 --bandwidth 10gbit --write run.yaml
-    """
+    \b
+    decent-opt plan --parameters 8B --gpu h100 --tokens 1M \\
+        --hosts 2 --gpus-per-host 8 --bandwidth 10gbit
+    decent-opt plan --model ./my-model --lora 16 --step 2.5 \\
+        --hosts 2 --memory 24gb --bandwidth 1gbit
+    """  # noqa: D301 (\b keeps the examples' line breaks)
     try:
-        gpus = int(ask.GPUS.read(gpus_per_host))
-        job = Job(
-            _ranks(workers, hosts, gpus),
-            ask.PARAMETERS.read(parameters),
-            ask.STEP.read(step),
-            gpus,
-            optimizer.value,
-            int(ask.STEPS.read(steps)),
-            pretrained,
-            ask.ACTIVATIONS.read(activations),
-            trainer,
-        )
         on_gpu = device is Device.gpu
-        bits = ONE_MACHINE if bandwidth.strip().lower() == "local" else ask.BANDWIDTH.read(bandwidth)
-        rdma = on_gpu and (bits >= RDMA_FROM if network is None else network is Network.rdma)
+        card = _card(gpu, on_gpu)
+        ranks, per_host = _ranks(workers, hosts, gpus_per_host)
+        bits = _bandwidth(bandwidth, one_host=ranks == per_host, per_host=per_host)
+        tokens_per_gpu = None if tokens is None else ask.TOKENS.read(tokens) / ranks
+        accumulation, micro_tokens = _micro_batches(tokens_per_gpu, ask.MICRO_BATCH.read(micro_batch))
+        precision = precision or (Precision.fp32 if card is None else Precision.mixed)
+        shape = _shape(model, parameters)
+        job = Job(
+            workers=ranks,
+            parameters=shape.parameters,
+            step=_step(step, shape, card, tokens_per_gpu, precision, frozen=lora is not None),
+            gpus_per_host=1 if bits is None else per_host,
+            steps=int(ask.STEPS.read(steps)),
+            pretrained=pretrained or lora is not None,
+            trainer=trainer,
+            precision=precision.value,
+            adapters=0.0 if lora is None else ask.LORA.read(lora) * shape.lora_per_rank,
+            accumulation=accumulation,
+            single_host=bits is None,
+        )
+        job = optimizer.applied_to(job)
+        assumptions = [] if step is not None else [f"Compute time assumes {UTILIZATION:.0%} of the GPU's peak FLOP/s."]
+        if activations is not None:
+            job = replace(job, activations=ask.ACTIVATIONS.read(activations))
+        elif model is not None or card is not None:
+            job = replace(job, activations=shape.activation_bytes(micro_tokens))
+            assumptions.append(f"Activations assume gradient checkpointing and {micro_tokens:.0f} tokens per pass.")
+
+        if inside is None:  # `--bandwidth local` alone means PCIe
+            inside = card.interconnect if card else "pcie" if bits is None and per_host == 1 else "nvlink"
+        rdma = on_gpu and ((bits or math.inf) >= RDMA_FROM if network is None else network is Network.rdma)
         link_of = _links(latency, inside, rdma, on_gpu)
-        room = ask.MEMORY.read(memory) if on_gpu else math.inf
-        processor = Processor(GPU_COPIES if on_gpu else CPU_COPIES, memory=room)
-        rows = ranked(job, link_of(bits), processor)
+        link = _bus(link_of(ONE_MACHINE), ranks, on_gpu) if bits is None else link_of(bits)
+        processor = _processor(card, memory, on_gpu)
+        rows = ranked(job, link, processor)
+
         count = len(rows)
-        place = int(Quantity("row", f"a whole number from 1 to {count}", {"": 1}, 1, count, whole=True).read(row))
+        place = int(Quantity("row", f"an integer from 1 to {count}", {"": 1}, 1, count, whole=True).read(row))
         written = [] if write is None else [write_row(rows[place - 1], write, trainer)]
         if picture is not None:
             from decent_opt.cli.plan_picture import draw  # imports matplotlib
 
-            written.append(draw(job, link_of, processor, picture))
+            written.append(draw(replace(job, single_host=False), link_of, processor, picture))
     except ConfigError as error:
-        typer.echo(f"decent-opt: {error}", err=True)
+        typer.echo(wrapped(f"decent-opt: {error}"), err=True)
         raise typer.Exit(2) from None
     if as_json:
-        typer.echo(json.dumps(as_data(rows), indent=2))
+        typer.echo(json.dumps(as_data(rows, job), indent=2))
     else:
-        show(rows, job, processor.memory)
+        hint = [] if show_all else ["--all shows the other methods and the evidence."]
+        show(rows, job, processor.memory, show_all, [*assumptions, *hint])
     for sentence in written:
         typer.echo(sentence, err=as_json)
 
 
-def _ranks(workers: str | None, hosts: str | None, gpus: int) -> int:
-    """How many ranks train, by what was given of the two."""
-    if (workers is None) == (hosts is None):
-        got = "neither" if workers is None else "both"
-        raise ConfigError(f"workers: allowed is one of --workers and --hosts, got {got}")
-    if hosts is not None:
-        return int(ask.HOSTS.read(hosts)) * gpus
-    ranks = int(ask.WORKERS.read(workers or ""))
-    if ranks % gpus or ranks == gpus:
+def _card(name: str | None, on_gpu: bool) -> Gpu | None:
+    """Return the GPU of this name, which may be spelled like "RTX 4090" or "4090"."""
+    if name is None:
+        return None
+    if not on_gpu:
+        raise ConfigError("--device must be gpu with --gpu, got cpu.")
+    key = name.lower().replace(" ", "")
+    card = GPU_MODELS.get(key) or GPU_MODELS.get(f"rtx{key}")
+    if card is None:
         raise ConfigError(
-            f"gpus-per-host: allowed is a divisor of the {ranks} workers below them, got {short_repr(gpus)}"
+            f"--gpu must be one of {', '.join(GPU_MODELS)}, got {short_repr(name)}. "
+            "For another GPU, pass --step and --memory."
         )
-    return ranks
+    return card
+
+
+def _ranks(workers: str | None, hosts: str | None, gpus_per_host: str) -> tuple[int, int]:
+    """Return the total number of ranks, and the number per host."""
+    per_host = int(ask.GPUS.read(gpus_per_host))
+    if (workers is None) == (hosts is None):
+        raise ConfigError(f"one of --hosts and --workers must be given, got {'neither' if hosts is None else 'both'}")
+    ranks = int(ask.WORKERS.read(workers or "")) if hosts is None else int(ask.HOSTS.read(hosts)) * per_host
+    if ranks == 1:
+        raise ConfigError("--gpus-per-host must be at least 2 with one host, got 1")
+    if ranks % per_host:
+        raise ConfigError(f"--gpus-per-host must divide the {ranks} workers, got {per_host}")
+    return ranks, per_host
+
+
+def _bandwidth(text: str | None, one_host: bool, per_host: int) -> float | None:
+    """Return the bits per second between hosts, or None if all GPUs are in one host."""
+    local = text is not None and text.strip().lower() == "local"
+    if one_host:
+        if text is not None and not local:
+            raise ConfigError(f"--bandwidth must be left out with one host, got {short_repr(text)}. Use --inside.")
+        return None
+    if text is None:
+        raise ConfigError("--bandwidth must be given with several hosts, such as --bandwidth 10gbit")
+    if local:
+        return None if per_host == 1 else ONE_MACHINE
+    return ask.BANDWIDTH.read(text)
+
+
+def _micro_batches(tokens_per_gpu: float | None, limit: float) -> tuple[int, float]:
+    """Return the number of micro-batches per step, and the tokens in each."""
+    if tokens_per_gpu is None:
+        return 1, limit
+    count = math.ceil(tokens_per_gpu / limit)
+    return count, tokens_per_gpu / count
+
+
+def _shape(model: str | None, parameters: str | None) -> ModelShape:
+    if (model is None) == (parameters is None):
+        raise ConfigError(
+            f"one of --model and --parameters must be given, got {'neither' if model is None else 'both'}"
+        )
+    return ModelShape.typical(ask.PARAMETERS.read(parameters or "")) if model is None else read_shape(model)
+
+
+def _step(
+    step: str | None, shape: ModelShape, card: Gpu | None, tokens: float | None, precision: Precision, frozen: bool
+) -> float:
+    """Return the compute time of a step: the measured one, or an estimate for this many tokens per GPU."""
+    if step is not None:
+        return ask.STEP.read(step)
+    if card is None or tokens is None:
+        raise ConfigError("either --step or both --gpu and --tokens must be given")
+    if precision is Precision.fp32:
+        raise ConfigError("--step must be given with --precision fp32, because --gpu assumes bf16 compute")
+    return shape.step_seconds(card, tokens, frozen)
+
+
+def _processor(card: Gpu | None, memory: str | None, on_gpu: bool) -> Processor:
+    if not on_gpu:
+        return Processor(CPU_COPIES)
+    copies = GPU_COPIES if card is None else 1e9 * card.bandwidth_gb / 2  # a copy reads and writes
+    default = 80e9 if card is None else 1e9 * card.memory_gb
+    return Processor(copies, memory=default if memory is None else ask.MEMORY.read(memory))
 
 
 def _links(latency: str | None, inside: str, rdma: bool, on_gpu: bool) -> Callable[[float], Link]:
-    """What connects hosts of so many bits per second. On GPUs NCCL sums gradients, on CPUs gloo."""
+    """Return a function from a bandwidth to the link between hosts. GPUs use NCCL, and CPUs use gloo."""
     seconds = LATENCIES["rdma" if rdma else "tcp"] if latency is None else ask.LATENCY.read(latency)
     known = INSIDE.get(inside.strip().lower())
     between_gpus = LINK_SHARE * ask.INSIDE.read(inside) / 8 if known is None else known
     return lambda bits: Link.nominal(bits, seconds, between_gpus, rdma, trees=on_gpu)
 
 
+def _bus(link: Link, ranks: int, on_gpu: bool) -> Link:
+    """Return the link between the ranks of a single host. NCCL uses its bus, and gloo shares its sockets."""
+    if not on_gpu:
+        return link
+    return Link(min(link.inside, SOCKETS / ranks), link.latency, link.inside, link.inside)
+
+
 def write_row(row: Row, path: Path, trainer: bool = False) -> str:
-    """Write the options of a row into a new file, and say so; where there are none, say that.
+    """Write a row's configuration to a new file, and return a message that says how to use it.
 
     Args:
-        trainer: say how the Trainer and `decent_opt.run` take the file.
+        trainer: Whether the script uses the Trainer or Accelerate.
 
     Raises:
-        ConfigError: the file exists, cannot be written, or has another ending.
+        ConfigError: If the file exists, cannot be written, or has an unknown suffix.
     """
     options = row.method.options
     if path.suffix.lower() not in (".json", ".yaml", ".yml"):
-        raise ConfigError(f"write: allowed are files that end in .json, .yaml or .yml, got {short_repr(str(path))}")
+        raise ConfigError(f"--write must end in .json, .yaml or .yml, got {short_repr(str(path))}")
     if not options:
-        return f"\n{row.method.name}: there is nothing to configure in decent-opt, so {path} was not written."
+        return "\n" + wrapped(f"{row.method.name} has nothing to configure, so {path} was not written.")
     lines = [f"{name}: {json.dumps(value)}\n" for name, value in options.items()]
     text = json.dumps(options, indent=2) + "\n" if path.suffix.lower() == ".json" else "".join(lines)
     try:
@@ -176,25 +325,13 @@ def write_row(row: Row, path: Path, trainer: bool = False) -> str:
             file.write(text)
     except (OSError, ValueError) as error:  # ValueError: a null in the path
         reason = getattr(error, "strerror", None) or error
-        raise ConfigError(
-            f"write: allowed is a new file in a folder that exists, got {short_repr(str(path))}: {reason}"
-        ) from None
-    if trainer and row.method.name.startswith("LocalAdamW"):
-        optimizer = "LocalAdamW(model.parameters(), lr=...)"
-        return _by_variable(path, f"DecentTrainer(..., optimizers=({optimizer}, None))")
-    if trainer:
-        return (
-            f"\nwritten: {path}; use it with DecentTrainer by --decent_opt {path}, or with a script as it is by\n"
-            f"-m decent_opt.run --config {path} train.py"
-        )
-    beside = [] if row.method.quantized else BESIDE[row.method.mixes]
-    return _by_variable(path, f"decentralize({', '.join(['model', 'optimizer', *beside])})")
-
-
-def _by_variable(path: Path, call: str) -> str:
-    """How a script takes the file, so that the commands that compare methods work with the same script."""
+        raise ConfigError(f"--write must be a new file, got {short_repr(str(path))}: {reason}") from None
+    quoted = shlex.quote(str(path))
+    if row.method.quantized or (trainer and not row.method.local_adamw):
+        return f"\nWrote {path}. Use it with:\n  decent-opt run --config {quoted} -- torchrun ... train.py"
+    arguments = ", ".join(["model", "optimizer", *LAYOUT_ARGUMENTS[row.method.mixes]])
+    call = "DecentTrainer(..., optimizers=(optimizer, None))" if trainer else f"decentralize({arguments})"
+    base = " with LocalAdamW" if row.method.local_adamw else ""
     return (
-        f"\nwritten: {path}; use it with {call} and\n\n"
-        f"  {VARIABLE}={shlex.quote(str(path))} torchrun ... train.py\n\n"
-        f'With config="{path}" in the script the file always counts, and the variable never does.'
+        f"\nWrote {path}.\nCall {call}{base}, and start the script with:\n  {VARIABLE}={quoted} torchrun ... train.py"
     )

@@ -14,14 +14,14 @@ from decent_opt.theory.plan import Row, plan
 from decent_opt.theory.time import Job, Link, Processor
 
 KINDS = {
-    "ddp": "DDP",
-    "allreduce": "quantized all-reduce",
-    "signs": "signs",
-    "common": "a common model",
-    "momentum": "a common model with momentum",
-    "sparse": "sparse messages",
-    "parameters": "parameters",
-    "average": "exact averages",
+    "ddp": "DDP, HSDP or FSDP",
+    "allreduce": "allreduce",
+    "signs": "cpd",
+    "common": "onebit",
+    "momentum": "onebit, outer momentum",
+    "sparse": "onebit, sparse",
+    "parameters": "pd",
+    "average": "pd, exact average",
     "powersgd": "DDP, PowerSGD",
     "bf16": "DDP, bf16 hook",
 }
@@ -29,7 +29,7 @@ RATES = [10 ** (7 + step / 10) for step in range(47)]  # 10 Mbit/s to 400 Gbit/s
 
 
 def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path: Path) -> str:
-    """Save it, and say what it shows.
+    """Save the picture, and return a line that says what it shows.
 
     Args:
         link_of: the link between hosts that are connected with so many bits per second.
@@ -42,9 +42,9 @@ def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path:
 
         from decent_opt.recipes.picture import COLOURS, tidy
     except ImportError:
-        raise ConfigError("picture: allowed where matplotlib is installed, `pip install matplotlib`") from None
+        raise ConfigError("--picture needs matplotlib. Run `pip install matplotlib`.") from None
     if path.suffix.lower() not in (".svg", ".png", ".pdf"):
-        raise ConfigError(f"picture: allowed are files that end in .svg, .png or .pdf, got {short_repr(str(path))}")
+        raise ConfigError(f"--picture must end in .svg, .png or .pdf, got {short_repr(str(path))}")
 
     plans = [plan(job, link_of(rate), processor) for rate in RATES]
     figure = Figure(figsize=(10, 4.4), layout="constrained")
@@ -60,21 +60,19 @@ def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path:
         if turn is not None:
             axes.axvline(turn / 1e9, color="#444444", linestyle=":")
         tidy(axes)
-    by_step.set(ylabel="seconds per step")
-    by_loss.set(ylabel="time to DDP's loss, over DDP's")
+    by_step.set(ylabel="estimated seconds per step")
+    by_loss.set(ylabel="estimated time to DDP's loss, relative to DDP")
     says = (
-        "plain DDP is right nowhere here"
+        "decent-opt is estimated to help at every bandwidth shown"
         if turn is None
-        else f"plain DDP is right from {rounded(turn / 1e9)} Gbit/s on"
+        else f"a baseline is estimated to be enough from {rounded(turn / 1e9)} Gbit/s"
     )
     figure.legend(loc="outside lower center", ncols=5, frameon=False, title=says)
     try:
         figure.savefig(path, dpi=160)
     except OSError as error:
-        raise ConfigError(
-            f"picture: allowed is a file in a folder that exists, got {short_repr(str(path))}: {error.strerror}"
-        ) from None
-    return f"\ndrawn: {path}; {says}"
+        raise ConfigError(f"--picture must be a writable file, got {short_repr(str(path))}: {error.strerror}") from None
+    return f"\nWrote {path}:\n{says}."
 
 
 def by_kind(plans: list[list[Row]]) -> dict[str, list[tuple[float, Row]]]:
@@ -89,8 +87,8 @@ def by_kind(plans: list[list[Row]]) -> dict[str, list[tuple[float, Row]]]:
 
 
 def ddp_from(plans: list[list[Row]]) -> float | None:
-    """The rate from which on plain DDP is the answer; None if it never is."""
-    answers = [rows[0].plain for rows in plans]
+    """Return the bandwidth from which a baseline is recommended, or None if it never is."""
+    answers = [rows[0].method.baseline for rows in plans]
     if not answers[-1]:
         return None
     others = [place for place, plain in enumerate(answers) if not plain]

@@ -1,161 +1,218 @@
-"""What `decent-opt plan` prints: the ranking, the runs that it rests on, the answer, and how to check it."""
+"""What `decent-opt plan` prints: the recommendation, its command, a table of estimates, and the evidence."""
 
 from __future__ import annotations
 
-import json
 import math
+import textwrap
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import typer
 from rich.console import Console
 from rich.table import Table
 
-from decent_opt.cli.tables import rounded, table
+from decent_opt.cli.plan_command import WIDTH, command, setup
+from decent_opt.cli.tables import rounded
 from decent_opt.cli.topology_report import in_bytes
-from decent_opt.config.sources import VARIABLE
 from decent_opt.theory.evidence import FAR, OTHER
-from decent_opt.theory.plan import SHARDED_DDP, WORTH_IT, Row
+from decent_opt.theory.methods import BF16_HOOK, Method, methods
+from decent_opt.theory.plan import WORTH_IT, Row, best_baseline, is_suitable, memory_per_gpu
 from decent_opt.theory.time import Job
+from decent_opt.theory.workload import ModelShape
 
-LEGEND = """\
-trains: share of the time in which the model is trained; to loss: time until DDP's loss is reached, over DDP's;
-memory: of a rank, in all; sent: by a host per step. Quantization, signs, parameters and averages are decent-opt's.
-"""
-WORKERS = {
-    "ranks": "",
-    "hosts": " between hosts, with `hosts=host_groups(...)` and DDP inside them",
-    "shards": " between hosts, with the model in shards inside them (FSDP2, ZeRO)",
-}
-INSIDE = {"ranks": "", "hosts": ", DDP inside", "shards": ", sharded"}
-TRAINER = """\
-That takes a training loop of your own. With the Hugging Face Trainer, Accelerate and decent_opt.run
-`decent-opt plan --trainer` says what to do."""
-TRIAL = 10  # the whole run over the part of it that methods are compared on
+SHORT_TABLE = 5  # rows without --all
+TRIAL = 10  # a trial run has this many times fewer steps than the whole run
+LAYOUTS = {"ranks": "replicated", "hosts": "DDP in host", "shards": "host shards", "world": "fully sharded"}
 
 
-def show(rows: Sequence[Row], job: Job | None = None, memory: float = math.inf) -> None:
-    """Print the tables and the answer.
+def show(
+    rows: Sequence[Row], job: Job, memory: float = math.inf, show_all: bool = False, notes: Sequence[str] = ()
+) -> None:
+    """Print the recommendation and the estimates behind it.
 
     Args:
-        job: for the commands that compare the answer with DDP.
-        memory: bytes of a GPU.
+        memory: The bytes of one GPU.
+        show_all: Whether to print every row and the evidence.
+        notes: Sentences to add below the table.
     """
-    console = Console()
-    console.print(ranking(rows))
-    typer.echo(LEGEND)
+    best = rows[0]
+    typer.echo(wrapped(answer(rows, job)))
+    if best.too_large:
+        ways = [best.too_large, *_cheaper_training(best, job, memory)]
+        typer.echo(wrapped(f"It would fit with {', or with '.join(ways)}."))
+    else:
+        typer.echo(textwrap.indent(command(best.method, job), "  "))
+        for sentence in filter(None, [setup(best.method), comparison(best, job), _missed_gain(rows, job, memory)]):
+            typer.echo(wrapped(sentence))
+    typer.echo(f"\n{wrapped(_describe(job, memory))}\n")
+    _print(ranking(rows, show_all))
+    baseline = _spoken(best_baseline(rows).method)
+    legend = [f"All figures are estimates. Speedup is in time to equal loss, over {baseline}."]
+    if not job.activations:
+        legend.append("Memory excludes activations (--activations).")
+    if job.single_host:
+        legend.append("On one host, onebit, cpd and pd send through CPU memory and are not recommended.")
+    elif job.eight_bit:
+        legend.append("onebit, cpd and pd cannot correct 8-bit Adam's moments, so they are not recommended.")
+    typer.echo("\n" + wrapped(" ".join([*legend, *notes])))
+    if show_all:
+        _show_details(rows)
+
+
+def _show_details(rows: Sequence[Row]) -> None:
+    typer.echo("Rows that need a hook or LocalAdamW in the script are never recommended, except the bf16 hook.\n")
     for place, row in enumerate(rows, 1):
         if row.too_large:
-            typer.echo(f"{place} needs more than {in_bytes(memory)}; what would fit: {row.too_large}")
-    console.print(evidence(rows))
-    typer.echo(
-        f"away: factors of ten in parameters, steps and workers, and {OTHER:g} for another optimizer or fine-tuning;\n"
-        f"beyond {FAR:g} a loss is a guess, and `to loss` a range.\n"
+            typer.echo(f"Row {place} would fit with {row.too_large}.")
+    typer.echo("\nThe measured run that is closest to your job, for each method's loss:\n")
+    _print(evidence(rows))
+    distance = (
+        f"Distance adds the orders of magnitude in parameters, steps, workers and period, plus {OTHER:g} each for "
+        f"another optimizer and for fine-tuning versus pretraining. Above {FAR:g}, the speedup is extrapolated, and "
+        "its range covers all runs of the method."
     )
-    typer.echo(answer(rows))
-    if job is not None and rows[0].method.quantized and not rows[0].too_large:
-        typer.echo(f"\n  {quantized_line(rows[0], job)}\n")
-    if rows[0].method.options and rows[0].method.mixes == "hosts" and "host_size" not in rows[0].method.options:
-        typer.echo(TRAINER)
-    if job is not None and (advice := comparison(rows[0], job)):
-        typer.echo(advice)
+    typer.echo("\n" + wrapped(distance))
 
 
-def ranking(rows: Sequence[Row]) -> Table:
-    """From the fastest way to DDP's loss to the slowest; struck out what a GPU cannot hold."""
-    shown = table("from the fastest way to DDP's loss to the slowest", "", "method")
-    for column in ("s/step", "trains", "to loss", "memory", "sent"):
-        shown.add_column(column, justify="right")
-    for place, row in enumerate(rows, 1):
-        numbers = rounded(row.seconds, 3), f"{row.trains:.0%}", to_loss(row), in_bytes(row.needs), in_bytes(row.sent)
-        name = row.method.name + (INSIDE[row.method.mixes] if row.method.options else "")
-        name += ", state in shards" if row.method.shard_state else ""
-        shown.add_row(f"{place}", name, *numbers, style="strike dim" if row.too_large else "")
-    return shown
+def wrapped(text: str) -> str:
+    """Return the text in lines of at most `WIDTH` columns."""
+    return textwrap.fill(text, WIDTH, break_on_hyphens=False)
 
 
-def evidence(rows: Sequence[Row]) -> Table:
-    """The nearest measured run of each method."""
-    shown = table(
-        "what is known of their losses", "", "nearest run", "parameters", "steps", "workers", "optimizer", "away"
-    )
-    for place, row in enumerate(rows, 1):
-        known = row.estimate.nearest if row.estimate else None
-        if known and row.estimate:
-            what = f"{known.task}, period {known.period}" if known.period > 1 else known.task
-            size = f"{rounded(known.parameters / 1e6)}M", f"{known.steps}", f"{known.workers}", known.optimizer
-            shown.add_row(f"{place}", what, *size, f"{row.estimate.distance:.1f}")
-        elif row.estimate is None:
-            shown.add_row(f"{place}", "none")
-    return shown
-
-
-def to_loss(row: Row) -> str:
-    """The time to DDP's loss in a cell; a range where it is a guess."""
-    if row.too_large:
-        return "too large"
-    if row.estimate is None:
-        return "unknown"
-    if row.between is None:
-        return f"{row.to_loss:.2f}"
-    least, most = row.between
-    return f"from {rounded(least)}" if most is None or most < 1.05 * least else f"{rounded(least)} - {rounded(most)}"
-
-
-def answer(rows: Sequence[Row]) -> str:
-    """What to take, in a sentence."""
+def answer(rows: Sequence[Row], job: Job) -> str:
+    """Return the recommendation as one line."""
     best = rows[0]
+    name = _spoken(best.method)
     if best.too_large:
-        return f"Nothing fits into the memory of a GPU. What would: {best.too_large}."
-    if best.plain:
-        inside = ", with the model in shards inside each host (FSDP2 over both dimensions of its mesh)"
-        no_room = any(row.too_large and row.to_loss * WORTH_IT < best.to_loss for row in rows)
-        why = "what would be sooner does not fit into a GPU" if no_room else "nothing else is worth the trouble here"
-        return f"Take plain DDP{inside * (best.method.name == SHARDED_DDP)}: {why}."
-    ours = "decent-opt, " if best.method.options else ""
-    who = " between hosts, with `host_size`" if "host_size" in best.method.options else WORKERS[best.method.mixes]
-    who += " and `shard_state`" if best.method.shard_state else ""
-    guess = "perhaps " if best.between else ""
-    return (
-        f"Take {ours}{best.method.name}{who}: "
-        f"it reaches plain DDP's loss {guess}{rounded(1 / best.to_loss)} times sooner."
-    )
+        return f"Nothing fits: even {name} needs an estimated {in_bytes(best.needs)} per GPU."
+    if best.method.baseline:
+        if _faster_but_too_large(rows, job):
+            return f"Use {name}: the methods estimated to be faster do not fit in GPU memory."
+        return f"Use {name}: no suitable method is estimated to be more than {WORTH_IT - 1:.0%} faster."
+    baseline = best_baseline(rows)
+    if baseline.too_large:
+        return f"Use {name}: no baseline is estimated to fit in GPU memory."
+    return f"Use {name}: an estimated {_times(baseline.to_loss / best.to_loss)} faster than {_spoken(baseline.method)}."
 
 
-def quantized_line(row: Row, job: Job) -> str:
-    """Return the line that turns on the quantized all-reduce."""
-    bits = row.method.options["bits"]
-    if job.trainer:
-        return f"decent-opt run --config '{json.dumps({'bits': bits})}' -- torchrun ... train.py"
-    if row.method.sharded:
-        return f"quantize_all_reduce(model, bits={bits})  # from decent_opt.integrations.fsdp"
-    return f"model.register_comm_hook(QuantizedState(bits={bits}), quantized_hook)  # both from decent_opt"
+def _spoken(method: Method) -> str:
+    """Return a method's name as it reads in a sentence."""
+    if method.name == BF16_HOOK:
+        return "DDP with the bf16 hook"
+    if method.baseline:
+        return f"plain {method.name}"
+    algorithm, _, variant = method.name.partition(", ")
+    return f"{algorithm} ({variant})" if variant else algorithm
+
+
+def _faster_but_too_large(rows: Sequence[Row], job: Job) -> list[Row]:
+    """Return the methods that would beat the recommendation if they fit into memory."""
+    faster = [row for row in rows if row.to_loss * WORTH_IT < rows[0].to_loss]
+    return [row for row in faster if row.too_large and is_suitable(row, job)]
+
+
+def _missed_gain(rows: Sequence[Row], job: Job, memory: float) -> str:
+    """Return how to make room for `allreduce` if only its memory keeps it from being recommended, and otherwise ""."""
+    row = next((row for row in _faster_but_too_large(rows, job) if row.method.quantized), None)
+    if row is None or not (ways := _cheaper_training(row, job, memory)):
+        return ""
+    return f"allreduce would be faster, and would fit with {', or with '.join(ways)}."
+
+
+def _cheaper_training(row: Row, job: Job, memory: float) -> list[str]:
+    """Return the options for lower precision or LoRA with which a method's layout would fit into memory."""
+    ways = []
+    eight_bit = job.optimizer == "adamw"
+    lora = 16 * ModelShape.typical(job.parameters).lora_per_rank
+    changes = {
+        "--precision bf16" + " --optimizer adamw8bit" * eight_bit: replace(job, precision="bf16", eight_bit=eight_bit),
+        "--precision bf16 --lora 16": replace(job, precision="bf16", adapters=lora),
+    }
+    for flags, changed in changes.items():
+        same = (row.method.name, row.method.mixes)
+        method = next(method for method in methods(changed) if (method.name, method.mixes) == same)
+        needs = memory_per_gpu(changed, method)
+        if needs <= memory:
+            ways.append(f"{flags} ({in_bytes(needs)})")
+    return ways
 
 
 def comparison(best: Row, job: Job) -> str:
-    """How to check a guess about the loss: two commands, of which the first trains as DDP does; "" if it is none."""
-    if best.between is None or not best.method.options:
+    """Return advice to check the loss if no similar job has been measured, and otherwise ""."""
+    if best.between is None or best.method.baseline:
         return ""
     steps = max(1, job.steps // TRIAL)
-    if best.method.quantized:
-        return f"No such job has been measured, so first compare the loss with and without it on {steps} steps."
-    options = dict(best.method.options)
-    if "warmup_steps" in options:
-        options["warmup_steps"] //= TRIAL
-    script = "-m decent_opt.run train.py" if job.trainer else "train.py"
-    launch = f"torchrun --nnodes {job.hosts} --nproc-per-node {job.gpus_per_host} ... {script}"
+    return f"{best.method.family} was tested only on small jobs: first compare its loss for {steps} steps."
+
+
+def _describe(job: Job, memory: float) -> str:
+    """Return the job as the planner understood it."""
+    adapters = f" ({_count(job.adapters)} in LoRA adapters)" if job.adapters else ""
+    optimizer = "SGD" if job.optimizer == "sgd" else "8-bit AdamW" if job.eight_bit else "AdamW"
+    hosts = f"1 host x {job.workers}" if job.single_host else f"{job.hosts} hosts x {job.gpus_per_host}"
+    devices = "CPU" if math.isinf(memory) else f"GPU ({in_bytes(memory)})"
+    batches = f" in {job.accumulation} micro-batches" if job.accumulation > 1 else ""
     return (
-        f"\nNo such job has been measured, so compare first on a tenth of the steps, {steps}; a warm-up averages "
-        "gradients as\nDDP does. Leave out config= and --config, or they count in place of the variable:\n\n"
-        f"  {VARIABLE}='{json.dumps({'warmup_steps': steps})}' {launch}\n"
-        f"  {VARIABLE}='{json.dumps(options)}' {launch}"
+        f"{_count(job.parameters)} parameters{adapters}, {job.precision}, {optimizer}; {hosts} {devices}; "
+        f"{rounded(job.step, 3)} s of compute per step{batches}."
     )
 
 
-def as_data(rows: Sequence[Row]) -> dict[str, Any]:
-    """The same for tools; times in seconds, sizes in bytes."""
+def ranking(rows: Sequence[Row], show_all: bool = True) -> Table:
+    """Return the table of estimates. Rows keep their numbers in the short table, so that `--row` means the same."""
+    baseline = best_baseline(rows)
+    wanted = rows if show_all else _shortlist(rows)
+    shown = _table(["#", "method", "layout"], ["s/step", "speedup", "memory/GPU", "sent/step"])
+    for place, row in enumerate(rows, 1):
+        if row in wanted:
+            layout = "state shards" if row.method.shard_state else LAYOUTS[row.method.mixes]
+            speedup = to_loss(row, baseline, with_range=show_all)
+            sizes = in_bytes(row.needs), in_bytes(row.sent)
+            shown.add_row(f"{place}", row.method.name, layout, rounded(row.seconds, 3), speedup, *sizes)
+    return shown
+
+
+def _shortlist(rows: Sequence[Row]) -> list[Row]:
+    """Return the recommendation, the best baseline, `allreduce`, `onebit`, and other baselines while there is room."""
+    main = [next(row for row in rows if row.method.kind == kind) for kind in ("allreduce", "common")]
+    candidates = [rows[0], best_baseline(rows), *main, *(row for row in rows if row.method.baseline)]
+    return list({row.method.name: row for row in candidates}.values())[:SHORT_TABLE]
+
+
+def evidence(rows: Sequence[Row]) -> Table:
+    """Return the table of each method's nearest measured run."""
+    shown = _table(["#", "task", "optimizer"], ["parameters", "steps", "workers", "period", "distance"])
+    for place, row in enumerate(rows, 1):
+        if row.estimate is None:
+            shown.add_row(f"{place}", "not measured")
+        elif run := row.estimate.nearest:
+            sizes = _count(run.parameters), f"{run.steps}", f"{run.workers}", f"{run.period}"
+            shown.add_row(f"{place}", run.task, run.optimizer, *sizes, f"{row.estimate.distance:.1f}")
+    return shown
+
+
+def to_loss(row: Row, baseline: Row, with_range: bool = False) -> str:
+    """Return the table cell with a row's speedup over the baseline in time to equal loss."""
+    if row.too_large:
+        return "out of memory"
+    if row.estimate is None:
+        return "loss unknown"
+    if with_range and row.between is not None:
+        least, most = row.between
+        if most is not None and most > WORTH_IT * least:
+            return f"{rounded(baseline.to_loss / most)}-{rounded(baseline.to_loss / least)}x"
+    return _times(baseline.to_loss / row.to_loss)
+
+
+def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
+    """Return the plan for `--json`, with times in seconds and sizes in bytes."""
     return {
         "answer": rows[0].method.name,
+        "recommendation": answer(rows, job),
+        "command": None if rows[0].too_large else command(rows[0].method, job),
+        "baseline": best_baseline(rows).method.name,
+        "job": vars(job),
         "rows": [
             {
                 "method": row.method.name,
@@ -167,7 +224,8 @@ def as_data(rows: Sequence[Row]) -> dict[str, Any]:
                 "gpu_memory_bytes": round(row.needs),
                 "would_fit": row.too_large or None,
                 "bytes_per_step": round(row.sent),
-                "workers": {"ranks": "gpus"}.get(row.method.mixes, "hosts"),
+                "workers": "gpus" if row.method.mixes in ("ranks", "world") else "hosts",
+                "sharded": row.method.sharded,
                 "nearest_run": vars(row.estimate.nearest) if row.estimate and row.estimate.nearest else None,
                 "distance": row.estimate.distance if row.estimate else None,
                 "config": row.method.options or None,
@@ -175,3 +233,23 @@ def as_data(rows: Sequence[Row]) -> dict[str, Any]:
             for row in rows
         ],
     }
+
+
+def _table(text_columns: Sequence[str], number_columns: Sequence[str]) -> Table:
+    table = Table(*text_columns, box=None, pad_edge=False)
+    for column in number_columns:
+        table.add_column(column, justify="right", no_wrap=True)
+    return table
+
+
+def _print(table: Table) -> None:
+    Console(width=WIDTH, markup=False, emoji=False).print(table)
+
+
+def _times(ratio: float) -> str:
+    return f"{ratio:.2f}x" if ratio < 2 else f"{rounded(ratio)}x"
+
+
+def _count(number: float) -> str:
+    """Return a number of parameters, such as 8.03B or 18.5M."""
+    return f"{rounded(number / 1e9, 3)}B" if number >= 1e9 else f"{rounded(number / 1e6, 3)}M"

@@ -1,4 +1,4 @@
-"""Numbers with units, as people type them: 250M, 2.5e8, 300ms, "100 Mbit/s"."""
+"""Parse command-line numbers with units: 250M, 2.5e8, 300ms, "100 Mbit/s"."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from decent_opt.errors import ConfigError
 
 @dataclass(frozen=True)
 class Quantity:
-    """What an option takes.
+    """The values that an option accepts.
 
     Attributes:
-        field: its name, for errors.
-        allowed: a phrase that says what may be given.
-        units: what the number is multiplied with; "" is the unit that need not be written.
-        least, most: what is allowed, both included.
-        whole: whether it has to be a whole number.
+        field: The option's name, without dashes.
+        allowed: A description of valid values, for errors.
+        units: The factor of each unit; "" allows a number without a unit.
+        least, most: The inclusive bounds.
+        whole: Whether the value must be an integer.
     """
 
     field: str
@@ -30,33 +30,33 @@ class Quantity:
     whole: bool = False
 
     def read(self, text: str) -> float:
-        """The number.
+        """Return the value of `text` in the base unit.
 
         Raises:
-            ConfigError: it is none, or too small or large.
+            ConfigError: If it is not a number with a known unit, or is out of range.
         """
         found = re.fullmatch(r"([0-9]{1,18}(?:\.[0-9]{0,18})?(?:e[+-]?[0-9]{1,2})?) ?([a-z/]*)", text.strip().lower())
         if found is not None and found[2] in self.units:
             value = float(found[1]) * self.units[found[2]]
             if self.least <= value <= self.most and (value.is_integer() or not self.whole):
                 return value
-        raise ConfigError(f"{self.field}: allowed is {self.allowed}, got {short_repr(text)}")
+        raise ConfigError(f"--{self.field} must be {self.allowed}, got {short_repr(text)}")
 
 
 _BITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 _BYTES = {"mb": 1e6, "mib": 2**20, "gb": 1e9, "gib": 2**30, "tb": 1e12}
 
-WORKERS = Quantity("workers", "a whole number from 2 to 10**6", {"": 1}, 2, 1e6, whole=True)
-HOSTS = Quantity("hosts", "a whole number from 2 to 10**5", {"": 1}, 2, 1e5, whole=True)
-GPUS = Quantity("gpus-per-host", "a whole number from 1 to 1024", {"": 1}, 1, 1024, whole=True)
+WORKERS = Quantity("workers", "an integer from 2 to 10**6", {"": 1}, 2, 1e6, whole=True)
+HOSTS = Quantity("hosts", "an integer from 1 to 10**5", {"": 1}, 1, 1e5, whole=True)
+GPUS = Quantity("gpus-per-host", "an integer from 1 to 1024", {"": 1}, 1, 1024, whole=True)
 STEPS = Quantity(
-    "steps", "a whole number from 10 to 10**9, such as 10000 or 300K", {"": 1, "k": 1e3, "m": 1e6}, 10, 1e9, whole=True
+    "steps", "an integer from 10 to 10**9, such as 10000 or 300K", {"": 1, "k": 1e3, "m": 1e6}, 10, 1e9, whole=True
 )
 MEMORY = Quantity("memory", "a size from 1mb to 1000tb, such as 80gb", _BYTES, 1e6, 1e15)
 ACTIVATIONS = Quantity("activations", "0 or a size up to 1000tb, such as 20gb", {"": 1, **_BYTES}, 0, 1e15)
 INSIDE = Quantity(
     "inside",
-    '"nvlink", "pcie" or a rate from 1mbit to 100000gbit, such as 200gbit',
+    "nvlink, pcie or a rate from 1mbit to 100000gbit",
     {unit + per: bits for unit, bits in _BITS.items() for per in ("", "/s")},
     1e6,
     1e14,
@@ -73,11 +73,15 @@ STEP = Quantity(
 )
 BANDWIDTH = Quantity(
     "bandwidth",
-    'a rate from 1kbit to 10000gbit, such as 100mbit or 1gbit, or "local" for workers on one machine',
+    "local or a rate from 1kbit to 10000gbit",
     {unit + per: bits for unit, bits in _BITS.items() for per in ("", "/s")},
     1e3,
     1e13,
 )
+_COUNTS = {"": 1, "k": 1e3, "m": 1e6}
+TOKENS = Quantity("tokens", "a number from 1 to 10**10, such as 65536 or 1M", _COUNTS, 1, 1e10)
+MICRO_BATCH = Quantity("micro-batch", "a number of tokens from 1 to 10**8, such as 4096", _COUNTS, 1, 1e8)
+LORA = Quantity("lora", "a rank from 1 to 4096", {"": 1}, 1, 4096, whole=True)
 LATENCY = Quantity(
     "latency", "a time from 0 to 60 seconds, such as 0.5ms", {"": 1, "s": 1, "ms": 1e-3, "us": 1e-6}, 0, 60
 )

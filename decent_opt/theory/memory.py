@@ -14,11 +14,23 @@ SPARSE_BITS = 0.202  # per element, of `compression.ArgMax`
 
 
 def training(job: Job, sharded: bool, shard_state: bool = False) -> float:
-    """Parameters, gradients, the optimizer's moments and activations; `shard_state`: the moments alone are sharded."""
-    tensors = 2 + MOMENTS[job.optimizer] / (job.gpus_per_host if shard_state else 1)
+    """Return the bytes per GPU of weights, gradients, optimizer state and activations.
+
+    Args:
+        sharded: Whether the GPUs of a host shard everything but the activations.
+        shard_state: Whether they shard only the optimizer state.
+    """
+    moment = job.trained if job.eight_bit else job.gradient_bytes  # torch's moments have the parameters' dtype
+    state = MOMENTS[job.optimizer] * moment / (job.gpus_per_host if shard_state else 1)
+    held = job.weight_bytes + job.gradient_bytes + state
     if sharded:
-        return tensors * job.nbytes / job.gpus_per_host + 2 * job.nbytes / LAYERS + job.activations
-    return tensors * job.nbytes + job.activations
+        return held / job.gpus_per_host + unsharded_layers(job) + job.activations
+    return held + job.activations
+
+
+def unsharded_layers(job: Job) -> float:
+    """Return the bytes of the two layers that FSDP holds in full at any time."""
+    return 2 * job.gathered_bytes / LAYERS
 
 
 def signs(held: float, neighbours: int) -> float:
@@ -71,7 +83,7 @@ def hidden(held: float, neighbours: int, parts: int) -> float:
 
 def ddp_buckets(job: Job) -> float:
     """DDP copies gradients into buckets of its own, unless `gradient_as_bucket_view` is set."""
-    return job.nbytes
+    return job.gradient_bytes
 
 
 def quantized(held: float, share: float) -> float:

@@ -1,7 +1,7 @@
-"""What there is to choose from, as numbers: plain DDP, what others offer, and this package's methods.
+"""The methods that the planner compares: the baselines, torch's communication hooks, and this package's methods.
 
-Each function yields the variants of one method: with more local steps, and by who mixes with whom. `plan` takes the
-best of each. Formulas and constants: `time`; memory: `memory`; losses: `evidence`.
+Each function yields the variants of one method, which differ in their period and layout, and `plan` takes the best.
+The formulas are in `time` and `memory`, the device's costs in `overhead`, and the measured losses in `evidence`.
 """
 
 from __future__ import annotations
@@ -10,48 +10,53 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from decent_opt.config.default_exchange import (
-    DEFAULT_EXCHANGE,
-    DEFAULT_EXCHANGE_WITH_ADAM,
-    DEFAULT_EXCHANGE_WITH_SGD,
-    SPARSE_EXCHANGE,
-    slow_exchange,
-)
+from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, SPARSE_EXCHANGE, slow_exchange
 from decent_opt.theory import memory
 from decent_opt.theory.collectives import Group
+from decent_opt.theory.overhead import OUTER_MOMENTUM_COPIES, OVERHEAD, Overhead
 from decent_opt.theory.time import BUCKET, Exchange, Job
+from decent_opt.theory.workload import ModelShape
 
 DDP = "DDP"
-SHARDED_DDP = "DDP across hosts, FSDP2 inside"
+SHARDED_DDP = "HSDP"
+FSDP = "FSDP/ZeRO-3"
+BF16_HOOK = "DDP, bf16 hook"
 
 RANK = 4  # of PowerSGD
 TAU = 0.25  # share of the blocks of gradients, as measured
 
-# Processor time of one exchange in copies of the model. The rounds: a worker's threads, measured on a ring; a third and
-# a fourth neighbour add a tenth, measured, and are left out. The hooks of DDP: what is left of their measured step when
-# the transfer is taken away, at two workers per core. Outer momentum: tensors that it reads and writes, halved.
-DENSE_CODEC, SIGN_CODEC, OUTER_CODEC = 4.5, 5, 3
-BF16_HOOK_CODEC, POWERSGD_CODEC = 7, 20
+SIGN_CODEC = OVERHEAD["onebit"].copies
+DENSE_CODEC = OVERHEAD["pd"].copies
 
-# The quantized all-reduce encodes and decodes about 1.5 times the model. Encoding plus decoding is assumed to cost
-# 8 copies, an upper bound for the C kernels (`benchmarks/codec.py`). The Triton kernels have not been timed.
-QUANTIZED_CODEC = 12
 QUANTIZED_BITS = (4, 3, 2)
 SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and each column, and 16 bytes for the seed
 
 PERIODS = (4, 8, 16, 32, 64, 128, 256)
 PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
 SLOW_FROM = 8  # parts; with fewer the owners' momentum ends higher than the default
-SHARES = {1: "signs", 2: "half of the signs", 3: "a third of the signs", 4: "a quarter of the signs"}
 
-# Of the steps, where AdamW trains a model from scratch or fine-tunes one (docs/local_adamw.md, docs/choose.md).
+# Of the steps, where AdamW trains a model from scratch or fine-tunes one (docs/local_adamw.md).
 WARMUP, WARMUP_PRETRAINED = 0.3, 0.2
 
 ONE_PEER = "one-peer-exponential"
 MOST_NEIGHBOURS = {"ring": 2, "auto": 4, ONE_PEER: 1}
 
-Mixes = Literal["ranks", "hosts", "shards"]
-"""Who a worker is: every rank; a host whose ranks hold copies (`hosts=`); a host that holds the model in shards."""
+Mixes = Literal["ranks", "hosts", "shards", "world"]
+"""What holds one replica: each rank, a host that runs DDP, a host that shards the model, or all GPUs together."""
+
+# `Method.kind` -> the algorithm, or torch's hook, of which it is a variant. These are the keys of `OVERHEAD`.
+FAMILIES = {
+    "common": "onebit",
+    "momentum": "onebit",
+    "sparse": "onebit",
+    "signs": "cpd",
+    "gradient signs": "cpd",
+    "parameters": "pd",
+    "one peer": "pd",
+    "average": "pd",
+    "hidden": "pd",
+    "blocks": "pd",
+}
 
 
 @dataclass(frozen=True)
@@ -79,8 +84,33 @@ class Method:
 
     @property
     def sharded(self) -> bool:
-        """Does the model lie in shards on the GPUs of a host?"""
-        return self.mixes == "shards"
+        """Whether the model is sharded, inside each host or over all GPUs."""
+        return self.mixes in ("shards", "world")
+
+    @property
+    def baseline(self) -> bool:
+        """Whether it is what one would run without this package: DDP, its bf16 hook, HSDP or FSDP."""
+        return self.key in ("ddp", "bf16")
+
+    @property
+    def local_steps(self) -> bool:
+        """Whether each worker steps on its own gradients, so that replicas differ."""
+        return bool(self.options) and not self.quantized
+
+    @property
+    def local_adamw(self) -> bool:
+        """Whether the script must use the optimizer `LocalAdamW`."""
+        return "outer_momentum" in self.options
+
+    @property
+    def family(self) -> str:
+        """The algorithm that this is a variant of, such as "onebit"."""
+        return FAMILIES.get(self.kind, self.kind)
+
+    @property
+    def overhead(self) -> Overhead:
+        """What an exchange costs the device."""
+        return OVERHEAD[self.family]
 
     @property
     def quantized(self) -> bool:
@@ -133,7 +163,7 @@ def methods(job: Job, sign_codec: float = SIGN_CODEC) -> list[Method]:
         sign_codec: processor time of a round of signs in copies of the model, where it was measured.
     """
     found = [*ddp(job), *gradients(job, sign_codec)]
-    if job.trainer:  # it takes no hook of DDP's
+    if job.trainer:  # it has no option for DDP's communication hooks
         found = [method for method in found if method.key == "ddp"]
     for mixes in ("ranks", "hosts", "shards") if job.gpus_per_host > 1 else ("ranks",):
         if mixes != "ranks" or job.gpus_per_host == 1:  # it finds the hosts by itself
@@ -143,8 +173,15 @@ def methods(job: Job, sign_codec: float = SIGN_CODEC) -> list[Method]:
             found += hidden_parameters(job, mixes)
         found += parameters(job, mixes)
     found = list(_for_trainer(found)) if job.trainer else found
-    buckets = memory.ddp_buckets(job)  # DDP goes on inside a host
-    return [replace(method, memory=method.memory + buckets) if method.mixes == "hosts" else method for method in found]
+    return [replace(method, memory=method.memory + _layout_memory(job, method)) for method in found]
+
+
+def _layout_memory(job: Job, method: Method) -> float:
+    """Return the bytes of DDP's buckets inside a host, and of the float32 remainders of bfloat16 parameters."""
+    buckets = memory.ddp_buckets(job) if method.mixes == "hosts" else 0.0
+    if not (method.local_steps and job.trains_in_bf16):
+        return buckets
+    return buckets + job.nbytes / (job.gpus_per_host if method.sharded or method.shard_state else 1)
 
 
 def _for_trainer(found: list[Method]) -> Iterator[Method]:
@@ -152,7 +189,7 @@ def _for_trainer(found: list[Method]) -> Iterator[Method]:
     for method in found:
         if method.mixes == "ranks" or not method.options or method.quantized:
             yield method
-        elif not method.name.startswith("LocalAdamW"):
+        elif not method.local_adamw:
             shards = {"shard_state": True} if method.sharded else {}
             yield replace(method, options={**method.options, "host_size": "auto", **shards}, mixes="hosts")
             if method.sharded:  # with the Trainer's own ZeRO or FSDP2 settings
@@ -160,22 +197,28 @@ def _for_trainer(found: list[Method]) -> Iterator[Method]:
 
 
 def ddp(job: Job) -> Iterator[Method]:
-    """An all-reduce of gradients at every step."""
-    everyone, model = Group(job.hosts, job.gpus_per_host), job.nbytes
-    sent, buckets = everyone.ring_share * model, memory.ddp_buckets(job)
+    """Yield the baselines, from the simplest to the most sharded, and torch's PowerSGD hook."""
+    everyone = Group(job.hosts, job.gpus_per_host)
+    sent = everyone.ring_share * job.gradient_bytes
+    buckets = memory.ddp_buckets(job)
     yield Method(DDP, Exchange(sent, 1, 0, "backward", all_reduce=True), buckets, "ddp")
+    if not job.trains_in_bf16:
+        half = Exchange(sent / 2, 1, OVERHEAD["bf16"].copies, "backward", all_reduce=True)
+        yield Method(BF16_HOOK, half, 1.5 * buckets, "bf16")
     if job.gpus_per_host > 1:
         across = Group(job.hosts, 1)
-        each_layer = Exchange(
-            across.ring_share * model, 1, 0, "backward", all_reduce=True, group=across, bucket=model / memory.LAYERS
-        )
+        layer = job.gradient_bytes / memory.LAYERS
+        shards = across.ring_share * job.scattered_bytes
+        each_layer = Exchange(shards, 1, 0, "backward", all_reduce=True, group=across, bucket=layer)
         yield Method(SHARDED_DDP, each_layer, 0, "ddp", mixes="shards")
-    half = Exchange(sent / 2, 1, BF16_HOOK_CODEC, "backward", all_reduce=True)
-    yield Method("DDP, bf16 hook", half, 1.5 * buckets, "bf16")
+    # An all-gather or a reduce-scatter is half of a ring all-reduce. Prefetching overlaps them with the whole step.
+    hops = 3 * memory.LAYERS * job.accumulation * (job.hosts - 1)
+    collectives = Exchange(everyone.ring_share / 2 * job.fsdp_bytes, hops, 0, "hides", same_backend=True)
+    yield Method(FSDP, collectives, 0, "ddp", mixes="world")
     # Three all-reduces follow one another: vectors, P, Q, of `RANK` columns each, for a matrix. Models differ in the
-    # width d of theirs; here it is that of a transformer with d / 64 layers of 12 d^2 parameters.
-    low_rank = min(1.0, 2 * RANK / (job.parameters * 64 / 12) ** (1 / 3))
-    compressed = Exchange(low_rank * sent, 3, POWERSGD_CODEC, "backward", all_reduce=True)
+    # width d of theirs; here it is that of a typical transformer.
+    low_rank = min(1.0, 2 * RANK / ModelShape.typical(job.trained).width)
+    compressed = Exchange(low_rank * sent, 3, OVERHEAD["powersgd"].copies, "backward", all_reduce=True)
     yield Method(f"DDP, PowerSGD rank {RANK}", compressed, (2 + low_rank) * buckets, "powersgd")
 
 
@@ -184,8 +227,8 @@ def gradients(job: Job, sign_codec: float) -> Iterator[Method]:
     across = job.gpus_per_host * (job.workers - job.gpus_per_host)
     decoding = sign_codec * (job.workers + 1) / 3  # a round on a ring encodes once and decodes two, as measured
     for name, share, codec, key in (
-        ("DDP, signs of gradients", 1 / 32, decoding, "gradient signs"),
-        (f"DDP, {TAU:.0%} of the blocks", TAU, DENSE_CODEC, "blocks"),
+        ("DDP, 1-bit hook", 1 / 32, decoding, "gradient signs"),
+        (f"DDP, {TAU:.0%} block hook", TAU, DENSE_CODEC, "blocks"),
     ):
         exchange = Exchange(across * share * job.nbytes, 1, codec, "backward")
         yield Method(name, exchange, memory.gathered(job, share), key)
@@ -200,13 +243,13 @@ def quantized(job: Job, mixes: Mixes) -> Iterator[Method]:
         exchange = Exchange(
             sent=2 * (workers - 1) / workers * share * job.nbytes,
             messages=1 if workers == 2 else 2,
-            codec=QUANTIZED_CODEC / job.gpus_per_host,
+            codec=OVERHEAD["allreduce"].copies / job.gpus_per_host,
             when="backward",
-            bucket=job.nbytes / memory.LAYERS if mixes == "shards" else BUCKET,
+            bucket=job.gradient_bytes / memory.LAYERS if mixes == "shards" else BUCKET,
             same_backend=True,
         )
         yield Method(
-            f"{bits}-bit quantized all-reduce",
+            f"allreduce, {bits} bits",
             exchange,
             buckets + memory.quantized(held, share),
             quantized_key(bits),
@@ -221,18 +264,19 @@ def quantized_key(bits: int) -> str:
 
 
 def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
-    """Signs of what parameters have moved, a part of them at every step: to neighbours, or about a common model."""
+    """Yield `cpd` and `onebit`, which send 1-bit updates of one fragment of the model at every step."""
     group, workers, held = _of(job, mixes)
     adam = job.optimizer == "adamw"
     corrected = {"averaged_moment": True} if adam else {}
     in_step = job.gpus_per_host if mixes == "hosts" else 1
+    cpd_codec = codec * OVERHEAD["cpd"].copies / SIGN_CODEC  # a measured `codec` scales both methods
     for parts in PARTS:
-        name = SHARES.get(parts, f"1/{parts} of the signs")
+        period = f", period {parts}" if parts > 1 else ""
         in_parts = {"period": parts, "parts": parts} if parts > 1 else {}
         sent = leaving(DEFAULT_EXCHANGE["topology"], workers, group) * job.nbytes / 32
         yield Method(
-            f"{name} at every step",
-            Exchange(sent, 1, codec * held / job.nbytes, "hides", parts, in_step=in_step),
+            f"cpd{period}",
+            Exchange(sent, 1, cpd_codec * held / job.nbytes, "hides", parts, in_step=in_step),
             memory.signs(held, neighbours(DEFAULT_EXCHANGE["topology"], workers)),
             "signs",
             {**DEFAULT_EXCHANGE, **corrected, **in_parts},
@@ -241,18 +285,18 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
         )
         sent = leaving("common", workers, group) * job.nbytes / 32 * memory.sign_bits(adam)
         yield Method(
-            f"a common model, {name} at every step",
+            f"onebit{period}",
             Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
             memory.common(held, workers, adam) if adam else memory.with_drift(held, workers),
             "common",
-            {**(DEFAULT_EXCHANGE_WITH_ADAM if adam else DEFAULT_EXCHANGE_WITH_SGD), **in_parts},
+            {"algorithm": "onebit", **in_parts},
             parts,
             mixes,
         )
         if adam and parts >= SLOW_FROM:
             sent = leaving("common", workers, group) * job.nbytes / 32 * memory.sign_bits(adam=False)
             yield Method(
-                f"a common model with momentum, {name} at every step",
+                f"onebit{period}, outer momentum",
                 Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
                 memory.with_momentum(held, workers),
                 "momentum",
@@ -263,7 +307,7 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
         if adam:
             sent = leaving("common", workers, group) * job.nbytes / 32 * memory.SPARSE_BITS
             yield Method(
-                "a common model, sparse messages" + (f" in {parts} steps" if parts > 1 else ""),
+                f"onebit{period}, sparse",
                 Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
                 memory.sparse(held, workers),
                 "sparse",
@@ -274,11 +318,11 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
 
 
 def parameters(job: Job, mixes: Mixes) -> Iterator[Method]:
-    """Local steps, then whole parameters: to the neighbours on a ring, to one other in turn, or an exact average."""
+    """Yield blocking `pd`, which sends uncompressed parameters: on a ring, to one peer, or as an exact average."""
     group, workers, held = _of(job, mixes)
     from_scratch = job.optimizer == "adamw" and not job.pretrained
     options = _warmup_option(job) | ({"outer_momentum": 0.5} if from_scratch else {})
-    kind, outer = ("LocalAdamW, ", OUTER_CODEC * held / job.nbytes) if from_scratch else ("", 0.0)
+    optimizer, outer = (", LocalAdamW", OUTER_MOMENTUM_COPIES * held / job.nbytes) if from_scratch else ("", 0.0)
     bucket = memory.ROUND * job.nbytes / held
 
     def to_others(topology: str, period: int) -> Exchange:
@@ -287,17 +331,17 @@ def parameters(job: Job, mixes: Mixes) -> Iterator[Method]:
 
     for period in PERIODS:
         for name, exchange, key, more in (
-            ("parameters", to_others("ring", period), "parameters", {"topology": "ring"}),
-            ("parameters to one other", to_others(ONE_PEER, period), "one peer", {"topology": ONE_PEER}),
+            ("", to_others("ring", period), "parameters", {"topology": "ring"}),
+            (", one peer", to_others(ONE_PEER, period), "one peer", {"topology": ONE_PEER}),
             (
-                "an exact average",
+                ", exact average",
                 averaging(job, mixes, outer, period),
                 "average",
                 {"topology": "ring", "global_every": 1},
             ),
         ):
             yield Method(
-                f"{kind}{name} every {period} steps",
+                f"pd, period {period}{name}{optimizer}",
                 exchange,
                 memory.parameters(held, neighbours(str(more["topology"]), workers), from_scratch),
                 key,
@@ -322,7 +366,7 @@ def hidden_parameters(job: Job, mixes: Mixes) -> Iterator[Method]:
     group, workers, held = _of(job, mixes)
     for parts in PERIODS:
         yield Method(
-            f"1/{parts} of the parameters at every step",
+            f"pd, period {parts}, overlapped",
             Exchange(leaving("ring", workers, group) * job.nbytes, 1, DENSE_CODEC * held / job.nbytes, "hides", parts),
             memory.hidden(held, neighbours("ring", workers), parts),
             "hidden",

@@ -1,6 +1,6 @@
-"""What somebody who trains over a link could take, from the fastest way to DDP's loss to the slowest.
+"""Rank the methods by their estimated time to DDP's loss, and recommend one.
 
-`methods` has what there is to choose from, `time` the formulas, `evidence` what is known of the losses.
+`methods` lists the candidates, `time` and `memory` have the formulas, and `evidence` has the measured losses.
 """
 
 from __future__ import annotations
@@ -8,37 +8,34 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import reduce
 
 from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.theory import memory
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
-from decent_opt.theory.methods import (
-    DDP,
-    SHARDED_DDP,
-    SIGN_CODEC,
-    Method,
-    averaging,
-    methods,
-)
+from decent_opt.theory.methods import FSDP, SIGN_CODEC, Method, averaging, methods
 from decent_opt.theory.time import Job, Link, Processor, seconds_per_step
 
 WORTH_IT = 1.05
-"""Another method has to be so many times sooner than plain DDP, which needs no care, to be the answer; and so have more
-local steps, or a model in shards, than fewer and none. The same holds for fewer bits."""
+"""A method must be this many times faster than a simpler one to be recommended. The same holds for its variants: fewer
+bits, a longer period, or a sharded model."""
+
+TIE = 1.01
+"""`onebit` is recommended unless another method with local steps is this many times faster."""
 
 
 @dataclass(frozen=True)
 class Row:
-    """What a method comes to.
+    """The estimates for one method.
 
     Attributes:
-        seconds: per step, with the warm-up, and the first rounds about a common model, which wait.
-        trains: share of the time in which the model is trained.
-        to_loss: time to DDP's loss, over DDP's time; infinite where nobody has measured the loss.
-        sent: bytes per step that leave a host.
-        estimate: what is known of the loss; None: nothing.
-        needs: bytes that a GPU holds in all.
-        too_large: what would make it fit into a GPU's memory; "" where it does.
+        seconds: The mean step time, including the warm-up and the first, blocking rounds of `onebit`.
+        trains: The share of that time spent computing.
+        to_loss: The time to DDP's loss, relative to the simplest baseline that fits; infinite if the loss is unknown.
+        sent: The bytes that leave a host per step.
+        estimate: The evidence on its loss, or None if there is none.
+        needs: The total bytes per GPU.
+        too_large: What would make it fit into a GPU's memory, or "" if it fits.
     """
 
     method: Method
@@ -52,12 +49,12 @@ class Row:
 
     @property
     def plain(self) -> bool:
-        """Is it DDP as it comes?"""
-        return self.method.name in (DDP, SHARDED_DDP)
+        """Whether it is DDP, HSDP or FSDP without any compression."""
+        return self.method.key == "ddp"
 
     @property
     def between(self) -> tuple[float, float | None] | None:
-        """Of a job far from all that was measured: `to_loss` at least, and at most if that is known."""
+        """The lower and, if known, upper bound of `to_loss` for a job that is far from all measured runs."""
         if self.estimate is None or not self.estimate.is_far:
             return None
         per_factor = self.to_loss / self.estimate.factor
@@ -65,28 +62,51 @@ class Row:
 
 
 def plan(job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CODEC) -> list[Row]:
-    """A row for each method, with as many local steps as pay; the first is the answer.
+    """Return one row per method, for its best variant. The first row is the recommendation.
 
-    The others follow by their time to DDP's loss, and after them those that a GPU's memory cannot hold.
+    The others follow by their time to DDP's loss, and those that do not fit into memory come last. If nothing fits, the
+    first row is the one that needs the least memory.
     """
     rows = [_row(job, link, processor, method) for method in methods(job, sign_codec)]
-    plain = min((row for row in rows if row.plain), key=lambda row: (bool(row.too_large), row.method.name != DDP))
-    if job.trainer and plain.method.name == DDP and not plain.too_large:  # shards only where a GPU cannot hold it
-        rows = [row for row in rows if row.method.name != SHARDED_DDP]
-    rows = [replace(row, to_loss=row.to_loss / plain.seconds) for row in rows]
-    best = _best_of_each(rows)
-    ddp_will_do = min((row.to_loss for row in best if not row.too_large), default=1.0) * WORTH_IT >= 1.0
-    return sorted(
-        best,
-        key=lambda row: (bool(row.too_large), not (ddp_will_do and row.method is plain.method), row.to_loss),
-    )
+    reference = min((row for row in rows if row.plain), key=lambda row: bool(row.too_large))
+    rows = _best_of_each(replace(row, to_loss=row.to_loss / reference.seconds) for row in rows)
+    recommended = _recommended(rows, job)
+    return sorted(rows, key=lambda row: (row is not recommended, bool(row.too_large), row.to_loss))
+
+
+def best_baseline(rows: Iterable[Row]) -> Row:
+    """Return what one would run without this package: the fastest baseline that fits, or else the smallest."""
+    baselines = [row for row in rows if row.method.baseline]
+    baselines.sort(key=lambda row: (row.method.mixes == "world", row.method.sharded, not row.plain))
+    return reduce(_better, baselines)
+
+
+def is_suitable(row: Row, job: Job) -> bool:
+    """Return whether one of this package's methods may be recommended for a job.
+
+    It must have a measured loss, and `decent-opt run` must be able to start it. On a single host only `allreduce`
+    qualifies: the others send through host memory, and its speed there is a guess.
+    """
+    method = row.method
+    if row.estimate is None or not method.options or method.local_adamw:
+        return False
+    return method.quantized or not job.single_host
+
+
+def _recommended(rows: list[Row], job: Job) -> Row:
+    """Return the simplest row that no other beats by `WORTH_IT`, among the baselines and the suitable methods."""
+    suitable = [row for row in rows if is_suitable(row, job)]
+    quantized = [row for row in suitable if row.method.quantized]
+    local = [row for row in suitable if row.method.local_steps and not row.too_large]
+    local.sort(key=lambda row: row.to_loss * (1.0 if row.method.key == "common" else TIE))
+    return reduce(_better, [*quantized, *local[:1]], best_baseline(rows))
 
 
 def sooner(job: Job, link: Link, processor: Processor, sign_codec: float, method: str) -> tuple[str, float] | None:
-    """The best method for a run that trains by another one, and how many times sooner it is; None: go on as it is.
+    """Return the recommended method's name and its speedup over the one in use, or None if a change does not pay.
 
     Args:
-        method: that of the run, by its key.
+        method: The key of the method in use.
     """
     rows = plan(job, link, processor, sign_codec)
     own = next((row for row in rows if row.method.key == method), None)
@@ -97,8 +117,8 @@ def sooner(job: Job, link: Link, processor: Processor, sign_codec: float, method
 
 
 def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
-    """What a method comes to; `to_loss` in seconds, for each of DDP's steps."""
-    broadcast = job.nbytes / link.inside if method.shard_state else 0.0  # after the step, with nothing to hide behind
+    """Return a method's estimates, with `to_loss` still in seconds per step of DDP."""
+    broadcast = job.gradient_bytes / link.inside if method.shard_state else 0.0  # after the step, so not overlapped
     local = replace(job, step=max(job.step, inside_host(job, link, method)) + broadcast)
     seconds = seconds_per_step(local, link, processor, method.exchange)
     if method.warmup:
@@ -106,12 +126,12 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
             local, link, processor, averaging(job, "shards" if method.shard_state else method.mixes)
         )
         seconds = method.warmup * averaged + (1 - method.warmup) * seconds
-    if method.options.get("topology") == "common":
-        usual = waiting_rounds(method.workers(job), bool(method.options.get("momentum_pull")))
-        first = min(1.0, method.options.get("waiting_rounds", usual) / job.steps)
+    if method.family == "onebit" and job.optimizer == "adamw":  # with SGD, no rounds block
+        first = min(1.0, waiting_rounds(method.workers(job), pulled=method.key == "common") / job.steps)
         waited = seconds_per_step(local, link, processor, replace(method.exchange, when="waits", bucket=math.inf))
         seconds = first * waited + (1 - first) * seconds
-    known = ITSELF if method.key == "ddp" else estimate(job, method.key, method.period, method.workers(job))
+    seconds += method.overhead.host_seconds(job.gradient_bytes) / method.period
+    known = _evidence(job, method)
     return Row(
         method,
         seconds,
@@ -119,49 +139,73 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         seconds * known.factor if known else math.inf,
         method.exchange.sent / method.exchange.period,
         known,
-        needs := memory.training(job, method.sharded, method.shard_state) + method.memory,
+        needs := memory_per_gpu(job, method),
         "" if needs <= processor.memory else what_would_fit(job, processor.memory, method),
     )
 
 
-def inside_host(job: Job, link: Link, method: Method) -> float:
-    """Seconds that the ranks of a host exchange gradients, or shards, in each step; it hides behind their computation.
+def _evidence(job: Job, method: Method) -> Estimate | None:
+    """Return what the measured runs say about a method's loss, or None if none of them applies."""
+    if method.key == "ddp":
+        return ITSELF
+    if method.local_steps and job.eight_bit:  # every measured run corrects Adam's moments, which needs more bits
+        return None
+    return estimate(job, method.key, method.period, method.workers(job))
 
-    FSDP2 and ZeRO 3 gather the parameters twice and scatter the gradients, DDP sums these.
-    """
+
+def memory_per_gpu(job: Job, method: Method) -> float:
+    """Return the total bytes that a GPU holds with this method."""
+    group = replace(job, gpus_per_host=_shards(job, method))
+    # DDP allocates its buckets when it wraps the model, and keeps them although local steps never fill them.
+    idle_buckets = memory.ddp_buckets(job) if method.local_steps and method.mixes == "ranks" else 0.0
+    return memory.training(group, method.sharded, method.shard_state) + method.memory + idle_buckets
+
+
+def _shards(job: Job, method: Method) -> int:
+    """Return the number of GPUs that share a replica if it is sharded."""
+    return job.workers if method.name == FSDP else job.gpus_per_host
+
+
+def inside_host(job: Job, link: Link, method: Method) -> float:
+    """Return the seconds per step of DDP's or FSDP's collectives inside a host, which overlap with compute."""
+    if method.mixes == "ranks":
+        return 0.0
     others = (job.gpus_per_host - 1) / job.gpus_per_host
-    times = {"ranks": 0, "hosts": 2, "shards": 3}[method.mixes]
-    return times * others * job.nbytes / link.inside
+    return others * (job.fsdp_bytes if method.sharded else 2 * job.gradient_bytes) / link.inside
 
 
 def what_would_fit(job: Job, limit: float, method: Method) -> str:
-    """In words; for a method that needs more than `limit` bytes."""
+    """Return, as a phrase, what a method that needs more than `limit` bytes per GPU would fit with."""
     room = limit - job.activations
     if room <= 0:
-        return "smaller batches, or activation checkpointing"
-    needed = memory.training(job, method.sharded) + method.memory - job.activations
+        return "a smaller micro-batch, or gradient checkpointing"
+    needed = memory_per_gpu(job, method) - job.activations
     if method.sharded:
-        whole = 2 * job.nbytes / memory.LAYERS + memory.ROUND  # on each GPU, however many there are
+        whole = memory.unsharded_layers(job) + memory.ROUND  # on each GPU, however many there are
         if room <= whole:
             return "a larger GPU"
-        return f"{math.ceil(job.gpus_per_host * (needed - whole) / (room - whole))} GPUs a host"
-    if method.options or method.name == DDP:
-        return f"the model in shards (FSDP2, ZeRO) on {math.ceil(needed / room)} GPUs a host"
-    return "a larger GPU: this hook needs the whole model on each"
+        gpus = math.ceil(_shards(job, method) * (needed - whole) / (room - whole))
+        return f"{gpus} GPUs" if method.name == FSDP else f"{gpus} GPUs per host"
+    if method.options or method.key == "ddp":
+        return f"the model in shards (FSDP2, ZeRO-3) on {math.ceil(needed / room)} GPUs per host"
+    return "a larger GPU, because this hook needs the whole model on each"
 
 
 def _best_of_each(rows: Iterable[Row]) -> list[Row]:
-    """Of the variants of a method that fit the one that is soonest at DDP's loss; if none does, the smallest."""
+    """Return each method's fastest variant that fits into memory, or else its smallest."""
     best: dict[str, Row] = {}
     for row in rows:
         key = row.method.name if row.method.key == "ddp" else row.method.kind
-        if key not in best or _replaces(row, best[key]):
-            best[key] = row
+        best[key] = _better(best.get(key, row), row)
     return list(best.values())
 
 
+def _better(simpler: Row, row: Row) -> Row:
+    return row if _replaces(row, simpler) else simpler
+
+
 def _replaces(row: Row, simpler: Row) -> bool:
-    """Is a variant worth its trouble next to one that needs less care?"""
+    """Return whether a row is enough of an improvement over a simpler one."""
     for worse, other in ((row.too_large, simpler.too_large), (row.estimate is None, simpler.estimate is None)):
         if bool(worse) != bool(other):
             return bool(other)

@@ -1,9 +1,9 @@
-"""How long a training step takes when workers exchange something over a link: formulas, and the constants in them.
+"""Formulas and constants for the time of a training step when workers communicate over a link.
 
     without a network           t = step
-    DDP, gradients              t = max(step + last bucket, forward pass + all buckets) + codec
-    a round that waits          t = step + (transfer + codec) / p
-    a round that hides          t = max(step, transfer / p) + codec / p
+    DDP, gradients              t = max(step + last bucket, time before the last backward pass + all buckets) + codec
+    a blocking round            t = step + (transfer + codec) / p
+    an overlapped round, FSDP   t = max(step, transfer / p) + codec / p
 
     transfer = bytes / rate + (messages one after the other) latency       of an all-reduce: `collectives`
     codec    = processor time to encode, decode and mix, counted in copies of the model
@@ -22,6 +22,7 @@ from typing import Literal
 from decent_opt.theory.collectives import Group, all_reduce
 
 FLOAT32 = 4  # bytes
+BFLOAT16 = 2
 
 # Payload over nominal rate. Headers leave 0.956 (1448 of 1514 bytes); rounds and all-reduces got 0.86 to 0.90 of
 # 100 Mbit/s, measured. So did NCCL of 100 Gbit/s InfiniBand (Oneflow-Inc/DLPerf, BERT on 4 hosts of 8 V100).
@@ -47,18 +48,23 @@ PER_DOUBLING = 0.264
 
 @dataclass(frozen=True)
 class Job:
-    """What is trained, and by whom.
+    """A training job and the GPUs that run it.
 
     Attributes:
-        workers: ranks in all, a GPU each.
-        parameters: float32, of the whole model.
-        step: seconds of a step of one host alone, with whatever goes on inside it.
-        gpus_per_host: ranks of a host, which share its network card.
+        workers: The number of ranks, each with one GPU.
+        parameters: The size of the whole model.
+        step: The seconds per optimizer step of one host alone, including its internal communication.
+        gpus_per_host: The ranks that share one network card.
         optimizer: "adamw" or "sgd".
-        steps: of the whole run.
-        pretrained: is a model fine-tuned that has been trained before?
-        activations: bytes that a GPU holds of them.
-        trainer: whether the script uses the Hugging Face Trainer, Accelerate or `decent-opt run`.
+        steps: The length of the run.
+        pretrained: Whether the model is fine-tuned.
+        activations: The bytes of activations per GPU.
+        trainer: Whether the script uses the Hugging Face Trainer or Accelerate.
+        precision: "fp32", "bf16-mixed" (float32 weights, bfloat16 compute) or "bf16" (bfloat16 weights).
+        eight_bit: Whether the optimizer stores its moments in 8 bits.
+        adapters: The number of LoRA parameters, which are float32 as in PEFT. With 0, the whole model is trained.
+        accumulation: The micro-batches per optimizer step.
+        single_host: Whether all GPUs are in one machine. Each then counts as a host, and the link is the machine's bus.
     """
 
     workers: int
@@ -70,11 +76,51 @@ class Job:
     pretrained: bool = False
     activations: float = 0.0
     trainer: bool = False
+    precision: str = "fp32"
+    eight_bit: bool = False
+    adapters: float = 0.0
+    accumulation: int = 1
+    single_host: bool = False
+
+    @property
+    def trained(self) -> float:
+        """The number of parameters that are trained and exchanged."""
+        return self.adapters or self.parameters
 
     @property
     def nbytes(self) -> float:
-        """Bytes of the model's parameters."""
-        return FLOAT32 * self.parameters
+        """The bytes of the trained parameters in float32, the unit of message sizes and of our own state."""
+        return FLOAT32 * self.trained
+
+    @property
+    def trains_in_bf16(self) -> bool:
+        """Whether the trained parameters, and so their gradients, are stored in bfloat16."""
+        return self.precision == "bf16" and not self.adapters
+
+    @property
+    def gradient_bytes(self) -> float:
+        """The bytes of the gradients."""
+        return (BFLOAT16 if self.trains_in_bf16 else FLOAT32) * self.trained
+
+    @property
+    def weight_bytes(self) -> float:
+        """The bytes of all weights, including frozen ones."""
+        return (BFLOAT16 if self.precision == "bf16" else FLOAT32) * self.parameters + FLOAT32 * self.adapters
+
+    @property
+    def gathered_bytes(self) -> float:
+        """The bytes of all weights in the compute dtype, in which FSDP and ZeRO-3 all-gather them."""
+        return (FLOAT32 if self.precision == "fp32" else BFLOAT16) * (self.parameters + self.adapters)
+
+    @property
+    def scattered_bytes(self) -> float:
+        """The bytes of the gradients in the compute dtype, in which FSDP and ZeRO-3 reduce them by default."""
+        return (FLOAT32 if self.precision == "fp32" else BFLOAT16) * self.trained
+
+    @property
+    def fsdp_bytes(self) -> float:
+        """The bytes of FSDP's collectives per step: two all-gathers and a reduce-scatter for each micro-batch."""
+        return self.accumulation * (2 * self.gathered_bytes + self.scattered_bytes)
 
     @property
     def hosts(self) -> int:
@@ -161,11 +207,13 @@ def seconds_per_step(job: Job, link: Link, processor: Processor, exchange: Excha
         codec *= max(1.0, processor.crowd * exchange.in_step / job.workers)
         return with_rounds(job.step, transfer(job, link, exchange), codec, exchange.period, hides=True)
     codec *= processor.crowd
-    buckets = max(1.0, job.nbytes / exchange.bucket)
+    reduced = job.gradient_bytes if exchange.when == "backward" else job.nbytes
+    buckets = max(1.0, reduced / exchange.bucket)
     bucket = transfer(job, link, exchange, buckets)
     if exchange.when == "waits":
         return with_rounds(job.step, buckets * bucket, codec, exchange.period, hides=False)
-    return max(job.step + bucket, FORWARD * job.step + buckets * bucket) + codec
+    last_backward = (1 - FORWARD) * job.step / job.accumulation  # earlier micro-batches run under `no_sync`
+    return max(job.step + bucket, job.step - last_backward + buckets * bucket) + codec
 
 
 def with_rounds(step: float, way: float, codec: float, period: int, hides: bool) -> float:

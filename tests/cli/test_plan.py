@@ -9,14 +9,18 @@ import shlex
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
+from torch.distributed.run import get_args_parser
 from typer.testing import CliRunner, Result
 
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.cli import app
+from decent_opt.cli.plan_command import command
 from decent_opt.config import DecentConfig
-from decent_opt.theory.plan import methods
+from decent_opt.run import read_arguments
+from decent_opt.theory.methods import methods
 from decent_opt.theory.time import Job
 from decent_opt.topology import make_topology
 from tests.recipes.launching import free_port
@@ -32,84 +36,190 @@ def planned(*more: str, **changed: str | None) -> Result:
     return runner.invoke(app, ["plan", *options, *more])
 
 
-def test_a_slow_link_is_answered_with_signs_and_all_methods_are_shown() -> None:
-    result = planned()
-    assert result.exit_code == 0, result.output
-    assert "Take decent-opt, " in result.output and "signs at every step" in result.output
-    kinds = {m.kind for m in methods(Job(4, 5e6, 0.275, optimizer="sgd"))}
+def asked(line: str) -> tuple[str, dict[str, Any]]:
+    """Return the text and the JSON for a command line, after checking what must hold for every plan."""
+    text, everything, data = (
+        runner.invoke(app, ["plan", *line.split(), *more], catch_exceptions=False).output
+        for more in ([], ["--all"], ["--json"])
+    )
+    found = json.loads(data)
+    assert text.splitlines()[0] == found["recommendation"]
+    assert 3 <= len(re.findall(r"^\d+  +[a-zA-Z]", text, re.MULTILINE)) <= 5
+    assert max(map(len, (text + everything).splitlines())) <= 100
+    assert not re.search("common model|signs|allowed", text + everything)
+    assert "estimate" in found["recommendation"]
+    if found["command"] is not None:
+        assert text.splitlines()[1].strip() == found["command"].splitlines()[0]
+        launched(found["command"])
+    return text, found | {"by_name": {row["method"]: row for row in found["rows"]}}
+
+
+def launched(line: str) -> tuple[DecentConfig | None, str, str]:
+    """Parse a command with the launcher's and torchrun's own parsers; return its options, hosts and ranks per host."""
+    words = shlex.split(line.replace("\\\n", "").replace("$NODE_RANK", "0"))
+    config = None
+    if words[0] == "decent-opt":
+        given = read_arguments(words[2:])
+        assert given.is_command
+        config = DecentConfig.load(given.config or "allreduce")
+        words = [given.script, *given.flags]
+    assert words[0] == "torchrun"
+    torchrun = get_args_parser().parse_args(words[1:])
+    assert torchrun.training_script == "train.py"
+    return config, torchrun.nnodes, torchrun.nproc_per_node
+
+
+LLAMA = "--parameters 8B --gpu h100 --tokens 1M --hosts 2 --gpus-per-host 8 --bandwidth 10gbit"
+TWO_PCS = "--parameters 1.5B --gpu rtx4090 --tokens 64K --hosts 2 --bandwidth 1gbit"
+ONE_HOST = "--parameters 1.5B --tokens 64K --hosts 1 --gpus-per-host 8"
+
+
+def test_llama_8b_on_two_hosts_with_8_h100_at_10_gbit() -> None:
+    text, found = asked(LLAMA)
+    assert re.fullmatch(r"Use onebit: an estimated 2\.\dx faster than plain HSDP\.", found["recommendation"])
+    assert launched(found["command"]) == (DecentConfig(algorithm="onebit"), "2", "8")
+    assert "must use FSDP2 or ZeRO-3" in text
+    compute = 6 * 8e9 * 1e6 / (16 * 0.4 * 989e12)
+    assert found["job"]["step"] == pytest.approx(compute)
+    hsdp, fsdp = found["by_name"]["HSDP"], found["by_name"]["FSDP/ZeRO-3"]
+    # 16 bytes per parameter over the shards, and two of 32 layers in bf16.
+    assert hsdp["gpu_memory_bytes"] == pytest.approx(16 * 8e9 / 8 + 1e9 + found["job"]["activations"])
+    assert fsdp["gpu_memory_bytes"] == pytest.approx(16 * 8e9 / 16 + 1e9 + found["job"]["activations"])
+    assert hsdp["bytes_per_step"] == 2 * 8e9
+    assert hsdp["seconds_per_step"] == pytest.approx(compute + 16e9 / (0.87 * 10e9 / 8), rel=0.02)
+    assert fsdp["bytes_per_step"] == pytest.approx(31 * 3 * 16e9 * 15 / 16)  # 3 collectives for 31 micro-batches
+
+
+def test_bf16_with_8_bit_adam_on_two_pcs_at_1_gbit() -> None:
+    text, found = asked(f"{TWO_PCS} --precision bf16 --optimizer adamw8bit")
+    assert re.fullmatch(
+        r"Use allreduce \(2 bits\): an estimated 3\.\dx faster than plain DDP\.", found["recommendation"]
+    )
+    config, *sizes = launched(found["command"])
+    assert config is not None and (config.algorithm, config.bits, sizes) == ("allreduce", 2, ["2", "1"])
+    ddp = found["by_name"]["DDP"]
+    # Weights, gradients and DDP's buckets take 2 bytes each, and both moments 1.
+    assert ddp["gpu_memory_bytes"] == pytest.approx(8 * 1.5e9 + found["job"]["activations"])
+    assert ddp["bytes_per_step"] == 2 * 1.5e9
+    assert "DDP, bf16 hook" not in found["by_name"]  # the gradients are bf16 already
+    assert "cannot correct 8-bit Adam's moments" in " ".join(text.split())
+
+
+def test_local_steps_are_not_recommended_with_8_bit_adam_even_if_they_fit() -> None:
+    line = f"{TWO_PCS} --precision bf16 --memory 80gb"
+    assert asked(line)[1]["answer"] == "onebit"
+    assert asked(f"{line} --optimizer adamw8bit")[1]["answer"] == "allreduce, 2 bits"
+
+
+def test_lora_on_two_pcs_at_1_gbit() -> None:
+    _, found = asked(f"{TWO_PCS} --precision bf16 --lora 16")
+    assert found["recommendation"].startswith("Use allreduce (4 bits): an estimated 1.0")
+    assert found["command"].startswith("decent-opt run -- torchrun")
+    job, ddp = found["job"], found["by_name"]["DDP"]
+    assert job["adapters"] == pytest.approx(18_464_768, rel=0.05)  # PEFT's count for Qwen2.5-1.5B
+    assert job["step"] == pytest.approx(4 * 1.5e9 * 64e3 / (2 * 0.4 * 165e12))
+    assert ddp["bytes_per_step"] == pytest.approx(4 * job["adapters"])
+    assert ddp["gpu_memory_bytes"] == pytest.approx(2 * 1.5e9 + 20 * job["adapters"] + job["activations"])
+    longer_steps = TWO_PCS.replace("64K", "512K")
+    assert asked(f"{longer_steps} --precision bf16 --lora 16")[0].startswith("Use plain DDP: ")
+
+
+def test_8_gpus_in_one_host() -> None:
+    _, pcie = asked(f"{ONE_HOST} --gpu l40s")
+    assert pcie["recommendation"].startswith("Use allreduce (4 bits): an estimated 1.")
+    assert pcie["command"] == "decent-opt run -- torchrun --standalone --nproc-per-node 8 train.py"
+    assert pcie["by_name"]["DDP"]["bytes_per_step"] == 2 * 7 / 8 * 4 * 1.5e9
+    _, nvlink = asked(f"{ONE_HOST} --gpu a100")
+    assert nvlink["recommendation"].startswith("Use plain DDP: ")
+    assert nvlink["command"] == "torchrun --standalone --nproc-per-node 8 train.py"
+
+
+def test_if_only_fsdp_fits_it_is_recommended_with_a_way_to_do_better() -> None:
+    text, _ = asked(TWO_PCS)
+    assert text.startswith("Use plain FSDP/ZeRO-3: the methods estimated to be faster do not fit in GPU memory.")
+    assert "would fit with --precision bf16 --optimizer adamw8bit (14.9 GB)" in text
+
+
+def test_if_nothing_fits_the_advice_does() -> None:
+    line = TWO_PCS.replace("1.5B", "8B")
+    text, found = asked(line)
+    assert text.startswith("Nothing fits: ") and found["command"] is None
+    assert text.splitlines()[1] == "It would fit with 7 GPUs, or with --precision bf16 --lora 16 (13 GB)."
+    for change, fits in (("--hosts 6", False), ("--hosts 7", True), ("--precision bf16 --lora 16", True)):
+        assert asked(f"{line} {change}")[0].startswith("Use ") == fits
+
+
+@pytest.mark.parametrize("trainer", [False, True])
+def test_every_command_selects_its_method_and_fits_the_screen(trainer: bool) -> None:
+    job = Job(64, 1e9, 1.0, 8, trainer=trainer)
+    for method in methods(job):
+        if method.options and not method.local_adamw:
+            line = command(method, job)
+            config = launched(line)[0]
+            assert max(map(len, line.splitlines())) <= 98
+            assert all(getattr(config, name) == getattr(DecentConfig(**method.options), name) for name in method.options
+                       if name != "host_size")  # fmt: skip
+            if method.local_steps:
+                assert config is not None and (config.host_size == "auto") == (method.mixes == "hosts")
+
+
+def test_a_slow_link_is_answered_with_onebit_and_all_methods_are_in_the_json() -> None:
+    assert planned().output.startswith("Use onebit: ")
+    kinds = {m.name if m.key == "ddp" else m.kind for m in methods(Job(4, 5e6, 0.275, optimizer="sgd"))}
     assert len(json.loads(planned("--json").stdout)["rows"]) == len(kinds)
 
 
 @pytest.mark.parametrize(
-    ("bandwidth", "answer"), [("1gbit", "signs"), ("10gbit", "quantized all-reduce"), ("100gbit", "plain DDP")]
+    ("bandwidth", "answer"),
+    [("1gbit", "cpd (period 4)"), ("3gbit", "onebit"), ("10gbit", "allreduce (4 bits)"), ("100gbit", "plain HSDP")],
 )
 def test_a_cluster_gets_an_answer_that_fits(bandwidth: str, answer: str) -> None:
-    result = planned(**HOSTS, bandwidth=bandwidth, workers=None)
-    assert result.exit_code == 0, result.output
-    taken = next(line for line in result.output.splitlines() if line.startswith("Take "))
-    assert answer in taken and "the model in shards inside" in taken
-    assert "needs more than 80 GB; what would fit: the model in shards (FSDP2, ZeRO) on 2 GPUs a host" in result.output
+    output = planned("--all", **HOSTS, bandwidth=bandwidth, workers=None).output
+    assert output.startswith(f"Use {answer}")
+    assert re.search(r"^1 .* host shards", output, re.MULTILINE)
+    assert "would fit with the model in shards (FSDP2, ZeRO-3) on 2 GPUs per host" in output
 
 
-@pytest.mark.parametrize(
-    ("more", "parameters", "line"),
-    [
-        ([], "1B", "model.register_comm_hook(QuantizedState(bits=4), quantized_hook)"),
-        ([], "5B", "quantize_all_reduce(model, bits=4)"),
-        (["--trainer"], "1B", """decent-opt run --config '{"bits": 4}' -- torchrun ... train.py"""),
-    ],
-)
-def test_the_quantized_all_reduce_comes_with_its_line(
-    more: list[str], parameters: str, line: str, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize(("more", "parameters"), [([], "3B"), ([], "5B"), (["--trainer"], "3B")])
+def test_the_quantized_all_reduce_is_written_for_the_launcher(more: list[str], parameters: str, tmp_path: Path) -> None:
     job = {**HOSTS, "parameters": parameters, "bandwidth": "10gbit", "workers": None}
     output = planned(*more, f"--write={tmp_path / 'run.yaml'}", **job).output
-    assert "Take decent-opt, 4-bit quantized all-reduce" in output
-    assert line in output
-    assert "hosts=hosts" not in output
+    assert output.startswith("Use allreduce (4 bits)")
+    assert f"decent-opt run --config {tmp_path / 'run.yaml'} -- " in output
     config = DecentConfig.load(tmp_path / "run.yaml")
     assert (config.algorithm, config.bits) == ("allreduce", 4)
 
 
-def test_a_guess_comes_with_the_two_commands_that_check_it() -> None:
-    lines = planned(**HOSTS, bandwidth="1gbit", workers=None, steps="50k").output.splitlines()
-    commands = [line.strip() for line in lines if line.strip().startswith("DECENT_OPT_CONFIG=")]
-    assert len(commands) == 2 and all("torchrun --nnodes 8 --nproc-per-node 8" in command for command in commands)
-    as_ddp, ours = (DecentConfig.load(shlex.split(command)[0].partition("=")[2]) for command in commands)
-    assert as_ddp.warmup_steps == 5000  # of gradients that are averaged: a tenth of the run, and no rounds
-    assert ours.algorithm == "cpd"
+def test_an_extrapolated_loss_comes_with_the_advice_to_check_it() -> None:
+    output = planned(**HOSTS, bandwidth="1gbit", workers=None, steps="50k").output
+    assert "first compare its loss for 5000 steps" in output
 
 
 def test_large_numbers_have_no_exponent() -> None:
     printed = planned(parameters="1B", bandwidth="10mbit", optimizer="adamw").output
-    assert re.search(r"│ +\d{4,} │ +0%", printed) and not re.search(r"\de[+-]\d", printed)
+    assert re.search(r"replicated +\d{4,} ", printed) and not re.search(r"\de[+-]\d", printed)
 
 
 def test_the_manual_shows_what_its_command_prints() -> None:
     page = (ROOT / "docs" / "choose.md").read_text("utf-8")
-    command = re.search(r"^decent-opt (plan .+) --write run.yaml$", page, re.MULTILINE)
-    assert command is not None
-    printed = runner.invoke(app, shlex.split(command[1]), env={"COLUMNS": "160"}).output
-    lines = [re.split(r" *│ *", line)[1:-1] for line in printed.splitlines() if line.startswith("│")]
-    rows = [row.replace("~~", "").split(" | ") for row in re.findall(r"^\| (\d+ \| .+) \|$", page, re.MULTILINE)]
-    assert len(rows) == 4
-    for row in rows:
-        assert row in lines
+    found = re.search(r"^decent-opt (plan .+?)\n```\n\n```text\n(.+?)```", page, re.MULTILINE | re.DOTALL)
+    assert found is not None
+    printed = runner.invoke(app, shlex.split(found[1])).output.splitlines()
+    assert set(found[2].splitlines()) - {"..."} <= set(printed)
 
 
-@pytest.mark.parametrize("parameters", ["1B", "5B", "7B"])
+@pytest.mark.parametrize("parameters", ["2B", "5B", "7B"])
 def test_a_trainers_user_is_told_what_a_trainer_can_do(parameters: str, tmp_path: Path) -> None:
     """A Trainer groups the ranks of a host by `host_size`, or shards the model inside the host."""
     job = {**HOSTS, "parameters": parameters, "bandwidth": "1gbit", "workers": None}
     rows = json.loads(planned("--trainer", "--json", **job).stdout)["rows"]
     assert all(row["workers"] == "gpus" for row in rows if "LocalAdamW" in row["method"])
-    assert any("FSDP2" in row["method"] for row in rows) == (parameters != "1B")
+    assert {row["method"] for row in rows if not row["config"]} == {"DDP", "HSDP", "FSDP/ZeRO-3"}
     result = planned("--trainer", f"--write={tmp_path / 'run.yaml'}", **job).output
-    assert "Take decent-opt, " in result and "--decent_opt " in result
-    assert "loop of your own" not in result
+    assert result.startswith(("Use onebit", "Use cpd")) and f"decent-opt run --config {tmp_path}" in result
     config = DecentConfig.load(tmp_path / "run.yaml")
     if parameters == "7B":
-        assert "with the model in shards inside them (FSDP2, ZeRO)" in result
+        assert "must use FSDP2 or ZeRO-3" in result
         assert not config.shard_state
     else:
         assert (config.host_size, config.shard_state) == ("auto", parameters == "5B")
@@ -120,22 +230,22 @@ def test_the_picture_says_from_where_on_ddp_is_right(tmp_path: Path) -> None:
     file = tmp_path / "plan.svg"
     result = planned(picture=str(file))
     assert result.exit_code == 0, result.output
-    said = re.search(r"plain DDP is right from ([0-9.]+) Gbit/s on", result.output)
+    said = re.search(r"a baseline is estimated to be enough from ([0-9.]+) Gbit/s", result.output)
     assert said is not None and file.read_text("utf-8").startswith("<?xml")
     gbit = float(said[1])
     for factor, ddp in ((0.5, False), (1.3, True)):
-        assert ("Take plain DDP" in planned(bandwidth=f"{1000 * gbit * factor:.0f}mbit").output) == ddp
+        assert ("decent-opt run" not in planned(bandwidth=f"{1000 * gbit * factor:.0f}mbit").output) == ddp
 
 
 @pytest.mark.parametrize("changed", [{"bandwidth": "100gbit"}, {"bandwidth": "local"}, {"parameters": "1000"}])
 def test_plain_ddp_is_said_in_so_many_words(changed: dict[str, str]) -> None:
-    assert "Take plain DDP" in planned(**changed).output
+    assert "Use plain DDP" in planned(**changed).output
 
 
 def test_json_has_the_rows_in_order() -> None:
     found = json.loads(planned("--json").stdout)
     assert found["answer"] == found["rows"][0]["method"]
-    assert found["rows"][0]["config"]["algorithm"] == "cpd"
+    assert found["rows"][0]["config"]["algorithm"] == "onebit"
     times = [row["time_to_loss_over_ddp"] for row in found["rows"] if row["nearest_run"] or row["method"] == "DDP"]
     assert times == sorted(times) and 1.0 in times
 
@@ -157,14 +267,11 @@ def test_every_row_of_ours_is_a_valid_configuration(workers: int) -> None:
         make_topology(DecentConfig(**options).topology, workers)
 
 
-def test_the_written_file_is_used_as_the_methods_are_compared(tmp_path: Path) -> None:
-    """With config= in the script the commands that compare methods would all train by the file."""
+def test_the_written_file_comes_with_the_call_that_matches_its_layout(tmp_path: Path) -> None:
     file = tmp_path / "run.yaml"
     said = planned("--write", str(file), **HOSTS, bandwidth="1gbit", workers=None).output
-    assert "Leave out config= and --config" in said
-    use = said[said.index("written: ") :]
-    assert "use it with decentralize(model, optimizer, mesh=mesh) and" in use
-    assert f"DECENT_OPT_CONFIG={file} torchrun" in use
+    assert "Call decentralize(model, optimizer, mesh=mesh), and" in said
+    assert f"DECENT_OPT_CONFIG={file} torchrun" in said
 
 
 def test_a_row_of_ddp_has_nothing_to_configure(tmp_path: Path) -> None:
@@ -182,37 +289,45 @@ def test_another_row_can_be_written_and_a_file_is_never_overwritten(tmp_path: Pa
     before = file.read_text()
     assert json.loads(before) == rows[place - 1]["config"]
     result = planned("--write", str(file))
-    assert result.exit_code == 2 and "write: allowed is a new file" in result.stderr
+    assert result.exit_code == 2 and "--write must be a new file" in result.stderr
     assert file.read_text() == before
 
 
 @pytest.mark.parametrize(
     ("changed", "sentence"),
     [
-        ({"workers": "1"}, "workers: allowed is a whole number from 2 to 10**6, got '1'"),
-        ({"workers": "2.5"}, "workers: allowed is a whole number"),
-        ({"parameters": "-5"}, "parameters: allowed is a number from 1"),
-        ({"parameters": "250X"}, "parameters: allowed is a number from 1"),
-        ({"step": "0"}, "step: allowed is a time from 10us"),
-        ({"step": "nan"}, "step: allowed is a time"),
-        ({"bandwidth": "100"}, "bandwidth: allowed is a rate from 1kbit to 10000gbit, such as 100mbit"),
-        ({"bandwidth": "1e99gbit"}, "bandwidth: allowed is a rate"),
-        ({"latency": "2h"}, "latency: allowed is a time from 0 to 60 seconds"),
-        ({"row": "99"}, "row: allowed is a whole number from 1 to 12, got '99'"),
-        ({"row": "x"}, "row: allowed is a whole number from 1 to 12, got 'x'"),
-        ({"hosts": "8"}, "workers: allowed is one of --workers and --hosts, got both"),
-        ({"workers": None}, "workers: allowed is one of --workers and --hosts, got neither"),
-        ({"workers": None, "hosts": "1"}, "hosts: allowed is a whole number from 2 to 10**5, got '1'"),
-        ({"gpus-per-host": "3"}, "gpus-per-host: allowed is a divisor of the 4 workers below them, got 3"),
-        ({"gpus-per-host": "4"}, "gpus-per-host: allowed is a divisor of the 4 workers below them, got 4"),
-        ({"inside": "wood"}, 'inside: allowed is "nvlink", "pcie" or a rate from 1mbit'),
-        ({"memory": "80"}, "memory: allowed is a size from 1mb to 1000tb, such as 80gb, got '80'"),
-        ({"activations": "-1gb"}, "activations: allowed is 0 or a size"),
-        ({"steps": "1"}, "steps: allowed is a whole number from 10 to 10**9"),
-        ({"picture": "plan.txt"}, "picture: allowed are files that end in .svg, .png or .pdf, got 'plan.txt'"),
-        ({"picture": "no/such/folder/plan.svg"}, "picture: allowed is a file in a folder that exists"),
-        ({"write": "run.txt"}, "write: allowed are files that end in .json, .yaml or .yml, got 'run.txt'"),
-        ({"write": "no/such/folder/run.yaml"}, "write: allowed is a new file in a folder that exists"),
+        ({"workers": "1"}, "--workers must be an integer from 2 to 10**6, got '1'"),
+        ({"workers": "2.5"}, "--workers must be an integer"),
+        ({"parameters": "-5"}, "--parameters must be a number from 1"),
+        ({"parameters": "250X"}, "--parameters must be a number from 1"),
+        ({"parameters": None}, "one of --model and --parameters must be given, got neither"),
+        ({"model": "gpt2"}, "one of --model and --parameters must be given, got both"),
+        ({"step": "0"}, "--step must be a time from 10us"),
+        ({"step": "nan"}, "--step must be a time"),
+        ({"step": None, "gpu": "h100"}, "either --step or both --gpu and --tokens must be given"),
+        ({"step": None, "gpu": "h100", "tokens": "1M", "precision": "fp32"}, "--step must be given with --precision"),
+        ({"gpu": "h100", "device": "cpu"}, "--device must be gpu with --gpu"),
+        ({"tokens": "0"}, "--tokens must be a number from 1"),
+        ({"lora": "0"}, "--lora must be a rank from 1"),
+        ({"bandwidth": "100"}, "--bandwidth must be local or a rate from 1kbit to 10000gbit"),
+        ({"bandwidth": "1e99gbit"}, "--bandwidth must be local or a rate"),
+        ({"bandwidth": None}, "--bandwidth must be given with several hosts"),
+        ({"latency": "2h"}, "--latency must be a time from 0 to 60 seconds"),
+        ({"row": "99"}, "--row must be an integer from 1 to 13, got '99'"),
+        ({"row": "x"}, "--row must be an integer from 1 to 13, got 'x'"),
+        ({"hosts": "8"}, "one of --hosts and --workers must be given, got both"),
+        ({"workers": None}, "one of --hosts and --workers must be given, got neither"),
+        ({"workers": None, "hosts": "1"}, "--gpus-per-host must be at least 2 with one host, got 1"),
+        ({"gpus-per-host": "3"}, "--gpus-per-host must divide the 4 workers, got 3"),
+        ({"gpus-per-host": "4"}, "--bandwidth must be left out with one host, got '100mbit'. Use --inside."),
+        ({"inside": "wood"}, "--inside must be nvlink, pcie or a rate from 1mbit"),
+        ({"memory": "80"}, "--memory must be a size from 1mb to 1000tb, such as 80gb, got '80'"),
+        ({"activations": "-1gb"}, "--activations must be 0 or a size"),
+        ({"steps": "1"}, "--steps must be an integer from 10 to 10**9"),
+        ({"picture": "plan.txt"}, "--picture must end in .svg, .png or .pdf, got 'plan.txt'"),
+        ({"picture": "no/folder/a.svg"}, "--picture must be a writable file"),
+        ({"write": "run.txt"}, "--write must end in .json, .yaml or .yml, got 'run.txt'"),
+        ({"write": "no/folder/run.yaml"}, "--write must be a new file"),
     ],
 )
 def test_bad_input_is_refused_in_one_sentence(changed: dict[str, str | None], sentence: str) -> None:
@@ -220,6 +335,13 @@ def test_bad_input_is_refused_in_one_sentence(changed: dict[str, str | None], se
     assert result.exit_code == 2
     assert result.stderr.startswith(f"decent-opt: {sentence}")
     assert result.stderr.count("\n") == 1
+
+
+def test_an_unknown_gpu_is_answered_with_the_known_ones() -> None:
+    result = planned(gpu="t4")
+    assert result.exit_code == 2
+    assert "h100" in result.stderr and "pass --step and --memory" in " ".join(result.stderr.split())
+    assert planned(gpu="RTX 4090").output == planned(gpu="4090").output == planned(gpu="rtx4090").output
 
 
 OWN = {"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "COLUMNS": "120"}
@@ -243,7 +365,7 @@ def test_the_probe_measures_between_two_processes_and_plans() -> None:
     done = probe("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
     assert done.returncode == 0, done.stderr
     assert "2 workers, " in done.stdout and "copies of the model" in done.stdout
-    assert done.stdout.count("Take plain DDP") == 1  # the first rank prints
+    assert done.stdout.count("Use plain DDP") == 1  # the first rank prints
 
 
 @pytest.mark.long

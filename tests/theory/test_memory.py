@@ -37,7 +37,7 @@ def train(rank: int, local_adamw: bool, options: dict[str, Any]) -> list[object]
         optimizer: Any = LocalAdamW(model.parameters(), lr=1e-3, model=model, **options)
     else:
         optimizer = Decentralized(torch.optim.AdamW(model.parameters(), lr=1e-3), model=model, **options)
-    for _ in range(options["period"] * 3 + options.get("warmup_steps", 0)):
+    for _ in range(options.get("period", 1) * 3 + options.get("warmup_steps", 0)):
         model(torch.randn(1, WIDTH)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad(set_to_none=False)
@@ -47,13 +47,13 @@ def train(rank: int, local_adamw: bool, options: dict[str, Any]) -> list[object]
 @pytest.mark.parametrize(
     ("workers", "name"),
     [
-        (4, "signs at every step"),
-        (4, "a common model, signs at every step"),
-        (2, "a common model, signs at every step"),
-        (4, "a common model, sparse messages"),
-        (2, "a common model with momentum, 1/8 of the signs at every step"),
-        (4, "LocalAdamW, parameters every 4 steps"),
-        (4, "1/8 of the parameters at every step"),
+        (4, "cpd"),
+        (4, "onebit"),
+        (2, "onebit"),
+        (4, "onebit, sparse"),
+        (2, "onebit, period 8, outer momentum"),
+        (4, "pd, period 4, LocalAdamW"),
+        (4, "pd, period 8, overlapped"),
     ],
 )
 def test_a_worker_holds_what_is_planned(workers: int, name: str) -> None:
@@ -61,7 +61,7 @@ def test_a_worker_holds_what_is_planned(workers: int, name: str) -> None:
     method = next(method for method in methods(job) if method.name == name)
     options = method.options | ({"warmup_steps": 2} if method.warmup else {})
     before = living()
-    kept = run_ranks(train, workers, "loopback", (name.startswith("LocalAdamW"), options))
+    kept = run_ranks(train, workers, "loopback", (method.local_adamw, options))
     held = (living() - before) / workers
     planned = memory.training(job, sharded=False) + method.memory
     assert held == pytest.approx(planned, rel=0.1), (held / job.nbytes, planned / job.nbytes)

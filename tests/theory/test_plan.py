@@ -11,7 +11,17 @@ import torch
 from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.theory.evidence import FAR, estimate, studies
-from decent_opt.theory.methods import DDP, MOST_NEIGHBOURS, SHARDED_DDP, leaving, methods, neighbours, quantized_key
+from decent_opt.theory.methods import (
+    DDP,
+    FSDP,
+    MOST_NEIGHBOURS,
+    SHARDED_DDP,
+    leaving,
+    methods,
+    neighbours,
+    quantized_key,
+)
+from decent_opt.theory.overhead import LAUNCH_SECONDS, OVERHEAD, Overhead
 from decent_opt.theory.plan import Row, plan
 from decent_opt.theory.time import FORWARD, Job, Link, Processor, seconds_per_step
 from decent_opt.topology import make_topology
@@ -42,7 +52,7 @@ def test_plain_ddp_is_the_answer_where_nothing_is_worth_its_trouble(job: Job, li
 def test_on_a_slow_link_signs_win_and_whole_gradients_are_last() -> None:
     rows = [row for row in plan(SMALL, Link.nominal(1e8, 1e-3), Processor()) if row.method.key != "blocks"]
     assert rows[0].method.key in ("signs", "common")
-    assert [row.method.name for row in rows if row.estimate][-1] == DDP
+    assert [row.method.name for row in rows if row.estimate][-2:] == [DDP, FSDP]
 
 
 @pytest.mark.parametrize(("gbit", "plain"), [(1, False), (10, False), (100, True)])
@@ -62,7 +72,7 @@ def test_7b_on_64_gpus(gbit: float, plain: bool) -> None:
 def test_70b_on_512_gpus_waits_for_bytes_and_not_for_latencies() -> None:
     job = Job(512, 70e9, 10.0, gpus_per_host=8)
     rows = {row.method.name: row for row in plan(job, cluster(100), GPU)}
-    assert all(row.too_large for row in rows.values())  # 16 bytes a parameter, on 8 GPUs of 80 GB
+    assert [name for name, row in rows.items() if not row.too_large] == [FSDP]  # 16 bytes a parameter, 80 GB a GPU
     sending = rows[DDP].sent / cluster(100).all_reduce_rate  # type: ignore[operator]
     assert sending < rows[DDP].seconds < 1.3 * sending
 
@@ -139,7 +149,20 @@ def test_all_variants_of_a_method_are_offered_to_hosts_with_several_gpus() -> No
     mixes = {method.key: {m.mixes for m in methods(LARGE) if m.key == method.key} for method in methods(LARGE)}
     assert mixes["signs"] == mixes["common"] == {"ranks", "hosts", "shards"}
     assert mixes["parameters"] == {"ranks", "hosts", "shards"}
-    assert [method.name for method in methods(LARGE)][:2] == [DDP, SHARDED_DDP]
+    assert [method.name for method in methods(LARGE) if method.key == "ddp"] == [DDP, SHARDED_DDP, FSDP]
+
+
+def test_each_overhead_reaches_its_own_method_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    def seconds() -> dict[str, float]:
+        return {row.method.kind: row.seconds for row in plan(Job(8, 1e9, 10.0), cluster(100), GPU) if not row.plain}
+
+    before = seconds()
+    old = OVERHEAD["allreduce"]
+    monkeypatch.setitem(OVERHEAD, "allreduce", Overhead(old.copies + 3, old.launches + 100, old.cpu_seconds + 0.01))
+    after = seconds()
+    # 3 copies of 4 GB at 300 GB/s, 100 launches for each of 153 buckets, and the CPU time.
+    assert after.pop("allreduce") - before.pop("allreduce") == pytest.approx(0.04 + 15300 * LAUNCH_SECONDS + 0.01)
+    assert after == before
 
 
 def quantized_row(job: Job, link: Link) -> Row:

@@ -33,7 +33,7 @@ DENSE, BF16, SIGN = 12, 17, 25
 SIGNS, PARAMETERS = MODEL / 16, 2 * MODEL  # for the two neighbours on a ring
 
 PLANNED = {method.name: method.exchange for method in methods(JOB)}
-POWERSGD, AVERAGE = "DDP, PowerSGD rank 4", "an exact average every 8 steps"
+POWERSGD, AVERAGE = "DDP, PowerSGD rank 4", "pd, period 8, exact average"
 
 # Seconds per step as measured, and what was run.
 MEASURED = {
@@ -96,12 +96,12 @@ def test_steps_to_equal_loss_are_those_of_ddp_and_of_one_worker_alone_at_the_end
 
 SPEEDS = Path(__file__).parents[2] / "benchmarks" / "results" / "speed.jsonl"
 BENCHMARKED = {
-    "ours": "a common model, signs at every step",
-    "ours:algorithm=cpd,gamma=0.8,period=1,topology=auto": "signs at every step",
-    "ours:algorithm=cpd,period=2,parts=2,topology=auto": "half of the signs at every step",
-    "ours:algorithm=cpd,gamma=0.8,period=2,parts=2,topology=auto": "half of the signs at every step",
-    "ours:algorithm=cpd,gamma=0.8,period=4,parts=4,topology=auto": "a quarter of the signs at every step",
-    "ours-ring": "parameters every 8 steps",
+    "ours": "onebit",
+    "ours:algorithm=cpd,gamma=0.8,period=1,topology=auto": "cpd",
+    "ours:algorithm=cpd,period=2,parts=2,topology=auto": "cpd, period 2",
+    "ours:algorithm=cpd,gamma=0.8,period=2,parts=2,topology=auto": "cpd, period 2",
+    "ours:algorithm=cpd,gamma=0.8,period=4,parts=4,topology=auto": "cpd, period 4",
+    "ours-ring": "pd, period 8",
     "ddp": DDP,
     "ddp-bf16": "DDP, bf16 hook",
     "powersgd": POWERSGD,
