@@ -16,16 +16,20 @@ from decent_opt.communication.two_levels import host_name
 from decent_opt.monitoring.report import Network
 
 _MIN_LATENCY = 1e-3  # seconds; waking threads takes about this long on any network
+_ATTEMPTS = 3  # to measure the latency; in the first, some rank may be late
 
 
 def survey(transport: Transport, intra_node: Transport | None) -> Network:
-    """Describe the workers. This is a collective call; make it right after another one, so that no rank is late."""
+    """Describe the workers. This is a collective call."""
     if transport.size == 1 or isinstance(transport, LoopbackTransport):
         return Network(transport.size, hosts=1)
-    began = time.perf_counter()
-    hosts = len(set(transport.gather(host_name())))
+    seconds = []
+    for _ in range(_ATTEMPTS):
+        began = time.perf_counter()
+        hosts = len(set(transport.gather(host_name())))
+        seconds.append(time.perf_counter() - began)
     # A gather passes two messages around a ring. An exchange takes one round trip, or two through reducers.
-    round_trip = (time.perf_counter() - began) / (transport.size - 1)
+    round_trip = min(seconds) / (transport.size - 1)
     latency = max(_MIN_LATENCY, round_trip) * min(2, transport.size - 1)
     network = replace(one_worker_per_host(transport, intra_node), hosts=hosts, latency=latency)
     if not isinstance(transport, DistributedTransport):

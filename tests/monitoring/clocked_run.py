@@ -2,6 +2,7 @@
 
 Rank 0 writes the report's metrics to FILE, with the share of its time that it spent neither on the CPU nor in the sleep
 that stands for an accelerator's compute. That share comes from the operating system, and not from decent_opt.
+It has a lower and an upper bound, because the codec's thread may run during a wait or overlap with other work.
 """
 
 from __future__ import annotations
@@ -14,16 +15,17 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.monitoring.report import UNTIMED_STEPS
 
 
-def busy_seconds() -> float:
-    """Return the time that the training thread and the codec's thread have run or have waited for a core."""
+def busy_seconds() -> Tensor:
+    """Return the time that all threads, and the training thread alone, have run or have waited for a core."""
     files = [Path(f"/proc/self/task/{thread.native_id}/schedstat") for thread in threading.enumerate()]
-    return sum(int(nanoseconds) for file in files for nanoseconds in file.read_text().split()[:2]) / 1e9
+    seconds = [sum(map(int, file.read_text().split()[:2])) / 1e9 for file in files]
+    return torch.tensor([sum(seconds), seconds[0]], dtype=torch.float64)
 
 
 def main(algorithm: str, width: int, sleep: float, steps: int, file: Path) -> None:
@@ -45,7 +47,7 @@ def main(algorithm: str, width: int, sleep: float, steps: int, file: Path) -> No
     idle = seconds - (busy_seconds() - busy) - sleep * (steps - UNTIMED_STEPS)
     if dist.get_rank() == 0:
         metrics = {} if algorithm == "ddp" else optimizer.monitor.report.metrics()
-        file.write_text(json.dumps({"seconds": seconds, "idle_share": idle / seconds, **metrics}))
+        file.write_text(json.dumps({"seconds": seconds, "idle_share": (idle / seconds).tolist(), **metrics}))
     if algorithm != "ddp":
         optimizer.close()
     dist.destroy_process_group()

@@ -7,7 +7,7 @@ import json
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import redirect_stderr
+from contextlib import closing, redirect_stderr
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,9 @@ from torch import nn
 
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt import DecentConfig, Decentralized
+from decent_opt.communication import connect
+from decent_opt.communication.survey import survey
+from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.monitoring import Monitor, RoundRecord, report
@@ -249,6 +252,30 @@ def test_threads_and_single_workers_print_nothing(algorithm: str, capsys: pytest
     assert "decent-opt:" not in capsys.readouterr().err
 
 
+def shared_estimates(rank: int) -> list[float]:
+    with closing(connect()) as transport:
+        network = survey(transport, None)
+        assert network.share is not None
+        network.share(1e-7 / (rank + 1))
+        transport.gather(None)
+        return sorted(network.shared())
+
+
+def test_ranks_share_their_bandwidths_through_the_store(ranks: RankPool) -> None:
+    assert ranks.run(shared_estimates, 2) == [[5e-8, 1e-7]] * 2
+
+
+def test_trackers_get_the_numbers_of_the_report() -> None:
+    run = Simulated()
+    metrics = RoundMetrics()
+    metrics.follow(run.monitor, Usage.TRAINER)
+    run.train(49, compute=0.3, wait=0.1)
+    assert "decent/wait_share" not in metrics.values()
+    run.train(1, compute=0.3, wait=0.1)
+    assert metrics.values()["decent/wait_share"] == pytest.approx(0.25)
+    assert metrics.values()["decent/estimated_speedup"] == pytest.approx(2.25)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["allreduce", "onebit"])
 def test_a_small_model_on_loopback_is_advised_to_use_plain_ddp(ranks: RankPool, algorithm: str) -> None:
@@ -264,8 +291,9 @@ def test_the_waiting_share_agrees_with_the_clock_at_100_mbit(algorithm: str, tmp
         pytest.skip(reason)
     file = tmp_path / "measured.json"
     script = Path(__file__).with_name("clocked_run.py")
-    command = [sys.executable, str(script), algorithm, "1024", "0.02", "60", str(file)]
+    command = [sys.executable, str(script), algorithm, "1024", "0.05", "60", str(file)]
     with Cluster(2, rate=10**8, name=f"do{os.getpid()}r") as cluster:
         assert wait_for([cluster.start(host, command) for host in range(2)], 250) == [0, 0]
     measured = json.loads(file.read_text())
-    assert measured["decent/wait_share"] == pytest.approx(measured["idle_share"], abs=0.1), measured
+    least, most = measured["idle_share"]
+    assert least - 0.1 < measured["decent/wait_share"] < most + 0.1, measured
