@@ -1,8 +1,8 @@
-"""Why the recipes' defaults are what they are: one option is changed at a time, the rest stays as it is.
+"""Measure the recipes with PD-SGDM and CPD-SGDM, changing one option at a time, and with the library's default.
 
     python benchmarks/recipe_defaults.py seq2seq lora                          # what is in the file is not run again
-    python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --defaults     # the recipes as they are, three seeds
-    python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --unasked      # gossip without an option, next to DDP
+    python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --defaults     # DDP, pd and cpd, three seeds
+    python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --unasked      # the 1-bit sync next to DDP
     python benchmarks/recipe_defaults.py lora --seeds 3 --show                 # means of the stored runs alone
     python benchmarks/recipe_defaults.py                                       # the table of what was measured
 
@@ -251,8 +251,8 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=1)
     parser.add_argument("--show", action="store_true", help="only print the means of what is stored")
     some = parser.add_mutually_exclusive_group()
-    some.add_argument("--defaults", action="store_true", help="only the recipes as they are")
-    some.add_argument("--unasked", action="store_true", help="only DDP, and gossip as it is without an option")
+    some.add_argument("--defaults", action="store_true", help="only DDP, and pd and cpd with the recipes' options")
+    some.add_argument("--unasked", action="store_true", help="only DDP and the 1-bit sync")
     options = parser.parse_args()
     for task in options.tasks:
         only: list[tuple[str, Change]] | None = None

@@ -1,9 +1,9 @@
-"""Train a causal language model on several workers: plain DDP, gossip of parameters, or m/n blocks of gradients.
+"""Train or fine-tune a causal language model with DDP.
 
-    torchrun --nproc-per-node 4 -m decent_opt.recipes.causal_lm --method pd --period 8 --topology ring --output runs/lm
+    torchrun --nproc-per-node 4 -m decent_opt.recipes.causal_lm --output runs/lm
 
-Each worker trains on its own shard of the text. What is evaluated and saved is the workers' average, in the Hugging
-Face format. Copy this file and change it: a training loop with DDP needs the lines around `decentralize` only.
+Each worker trains on its own shard of the text. The average of the replicas is evaluated and saved in the Hugging Face
+format. Your own DDP loop needs only the lines around `decentralize`.
 """
 
 import math
@@ -28,6 +28,17 @@ from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_ho
 from decent_opt.optim import LocalAdamW
 from decent_opt.recipes.baseline import AllReduce, counted_all_reduce
 from decent_opt.recipes.flags import flag, parse
+from decent_opt.recipes.methods import (
+    GOSSIP,
+    compressor_flag,
+    method_flag,
+    method_of,
+    name_of,
+    options_of,
+    order_flag,
+    period_flag,
+    topology_flag,
+)
 from decent_opt.recipes.models import new_model, pretrained, with_adapters
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.text import Corpus, batch, load_corpus
@@ -39,73 +50,51 @@ RATES = {"sgd": (0.5, 0.05, 0.5), "adamw": (1e-3, 5e-5, 5e-4)}
 
 @dataclass(frozen=True)
 class Settings:
-    """Everything that a run depends on; one field per command line flag.
+    """The settings of a run, with one field per command line flag."""
 
-    Losses with 4 workers (`python benchmarks/recipe_defaults.py causal_lm`): defaults 5.166, DDP 5.112.
-
-        period 4: 5.138, 16: 5.221        complete graph: 5.148, one-peer-exponential: 5.184
-        warm-up of 20 %: 5.160            outer momentum 0.5: 5.515
-        signs, gamma 0.4: 5.248           0.2: 5.278, 0.8: 5.219, but nearer to where workers part
-
-    Signs at every step (period 1, order "paper") end at DDP's loss: recipes/demo.py.
-    """
-
-    method: str = flag(
-        "pd",
-        "pd: gossip of parameters; cpd: of compressed differences; blocks: m/n blocks of gradients at every step; "
-        "ddp: all-reduce at every step",
-        choices=["pd", "cpd", "blocks", "ddp"],
-    )
-    period: int = flag(8, "local steps between two rounds of gossip")
-    topology: str = flag("ring", "who mixes with whom (ring, one-peer-exponential, hypercube, complete ...)")
-    warmup_steps: int = flag(
-        0, "first steps, in which gradients are averaged as in DDP; 0: a fifth for adamw on --model, else none"
-    )
-    outer_momentum: float = flag(0.0, "slow momentum over rounds, 0 to 1; costs no traffic")
-    compressor: str = flag("sign", "cpd: what is done to the differences (sign, random-blocks, topk:share=0.1 ...)")
-    order: str = flag(
-        "fresh", "cpd: fresh waits for its messages; paper hides them behind local steps", choices=["fresh", "paper"]
-    )
-    gamma: float = flag(0.0, "cpd: consensus step size; 0: what suits the compressor")
-    tau: float = flag(0.0, "blocks: share of its gradient's blocks that a worker sends; 0: 1 / workers")
+    method: str = method_flag(blocks="m/n blocks of each gradient", ddp="plain DDP")
+    period: int | None = period_flag()
+    topology: str | None = topology_flag()
+    warmup_steps: int = flag(0, "initial steps with an exact all-reduce; 0: none, or 20%% to fine-tune with pd or cpd")
+    outer_momentum: float = flag(0.0, "pd, cpd: momentum across syncs, from 0 to 1")
+    compressor: str | None = compressor_flag()
+    order: str | None = order_flag()
+    gamma: float = flag(0.0, "cpd: consensus step size; 0: the compressor's default")
+    tau: float = flag(0.0, "blocks: fraction of the gradient that a worker sends; 0: 1 / workers")
     estimator: str = flag(
-        "error_feedback", "blocks: what they estimate", choices=["unbiased", "error_feedback", "control_variate"]
+        "error_feedback", "blocks: the estimator", choices=["unbiased", "error_feedback", "control_variate"]
     )
-    optimizer: str = flag(
-        "auto",
-        "the local one; auto: adamw for --model, unless --lr is 0.01 or more; else sgd",
-        choices=["auto", *RATES],
-    )
-    momentum: float = flag(0.9, "sgd: its momentum")
-    lr: float = flag(0.0, "peak learning rate; 0: what suits the optimizer and the model")
+    optimizer: str = flag("auto", "auto: adamw with --model and an --lr below 0.01, else sgd", choices=["auto", *RATES])
+    momentum: float = flag(0.9, "momentum of SGD")
+    lr: float = flag(0.0, "peak learning rate; 0: a default for the optimizer and the model")
     weight_decay: float = flag(0.0, "weight decay")
-    clip: float = flag(1.0, "largest norm of the gradient; 0: no clipping")
-    ramp: float = flag(0.2, "share of the steps in which the learning rate rises; a cosine to 0 follows")
+    clip: float = flag(1.0, "maximum gradient norm; 0: no clipping")
+    ramp: float = flag(0.2, "fraction of the steps for the learning rate's warm-up; cosine decay follows")
     steps: int = flag(240, "optimizer steps")
-    batch: int = flag(8, "windows of text per worker and step")
-    context: int = flag(64, "tokens in a window")
+    batch: int = flag(8, "sequences per worker and step")
+    context: int = flag(64, "sequence length in tokens")
     arch: str = flag("gpt2", "architecture of a new model", choices=["gpt2", "llama"])
-    layers: int = flag(2, "its layers")
-    width: int = flag(96, "its hidden size")
-    heads: int = flag(4, "its attention heads")
-    vocabulary: int = flag(2048, "size of its tokenizer, which is trained on the text once and cached")
-    model: str = flag("", "train this one instead: a local folder or a hub name")
-    data: tuple[str, ...] = flag((), "files, patterns or NAME:SPLIT of the hub; default: King James Bible", nargs="+")
-    shards: int = flag(0, "parts that the text is cut into; 0: one per worker")
+    layers: int = flag(2, "layers of a new model")
+    width: int = flag(96, "hidden size of a new model")
+    heads: int = flag(4, "attention heads of a new model")
+    vocabulary: int = flag(2048, "vocabulary size of a new model; its tokenizer is trained once and cached")
+    model: str = flag("", "folder or Hub name of a pretrained model; default: a new one")
+    data: tuple[str, ...] = flag((), "files, patterns or NAME:SPLIT on the Hub; default: King James Bible", nargs="+")
+    shards: int = flag(0, "number of data shards; 0: one per worker")
     seed: int = flag(0, "seed of the new model and of the order of the data")
     eval_every: int = flag(20, "steps between evaluations on a small sample; 0: only at the end")
     eval_sample: int = flag(4096, "validation tokens in that sample")
     eval_tokens: int = flag(65536, "validation tokens at the end")
     device: str = flag("auto", "auto: CUDA device LOCAL_RANK if there is one", choices=["auto", "cpu", "cuda"])
-    output: str = flag("", "folder for the trained model and its tokenizer")
-    log_dir: str = flag("", "folder for one file of rounds per rank, JSON lines")
-    lora: int = flag(0, "rank of adapters for --model, which alone are trained and sent; 0: the whole model is")
-    dtype: str = flag("float32", "of the weights of --model", choices=["float32", "bfloat16"])
+    output: str = flag("", "output folder for the model, tokenizer, plot and metrics")
+    log_dir: str = flag("", "folder for each rank's communication records, as JSON lines")
+    lora: int = flag(0, "rank of LoRA adapters for --model; 0: train all weights")
+    dtype: str = flag("float32", "dtype of the weights of --model", choices=["float32", "bfloat16"])
 
 
 @dataclass
 class Result:
-    """What a run measured; `loss` and the curve are of the consensus model and equal on all ranks."""
+    """The measurements of a run. Losses are those of the averaged model, and equal on all ranks."""
 
     parameters: int = 0
     loss: float = math.nan
@@ -113,29 +102,31 @@ class Result:
     distance: float = 0.0  # between the workers, before the final average
     seconds: float = 0.0  # of training, without evaluation
     records: list[RoundRecord] = field(default_factory=list)
+    step_seconds: list[float] = field(default_factory=list)
+    method: str = ""
 
     def bytes_sent(self, after: int = 0) -> int:
-        """Bytes that this worker sent for training in the steps after this one."""
+        """Return the bytes that this worker sent for training after the given step."""
         return sum(sum(record.bytes_sent.values()) for record in self.records if record.step > after)
 
 
 def suited(settings: Settings) -> Settings:
-    """The settings with optimizer, learning rate and warm-up that suit the model, where the user leaves them open."""
+    """Fill in the optimizer, learning rate and warm-up that the user has not set."""
     optimizer, lr, warmup = settings.optimizer, settings.lr, settings.warmup_steps
     if optimizer == "auto":
         optimizer = "adamw" if settings.model and lr < 0.01 else "sgd"
     if not lr:
         new, pretrained, adapters = RATES[optimizer]
         lr = new if not settings.model else adapters if settings.lora else pretrained
-    if not warmup and settings.model and optimizer == "adamw" and settings.method in ("pd", "cpd"):
+    if not warmup and settings.model and optimizer == "adamw" and method_of(settings) in GOSSIP:
         warmup = settings.steps // 5
     return replace(settings, optimizer=optimizer, lr=lr, warmup_steps=warmup)
 
 
 def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None" = "training") -> Result:
-    """Train on all ranks that torch.distributed knows of; collective, with the same arguments on all of them.
+    """Train the model. All ranks must call this with the same arguments.
 
-    `progress` is the title of rank 0's progress bar, a bar to go on with, or None for no bar.
+    `progress` is the title of rank 0's progress bar, a bar to continue, or None for no bar.
     """
     settings = suited(settings)
     rank, workers = world()
@@ -148,7 +139,7 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
     else:
         sizes = {name: getattr(settings, name) for name in ("arch", "layers", "width", "heads", "context")}
         model = new_model(**sizes, tokenizer=corpus.tokenizer)
-    torch.manual_seed(1000 * settings.seed + rank)  # while dropout differs between workers
+    torch.manual_seed(1000 * settings.seed + rank)  # dropout differs between workers
     model.to(device).train()
     sinks = [JsonLines(Path(settings.log_dir) / f"rounds.{rank}.jsonl")] if settings.log_dir else []
 
@@ -166,12 +157,13 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
     else:
         monitor = Monitor(sinks)
         if isinstance(replica, DistributedDataParallel):
-            replica.register_comm_hook(AllReduce(monitor), counted_all_reduce)  # DDP as ever, only counted
+            replica.register_comm_hook(AllReduce(monitor), counted_all_reduce)  # plain DDP, with its bytes counted
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: learning_rate(step, settings))
 
     shard = corpus.shard(rank, shards_of(settings.shards))
     sample = corpus.validation_windows(settings.context, settings.eval_sample, workers)
     result = Result(parameters=sum(p.numel() for p in model.parameters() if p.requires_grad))
+    result.method = name_of(settings, optimizer)
     if isinstance(progress, tqdm):
         bar = progress
     else:
@@ -183,7 +175,7 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
         result.curve.append((step, loss, monitor.bytes_sent))
         bar.set_postfix_str(f"validation loss {loss:.3f}")
 
-    # A norm is meant for the mean of all workers' gradients.
+    # The threshold refers to the mean gradient, whose norm is smaller than a local gradient's.
     clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
     if settings.eval_every:
         note(0)
@@ -196,11 +188,12 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
-        result.seconds += time.perf_counter() - began
+        result.step_seconds.append(time.perf_counter() - began)
         bar.update()
         if settings.eval_every and step % settings.eval_every == 0:
             note(step)
     bar.close()
+    result.seconds = sum(result.step_seconds)
 
     if isinstance(optimizer, Decentralized):
         result.distance = optimizer.consensus_distance()
@@ -215,31 +208,27 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
 
 
 def make_optimizer(settings: Settings, replica: nn.Module, sinks: Sequence[Any] = ()) -> torch.optim.Optimizer:
-    """The local optimizer, with gossip of parameters around it if that is the method."""
+    """Create SGD or AdamW, and wrap it unless the method is plain DDP or a DDP hook."""
     parameters = [p for p in replica.parameters() if p.requires_grad]
     base = dict[str, Any](lr=settings.lr, weight_decay=settings.weight_decay)
-    names = ("period", "topology", "warmup_steps", "outer_momentum")
-    gossip: dict[str, Any] = {"sinks": sinks, **{name: getattr(settings, name) for name in names}}
-    if settings.method == "cpd":
-        gossip |= {"algorithm": "cpd", "compressor": settings.compressor, "order": settings.order}
-        gossip |= {"gamma": settings.gamma} if settings.gamma else {}
-    gossips = settings.method in ("pd", "cpd")
-    if gossips and settings.optimizer == "adamw":
-        # Adam's second moment must not be that of one worker's noisy gradients, so AdamW has a class of its own. A
-        # pretrained model is as accurate with plain AdamW's rule: docs/local_adamw.md.
-        gossip |= {"second_moment": "local"} if settings.model else {}
-        return decentralize(replica, LocalAdamW(parameters, **base, **gossip))
-    adamw = settings.optimizer == "adamw"
-    local = (
-        torch.optim.AdamW(parameters, **base)
-        if adamw
-        else torch.optim.SGD(parameters, momentum=settings.momentum, **base)
-    )
-    return decentralize(replica, local, **gossip) if gossips else local
+    options = {"sinks": sinks, **options_of(settings)}
+    if settings.warmup_steps or method_of(settings) in GOSSIP:
+        options["warmup_steps"] = settings.warmup_steps
+    if method_of(settings) in GOSSIP and settings.optimizer == "adamw":
+        # Gossip needs a corrected second moment, except for fine-tuning: docs/local_adamw.md.
+        options.setdefault("outer_momentum", 0.0)
+        options |= {"second_moment": "local"} if settings.model else {}
+        return decentralize(replica, LocalAdamW(parameters, **base, **options))
+    local: torch.optim.Optimizer
+    if settings.optimizer == "adamw":
+        local = torch.optim.AdamW(parameters, **base)
+    else:
+        local = torch.optim.SGD(parameters, momentum=settings.momentum, **base)
+    return local if settings.method in ("ddp", "blocks") else decentralize(replica, local, **options)
 
 
 def learning_rate(step: int, settings: Settings) -> float:
-    """Factor on the peak: a linear rise from step 0, then half a cosine down to 0."""
+    """Return the factor on the peak learning rate: a linear warm-up, then cosine decay to 0."""
     rise = max(1, round(settings.ramp * settings.steps))
     if step < rise:
         return (step + 1) / rise
@@ -248,7 +237,7 @@ def learning_rate(step: int, settings: Settings) -> float:
 
 @torch.no_grad()
 def evaluate(model: nn.Module, windows: Tensor, size: int = 32) -> float:
-    """Mean loss over windows of text, which the ranks share out; collective. The ranks hold the same model."""
+    """Return the mean loss over the sequences. All ranks must call this with the same model."""
     rank, workers = world()
     device = next(model.parameters()).device
     total = torch.zeros(2, dtype=torch.float64, device=device)
@@ -263,7 +252,7 @@ def evaluate(model: nn.Module, windows: Tensor, size: int = 32) -> float:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line; see `--help`."""
+    """Run the recipe from a command line; see `--help`."""
     settings = suited(parse(Settings, "causal_lm", "Train a causal language model on several workers.", arguments))
     try:
         with process_group(device_of(settings.device)):
@@ -278,11 +267,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def as_run(settings: Settings, result: Result, workers: int) -> Run:
-    """What `report` takes."""
-    names = {"ddp": "DDP all-reduce", "blocks": f"blocks, {settings.estimator}"}
-    compressor = f" {settings.compressor}" if settings.method == "cpd" else ""
-    gossip = f"{settings.method.upper()}{compressor}, {settings.topology}, p={settings.period}"
-    name = names.get(settings.method, gossip)
+    """Convert a result for `report`."""
+    name = f"blocks, {settings.estimator}" if settings.method == "blocks" else result.method or name_of(settings)
     run = Run(f"{settings.optimizer}", name, workers, settings.steps, result.parameters, loss=result.loss)
     run.curve, run.distance, run.seconds = result.curve, result.distance, result.seconds
     run.warmup_steps = settings.warmup_steps

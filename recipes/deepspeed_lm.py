@@ -1,13 +1,10 @@
-"""Train a small language model with DeepSpeed: a block in its JSON, and gossip in place of its all-reduce.
+"""Train a small language model with DeepSpeed.
 
     deepspeed --num_gpus 4 --module decent_opt.recipes.deepspeed_lm --output runs/ds
     torchrun --nproc-per-node 4 -m decent_opt.recipes.deepspeed_lm --output runs/ds
 
---config FILE             DeepSpeed's settings; the block `decent_opt` in them says how the workers mix
---method all-reduce       the same settings without the block: DeepSpeed as ever
-
-Each rank trains on its own shard of the text. What is evaluated and saved is the workers' average, in the Hugging Face
-format. Copy this file and its configs: an existing program needs `initialize` and the block only.
+Each rank trains on its own shard of the text. The average of the replicas is evaluated and saved in the Hugging Face
+format. Your own script needs only `initialize` and a `decent_opt` block in its DeepSpeed config.
 """
 
 import json
@@ -33,6 +30,7 @@ from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.deepspeed import init_distributed, initialize
 from decent_opt.recipes.flags import flag, parse
+from decent_opt.recipes.methods import ALGORITHMS, describe
 from decent_opt.recipes.models import new_model, pretrained
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.text import Corpus, batch, load_corpus
@@ -41,27 +39,31 @@ from decent_opt.recipes.workers import leave_together, one_first
 
 @dataclass(frozen=True)
 class Settings:
-    """What DeepSpeed's settings do not say; one field per command line flag.
+    """The settings that are not in the DeepSpeed config, with one field per command line flag."""
 
-    What the configs say of gossip was chosen with causal_lm, whose settings have the figures.
-    """
-
-    config: str = flag(str(Path(__file__).parent / "configs/deepspeed_pd.json"), "DeepSpeed's settings, a JSON file")
-    method: str = flag("gossip", "gossip: as the block says; all-reduce: without it", choices=["gossip", "all-reduce"])
+    config: str = flag(str(Path(__file__).parent / "configs/deepspeed.json"), "DeepSpeed config, a JSON file")
+    method: str = flag(
+        "gossip", "gossip: use the decent_opt block; all-reduce: plain DeepSpeed", choices=["gossip", "all-reduce"]
+    )
     steps: int = flag(240, "optimizer steps")
-    model: str = flag("", "train this one instead of a small new GPT-2: a local folder or a hub name")
+    model: str = flag("", "folder or Hub name of a pretrained model; default: a small new GPT-2")
     layers: int = flag(2, "layers of the new GPT-2, with 4 heads")
-    width: int = flag(96, "its hidden size")
-    context: int = flag(64, "tokens in a window")
-    data: tuple[str, ...] = flag((), "files, patterns or NAME:SPLIT of the hub; default: King James Bible", nargs="+")
+    width: int = flag(96, "hidden size of a new model")
+    context: int = flag(64, "sequence length in tokens")
+    data: tuple[str, ...] = flag((), "files, patterns or NAME:SPLIT on the Hub; default: King James Bible", nargs="+")
     eval_every: int = flag(20, "steps between evaluations on a small sample")
-    eval_tokens: int = flag(65536, "validation tokens at the end; a sixteenth of them is the sample")
-    output: str = flag("", "folder for the trained model, its tokenizer, the picture and the numbers")
+    eval_tokens: int = flag(65536, "tokens in the final evaluation; earlier ones use 1/16 of them")
+    output: str = flag("", "output folder for the model, tokenizer, plot and metrics")
+    algorithm: str | None = flag(None, "overrides the algorithm of the decent_opt block", type=str, choices=ALGORITHMS)
 
 
 def train(settings: Settings, corpus: Corpus) -> Run:
-    """Train on all ranks; collective, after DeepSpeed has been started."""
+    """Train the model. All ranks must call this, after `init_distributed`."""
     ds = read_config(settings.config)
+    if settings.algorithm and settings.method == "all-reduce":
+        raise ConfigError(f"--algorithm must be omitted with --method all-reduce, got {settings.algorithm}.")
+    if settings.algorithm:
+        ds["decent_opt"] = {**ds.get("decent_opt", {}), "algorithm": settings.algorithm}
     if settings.method == "all-reduce":
         ds = {name: value for name, value in ds.items() if name not in ("decent_opt", "decent_opt_blocks")}
     torch.manual_seed(0)
@@ -74,11 +76,13 @@ def train(settings: Settings, corpus: Corpus) -> Run:
     schedule = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=partial(rate, settings.steps))
     engine, *_ = initialize(model=model, model_parameters=model.parameters(), lr_scheduler=schedule, config=ds)
     decent: Any = getattr(engine, "decent", None)
-    gossips = hasattr(engine, "consensus_")  # with blocks of gradients workers stay equal
-    averaged = engine.averaged if gossips else nullcontext
+    can_average = hasattr(engine, "consensus_")  # with blocks of gradients workers stay equal
+    averaged = engine.averaged if can_average else nullcontext
     rank, ranks = dist.get_rank(), dist.get_world_size()
-    together = (gossips and decent.config.shard_group_size) or 1  # so many ranks are one worker
+    together = (can_average and decent.config.shard_group_size) or 1  # so many ranks are one worker
     name = Path(settings.config).stem if decent else "all-reduce"
+    if can_average:
+        name = describe(getattr(decent, "rounds", decent).config)  # The all-reduce has no rounds.
     run = Run(f"DeepSpeed ZeRO {engine.zero_optimization_stage()}", name, ranks // together, settings.steps, numel)
     run.gradient_bytes = engine.communication_data_type.itemsize
     # What a ring sends of the gradients that DeepSpeed reduces; ZeRO 3 may gather parameters once more than that.
@@ -103,13 +107,13 @@ def train(settings: Settings, corpus: Corpus) -> Run:
         engine.step()
         run.seconds += time.perf_counter() - began
     note(settings.steps)
-    if gossips:
+    if can_average:
         run.distance = engine.consensus_distance()
         engine.consensus_()  # from here on all workers hold the same model, and no message is under way
     run.bytes_sent = run.bytes_after_warmup = sent(settings.steps)
     if decent:
         run.rounds = sum(record.kind != "gradient" for record in decent.monitor.records)
-        run.warmup_steps = decent.warmup_steps
+        run.warmup_steps = getattr(decent, "warmup_steps", 0)
         early = [record for record in decent.monitor.records if record.step <= run.warmup_steps]
         run.bytes_after_warmup -= together * sum(sum(record.bytes_sent.values()) for record in early)
     run.loss = evaluate(engine, corpus.validation_windows(settings.context, settings.eval_tokens, ranks))
@@ -122,10 +126,10 @@ def train(settings: Settings, corpus: Corpus) -> Run:
 
 
 def read_config(file: str) -> dict[str, Any]:
-    """DeepSpeed's settings.
+    """Read a DeepSpeed config.
 
     Raises:
-        ConfigError: there is no such file, or it is no JSON.
+        ConfigError: If the file is missing or is not valid JSON.
     """
     try:
         ds: dict[str, Any] = json.loads(Path(file).read_text("utf-8"))
@@ -135,14 +139,14 @@ def read_config(file: str) -> dict[str, Any]:
 
 
 def rate(steps: int, step: int) -> float:
-    """Factor on the learning rate of the JSON: a rise over a fifth of the steps, then half a cosine down to 0."""
+    """Return the factor on the config's learning rate: a linear warm-up over 20% of the steps, then cosine decay."""
     rise = max(1, steps // 5)
     return (step + 1) / rise if step < rise else 0.5 * (1 + math.cos(math.pi * (step - rise) / max(1, steps - rise)))
 
 
 @torch.no_grad()
 def evaluate(engine: Any, windows: Tensor) -> float:
-    """Mean loss over windows of text, which the ranks share out; collective."""
+    """Return the mean loss over the sequences. All ranks must call this with the same model."""
     rank, ranks = dist.get_rank(), dist.get_world_size()
     calls = math.ceil(len(windows) / (32 * ranks))  # as many on every rank: with ZeRO 3 they gather parameters
     engine.eval()
@@ -155,7 +159,7 @@ def evaluate(engine: Any, windows: Tensor) -> float:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line; see `--help`."""
+    """Run the recipe from a command line; see `--help`."""
     # The launcher of DeepSpeed adds this flag, and says the same in the environment.
     given = [a for a in (sys.argv[1:] if arguments is None else arguments) if not a.startswith("--local_rank=")]
     settings = parse(Settings, "deepspeed_lm", "Train a small language model with DeepSpeed.", given)

@@ -1,14 +1,15 @@
-"""The demo: one small transformer, real text, four workers; DDP's all-reduce next to gossip.
+"""Compare DDP, the quantized all-reduce and the 1-bit sync on a small GPT-2 with AdamW.
 
-    python -m decent_opt.recipes.demo                    # the table, runs/demo.png and runs/demo.json
-    python -m decent_opt.recipes.demo --quick            # a few steps on two workers, to see that it works
+    python -m decent_opt.recipes.demo            # prints a table, and writes runs/demo.png and runs/demo.json
+    python -m decent_opt.recipes.demo --quick    # a few steps on two workers, as a smoke test
 
-Every row of the table is one `Row` below and runs through the training loop of `recipes.causal_lm`. All rows make the
-same number of steps on the same batches with the same learning rates, which were chosen for DDP.
+Every row runs the training loop of `recipes.causal_lm` on the same batches, with a learning rate that was tuned for
+DDP. The methods run with their default options.
 """
 
 import argparse
 import json
+import statistics
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from matplotlib.figure import Figure
 from rich import box
 from rich.console import Console
 from rich.table import Table
@@ -23,15 +25,14 @@ from tqdm import tqdm
 
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.causal_lm import Settings, train
-from decent_opt.recipes.picture import draw
+from decent_opt.recipes.picture import COLOURS, tidy
 from decent_opt.recipes.report import print_whole
 from decent_opt.recipes.text import load_corpus
 from decent_opt.testing import RankPool
 
-SGDM = Settings(method="ddp", optimizer="sgd", lr=0.5, batch=8, device="cpu", seed=1)
-ADAMW = replace(SGDM, optimizer="adamw", lr=6e-3)
-# One bit per parameter at every step, which travels while the next step runs.
-SIGNS: dict[str, Any] = {"method": "cpd", "compressor": "sign", "period": 1, "order": "paper", "topology": "ring"}
+ADAMW = Settings(method="ddp", optimizer="adamw", lr=6e-3, device="cpu", seed=1, eval_sample=2048, eval_tokens=32768)
+STEPS = 200  # The 1-bit sync blocks for the first 64.
+MBIT = 100.0
 
 
 @dataclass(frozen=True)
@@ -39,11 +40,11 @@ class Row:
     """One training run.
 
     Attributes:
-        group: rows of a group are compared with the group's first row, the all-reduce.
-        name: the method, as it stands in the table.
-        settings: of the run; steps, shards and the like are the demo's.
-        warmup: share of the steps in which gradients are averaged.
-        alone: train on one worker's shard only.
+        group: Each row is compared with the first row of its group.
+        name: The label in the table and the plot.
+        settings: The run's settings, except for those that `run_rows` sets.
+        warmup: The fraction of the steps that use an exact all-reduce.
+        alone: Whether a single worker trains on its shard alone.
     """
 
     group: str
@@ -54,21 +55,15 @@ class Row:
 
 
 ROWS = (
-    Row("SGDM", "DDP all-reduce", SGDM),
-    Row("SGDM", "CPD sign, p=1", replace(SGDM, **SIGNS)),
-    Row("SGDM", "CPD sign, p=8", replace(SGDM, method="cpd", topology="ring")),
-    Row("SGDM", "PD ring, p=8", replace(SGDM, method="pd", topology="ring")),
-    Row("SGDM", "one worker alone", SGDM, alone=True),
-    Row("AdamW", "DDP all-reduce", ADAMW),
-    Row("AdamW", "CPD sign, p=1", replace(ADAMW, **SIGNS), warmup=0.2),
-    Row("AdamW", "PD ring, p=8", replace(ADAMW, method="pd", topology="ring"), warmup=0.2),
-    Row("AdamW", "one worker alone", ADAMW, alone=True),
+    Row("AdamW", "PyTorch DDP (32-bit)", ADAMW),
+    Row("AdamW", "allreduce (4-bit)", replace(ADAMW, method="allreduce")),
+    Row("AdamW", "onebit (1-bit)", replace(ADAMW, method="onebit")),
 )
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a row measured: plain numbers. Bytes are those of the worker that sent most."""
+    """The measurements of a row. Bytes are those of the worker that sent the most."""
 
     group: str
     name: str
@@ -82,12 +77,17 @@ class Outcome:
     rounds: int
     distance: float
     seconds: float
+    step_seconds: float = 0.0  # the median, which leaves out one-time costs such as compiling the kernels
 
     def allreduce_ratio(self, baseline: "Outcome") -> float:
-        """How many times fewer bytes than the all-reduce this row sent in the steps after its warm-up; 0 if none."""
+        """Return the baseline's bytes divided by this row's, both after the warm-up, or 0 if it sent none."""
         steps = self.settings.steps
         counterpart = baseline.bytes_sent / steps * (steps - self.settings.warmup_steps)
         return counterpart / self.bytes_after_warmup if self.bytes_after_warmup else 0.0
+
+    def step_seconds_at(self, mbit: float) -> float:
+        """Compute the step time at a bandwidth in Mbit/s: the measured time plus the transfer, without overlap."""
+        return self.step_seconds + 8 * self.bytes_sent / self.settings.steps / (mbit * 1e6)
 
 
 def run_rows(rows: Sequence[Row], workers: int, steps: int) -> list[Outcome]:
@@ -101,9 +101,9 @@ def run_rows(rows: Sequence[Row], workers: int, steps: int) -> list[Outcome]:
                 steps=steps,
                 warmup_steps=round(row.warmup * steps),
                 shards=workers,
-                eval_every=max(4, steps // 12),
+                eval_every=max(4, steps // 10),
             )
-            title = f"[{number}/{len(rows)}] {row.group + ', ' + row.name:<24}"
+            title = f"[{number}/{len(rows)}] {row.name:<20}"
             size = 1 if row.alone else workers
             answers = pool.run(train_row, size, (settings, title, (number - 1, len(rows)), began))
             for key in ("bytes_sent", "bytes_after_warmup"):
@@ -115,12 +115,11 @@ def run_rows(rows: Sequence[Row], workers: int, steps: int) -> list[Outcome]:
 def train_row(
     rank: int, settings: Settings, title: str, rows: tuple[int, int] = (0, 1), began: float | None = None
 ) -> dict[str, Any]:
-    """One rank's part of a row. Its bar goes on where the last row's ended: `rows` are those done, and all."""
+    """Train one row on this rank. `rows` holds the finished and the total number of rows, for the progress bar."""
     done, steps = (count * settings.steps for count in rows)
-    bar = tqdm(
-        total=steps, initial=done, desc=title, disable=rank > 0, leave=done + settings.steps == steps, smoothing=0
-    )
-    bar.initial, bar.start_t = 0, began or time.time()  # so the time that is left is that of all rows
+    layout = "{desc} {percentage:3.0f}%|{bar:30}| {elapsed}<{remaining}"
+    bar = tqdm(total=steps, initial=done, desc=title, disable=rank > 0, leave=False, smoothing=0, bar_format=layout)
+    bar.initial, bar.start_t = 0, began or time.time()  # estimate the remaining time of all rows
     result = train(settings, load_corpus(settings.data, settings.vocabulary), progress=bar)
     return {
         "parameters": result.parameters,
@@ -131,91 +130,93 @@ def train_row(
         "rounds": sum(record.kind != "gradient" for record in result.records),
         "distance": result.distance,
         "seconds": result.seconds,
+        "step_seconds": statistics.median(result.step_seconds),
     }
 
 
-def tabulate(outcomes: Sequence[Outcome]) -> Table:
-    """The table that the demo prints."""
-    first, baselines = outcomes[0], baselines_of(outcomes)
-    table = Table(
-        title=f"GPT-2 with {first.parameters:,} parameters, {first.workers} workers, {first.settings.steps} steps",
-        caption=caption(outcomes),
-        caption_justify="left",
-        box=box.SIMPLE_HEAD,
-        collapse_padding=True,
-    )
+def tabulate(outcomes: Sequence[Outcome], mbit: float = MBIT) -> Table:
+    """Build the table of losses, bytes and step times."""
+    baselines = baselines_of(outcomes)
+    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
     table.add_column("method", no_wrap=True)
-    headers = ("loss", "over\nDDP", "MB in\nall", "after\nwarm-up", "share", "rounds")
-    for header in (*headers, "dis-\ntance", "s"):
+    headers = ("validation\nloss", "loss\nvs DDP", "MB sent\nper worker", "bytes\nvs DDP", "step here\n(measured)")
+    for header in (*headers, f"step at {mbit:g} Mbit/s\n(computed)"):
         table.add_column(header, justify="right", no_wrap=True)
     for outcome in outcomes:
         baseline = baselines[outcome.group]
-        if outcome is baseline:
-            table.add_section()
-            table.add_row(f"[bold]{outcome.group}, lr {outcome.settings.lr:g}[/bold]")
         ratio = outcome.allreduce_ratio(baseline)
         table.add_row(
             outcome.name,
             f"{outcome.loss:.3f}",
             "" if outcome is baseline else f"{100 * (outcome.loss / baseline.loss - 1):+.1f}%",
             f"{outcome.bytes_sent / 1e6:.1f}",
-            f"{outcome.bytes_after_warmup / 1e6:.1f}",
-            f"1/{ratio:.1f}" if ratio else "0",
-            f"{outcome.rounds}" if outcome.rounds else "",
-            f"{outcome.distance:.2f}" if outcome.rounds else "",
-            f"{outcome.seconds:.0f}",
+            "" if outcome is baseline or not ratio else f"1/{ratio:.1f}",
+            f"{1000 * outcome.step_seconds:.0f} ms",
+            f"{1000 * outcome.step_seconds_at(mbit):.0f} ms",
         )
     return table
 
 
 def caption(outcomes: Sequence[Outcome]) -> str:
-    """What one has to know to read the table."""
-    s = outcomes[0].settings
-    lines = [
-        "PD: every p-th step a worker takes the mean of its own parameters and two neighbours'. CPD sign: it sends one "
-        "bit per parameter of what they have changed.",
-        f"Each worker: {s.batch} x {s.context} tokens a step of its own shard. The learning rates rise for "
-        f"{s.ramp:.0%} of the steps, then fall to 0 along a cosine; the peaks were chosen for DDP. Gradients are "
-        f"clipped to norm {s.clip:g}.",
-        "Loss: of the workers' average, on the end of the text, which no worker trains on.",
-        "MB: lengths of the buffers that a worker sent for training; the exact averages for evaluation and at the end "
-        "are not in it. Share: of what the all-reduce sends in the same steps, from the end of the warm-up on.",
-        "s: seconds of training on this machine, where sending takes no time. On a slow link the MB decide.",
-        "Distance: root mean square of the workers to their average, before they are averaged at the end.",
-    ]
-    if warmups := sorted({o.settings.warmup_steps for o in outcomes if o.settings.warmup_steps}):
-        lines.append(
-            f"Gossip with AdamW is LocalAdamW; in its warm-up, {warmups[-1]} steps, it averages gradients as DDP does."
-        )
-    return "\n".join(lines)
+    """Explain the table's rows and columns."""
+    return (
+        "allreduce  sends quantized gradients. Replicas stay identical, and any optimizer works.\n"
+        "onebit     sends the signs of the updates. It is the default of decentralize() for AdamW.\n"
+        f"MB sent    is measured from the buffers of all {outcomes[0].settings.steps} steps; "
+        "DDP's is that of a ring all-reduce.\n"
+        "computed   is the measured step plus bytes per step / bandwidth. It ignores latency and overlap."
+    )
+
+
+def draw(outcomes: Sequence[Outcome], path: Path, mbit: float = MBIT) -> None:
+    """Plot the validation loss against steps, and against the computed training time at this bandwidth."""
+    figure = Figure(figsize=(10, 4.2), layout="constrained")
+    by_step, by_time = figure.subplots(1, 2, sharey=True)
+    for outcome, color, style in zip(outcomes, COLOURS, ("-", "--", "-."), strict=False):
+        steps, losses, _ = zip(*outcome.curve, strict=True)
+        label = f"{outcome.name}: {outcome.bytes_sent / 1e6:.0f} MB sent per worker"
+        by_step.plot(steps, losses, style, color=color, label=label)
+        by_time.plot([step * outcome.step_seconds_at(mbit) for step in steps], losses, style, color=color)
+    by_step.set(title="Loss per training step", xlabel="step", ylabel="validation loss (lower is better)")
+    by_time.set(title=f"The same runs on a {mbit:g} Mbit/s network", xlabel="training time in seconds (computed)")
+    by_step.legend(frameon=False)
+    for axes in (by_step, by_time):
+        tidy(axes)
+    first = outcomes[0]
+    figure.suptitle(f"GPT-2 with {first.parameters:,} parameters, {first.group}, {first.workers} workers")
+    figure.savefig(path, dpi=160)
 
 
 def baselines_of(outcomes: Sequence[Outcome]) -> dict[str, Outcome]:
-    """Group -> its first row."""
+    """Map each group to its first row."""
     return {outcome.group: outcome for outcome in reversed(outcomes)}
 
 
-def summary(outcomes: Sequence[Outcome]) -> dict[str, Any]:
-    """All numbers, for JSON."""
+def summary(outcomes: Sequence[Outcome], mbit: float = MBIT) -> dict[str, Any]:
+    """Collect all results for the JSON file."""
     baselines = baselines_of(outcomes)
     rows = [
         {
             **asdict(outcome),
             "against_allreduce_percent": 100 * (outcome.loss / baselines[outcome.group].loss - 1),
             "allreduce_ratio": outcome.allreduce_ratio(baselines[outcome.group]),
+            "computed_step_seconds": outcome.step_seconds_at(mbit),
         }
         for outcome in outcomes
     ]
-    return {"torch": torch.__version__, "rows": rows}
+    return {"torch": torch.__version__, "mbit": mbit, "rows": rows}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line; see `--help`."""
-    parser = argparse.ArgumentParser(prog="demo", description="DDP next to periodic averaging with neighbours.")
-    parser.add_argument("--steps", type=int, default=240, help="steps of every row (default 240)")
-    parser.add_argument("--quick", action="store_true", help="16 steps on two workers, to see that it works")
-    parser.add_argument("--out", type=Path, default=Path("runs"), help="folder for demo.png and demo.json (runs)")
+    """Run the demo from a command line; see `--help`."""
+    parser = argparse.ArgumentParser(prog="demo", description="Compare DDP, allreduce and onebit on a small GPT-2.")
+    parser.add_argument("--steps", type=int, default=STEPS, help=f"optimizer steps per method (default: {STEPS})")
+    parser.add_argument("--quick", action="store_true", help="16 steps on two workers, as a smoke test")
+    parser.add_argument("--out", type=Path, default=Path("runs"), help="output folder (default: runs)")
+    parser.add_argument("--mbit", type=float, default=MBIT, help=f"bandwidth in Mbit/s (default: {MBIT:g})")
     options = parser.parse_args(arguments)
+    if options.steps < 1 or not options.mbit > 0:
+        parser.error(f"--steps and --mbit must be positive, got {options.steps} and {options.mbit:g}")
     began = time.perf_counter()
     console = Console()
     if not console.is_terminal:
@@ -225,21 +226,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except ConfigError as error:
         raise SystemExit(f"demo: {error}") from error
     workers, steps = (2, 16) if options.quick else (4, options.steps)
-    console.print(
-        f"{workers} workers on this machine train a small GPT-2 on the King James Bible, in {len(ROWS)} runs of "
-        f"{steps} steps: with DDP's all-reduce, with gossip, and one worker alone. 240 steps take about 4 minutes on "
-        "two cores.\n"
-    )
+    print(f"{workers} CPU workers train a small GPT-2 with AdamW for {steps} steps, once with each method.", flush=True)
     if options.quick:
         rows = [replace(row, settings=replace(row.settings, eval_tokens=4096)) for row in ROWS]
         outcomes = run_rows(rows, workers, steps)
     else:
         outcomes = run_rows(ROWS, workers, steps)
     options.out.mkdir(parents=True, exist_ok=True)
-    draw(outcomes, options.out / "demo.png")
-    (options.out / "demo.json").write_text(json.dumps(summary(outcomes), indent=1) + "\n", "utf-8")
-    print_whole(tabulate(outcomes), console)
-    print(f"{options.out}/demo.png and demo.json written; {time.perf_counter() - began:.0f} s in all.")
+    draw(outcomes, options.out / "demo.png", options.mbit)
+    (options.out / "demo.json").write_text(json.dumps(summary(outcomes, options.mbit), indent=1) + "\n", "utf-8")
+    print_whole(tabulate(outcomes, options.mbit), console)
+    print(caption(outcomes))
+    print(f"\nWrote {options.out / 'demo.png'} and demo.json in {time.perf_counter() - began:.0f} s.")
+    print("Try it on your own script: decent-opt run -- torchrun --nproc-per-node 4 train.py")
 
 
 if __name__ == "__main__":

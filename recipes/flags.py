@@ -1,30 +1,43 @@
-"""A dataclass of settings and its command line: one flag per field."""
+"""Build a command line from a dataclass of settings, with one flag per field."""
 
 import argparse
 from collections.abc import Sequence
-from dataclasses import field, fields
+from dataclasses import Field, field, fields
 from typing import Any, TypeVar
 
 S = TypeVar("S")
 
 
 def flag(default: Any, help: str, **options: Any) -> Any:
-    """A field and its flag; the options are those of `argparse`."""
+    """Define a field and its flag.
+
+    The options are those of `argparse`, and `alias`, a second name of the flag. A default of None needs `type`.
+    """
     return field(default=default, metadata={"help": help, **options})
 
 
 def parse(settings: type[S], program: str, about: str, arguments: Sequence[str] | None = None) -> S:
-    """Settings from a command line, by default this process's."""
+    """Parse settings from a command line, by default that of this process."""
     parser = argparse.ArgumentParser(program, None, about, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    for item in fields(settings):  # type: ignore[arg-type]
-        kind = str if "nargs" in item.metadata else type(item.default)
-        parser.add_argument("--" + item.name.replace("_", "-"), type=kind, default=item.default, **item.metadata)
+    items = fields(settings)  # type: ignore[arg-type]
+    for item in items:
+        options = {"type": str if "nargs" in item.metadata else type(item.default), **item.metadata}
+        aliases = [options.pop("alias")] if "alias" in options else []
+        default = argparse.SUPPRESS if item.default is None else item.default
+        parser.add_argument(_flag_name(item), *aliases, default=default, **options)
     values = vars(parser.parse_args(arguments))
-    for item in fields(settings):  # type: ignore[arg-type]
-        # All numbers of the recipes are counts, rates and shares. Zero is for those whose help says what it does.
-        least = int(isinstance(item.default, int) and item.default > 0 and " 0: " not in item.metadata["help"])
-        if isinstance(item.default, int | float) and values[item.name] < least:
-            parser.error(
-                f"argument --{item.name.replace('_', '-')}: at least {least} is needed, got {values[item.name]}"
-            )
+    for item in items:
+        value = values.get(item.name)
+        if isinstance(value, int | float) and value < _minimum(item):
+            parser.error(f"{_flag_name(item)} must be at least {_minimum(item)}, got {value}")
     return settings(**{name: tuple(value) if isinstance(value, list) else value for name, value in values.items()})
+
+
+def _flag_name(item: Field[Any]) -> str:
+    return "--" + item.name.replace("_", "-")
+
+
+def _minimum(item: Field[Any]) -> int:
+    """Return 1 for a count, unless 0 is its default or its help explains it, and 0 for rates and fractions."""
+    is_count = item.metadata.get("type", type(item.default)) is int
+    return int(is_count and item.default != 0 and " 0: " not in item.metadata["help"])

@@ -1,12 +1,9 @@
-"""Train a small language model with FSDP2: a replica is sharded inside a host, and replicas mix across hosts.
+"""Train a small language model with FSDP2, sharded inside each host and replicated across hosts.
 
     torchrun --nproc-per-node 4 -m decent_opt.recipes.fsdp_lm --per-host 2 --output runs/fsdp
 
---method pd, cpd      local steps of every replica; every p-th step parameters are mixed, or signs of differences
-         hsdp         FSDP2 as ever: gradients are averaged over all replicas at every step
-
-Each rank trains on its own shard of the text. What is evaluated and saved is the replicas' average, in the Hugging
-Face format. Copy this file and change it: an existing program needs the lines marked (*).
+Each rank trains on its own shard of the text. The average of the replicas is evaluated and saved in the Hugging Face
+format. Your own FSDP2 loop needs only the lines marked with (*).
 """
 
 import math
@@ -30,6 +27,7 @@ from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.fsdp import decentralize
 from decent_opt.recipes.flags import flag, parse
+from decent_opt.recipes.methods import compressor_flag, method_flag, name_of, options_of, period_flag, topology_flag
 from decent_opt.recipes.models import new_model, pretrained
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.text import Corpus, batch, load_corpus
@@ -38,42 +36,35 @@ from decent_opt.recipes.workers import device_of, one_first, process_group, worl
 
 @dataclass(frozen=True)
 class Settings:
-    """Everything that a run depends on; one field per command line flag.
+    """The settings of a run, with one field per command line flag."""
 
-    Period, graph, compressor and gamma are those of causal_lm, whose settings say what others did.
-    """
-
-    method: str = flag(
-        "pd",
-        "pd: gossip of parameters between replicas; cpd: of compressed differences; hsdp: FSDP2 as ever",
-        choices=["pd", "cpd", "hsdp"],
-    )
-    per_host: int = flag(2, "ranks that hold one replica together: the GPUs of a host")
-    period: int = flag(8, "local steps between two rounds of gossip")
-    topology: str = flag("ring", "who mixes with whom (ring, one-peer-exponential, hypercube, complete ...)")
-    compressor: str = flag("sign", "cpd: what is done to the differences")
-    lr: float = flag(0.5, "learning rate, after a rise over a fifth of the steps")
+    method: str = method_flag(hsdp="plain FSDP2 with hybrid sharding")
+    per_host: int = flag(2, "ranks that shard one replica, usually the number of GPUs per host")
+    period: int | None = period_flag()
+    topology: str | None = topology_flag()
+    compressor: str | None = compressor_flag()
+    lr: float = flag(0.5, "learning rate, after a linear warm-up over 20%% of the steps")
     momentum: float = flag(0.9, "momentum of SGD")
-    clip: float = flag(1.0, "largest norm of the gradient; 0: no clipping")
+    clip: float = flag(1.0, "maximum gradient norm; 0: no clipping")
     steps: int = flag(240, "optimizer steps")
-    batch: int = flag(8, "windows of text per rank and step")
-    model: str = flag("", "train this one instead of a small new GPT-2: a local folder or a hub name")
+    batch: int = flag(8, "sequences per rank and step")
+    model: str = flag("", "folder or Hub name of a pretrained model; default: a small new GPT-2")
     layers: int = flag(2, "layers of the new GPT-2, with 4 heads")
-    width: int = flag(96, "its hidden size")
-    context: int = flag(64, "tokens in a window")
-    data: tuple[str, ...] = flag((), "files, patterns or NAME:SPLIT of the hub; default: King James Bible", nargs="+")
+    width: int = flag(96, "hidden size of a new model")
+    context: int = flag(64, "sequence length in tokens")
+    data: tuple[str, ...] = flag((), "files, patterns or NAME:SPLIT on the Hub; default: King James Bible", nargs="+")
     eval_every: int = flag(40, "steps between evaluations on a small sample; 0: only at the end")
-    eval_tokens: int = flag(65536, "validation tokens at the end; a sixteenth of them is the sample")
+    eval_tokens: int = flag(65536, "tokens in the final evaluation; earlier ones use 1/16 of them")
     device: str = flag("auto", "auto: CUDA device LOCAL_RANK if there is one", choices=["auto", "cpu", "cuda"])
-    output: str = flag("", "folder for model, tokenizer, picture and numbers")
+    output: str = flag("", "output folder for the model, tokenizer, plot and metrics")
 
 
 def train(settings: Settings, corpus: Corpus, progress: bool = True) -> Run:
-    """Train on all ranks; collective."""
+    """Train the model. All ranks must call this."""
     rank, ranks = world()
     device = device_of(settings.device)
     if settings.per_host < 1 or ranks % settings.per_host:
-        raise ConfigError(f"per_host: allowed is a divisor of the {ranks} ranks, got {settings.per_host}")
+        raise ConfigError(f"--per-host must divide the number of ranks, {ranks}, got {settings.per_host}.")
     replicas = ranks // settings.per_host
     mesh = init_device_mesh(device.type, (replicas, settings.per_host), mesh_dim_names=("replicate", "shard"))
     torch.manual_seed(0)
@@ -84,7 +75,7 @@ def train(settings: Settings, corpus: Corpus, progress: bool = True) -> Run:
     torch.manual_seed(rank)  # dropout differs between workers
     model.to(device).train()
     parameters = sum(p.numel() for p in model.parameters())
-    # (*) Over the shards of a host only; both dimensions are HSDP, which `decentralize` takes as well.
+    # (*) Shard inside a host. The 2D mesh gives HSDP, which `decentralize` also accepts.
     shard_mesh = mesh if settings.method == "hsdp" else mesh["shard"]
     for block in [part for part in model.modules() if type(part).__name__ in model._no_split_modules]:
         fully_shard(block, mesh=shard_mesh)
@@ -92,17 +83,18 @@ def train(settings: Settings, corpus: Corpus, progress: bool = True) -> Run:
     optimizer = make_optimizer(settings, model, mesh)
     rise = max(1, settings.steps // 5)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1.0, (step + 1) / rise))
-    run = Run(f"FSDP2, {settings.per_host} ranks a replica", name_of(settings), replicas, settings.steps, parameters)
+    name = name_of(settings, optimizer)
+    run = Run(f"FSDP2, {settings.per_host} ranks per replica", name, replicas, settings.steps, parameters)
     shard = corpus.shard(rank, ranks)
     sample = corpus.validation_windows(settings.context, settings.eval_tokens // 16, ranks)
 
     def sent(steps: int) -> int:
-        """Bytes that this replica has sent to others: this rank's, for all of them."""
+        """Return the bytes that this replica has sent to others, assuming equal shards."""
         if isinstance(optimizer, Decentralized):
             return optimizer.monitor.bytes_sent * settings.per_host
         return steps * ring_all_reduce_bytes(4 * parameters, replicas)  # what a ring sends of the gradients
 
-    # (*) A norm is meant for the mean of all replicas' gradients.
+    # (*) The threshold refers to the mean gradient, whose norm is smaller than a local gradient's.
     clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
     for step in tqdm(range(settings.steps), desc=run.name, disable=not progress or rank > 0):
         if settings.eval_every and step % settings.eval_every == 0:
@@ -135,19 +127,16 @@ def train(settings: Settings, corpus: Corpus, progress: bool = True) -> Run:
 
 
 def make_optimizer(settings: Settings, model: nn.Module, mesh: DeviceMesh) -> torch.optim.Optimizer:
-    """Momentum SGD; around it gossip between the replicas."""
+    """Create SGD with momentum, and wrap it unless the method is plain HSDP."""
     optimizer = torch.optim.SGD(model.parameters(), lr=settings.lr, momentum=settings.momentum)
     if settings.method == "hsdp":
         return optimizer
-    gossip: dict[str, Any] = {"period": settings.period, "topology": settings.topology}
-    if settings.method == "cpd":
-        gossip |= {"algorithm": "cpd", "compressor": settings.compressor, "order": "fresh"}
-    return decentralize(model, optimizer, mesh=mesh, **gossip)  # (*)
+    return decentralize(model, optimizer, mesh=mesh, **options_of(settings))  # (*)
 
 
 @torch.no_grad()
 def evaluate(model: Any, windows: Tensor, device: torch.device) -> float:
-    """Mean loss over windows of text, which the ranks share out; collective."""
+    """Return the mean loss over the sequences. All ranks must call this with the same model."""
     rank, ranks = world()
     calls = math.ceil(len(windows) / (32 * ranks))  # as many on every rank: those of a replica gather its parameters
     model.eval()
@@ -159,21 +148,13 @@ def evaluate(model: Any, windows: Tensor, device: torch.device) -> float:
     return float(total) / len(windows)
 
 
-def name_of(settings: Settings) -> str:
-    """The run's name in table and picture."""
-    if settings.method == "hsdp":
-        return "HSDP all-reduce"
-    compressor = f" {settings.compressor}" if settings.method == "cpd" else ""
-    return f"{settings.method.upper()}{compressor}, {settings.topology}, p={settings.period}"
-
-
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line; see `--help`."""
+    """Run the recipe from a command line; see `--help`."""
     settings = parse(Settings, "fsdp_lm", "Train a small language model with FSDP2.", arguments)
     try:
         with process_group(device_of(settings.device)):
             if world()[1] == 1:
-                raise ConfigError("torchrun: start it with two ranks at least")
+                raise ConfigError("The number of ranks must be at least 2, got 1. Start the recipe with torchrun.")
             with one_first():  # trains the tokenizer for all workers of its machine
                 tokenizer = pretrained(AutoTokenizer, settings.model) if settings.model else None
                 corpus = load_corpus(settings.data, tokenizer=tokenizer)

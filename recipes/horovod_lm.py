@@ -1,15 +1,9 @@
-"""Train a small language model with Horovod: its own all-reduce, compressed gradients, or gossip of parameters.
+"""Train a small language model with Horovod.
 
-    horovodrun -np 2 --gloo -H localhost:2 python -m decent_opt.recipes.horovod_lm --method quantized
+    horovodrun -np 2 --gloo -H localhost:2 python -m decent_opt.recipes.horovod_lm
 
---method none      gradients averaged by Horovod, as ever
-         quantized the quantized all-reduce, with --bits per gradient element
-         blocks    a share of the gradient's blocks, the same ones on all workers, by all-reduce
-         sign      signs of gradients with error feedback, by all-gather
-         pd, cpd   local steps; every p-th step parameters are mixed with neighbours, or signs of differences
-
-Each worker trains on its own shard of the text. What is evaluated is the workers' average. Copy this file and change
-it: an existing program needs what is in `make_optimizer` only.
+Each worker trains on its own shard of the text. The average of the replicas is evaluated and saved. Your own Horovod
+script needs only the lines of `make_optimizer` for its method.
 """
 
 from __future__ import annotations
@@ -28,39 +22,41 @@ from decent_opt import Decentralized
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.horovod import SharedCompression, decentralize, gather_compressed, hvd, quantize_gradients
+from decent_opt.recipes import methods
 from decent_opt.recipes.flags import flag, parse
 from decent_opt.recipes.models import new_model, pretrained
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.text import Corpus, batch, load_corpus
 
-METHODS = ("none", "quantized", "blocks", "sign", "pd", "cpd")
+GRADIENT_METHODS = {
+    "none": "Horovod's own all-reduce",
+    "quantized": "the same as allreduce",
+    "blocks": "all-reduce of a fraction of each gradient",
+    "sign": "all-gather of the gradients' signs, with error feedback",
+}
+METHODS = (*GRADIENT_METHODS, "onebit", "pd", "cpd")
 
 
 @dataclass(frozen=True)
 class Settings:
-    """One field per command line flag. Period and graph are those of causal_lm, where the figures are."""
+    """The settings of a run, with one field per command line flag."""
 
-    method: str = flag(
-        "pd",
-        "none: Horovod's all-reduce; quantized: the quantized all-reduce; blocks, sign: other gradient compression; "
-        "pd: gossip of parameters; cpd: of compressed ones",
-        choices=METHODS,
-    )
-    period: int = flag(8, "pd, cpd: local steps between two rounds")
-    share: float = flag(0.125, "blocks: share of a gradient that is sent")
+    method: str = methods.method_flag(**GRADIENT_METHODS)
+    period: int | None = methods.period_flag()
+    share: float = flag(0.125, "blocks: fraction of each gradient that is sent")
     steps: int = flag(120, "optimizer steps")
-    lr: float = flag(0.05, "learning rate, after a rise over a fifth of the steps")
-    batch: int = flag(8, "windows of text per worker and step")
-    context: int = flag(64, "tokens in a window")
-    model: str = flag("", "train this one instead of a small new GPT-2: a local folder or a hub name")
-    data: tuple[str, ...] = flag((), "files, patterns or NAME:SPLIT of the hub; default: King James Bible", nargs="+")
+    lr: float = flag(0.05, "learning rate, after a linear warm-up over 20%% of the steps")
+    batch: int = flag(8, "sequences per worker and step")
+    context: int = flag(64, "sequence length in tokens")
+    model: str = flag("", "folder or Hub name of a pretrained model; default: a small new GPT-2")
+    data: tuple[str, ...] = flag((), "files, patterns or NAME:SPLIT on the Hub; default: King James Bible", nargs="+")
     eval_every: int = flag(40, "steps between evaluations; 0: only at the end")
-    output: str = flag("", "folder for model, tokenizer, picture and numbers")
-    bits: int = flag(4, "quantized: bits per gradient element, 2, 3 or 4")
+    output: str = flag("", "output folder for the model, tokenizer, plot and metrics")
+    bits: int = flag(4, "allreduce: bits per gradient element, 2, 3 or 4")
 
 
 def train(settings: Settings, corpus: Corpus) -> Run:
-    """Train on all processes of Horovod; collective."""
+    """Train the model. All ranks must call this."""
     torch.manual_seed(0)
     if settings.model:
         model: Any = pretrained(AutoModelForCausalLM, settings.model, dtype=torch.float32)
@@ -74,7 +70,7 @@ def train(settings: Settings, corpus: Corpus) -> Run:
     shard = corpus.shard(hvd.rank(), hvd.size())
     validation = corpus.validation_windows(settings.context, 16384, hvd.size())
     parameters = sum(p.numel() for p in model.parameters())
-    run = Run("Horovod", name_of(settings), hvd.size(), settings.steps, parameters)
+    run = Run("Horovod", name_of(settings, optimizer), hvd.size(), settings.steps, parameters)
     for step in range(1, settings.steps + 1):
         if settings.eval_every and (step - 1) % settings.eval_every == 0:
             with optimizer.averaged() if isinstance(optimizer, Decentralized) else nullcontext():
@@ -100,12 +96,11 @@ def train(settings: Settings, corpus: Corpus) -> Run:
 
 
 def make_optimizer(settings: Settings, model: nn.Module) -> tuple[torch.optim.Optimizer, Callable[[int], int]]:
-    """The optimizer to step, and what tells the bytes that this worker has sent in so many steps, all until now."""
+    """Return the optimizer to step, and a function from the steps taken so far to the bytes this worker has sent."""
     optimizer = torch.optim.SGD(model.parameters(), lr=settings.lr, momentum=0.9)
-    if settings.method in ("pd", "cpd"):
-        options = {"algorithm": "cpd", "order": "fresh"} if settings.method == "cpd" else {}
-        gossip = decentralize(model, optimizer, period=settings.period, topology="ring", **options)
-        return gossip, lambda _: gossip.monitor.bytes_sent
+    if settings.method in ("auto", "onebit", "pd", "cpd"):
+        wrapped = decentralize(model, optimizer, **methods.options_of(settings))
+        return wrapped, lambda _: wrapped.monitor.bytes_sent
 
     named = list(model.named_parameters())
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
@@ -118,7 +113,7 @@ def make_optimizer(settings: Settings, model: nn.Module) -> tuple[torch.optim.Op
         optimizer = hvd.DistributedOptimizer(optimizer, named, compression=blocks)
         return optimizer, lambda _: ring_all_reduce_bytes(blocks.bytes_sent, hvd.size())
     optimizer = hvd.DistributedOptimizer(optimizer, named)
-    if settings.method == "quantized":
+    if settings.method in ("allreduce", "quantized"):
         quantized = quantize_gradients(optimizer, settings.bits)
         return optimizer, lambda _: quantized.monitor.bytes_sent
     if settings.method == "sign":
@@ -130,7 +125,7 @@ def make_optimizer(settings: Settings, model: nn.Module) -> tuple[torch.optim.Op
 
 @torch.no_grad()
 def evaluate(model: Any, windows: Tensor) -> float:
-    """Mean loss over windows of text, which the workers share out; collective."""
+    """Return the mean loss over the sequences. All ranks must call this with the same model."""
     total = torch.zeros(2, dtype=torch.float64)
     for ids in windows[hvd.rank() :: hvd.size()].split(32):
         loss = model(input_ids=ids, labels=ids, use_cache=False).loss
@@ -139,19 +134,20 @@ def evaluate(model: Any, windows: Tensor) -> float:
     return float(total[0] / total[1])
 
 
-def name_of(settings: Settings) -> str:
-    """The run's name in table and picture."""
+def name_of(settings: Settings, optimizer: Any = None) -> str:
+    """Name the run's method for the table and the plot."""
     names = {
         "none": "Horovod all-reduce",
+        "allreduce": f"{settings.bits}-bit all-reduce",
         "quantized": f"{settings.bits}-bit all-reduce",
         "blocks": f"blocks {settings.share:g}",
         "sign": "signs, all-gather",
     }
-    return names.get(settings.method, f"{settings.method.upper()}, ring, p={settings.period}")
+    return names.get(settings.method) or methods.name_of(settings, optimizer)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line; see `--help`."""
+    """Run the recipe from a command line; see `--help`."""
     settings = parse(Settings, "horovod_lm", "Train a small language model with Horovod.", arguments)
     hvd.init()
     torch.set_num_threads(1)

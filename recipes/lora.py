@@ -1,9 +1,9 @@
-"""Fine-tune a pretrained encoder by LoRA, with the Hugging Face Trainer: only adapters and classifier travel.
+"""Fine-tune a pretrained encoder with LoRA and the Hugging Face Trainer. Only adapters and classifier are sent.
 
-    torchrun --nproc-per-node 4 -m decent_opt.recipes.lora --decent_opt configs/decent.yaml --output_dir runs/lora
+    torchrun --nproc-per-node 4 -m decent_opt.recipes.lora --output_dir runs/lora
 
-All flags of `TrainingArguments` work. The adapter is saved in the output folder, and merged into the encoder, for plain
-`from_pretrained`, in `merged` there. What differs from a script with the Trainer is marked with (*).
+All flags of `TrainingArguments` work, and `--decent_opt` selects another method. The output folder gets the adapters,
+and its subfolder `merged` the merged model. The lines that differ from a plain Trainer script are marked with (*).
 """
 
 from collections.abc import Sequence
@@ -27,27 +27,20 @@ from decent_opt.recipes.workers import leave_together, one_first
 
 @dataclass
 class Settings:
-    """What the Trainer does not know of."""
+    """The model and the data."""
 
-    model: str = field(default="", metadata={"help": "folder or hub name of an encoder; default: MiniLM"})
+    model: str = field(default="", metadata={"help": "folder or Hub name of an encoder; default: MiniLM"})
     data: str = field(default="", metadata={"help": "table with the columns text and label; default: Reuters R8"})
-    test: str = field(default="", metadata={"help": "the same for the test"})
-    all_reduce: bool = field(default=False, metadata={"help": "train with the plain Trainer, to compare with"})
-    length: int = field(default=32, metadata={"help": "tokens of a text that are read"})
-    rank: int = field(default=8, metadata={"help": "of the adapters"})
-    target_modules: list[str] = field(default_factory=lambda: ["query", "value"], metadata={"help": "what they adapt"})
+    test: str = field(default="", metadata={"help": "test data in the same format"})
+    all_reduce: bool = field(default=False, metadata={"help": "train with the plain Trainer, as a baseline"})
+    length: int = field(default=32, metadata={"help": "maximum sequence length in tokens"})
+    rank: int = field(default=8, metadata={"help": "rank of the LoRA adapters"})
+    target_modules: list[str] = field(default_factory=lambda: ["query", "value"], metadata={"help": "layers to adapt"})
 
 
 @dataclass
 class Arguments(DecentTrainingArguments):  # (*) in the place of TrainingArguments
-    """The Trainer's flags, with defaults for a run of minutes on CPUs.
-
-    With 4 workers, three seeds (`python benchmarks/recipe_defaults.py lora --seeds 3 --defaults`), they end at a test
-    loss of 0.168 and an accuracy of 94.7 % with `configs/decent.yaml`, at 0.169 and 94.6 % with
-    `configs/decent_sign.yaml`, at 0.154 and 95.1 % with the plain Trainer. Other options hardly matter, by the first
-    seed: period 16 adds 0.005, 4 nothing; other graphs add 0.002; no warm-up adds 0.008; outer momentum 0.5 takes 0.002
-    off; signs with gamma 0.2 instead of 0.4 add 0.006.
-    """
+    """The Trainer's flags, with defaults for a run of minutes on CPUs."""
 
     max_steps: int = 150
     learning_rate: float = 1.6e-2
@@ -58,14 +51,14 @@ class Arguments(DecentTrainingArguments):  # (*) in the place of TrainingArgumen
     save_strategy: str = "no"  # "steps" with --save_steps
     logging_steps: float = 10
     report_to: str = "none"
-    # Without it the Trainer takes every process for the only one where there is no GPU.
+    # Without use_cpu, each process would train alone on a machine without GPUs.
     use_cpu: bool = not torch.cuda.is_available()
     # With True the plain Trainer logs evaluation losses times the number of workers; ours always sets False.
     average_tokens_across_devices: bool = False
 
 
 def train(settings: Settings, arguments: Arguments) -> Run:
-    """Fine-tune on all processes of torchrun; collective."""
+    """Fine-tune the model. All ranks must call this."""
     path = settings.model or default_model()
     tokenizer = pretrained(AutoTokenizer, path)
     with one_first():
@@ -84,7 +77,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
     trainer = kind(
         model,
         arguments,
-        train_dataset=encoded(train_set),  # the Trainer deals the examples of every pass out to the workers
+        train_dataset=encoded(train_set),  # the Trainer shards it across the workers
         eval_dataset=encoded(test_set),
         data_collator=DataCollatorWithPadding(tokenizer),
         compute_metrics=lambda p: {"accuracy": float(np.mean(p.predictions.argmax(1) == p.label_ids))},
@@ -103,7 +96,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line; see `--help`."""
+    """Run the recipe from a command line; see `--help`."""
     try:
         with leave_together():
             settings, training = parse_flags("lora", Settings, Arguments, arguments)

@@ -1,4 +1,4 @@
-"""What a run of a recipe measured: its table, its picture and its numbers as JSON."""
+"""Report a recipe's run as a table, a plot and JSON."""
 
 import json
 import math

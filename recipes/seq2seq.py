@@ -1,9 +1,10 @@
-"""Train T5 to turn one text into another, with the Hugging Face Seq2SeqTrainer.
+"""Train or fine-tune T5 with the Hugging Face Seq2SeqTrainer.
 
-    torchrun --nproc-per-node 4 -m decent_opt.recipes.seq2seq --decent_opt configs/decent.yaml --output_dir runs/t5
+    torchrun --nproc-per-node 4 -m decent_opt.recipes.seq2seq --output_dir runs/t5
 
-By default a small new T5 on bytes learns to put the spaces back into lines of the King James Bible. All flags of
-`Seq2SeqTrainingArguments` work. What differs from a script with the Trainer is marked with (*).
+By default a small byte-level T5 learns to restore the spaces in lines of the King James Bible. All flags of
+`Seq2SeqTrainingArguments` work, and `--decent_opt` selects another method. The lines that differ from a plain Trainer
+script are marked with (*).
 """
 
 from collections.abc import Sequence
@@ -33,35 +34,28 @@ from decent_opt.recipes.workers import leave_together, one_first
 
 
 class DecentSeq2SeqTrainer(DecentTrainerMixin, Seq2SeqTrainer):  # (*) a subclass of your own goes the same way
-    """The Seq2SeqTrainer, with gossip."""
+    """The Seq2SeqTrainer with decent-opt's communication."""
 
 
 @dataclass
 class Settings:
-    """What the Trainer does not know of."""
+    """The model and the data."""
 
-    model: str = field(default="", metadata={"help": "folder or hub name of a T5; default: a small new one, on bytes"})
+    model: str = field(default="", metadata={"help": "folder or Hub name of a T5; default: a small new one, on bytes"})
     data: str = field(
         default="",
         metadata={"help": "table with the columns source and target; default: lines without spaces, and with"},
     )
-    test: str = field(default="", metadata={"help": "the same for the test"})
-    all_reduce: bool = field(default=False, metadata={"help": "train with the plain Seq2SeqTrainer, to compare with"})
-    length: int = field(default=48, metadata={"help": "tokens of a text that are read"})
-    layers: int = field(default=2, metadata={"help": "of a new model's encoder, and of its decoder"})
+    test: str = field(default="", metadata={"help": "test data in the same format"})
+    all_reduce: bool = field(default=False, metadata={"help": "train with the plain Seq2SeqTrainer, as a baseline"})
+    length: int = field(default=48, metadata={"help": "maximum sequence length in tokens"})
+    layers: int = field(default=2, metadata={"help": "encoder and decoder layers of a new model"})
     width: int = field(default=64, metadata={"help": "hidden size of a new model"})
 
 
 @dataclass
 class Arguments(DecentArguments, Seq2SeqTrainingArguments):  # (*) the flag --decent_opt
-    """The Trainer's flags, with defaults for a run of minutes on CPUs.
-
-    With 4 workers, three seeds (`python benchmarks/recipe_defaults.py seq2seq --seeds 3 --defaults`), they end at a
-    test loss of 2.346 with `configs/decent.yaml`, at 2.371 with `configs/decent_sign.yaml`, at 2.306 with the plain
-    Trainer. With the first seed other options add: period 4 -0.014, 16 +0.033; complete graph -0.004,
-    one-peer-exponential +0.013; no warm-up -0.010, 20 % +0.008; outer momentum 0.5 +0.048; with signs gamma 0.2 instead
-    of 0.4 +0.021, 0.8 -0.018.
-    """
+    """The Trainer's flags, with defaults for a run of minutes on CPUs."""
 
     max_steps: int = 200
     learning_rate: float = 1e-2
@@ -73,14 +67,14 @@ class Arguments(DecentArguments, Seq2SeqTrainingArguments):  # (*) the flag --de
     save_strategy: str = "no"  # "steps" with --save_steps
     logging_steps: float = 10
     report_to: str = "none"
-    # Without it the Trainer takes every process for the only one where there is no GPU.
+    # Without use_cpu, each process would train alone on a machine without GPUs.
     use_cpu: bool = not torch.cuda.is_available()
     # With True the plain Trainer logs evaluation losses times the number of workers; ours always sets False.
     average_tokens_across_devices: bool = False
 
 
 def train(settings: Settings, arguments: Arguments) -> Run:
-    """Train on all processes of torchrun; collective."""
+    """Train the model. All ranks must call this."""
     tokenizer: Any = pretrained(AutoTokenizer, settings.model) if settings.model else ByT5Tokenizer()
     torch.manual_seed(arguments.seed)
     if settings.model:
@@ -103,7 +97,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
     trainer = kind(
         model,
         arguments,
-        train_dataset=encoded(trained),  # the Trainer deals the examples of every pass out to the workers
+        train_dataset=encoded(trained),  # the Trainer shards it across the workers
         eval_dataset=encoded(tested),
         data_collator=DataCollatorForSeq2Seq(tokenizer, model),
         callbacks=[Start()],
@@ -117,7 +111,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
 
 
 def load_pairs(data: str = "", test: str = "") -> tuple[list[tuple[str, ...]], list[tuple[str, ...]]]:
-    """(source, target) pairs to train on, and for the test.
+    """Return the (source, target) pairs for training and for testing.
 
     Raises:
         ConfigError: a file is missing or has no such columns, or the default text is not installed.
@@ -133,7 +127,7 @@ def load_pairs(data: str = "", test: str = "") -> tuple[list[tuple[str, ...]], l
 
 
 def new_model(settings: Settings, tokenizer: Any) -> Any:
-    """A T5 with fresh weights."""
+    """Create a randomly initialized T5."""
     config = T5Config(
         vocab_size=len(tokenizer),
         d_model=settings.width,
@@ -150,7 +144,7 @@ def new_model(settings: Settings, tokenizer: Any) -> Any:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Command line; see `--help`."""
+    """Run the recipe from a command line; see `--help`."""
     try:
         with leave_together():
             settings, training = parse_flags("seq2seq", Settings, Arguments, arguments)

@@ -1,4 +1,4 @@
-"""The command line of a recipe with the Trainer, and what the Trainer has measured, for `report`."""
+"""Parse the command line of a Trainer recipe, and collect the Trainer's measurements for `report`."""
 
 from argparse import Namespace
 from collections.abc import Sequence
@@ -9,15 +9,17 @@ from transformers import HfArgumentParser, TrainerCallback
 
 from decent_opt import Decentralized
 from decent_opt.communication import ring_all_reduce_bytes
+from decent_opt.errors import ConfigError
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.monitoring import RoundRecord
+from decent_opt.recipes.methods import describe
 from decent_opt.recipes.report import Run
 
 ABOUT_CHECKPOINTS = ("save_steps", "save_total_limit", "save_only_model", "load_best_model_at_end")
 
 
 class Start(TrainerCallback):
-    """Notes for `run_of_trainer` the step from which a run was resumed."""
+    """Record the step from which a run was resumed, for `run_of_trainer`."""
 
     step = 0
 
@@ -27,7 +29,7 @@ class Start(TrainerCallback):
 
 
 def parse_flags(program: str, settings: Any, training: Any, arguments: Sequence[str] | None = None) -> tuple[Any, Any]:
-    """(settings, training arguments) from a command line, by default this process's.
+    """Parse the settings and the training arguments from a command line, by default that of this process.
 
     Recipes write no checkpoints by default. A flag about them brings back the Trainer's own `save_strategy`, "steps".
     """
@@ -46,19 +48,15 @@ def parse_flags(program: str, settings: Any, training: Any, arguments: Sequence[
 
 
 def run_of_trainer(trainer: Any, group: str) -> Run:
-    """The run, after `trainer.evaluate()`: loss and accuracy are those of the last evaluation.
+    """Return the run's measurements after `trainer.evaluate()`, and close its communication. All ranks must call this.
 
-    Collective, and the last thing that is done with the trainer: gossip ends here.
-
-    With the plain Trainer it is DDP's, whose bytes are not counted but those of a ring all-reduce in fp32.
+    The plain Trainer does not count bytes, so they are computed for a ring all-reduce in fp32.
     """
     workers, steps = trainer.args.world_size, trainer.state.global_step
     trained = sum(p.numel() for p in trainer.model.parameters() if p.requires_grad)
     run = Run(group, "DDP all-reduce", workers, steps, trained)
     run.counted_after = resumed = (trainer.pop_callback(Start) or Start()).step
-    # The plain Trainer has none, and neither has one process alone, which trains as without us.
-    if isinstance(getattr(trainer.optimizer, "optimizer", None), Decentralized):
-        optimizer = decentralized(trainer.optimizer)
+    if (optimizer := _wrapper_of(trainer)) is not None:
         config = optimizer.rounds.config
         before = steps - optimizer.decent_step  # from a plain Trainer's checkpoint the optimizer counts anew
         records = [replace(record, step=before + record.step) for record in optimizer.monitor.records]
@@ -66,8 +64,7 @@ def run_of_trainer(trainer: Any, group: str) -> Run:
             run.workers //= host.size
             shares: Any = host.gather([sum(record.bytes_sent.values()) for record in records])
             records = [replace(r, bytes_sent={-1: sum(sizes)}) for r, *sizes in zip(records, *shares, strict=True)]
-        compressor = f" {config.compressor}" if config.algorithm == "cpd" else ""
-        run.name = f"{config.algorithm.upper()}{compressor}, {config.topology}, p={config.period}"
+        run.name = describe(config)
         run.warmup_steps = before + config.warmup_steps
         optimizer.close()  # its process group goes before the workers end, one by one
     else:
@@ -81,3 +78,11 @@ def run_of_trainer(trainer: Any, group: str) -> Run:
             run.loss, run.accuracy = line["eval_loss"], line.get("eval_accuracy")
         run.seconds = line.get("train_runtime", run.seconds)
     return run
+
+
+def _wrapper_of(trainer: Any) -> Decentralized | None:
+    """Return the Trainer's `Decentralized` optimizer. The plain Trainer has none, and neither has a single process."""
+    try:
+        return decentralized(trainer.optimizer)
+    except ConfigError:
+        return None

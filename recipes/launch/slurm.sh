@@ -2,7 +2,7 @@
 # One job on several hosts of a SLURM cluster. It goes on from its last checkpoint when a worker has died, when its time
 # is over, or when SLURM requeues it.
 #
-#     sbatch launch/slurm.sh lora.py --decent_opt configs/decent.yaml --output_dir runs/lora --save_steps 50
+#     sbatch launch/slurm.sh lora.py --output_dir runs/lora --save_steps 50
 #
 # Activate your Python environment first: the job inherits it.
 # A script with the Trainer that you do not change: sbatch launch/slurm.sh -m decent_opt.run train.py --output_dir out

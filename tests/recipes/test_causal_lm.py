@@ -103,7 +103,7 @@ def test_a_copy_under_torchrun(file: str, tmp_path: Path, private_cache: Path) -
     toy = {name: getattr(TOY, name) for name in ("layers", "width", "heads", "context", "vocabulary", "eval_tokens")}
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in toy.items()]
     printed = launch(tmp_path, "causal_lm", "torchrun", [*flags, "--steps=60", "--lr=0.3", "--data", file])
-    assert "PD, ring, p=8" in printed
+    assert "1-bit sync" in printed
     numbers = saved(tmp_path / "runs" / "lm")
     assert numbers["workers"] == 4
     assert numbers["loss"] < numbers["curve"][0][1]

@@ -94,6 +94,17 @@ def test_the_all_reduce_that_it_is_compared_with(deepspeed_ranks: RankPool, tmp_
         assert (result.rounds, result.name, result.all_reduce_ratio) == (0, "all-reduce", 1.0)
 
 
+@pytest.mark.parametrize(
+    ("algorithm", "name"), quick([(None, "1-bit sync")], [(None, "1-bit sync"), ("allreduce", "4-bit all-reduce")])
+)
+def test_methods_by_name(deepspeed_ranks: RankPool, tmp_path: Path, file: str, algorithm: str, name: str) -> None:
+    wanted = Settings(**{**TOY, "steps": 4, "eval_tokens": 512}, data=(file,), algorithm=algorithm)
+    found, _ = deepspeed_ranks.run(run, 2, (wanted, tmp_path / "cache"))[0]
+    assert found.name == name
+    assert found.loss < found.curve[0][1]
+    assert found.all_reduce_ratio > 4
+
+
 def pretrained_run(rank: int, settings: Settings, cache: Path) -> Run:
     from transformers import AutoTokenizer
 
@@ -162,7 +173,7 @@ def test_a_copy_under_its_launchers(launcher: str, workers: int, tmp_path: Path,
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in {**TOY, "steps": 42, "eval_every": 21}.items()]
     launch(tmp_path, "deepspeed_lm", launcher, [*flags, "--data", file, "--output", "out"], workers)
     numbers = saved(tmp_path / "out")
-    assert (numbers["workers"], numbers["rounds"]) == (workers, 5)
+    assert (numbers["workers"], numbers["rounds"]) == (workers, 42)
     assert numbers["loss"] < numbers["curve"][0][1]
     corpus = load_corpus([file], cache=tmp_path / "cache" / "decent_opt")
     windows = corpus.validation_windows(TOY["context"], TOY["eval_tokens"])

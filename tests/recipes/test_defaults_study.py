@@ -1,4 +1,4 @@
-"""What docs/recipes.md says of other options follows from the committed results, which are of the recipes' steps."""
+"""The stored results of benchmarks/recipe_defaults.py are complete, and were measured with the recipes' steps."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_the_table_has_every_recipe_with_its_defaults() -> None:
     assert [row.count("**") for row in rows if row.startswith(("| all-reduce", "| PD |", "| CPD |"))] == 3 * [12]
 
 
-def test_what_the_page_says_of_the_period() -> None:
+def test_the_effect_of_the_period() -> None:
     rows = {name.strip(): [float(cell) for cell in cells if cell.strip()] for _, name, *cells in split(table())}
     assert min(rows["PD: period 4"]) > -0.035 and max(rows["PD: period 16"]) < 0.06
     assert max(rows["CPD: period 1"]) < -0.055

@@ -39,6 +39,14 @@ def test_the_ratio_counts_the_steps_after_the_warmup() -> None:
     assert "1/6.0" in line
 
 
+def test_the_computed_step_time_adds_the_transfer() -> None:
+    row = outcome("DDP", bytes_sent=240 * 2_500_000, step_seconds=0.05)
+    assert row.step_seconds_at(100) == pytest.approx(0.05 + 0.2)
+    text = io.StringIO()
+    Console(file=text, width=100).print(tabulate([row], mbit=1000))
+    assert all(cell in text.getvalue() for cell in ("step at 1000 Mbit/s", "(computed)", "50 ms", "70 ms"))
+
+
 def test_rows_of_a_group_share_learning_rate_schedule_and_data() -> None:
     for row in ROWS:
         first = next(other for other in ROWS if other.group == row.group)
@@ -49,26 +57,27 @@ def test_rows_of_a_group_share_learning_rate_schedule_and_data() -> None:
 
 @pytest.mark.parametrize("model", ["small", pytest.param("as it is", marks=pytest.mark.long)])
 def test_the_quick_demo_writes_everything(
-    model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     if model == "small":  # the same in half of the time
         toy = {"layers": 1, "width": 64, "heads": 2, "context": 16, "batch": 2}
         monkeypatch.setattr(demo, "ROWS", [replace(row, settings=replace(row.settings, **toy)) for row in ROWS])
     main(["--quick", "--out", str(tmp_path)])
-    printed = capsys.readouterr().out
+    printed, errors = capfd.readouterr()
+    assert "decent-opt:" not in printed + errors
+    assert len(printed.splitlines()) <= 24
+    assert max(map(len, printed.replace(str(tmp_path), "runs").splitlines())) <= 100
     assert "train a small GPT-2" in printed.partition("\n")[0]
     for row in ROWS:
         assert row.name in printed
     assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")
     numbers = json.loads((tmp_path / "demo.json").read_text("utf-8"))["rows"]
     assert [(n["group"], n["name"]) for n in numbers] == [(row.group, row.name) for row in ROWS]
-    by_name = {(n["group"], n["name"]): n for n in numbers}
-    assert by_name["SGDM", "DDP all-reduce"]["parameters"] > (400_000 if model == "as it is" else 180_000)
-    # Two workers: an all-reduce sends the model at every step; a ring sends it, and headers, at steps 8 and 16.
-    for group, steps in (("SGDM", 16), ("AdamW", 13)):  # AdamW: after a warm-up of 3
-        assert 0.99 * steps / 2 < by_name[group, "PD ring, p=8"]["allreduce_ratio"] < steps / 2
-        assert by_name[group, "one worker alone"]["bytes_sent"] == 0
-        # A bit for each float, to one neighbour at every step, and a little for scales and headers.
-        assert 32 * 185 / 192 <= by_name[group, "CPD sign, p=1"]["allreduce_ratio"] < 32
-    # The same in 2 of 16 steps: 1/256. On four workers it is 1/192, and 1/185 will do.
-    assert 256 * 185 / 192 <= by_name["SGDM", "CPD sign, p=8"]["allreduce_ratio"] < 256
+    ddp, allreduce, onebit = numbers
+    assert ddp["parameters"] > (400_000 if model == "as it is" else 180_000)
+    assert ddp["bytes_sent"] == 16 * 4 * ddp["parameters"]  # On two workers, a ring sends the model once per step.
+    # Scales, headers and small tensors add to the 4 bits and the 1 bit per parameter.
+    assert 32 / 5 < allreduce["allreduce_ratio"] < 32 / 4
+    assert 32 / 2 < onebit["allreduce_ratio"] < 32
+    assert (allreduce["rounds"], onebit["rounds"]) == (0, 16)
+    assert allreduce["loss"] == pytest.approx(ddp["loss"], rel=0.01)

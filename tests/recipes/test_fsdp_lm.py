@@ -73,6 +73,17 @@ def test_it_goes_on_from_a_saved_model(ranks: RankPool, tmp_path: Path, file: st
     assert saved(tmp_path / "second")["loss"] == pytest.approx(saved(tmp_path / "second")["curve"][0][1], rel=0.05)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("method", "name"), [("auto", "1-bit sync"), ("allreduce", "4-bit all-reduce")])
+def test_methods_by_name(ranks: RankPool, tmp_path: Path, file: str, method: str, name: str) -> None:
+    load_corpus([file], 300, cache=tmp_path / "cache")
+    settings = Settings(method=method, data=(file,), device="cpu", **{**TOY, "period": None, "steps": 12})
+    found = ranks.run(run, 4, (settings, tmp_path / "cache"))[0]
+    assert found.name == name
+    assert found.loss < found.curve[0][1]
+    assert found.all_reduce_ratio > 4
+
+
 def refused(rank: int) -> str:
     try:
         train(Settings(per_host=3), None, progress=False)  # type: ignore[arg-type]
@@ -82,4 +93,4 @@ def refused(rank: int) -> str:
 
 
 def test_hosts_have_to_divide_the_ranks(ranks: RankPool) -> None:
-    assert ranks.run(refused, 2, ()) == ["per_host: allowed is a divisor of the 2 ranks, got 3"] * 2
+    assert ranks.run(refused, 2, ()) == ["--per-host must divide the number of ranks, 2, got 3."] * 2

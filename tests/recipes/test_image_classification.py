@@ -81,6 +81,16 @@ def test_a_copy_under_its_launchers(launcher: str, workers: int, images: str, tm
     assert learnt(images, tmp_path / "runs" / "images", 1e-4 if launcher == "torchrun" else 1e-2)["workers"] == workers
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("more", "name"), [([], "1-bit sync"), (["--algorithm=allreduce"], "4-bit all-reduce")])
+def test_methods_by_name(more: list[str], name: str, ranks: RankPool, images: str, tmp_path: Path) -> None:
+    given = [flag for flag in flags(images, output=tmp_path) if not flag.startswith("--period")]
+    ranks.run(start, 2, ("image_classification", [*given, *more]))
+    numbers = learnt(images, tmp_path)
+    assert (numbers["name"], numbers["warmup_steps"]) == (name, 0)
+    assert numbers["all_reduce_ratio"] > 2
+
+
 def test_a_patch_is_a_quarter_of_the_side_unless_it_is_given(images: str) -> None:
     train, _ = load_images(images)
     sizes = {name: new_model(Settings(patch=patch), train).config.patch_size for name, patch in (("4", 4), ("none", 0))}

@@ -100,7 +100,7 @@ def test_it_learns_and_saves_the_average(
 @pytest.mark.long
 def test_a_copy_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
     printed = launch(tmp_path, "lora", "torchrun", sizes(toy))
-    assert "PD, ring, p=8" in printed
+    assert "1-bit sync" in printed
     assert learnt(toy, tmp_path / "runs" / "lora")["workers"] == 4
 
 
@@ -120,6 +120,13 @@ def test_what_is_wrong_is_said_in_a_sentence(
     for answer in ranks.run(start, 2, ("lora", flags(toy, tmp_path, gossip, **changes))):
         assert answer.startswith(sentence), answer
         assert "\n" not in answer
+
+
+def test_the_quantized_all_reduce_is_reported_as_such(ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:
+    ranks.run(start, 2, ("lora", flags(toy, tmp_path, {"algorithm": "allreduce"}, max_steps=2)))
+    numbers = saved(tmp_path)
+    assert (numbers["name"], numbers["rounds"]) == ("4-bit all-reduce", 0)
+    assert numbers["bytes_sent"] > 0
 
 
 def test_one_process_trains_without_gossip(ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:

@@ -39,8 +39,9 @@ def test_a_pretrained_one_gets_the_rate_and_the_optimizer_that_suit_it() -> None
         return settings.optimizer, settings.lr, settings.warmup_steps
 
     assert suited() == ("sgd", 0.5, 0)
-    assert suited(model="gpt2", steps=100) == ("adamw", 5e-5, 20)
-    assert suited(model="gpt2", lora=8, steps=100) == ("adamw", 5e-4, 20)
+    assert suited(model="gpt2", steps=100) == ("adamw", 5e-5, 0)  # the library's default has no warm-up
+    assert suited(model="gpt2", steps=100, period=8) == ("adamw", 5e-5, 20)
+    assert suited(model="gpt2", lora=8, steps=100, method="pd") == ("adamw", 5e-4, 20)
     assert suited(model="runs/lm", lr=0.1) == ("sgd", 0.1, 0)  # as it always was
     assert suited(model="gpt2", optimizer="sgd") == ("sgd", 0.05, 0)
 

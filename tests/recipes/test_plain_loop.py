@@ -43,6 +43,15 @@ def test_it_learns_and_saves_the_average(method: str, rounds: int, ratio: int, r
     assert (numbers["rounds"], numbers["all_reduce_ratio"]) == (rounds, pytest.approx(ratio, rel=0.05))
 
 
+@pytest.mark.long
+def test_a_method_by_name(ranks: RankPool, tmp_path: Path) -> None:
+    images = write_images(tmp_path / "images")
+    ranks.run(run, 2, (Settings(steps=8, data=images, output=str(tmp_path / "out"), algorithm="pd"),))
+    numbers = saved(tmp_path / "out")
+    assert numbers["name"].startswith("PD, ")
+    assert numbers["rounds"] == 1
+
+
 @pytest.mark.long  # deepspeed_lm and image_classification are started by their launchers in every run
 def test_a_copy_under_torchrun(tmp_path: Path) -> None:
     images = write_images(tmp_path / "images")

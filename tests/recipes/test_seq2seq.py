@@ -89,7 +89,7 @@ def test_it_learns_and_saves_the_average(
 @pytest.mark.long
 def test_a_copy_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
     printed = launch(tmp_path, "seq2seq", "torchrun", sizes(toy))
-    assert "PD, ring, p=8" in printed
+    assert "1-bit sync" in printed
     assert learnt(tmp_path / "runs" / "t5")["workers"] == 4
 
 

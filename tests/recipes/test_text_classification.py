@@ -117,4 +117,4 @@ def test_numbers_that_make_no_sense_are_named(capsys: pytest.CaptureFixture[str]
         with pytest.raises(SystemExit, match="2"):
             main([flag])
         name, _, value = flag.partition("=")
-        assert f"argument {name}: at least {least} is needed, got {value}" in capsys.readouterr().err
+        assert f"{name} must be at least {least}, got {value}" in capsys.readouterr().err

@@ -1,0 +1,102 @@
+"""Translate a recipe's flags into the options of `decentralize`, and name the method that runs.
+
+Without a flag, a recipe passes no option and gets the library's default.
+"""
+
+import logging
+from typing import Any
+
+from decent_opt.config import DecentConfig
+from decent_opt.recipes.flags import flag
+from decent_opt.recipes.workers import world
+
+logger = logging.getLogger(__name__)
+
+ALGORITHMS = {
+    "allreduce": "quantized all-reduce",
+    "onebit": "1-bit sync",
+    "pd": "PD-SGDM, periodic gossip of parameters",
+    "cpd": "CPD-SGDM, compressed gossip",
+}
+GOSSIP = ("pd", "cpd")
+BASELINES = {"ddp": "DDP all-reduce", "hsdp": "HSDP all-reduce"}
+
+# The flags that select "pd" when no method is named, and their defaults with "pd" and "cpd".
+_GOSSIP_FLAGS = {"period": 8, "topology": "ring", "outer_momentum": None}
+_COMPRESSION_FLAGS = {"compressor": "sign", "order": "fresh", "gamma": None}
+
+
+def method_flag(**others: str) -> Any:
+    """Define `--method`, also spelled `--algorithm`. `others` describes the methods that only this recipe has."""
+    methods = {"auto": "the library's default, or pd with --period or --topology", **ALGORITHMS, **others}
+    about = "; ".join(f"{name}: {description}" for name, description in methods.items())
+    return flag("auto", about, choices=list(methods), alias="--algorithm")
+
+
+def period_flag() -> Any:
+    """Define `--period`."""
+    return flag(None, "optimizer steps between two syncs (default: 8 for pd and cpd, 1 for onebit)", type=int)
+
+
+def topology_flag() -> Any:
+    """Define `--topology`."""
+    return flag(None, "pd, cpd: the graph, such as one-peer-exponential or complete (default: ring)", type=str)
+
+
+def compressor_flag() -> Any:
+    """Define `--compressor`."""
+    return flag(None, "cpd: the compressor, such as int8 or topk:share=0.1 (default: sign)", type=str)
+
+
+def order_flag() -> Any:
+    """Define `--order`."""
+    about = "cpd: fresh blocks on each sync, paper overlaps it with compute (default: fresh)"
+    return flag(None, about, type=str, choices=["fresh", "paper"])
+
+
+def method_of(settings: Any) -> str:
+    """Return the method that the flags ask for, or "auto" if they leave the choice to the library."""
+    return "pd" if settings.method == "auto" and _given_options(settings) else str(settings.method)
+
+
+def options_of(settings: Any) -> dict[str, Any]:
+    """Return the options of `decentralize` for these flags."""
+    method = method_of(settings)
+    options = _given_options(settings)
+    if method == "pd":
+        for name in sorted(options.keys() & _COMPRESSION_FLAGS.keys()):
+            del options[name]
+            if world()[0] == 0:
+                logger.warning("--%s has no effect, because the method is pd. Add --algorithm cpd.", name)
+    if method in GOSSIP:
+        defaults = _GOSSIP_FLAGS | (_COMPRESSION_FLAGS if method == "cpd" else {})
+        options = {name: value for name, value in defaults.items() if value} | options
+    if settings.method != "auto":
+        options["algorithm"] = method
+    return options
+
+
+def name_of(settings: Any, optimizer: Any = None) -> str:
+    """Name a run's method for the table and the plot. Only the optimizer knows what the library's default is."""
+    if hasattr(optimizer, "rounds") and settings.method not in BASELINES:
+        return describe(optimizer.rounds.config)
+    method = method_of(settings)
+    if method in GOSSIP:
+        return describe(DecentConfig(**options_of(settings)))
+    return (BASELINES | ALGORITHMS).get(method, method)
+
+
+def describe(config: DecentConfig) -> str:
+    """Name the method of a running optimizer's configuration."""
+    if config.algorithm == "allreduce":
+        return f"{config.bits}-bit all-reduce"
+    if config.topology == "common" and str(config.compressor).startswith("sign"):
+        return "1-bit sync" if config.period == 1 else f"1-bit sync, p={config.period}"
+    compressor = f" {config.compressor}" if config.algorithm == "cpd" else ""
+    return f"{config.algorithm.upper()}{compressor}, {config.topology}, p={config.period}"
+
+
+def _given_options(settings: Any) -> dict[str, Any]:
+    """Return the options that the user has set. No recipe has all of these flags, and None or 0 means unset."""
+    values = {name: getattr(settings, name, None) for name in _GOSSIP_FLAGS | _COMPRESSION_FLAGS}
+    return {name: value for name, value in values.items() if value}

@@ -1,0 +1,60 @@
+"""Recipes pass no option by default, and the flags of earlier releases select the same methods as before."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from decent_opt.recipes import causal_lm, fsdp_lm, image_classification, machines, text_classification
+from decent_opt.recipes.catalogue import HERE
+from decent_opt.recipes.flags import parse
+from decent_opt.recipes.methods import options_of
+
+RING = {"period": 8, "topology": "ring"}
+SIGNS = {"algorithm": "cpd", "compressor": "sign", "order": "fresh", **RING}
+
+
+@pytest.mark.parametrize("recipe", [causal_lm, text_classification, image_classification, fsdp_lm])
+@pytest.mark.parametrize(
+    ("flags", "options"),
+    [
+        ("", {}),
+        ("--algorithm allreduce", {"algorithm": "allreduce"}),
+        ("--algorithm onebit --period 4", {"algorithm": "onebit", "period": 4}),
+        ("--period 8", RING),
+        ("--topology complete", {"period": 8, "topology": "complete"}),
+        ("--method pd", {"algorithm": "pd", **RING}),
+        ("--method cpd", SIGNS),
+        ("--algorithm cpd --compressor int8 --period 2", {**SIGNS, "compressor": "int8", "period": 2}),
+    ],
+)
+def test_flags_become_options(recipe: Any, flags: str, options: dict[str, Any]) -> None:
+    assert options_of(parse(recipe.Settings, "", "", flags.split())) == options
+
+
+def test_a_compressor_alone_still_selects_pd_and_warns(caplog: pytest.LogCaptureFixture) -> None:
+    assert options_of(parse(causal_lm.Settings, "", "", ["--compressor", "sign"])) == RING
+    assert "--compressor has no effect, because the method is pd. Add --algorithm cpd." in caplog.text
+
+
+@pytest.mark.parametrize(("recipe", "steps"), [(text_classification, 20), (image_classification, 30)])
+def test_only_gossip_has_a_warmup_by_default(recipe: Any, steps: int) -> None:
+    assert recipe.warmup_steps(recipe.Settings(steps=100)) == 0
+    assert recipe.warmup_steps(recipe.Settings(steps=100, period=8)) == steps
+    assert recipe.warmup_steps(recipe.Settings(steps=100, warmup=0.1)) == 10
+
+
+def test_the_other_recipes_set_no_option() -> None:
+    assert options_of(machines.Settings()) == {}
+    assert json.loads((HERE / "configs" / "deepspeed.json").read_text("utf-8"))["decent_opt"] == {}
+
+
+@pytest.mark.parametrize("recipe", [causal_lm, text_classification, image_classification, fsdp_lm, machines])
+def test_the_help_lists_the_methods(recipe: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="0"):
+        parse(recipe.Settings, "", "", ["--help"])
+    printed = capsys.readouterr().out
+    assert "--algorithm" in printed
+    assert "None" not in printed
