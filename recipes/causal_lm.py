@@ -21,9 +21,8 @@ from torch.nn.parallel import DistributedDataParallel
 from tqdm import tqdm
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from decent_opt import Decentralized, JsonLines, Monitor, RoundRecord
+from decent_opt import Decentralized, JsonLines, Monitor, RoundRecord, decentralize
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.optim import LocalAdamW
 from decent_opt.recipes.baseline import AllReduce, counted_all_reduce

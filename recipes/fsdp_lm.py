@@ -22,10 +22,9 @@ from torch.distributed.fsdp import fully_shard
 from tqdm import tqdm
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from decent_opt import Decentralized
+from decent_opt import Decentralized, decentralize
 from decent_opt.communication import ring_all_reduce_bytes
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.fsdp import decentralize
 from decent_opt.recipes.flags import flag, parse
 from decent_opt.recipes.methods import compressor_flag, method_flag, name_of, options_of, period_flag, topology_flag
 from decent_opt.recipes.models import new_model, pretrained

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt import decentralize
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.ddp import decentralize
 from decent_opt.recipes.flags import flag, parse
 from decent_opt.recipes.labelled import Labelled, batch, load_images
 from decent_opt.recipes.methods import ALGORITHMS, name_of

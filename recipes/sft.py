@@ -2,8 +2,8 @@
 
     torchrun --nproc-per-node 4 -m decent_opt.recipes.sft --data chats.jsonl --output_dir runs/sft
 
-All flags of `SFTConfig` work. Hosts average their gradients with the quantized all-reduce, unless `--decent_opt` names
-another method. The lines that differ from a plain TRL script are marked with (*).
+All flags of `SFTConfig` work. The library's default method runs, unless `--decent_opt` names another one. The lines
+that differ from a plain TRL script are marked with (*).
 """
 
 from collections.abc import Sequence
@@ -55,9 +55,7 @@ class Arguments(DecentArguments, SFTConfig):  # (*) adds --decent_opt
 
 
 class ChatTrainer(DecentTrainerMixin, SFTTrainer):  # (*)
-    """TRL's trainer, with quantized gradients between hosts."""
-
-    decent_default_algorithm = "allreduce"
+    """TRL's trainer, with decent-opt's communication."""
 
 
 def train(settings: Settings, arguments: Arguments) -> None:

@@ -21,9 +21,8 @@ from torch.nn.parallel import DistributedDataParallel
 from tqdm import tqdm
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from decent_opt import Decentralized, Monitor
+from decent_opt import Decentralized, Monitor, decentralize
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.ddp import decentralize
 from decent_opt.recipes.baseline import AllReduce, counted_all_reduce
 from decent_opt.recipes.flags import flag, parse
 from decent_opt.recipes.labelled import Labelled, batch, load_texts

@@ -1,3 +1,3 @@
-# Options of decent-opt, for --decent_opt. They also apply to ZeRO-3 and FSDP2, and these values are the defaults.
+# The quantized all-reduce instead of the default method, for --decent_opt. It also works with ZeRO-3 and FSDP2.
 algorithm: allreduce
 bits: 4              # per gradient element between hosts; `decent-opt plan` recommends a width for your link

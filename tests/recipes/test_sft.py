@@ -65,13 +65,13 @@ def test_full_fine_tuning(ranks: RankPool, model: str, tmp_path: Path) -> None:
     assert 6 < last_log(tmp_path / "out", "decent/compression_ratio") < 8  # 32 bits against 4 bits and the scales
 
 
-def test_lora_uses_the_quantized_all_reduce_by_default(ranks: RankPool, model: str, tmp_path: Path) -> None:
+def test_lora_uses_the_default_method(ranks: RankPool, model: str, tmp_path: Path) -> None:
     printed = ranks.run(on_a_host, 2, ("ab", tmp_path, flags(model, tmp_path, lora=16)))
     assert "The loss covers the completions" in printed[0]
     assert all("lora_" in name for name in load_file(tmp_path / "out" / "adapter_model.safetensors"))
     assert answers(tmp_path / "out", list(NUMBERS)) == list(NUMBERS.values())
     assert last_log(tmp_path / "out", "eval_loss") < 0.3  # The random questions would add log(6) / 5 = 0.36.
-    assert 5 < last_log(tmp_path / "out", "decent/compression_ratio") < 8
+    assert 8 < last_log(tmp_path / "out", "decent/compression_ratio") < 32  # fewer than 4 bits, more than 1
 
 
 def sharded(rank: int, layout: str, folder: Path, flags: list[str]) -> float:
@@ -93,14 +93,19 @@ def sharded(rank: int, layout: str, folder: Path, flags: list[str]) -> float:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("lora", [0, 16])
 @pytest.mark.parametrize("layout", ["fsdp2", "zero3"])
-def test_sharded_configs(layout: str, lora: int, deepspeed_ranks: RankPool, model: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("method", ["default", "allreduce"])
+def test_sharded_configs(
+    method: str, layout: str, lora: int, deepspeed_ranks: RankPool, model: str, tmp_path: Path
+) -> None:
     dtype = "bfloat16" if lora else "float32"
     given = flags(model, tmp_path, lora=lora, dtype=dtype, use_cpu=False, bf16=True, dataloader_pin_memory=False)
     given += ["--deepspeed"] if layout == "zero3" else ["--fsdp", "--fsdp_config"]
     given += [str(HERE / "configs" / f"sft_{layout}.json")]
+    given += ["--decent_opt", str(HERE / "configs" / "sft_ddp.yaml")] if method == "allreduce" else []
     assert deepspeed_ranks.run(sharded, 4, (layout, tmp_path, given), timeout=500) == [0.5] * 4
     assert answers(tmp_path / "out", list(NUMBERS)) == list(NUMBERS.values())
-    assert 2.5 < last_log(tmp_path / "out", "decent/compression_ratio") < 8  # Against bf16, it is at most 4.
+    low, high = (2.5, 8) if method == "allreduce" else (4, 32)  # Against bf16, 4 bits give at most 4.
+    assert low < last_log(tmp_path / "out", "decent/compression_ratio") < high
 
 
 @pytest.mark.parametrize(
@@ -155,7 +160,7 @@ def test_smollm2_learns_a_new_answer(tmp_path: Path) -> None:
     ]
     command += ["--data", write_lines(tmp_path / "chats.jsonl", [row] * 16), "--output_dir=out", "--max_steps=8"]
     command += ["--learning_rate=2e-4", "--per_device_train_batch_size=1", "--gradient_checkpointing=false"]
-    command += ["--logging_steps=1", "--save_strategy=no", '--decent_opt={"host_size": 1}']
+    command += ["--logging_steps=1", "--save_strategy=no", '--decent_opt={"algorithm": "allreduce", "host_size": 1}']
     run(command, tmp_path, timeout=800)
     assert answers(tmp_path / "out", [question], tokens=20) == [answer]
     assert 7 < last_log(tmp_path / "out", "decent/compression_ratio") < 8
