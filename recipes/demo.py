@@ -3,12 +3,13 @@
     python -m decent_opt.recipes.demo            # prints a table, and writes runs/demo.png and runs/demo.json
     python -m decent_opt.recipes.demo --quick    # a few steps on two workers, as a smoke test
 
-Every row runs the training loop of `recipes.causal_lm` on the same batches, with a learning rate that was tuned for
-DDP. The methods run with their default options.
+Every row runs the training loop of `recipes.causal_lm` with the same batches and learning rate. The methods use their
+default options.
 """
 
 import argparse
 import json
+import os
 import statistics
 import time
 from collections.abc import Sequence
@@ -30,7 +31,9 @@ from decent_opt.recipes.report import print_whole
 from decent_opt.recipes.text import load_corpus
 from decent_opt.testing import RankPool
 
-ADAMW = Settings(method="ddp", optimizer="adamw", lr=6e-3, device="cpu", seed=1, eval_sample=2048, eval_tokens=32768)
+ADAMW = Settings(
+    method="ddp", optimizer="adamw", lr=6e-3, batch=6, device="cpu", seed=1, eval_sample=2048, eval_tokens=32768
+)
 STEPS = 200  # The 1-bit sync blocks for the first 64.
 MBIT = 100.0
 
@@ -55,9 +58,9 @@ class Row:
 
 
 ROWS = (
-    Row("AdamW", "PyTorch DDP (32-bit)", ADAMW),
+    Row("AdamW", "PyTorch DDP (fp32)", ADAMW),
     Row("AdamW", "allreduce (4-bit)", replace(ADAMW, method="allreduce")),
-    Row("AdamW", "onebit (1-bit)", replace(ADAMW, method="onebit")),
+    Row("AdamW", "onebit (1-bit sync)", replace(ADAMW, method="onebit")),
 )
 
 
@@ -116,6 +119,7 @@ def train_row(
     rank: int, settings: Settings, title: str, rows: tuple[int, int] = (0, 1), began: float | None = None
 ) -> dict[str, Any]:
     """Train one row on this rank. `rows` holds the finished and the total number of rows, for the progress bar."""
+    os.environ["DECENT_OPT_REPORT"] = "0"  # The table replaces the library's report.
     done, steps = (count * settings.steps for count in rows)
     layout = "{desc} {percentage:3.0f}%|{bar:30}| {elapsed}<{remaining}"
     bar = tqdm(total=steps, initial=done, desc=title, disable=rank > 0, leave=False, smoothing=0, bar_format=layout)
@@ -161,7 +165,7 @@ def caption(outcomes: Sequence[Outcome]) -> str:
     """Explain the table's rows and columns."""
     return (
         "allreduce  sends quantized gradients. Replicas stay identical, and any optimizer works.\n"
-        "onebit     sends the signs of the updates. It is the default of decentralize() for AdamW.\n"
+        "onebit     sends 1-bit updates and corrections of Adam's state. It is decentralize()'s default.\n"
         f"MB sent    is measured from the buffers of all {outcomes[0].settings.steps} steps; "
         "DDP's is that of a ring all-reduce.\n"
         "computed   is the measured step plus bytes per step / bandwidth. It ignores latency and overlap."

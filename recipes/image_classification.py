@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from tqdm import tqdm
 from transformers import ViTImageProcessor
 
-from decent_opt import DecentConfig, Monitor
+from decent_opt import DecentConfig, Decentralized, Monitor
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.accelerate import averaged, decentralized, prepare
 from decent_opt.optim import LocalAdamW
@@ -95,7 +95,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
         optimizer, settings.lr, max(10, settings.steps), pct_start=0.2, cycle_momentum=False
     )
     if wrapped:
-        config = None if isinstance(optimizer, LocalAdamW) else DecentConfig.load(**make_options(settings))
+        config = None if isinstance(optimizer, Decentralized) else DecentConfig.load(**make_options(settings))
         replica, optimizer = prepare(accelerator, model, optimizer, config=config)  # (*)
         monitor = decentralized(optimizer).monitor
     else:

@@ -76,8 +76,8 @@ def test_the_quick_demo_writes_everything(
     ddp, allreduce, onebit = numbers
     assert ddp["parameters"] > (400_000 if model == "as it is" else 180_000)
     assert ddp["bytes_sent"] == 16 * 4 * ddp["parameters"]  # On two workers, a ring sends the model once per step.
-    # Scales, headers and small tensors add to the 4 bits and the 1 bit per parameter.
+    # Scales and headers add to the 4 bits per parameter, and the corrections of Adam's moments to the 1 bit.
     assert 32 / 5 < allreduce["allreduce_ratio"] < 32 / 4
-    assert 32 / 2 < onebit["allreduce_ratio"] < 32
+    assert 32 / 3 < onebit["allreduce_ratio"] < 32 / 2
     assert (allreduce["rounds"], onebit["rounds"]) == (0, 16)
     assert allreduce["loss"] == pytest.approx(ddp["loss"], rel=0.01)
