@@ -10,6 +10,7 @@ import pytest
 import torch
 from hypothesis import settings
 
+from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 
 # What ranks import sooner or later. Imported once, before they are forked: it would take each of them 1.4 s of CPU time
@@ -58,6 +59,10 @@ def pytest_configure(config: pytest.Config) -> None:
     # Triton asks for this when it is imported.
     if not torch.cuda.is_available():
         os.environ.setdefault("TRITON_INTERPRET", "1")
+
+
+def pytest_sessionfinish() -> None:
+    report._process.leader = None  # A run that some test has left open must not print after pytest's summary.
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
