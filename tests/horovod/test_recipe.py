@@ -54,6 +54,18 @@ def test_what_the_methods_send(results: dict[str, list[Run]]) -> None:
     assert sent["cpd"] / sent["none"] < 1.3 / 32 / 8
 
 
+def run_briefly(rank: int, method: str, folder: Path) -> Run:
+    settings = Settings(method, steps=4, batch=2, context=16, eval_every=0)
+    return train(settings, load_corpus([str(folder / "text.txt")], cache=folder))
+
+
+@pytest.mark.parametrize(("method", "name"), [("auto", "1-bit sync"), ("allreduce", "4-bit all-reduce")])
+def test_methods_by_name(worlds: dict[int, HorovodPool], folder: Path, method: str, name: str) -> None:
+    first, _ = worlds[2].run(run_briefly, method, folder)
+    assert first.name == name
+    assert first.all_reduce_ratio > 4
+
+
 def run_with_defaults(rank: int, method: str) -> Run:
     return train(Settings(method, eval_every=0), load_corpus())
 

@@ -123,7 +123,7 @@ def test_what_is_wrong_is_said_in_a_sentence(
 
 
 def test_the_quantized_all_reduce_is_reported_as_such(ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:
-    ranks.run(start, 2, ("lora", flags(toy, tmp_path, {"algorithm": "allreduce"}, max_steps=2)))
+    ranks.run(start, 2, ("lora", sizes(toy, output_dir=tmp_path, decent_opt="allreduce", max_steps=2)))
     numbers = saved(tmp_path)
     assert (numbers["name"], numbers["rounds"]) == ("4-bit all-reduce", 0)
     assert numbers["bytes_sent"] > 0
