@@ -212,7 +212,8 @@ def test_a_ddp_script_gets_the_quantized_hook(ranks: RankPool, tmp_path: Path, k
 @pytest.mark.parametrize(("kind", "hooks"), [("own_allreduce", ["quantized_hook"]), ("own_rounds", [])])
 def test_a_script_that_calls_decent_opt_is_left_alone(ranks: RankPool, tmp_path: Path, kind: str, hooks: Any) -> None:
     (printed, told), _ = ranks.run(run, 2, ("ddp_kinds.py", [str(tmp_path), kind], str(tmp_path)))
-    (start,) = [line for line in told.splitlines() if "decent-opt:" in line]  # the script's own report
+    lines = [line for line in told.splitlines() if "decent-opt:" in line]
+    (start,) = [line for line in lines if "period=2 without an algorithm" not in line]  # the script's own report
     assert ", chosen because" in start
     assert json.loads(printed)["hooks"] == hooks
 
