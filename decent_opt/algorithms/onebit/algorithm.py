@@ -19,7 +19,8 @@ Steps 3 and 4 overlap with the next local step. The first rounds block instead (
 
 `OneBitSync.exchange` follows these steps. Their parts are in:
 
-    exchange.py                        the arithmetic and messages of steps 1, 2 and 4
+    correction.py                      step 1
+    exchange.py                        the arithmetic and messages of steps 2 and 4
     buckets/compressed_allreduce.py    step 3
     first_moment.py, sgd_momentum.py   the momentum correction of step 1, for Adam and for SGD
     second_moment.py                   the correction of Adam's second moment, before each local step
@@ -44,7 +45,8 @@ from decent_opt.algorithms.adam.detect import has_plain_parameters
 from decent_opt.algorithms.adam.local_correction import note_before_step
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup, SharedMomentum
 from decent_opt.algorithms.onebit import first_moment, grad_noise, second_moment, sgd_momentum
-from decent_opt.algorithms.onebit.exchange import MomentumCorrection, OneBitExchange, RoundPlan
+from decent_opt.algorithms.onebit.correction import MomentumCorrection
+from decent_opt.algorithms.onebit.exchange import OneBitExchange, RoundPlan
 from decent_opt.algorithms.onebit.first_moment import FirstMomentCorrection
 from decent_opt.algorithms.onebit.keep_zeros import keep_shared_zeros
 from decent_opt.algorithms.onebit.rare_rows import RareRowFinder

@@ -9,18 +9,16 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
 from decent_opt.algorithms.onebit import second_moment_sync
+from decent_opt.algorithms.onebit.correction import MomentumCorrection, correct_
 from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator
-from decent_opt.buckets.bucket import Bucket
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.compressed_allreduce import CompressedAllReduce, ReducerSettings
 from decent_opt.buckets.delta import BackgroundRound, DeltaCodec, Term, encoded_bytes, record_norms
-from decent_opt.buckets.fused_ops import CpuSignOps
 from decent_opt.buckets.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
 from decent_opt.buckets.message import address, flag_idle, flag_jump, seal, stamp
 from decent_opt.buckets.stats import RoundStats
@@ -29,18 +27,6 @@ from decent_opt.communication.hosts import HostTransport
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import PHILOX, Sign
 from decent_opt.monitoring.ranges import phase
-
-
-class MomentumCorrection(NamedTuple):
-    """A correction of the optimizer's momentum that accompanies the pending correction.
-
-    Attributes:
-        for_bucket: returns the momentum state of each piece of a bucket, or None for a piece without any.
-        apply_: `apply_(momenta, pending, bucket)` updates that state and the parameters.
-    """
-
-    for_bucket: Callable[[BucketState], Sequence[Any]]
-    apply_: Callable[[Sequence[Any], Sequence[Tensor], Bucket], None]
 
 
 @dataclass(frozen=True)
@@ -127,43 +113,8 @@ class OneBitExchange:
         Returns:
             False if the parameters are not finite. Only the fused CPU kernel detects this.
         """
-        self._codec.reserve(states)
-        finite = [self._correct_bucket(state, zero_slack, momentum) for state in states]
-        return all(finite)
-
-    def _correct_bucket(self, state: BucketState, zero_slack: float, momentum: MomentumCorrection | None) -> bool:
-        bucket = state.bucket
-        terms = self.pending.get(_identity(state), [])
-        momenta = [] if momentum is None else momentum.for_bucket(state)
-
-        # Fused kernels read the messages directly.
-        if state.ops is not None and not state.corrections:
-            messages = [term.message for term in terms]
-            weights = [term.weight for term in terms]
-            if isinstance(state.ops, CpuSignOps):
-                return state.ops.mix_messages(bucket.pieces, messages, weights, state.copies, momenta, zero_slack)
-            if momentum is None or not any(momenta):
-                return state.ops.mix_messages(bucket.pieces, messages, weights, state.copies)
-            pending = bucket.split(self._codec.zeros(state))
-            self.add_pending(state, pending)
-            torch._foreach_add_(bucket.pieces, pending)
-            momentum.apply_(momenta, pending, bucket)
-            return True
-
-        # Without momenta, and without zeros that signs could disturb, no copy of the correction is needed.
-        if not (state.corrections or any(momenta) or isinstance(state.compressor, Sign)):
-            if terms:
-                bucket.add(self._codec.decode(state, terms))
-            return True
-
-        if not state.corrections:
-            state.corrections = [torch.zeros_like(copy) for copy in state.copies]
-            self.add_pending(state, state.corrections)
-        finite = self._codec.add_correction(state, gamma=1.0, self_weight=0.0, zero_slack=zero_slack)
-        if momentum is not None and any(momenta):
-            momentum.apply_(momenta, state.corrections, bucket)
-        state.corrections = []
-        return finite
+        pending = [self.pending.get(_identity(state), []) for state in states]
+        return correct_(self._codec, states, pending, zero_slack, momentum)
 
     def cancel_correction(self, states: Sequence[BucketState], condition: Tensor) -> None:
         """Zero the pending correction of sign-compressed buckets if a boolean scalar is true, without a host sync."""
