@@ -40,6 +40,7 @@ from decent_opt.theory.step_size import GrowthGuard
 logger = logging.getLogger(__name__)
 
 ROUNDS_BETWEEN_WARNINGS = 200  # a growing error lasts for many rounds and would otherwise flood the log
+MIN_LARGE_BUCKET_BYTES = 100_000_000  # see `ModelBuckets.aim_for`; saved runs depend on this value
 
 
 class CopyReport(NamedTuple):
@@ -175,9 +176,19 @@ class ModelBuckets:
         self._bucket_bytes = bucket_bytes
         self._keys = (*keys, REMAINDER)
         self._reducers = reducers
+        self._max_buckets = 0
         self._trainable: dict[str, Tensor] = {}
         self._entries: list[Tensor | None] = []
         self._cache: dict[Fragment, list[BucketState]] = {}
+
+    def aim_for(self, max_buckets: int) -> None:
+        """Let the bucket size grow with the model, so that there are at most about this many; 0 for a fixed size.
+
+        The number is rounded up so that every reducer gets equally many buckets in every fragment.
+        """
+        if max_buckets != self._max_buckets:
+            self._max_buckets = max_buckets
+            self._cache = {}
 
     def of(self, fragment: Fragment) -> list[BucketState]:
         """Return the buckets of one fragment of the model."""
@@ -214,8 +225,11 @@ class ModelBuckets:
         total = sum(m.x.nbytes for m in mixables)
         if not self._reducers or not total:
             return self._bucket_bytes
+        largest = self._bucket_bytes
+        if self._max_buckets:
+            largest = max(MIN_LARGE_BUCKET_BYTES, -(-total // self._max_buckets))
         shares = parts * self._reducers
-        buckets_per_share = -(-total // (shares * self._bucket_bytes))
+        buckets_per_share = -(-total // (shares * largest))
         return -(-total // (shares * buckets_per_share))
 
     def _compressor_of(self, name: str) -> Compressor:

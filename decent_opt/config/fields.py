@@ -278,7 +278,10 @@ class DecentConfig(BaseModel):
     """How parameters on an accelerator are sent: over gloo with "host" and "auto", over NCCL with "device"."""
 
     bucket_mb: float = Field(default=25.0, gt=0.0, le=1e6, allow_inf_nan=False)
-    """The maximum size of a message, in MB (10^6 bytes)."""
+    """The maximum size of a bucket before compression, in MB (10^6 bytes).
+
+    If it is not set, 1-bit sync on an accelerator uses a sixteenth of the model, and at least 100 MB.
+    """
 
     timeout: float = Field(default=300.0, gt=0.0, lt=1e9, allow_inf_nan=False)
     """The number of seconds to wait for a peer before raising an error."""

@@ -39,6 +39,8 @@ Keys that are present only in some runs:
     decent_own_moment      The reason why 1-bit sync must not modify this group's second moment, if there is one.
     decent_rare_rows       The positions in this group of the tables whose rows few workers see, such as "0,3". See
                            `algorithms/onebit/rare_rows.py`.
+    decent_max_buckets     The number of buckets that 1-bit sync aims for, if the run began on an accelerator without
+                           the option `bucket_mb`. See `algorithms/onebit/bucket_count.py`.
     decent_shard           With `shard_state`, the shard of the state that this rank holds, such as "2 of 8".
     decent_keepers         With `shard_state`, the shard owner of each parameter in this group, as ranks within the
                            host, such as "0 3 1".
@@ -80,6 +82,7 @@ DRAWS = "decent_draws"
 FIRST_LR = "decent_first_lr"
 OWN_MOMENT = "decent_own_moment"
 RARE_ROWS = "decent_rare_rows"
+MAX_BUCKETS = "decent_max_buckets"
 SHARD = "decent_shard"
 KEEPERS = "decent_keepers"
 SHOWN = "decent_shown"
@@ -95,7 +98,7 @@ HYPERPARAMETERS = {
 
 OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, PRESET, DRAWS, SHOWN)
 # OWN_MOMENT, SHARD and KEEPERS are left out because they must stay with the moments.
-OURS += (FIRST_LR, RARE_ROWS)
+OURS += (FIRST_LR, RARE_ROWS, MAX_BUCKETS)
 
 
 def in_force(optimizer: torch.optim.Optimizer) -> dict[str, Any]:

@@ -27,6 +27,7 @@ Steps 3 and 4 overlap with the next local step. The first rounds block instead (
     rare_rows.py                       how both corrections treat embedding tables with rare rows
     second_moment_sync.py              the occasional averaging of second moments
     weight_jumps.py                    the restart after the program has changed the weights between two steps
+    bucket_count.py                    the number of buckets on accelerators
     saved_state.py                     what a checkpoint stores of a round in flight
 
 Options and stored keys keep their earlier names: "common" for the global model, "owner" for a reducer, "owed" for its
@@ -45,6 +46,7 @@ from decent_opt.algorithms.adam.detect import has_plain_parameters
 from decent_opt.algorithms.adam.local_correction import note_before_step
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup, SharedMomentum
 from decent_opt.algorithms.onebit import first_moment, grad_noise, second_moment, sgd_momentum
+from decent_opt.algorithms.onebit.bucket_count import BucketCount
 from decent_opt.algorithms.onebit.correction import MomentumCorrection
 from decent_opt.algorithms.onebit.exchange import OneBitExchange, RoundPlan
 from decent_opt.algorithms.onebit.first_moment import FirstMomentCorrection
@@ -156,9 +158,14 @@ class OneBitSync(Algorithm):
         self._buckets = ModelBuckets(
             self.replica, compressor, config.dense, self.bucket_bytes, self.state_keys, reducers=workers
         )
+        self._read_bucket_count()
         self.messages = OneBitExchange(transport_for_deltas(self.transports), config.seed, self.second_moment)
         self._saved = SavedState(self.replica, self.messages)
         self._restarts = RestartBudget()  # workers that have just joined start with a full one
+
+    def _read_bucket_count(self) -> None:
+        self._bucket_count = BucketCount(self.replica, self.config)
+        self._buckets.aim_for(self._bucket_count.value)
 
     def _compile_kernels(self) -> None:
         """Compile the Triton kernels now, rather than while other workers wait for a message."""
@@ -200,6 +207,11 @@ class OneBitSync(Algorithm):
             self.second_moment.abort_step()
 
     # -- one round -----------------------------------------------------------------------------------------------
+
+    def run_round(self) -> None:
+        self._bucket_count.agree(self.transport)
+        self._buckets.aim_for(self._bucket_count.value)
+        super().run_round()
 
     def exchange(self, tensors: dict[str, Tensor], round: int, checksums: Checksums | None) -> None:
         if self.second_moment is not None:
@@ -450,6 +462,7 @@ class OneBitSync(Algorithm):
     def on_load(self, fresh: bool = False) -> None:
         super().on_load(fresh)
         self._copies.on_load(self.matrix, fresh)
+        self._read_bucket_count()
         self.messages.clear()
         self.messages.all_reduce.jumped = False
         self._jumps = JumpDetector(self.replica)  # the weights that belong to the state may be loaded before or after
