@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -26,7 +27,7 @@ def survey(transport: Transport, intra_node: Transport | None) -> Network:
     seconds = []
     for _ in range(_ATTEMPTS):
         began = time.perf_counter()
-        hosts = len(set(transport.gather(host_name())))
+        hosts = len(set(transport.gather(_network_identity())))
         seconds.append(time.perf_counter() - began)
     # A gather passes two messages around a ring. An exchange takes one round trip, or two through reducers.
     round_trip = min(seconds) / (transport.size - 1)
@@ -45,6 +46,14 @@ def one_worker_per_host(transport: Transport, intra_node: Transport | None) -> N
     prints = is_first and transport.size > 1 and not isinstance(transport, LoopbackTransport)
     ranks = 1 if intra_node is None else intra_node.size
     return Network(transport.size, transport.size, ranks, prints, _MIN_LATENCY)
+
+
+def _network_identity() -> tuple[str, str]:
+    """Return the host name and the network namespace. Containers can share a name without sharing a loopback."""
+    try:
+        return host_name(), os.readlink("/proc/self/ns/net")
+    except OSError:
+        return host_name(), ""
 
 
 # The store is looked up at each use, because holding it would keep its port open. Training continues if it is gone.

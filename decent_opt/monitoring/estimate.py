@@ -97,14 +97,21 @@ def advice(method: Method, usage: Usage, costs: Costs, seconds_per_byte: float, 
     Args:
         is_steady: Whether later steps will wait as long as these. If not, only the bandwidth itself is judged.
     """
-    if costs.plain_bytes * seconds_per_byte <= costs.codec_seconds + NEGLIGIBLE * costs.seconds:
-        how = "run the command without `decent-opt run`" if usage is Usage.LAUNCHER else "train without decent-opt"
-        return f"the network is fast enough for plain DDP with this model; {how}"
+    if (sentence := plain_ddp_advice(usage, costs, seconds_per_byte)) is not None:
+        return sentence
     lost = _lost_to_bandwidth(costs, seconds_per_byte) / costs.seconds
     if not is_steady or lost < SLOW:
         return None
     remedy = _remedy(method, usage, costs, lost)
     return None if remedy is None else f"bandwidth limits this run; {remedy}"
+
+
+def plain_ddp_advice(usage: Usage, costs: Costs, seconds_per_byte: float) -> str | None:
+    """Return the advice to use plain DDP if its messages would cost hardly more than the codec, or else None."""
+    if costs.plain_bytes * seconds_per_byte > costs.codec_seconds + NEGLIGIBLE * costs.seconds:
+        return None
+    how = "run the command without `decent-opt run`" if usage is Usage.LAUNCHER else "train without decent-opt"
+    return f"the network is fast enough for plain DDP with this model; {how}"
 
 
 def _remedy(method: Method, usage: Usage, costs: Costs, lost: float) -> str | None:

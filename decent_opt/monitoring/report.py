@@ -14,13 +14,20 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from statistics import median
 
-from decent_opt.monitoring.estimate import Costs, Method, Usage, advice, speedup
+from decent_opt.monitoring.estimate import SLOW, Costs, Method, Usage, advice, plain_ddp_advice, speedup
 
 VARIABLE = "DECENT_OPT_REPORT"
 UNTIMED_STEPS = 5  # the first steps allocate, compile and connect
 EARLY_STEPS = 50
 _SAMPLES = 4  # exchanges that an estimate of the bandwidth needs
+_SHARING_STEP = 12
+_STEADY_STEPS = 40  # overlapped steps that advice on sending less needs
+_RESOLVED = 2  # an exchange must take this many times the latency to reveal the bandwidth
+_PAUSE_RATIO = 10  # a step that computes this many times longer than usual contains a pause, such as an evaluation
+_MIN_PAUSE_SECONDS = 1.0
+_PATIENCE = 8  # steps after which a model reports by itself if the one that reported for it has not stepped
 _NAMES = {"allreduce": "quantized all-reduce", "onebit": "1-bit sync", "pd": "PD-SGDM", "cpd": "CPD-SGDM"}
 
 
@@ -105,6 +112,10 @@ class RunReport:
         self._covered_steps = 0  # those whose plain all-reduce is counted
         self._turn: list[tuple[int, float]] = []
         self._samples: deque[float] = deque(maxlen=256)  # seconds per byte
+        self._exchange_bytes = 0
+        self._compute_seconds: deque[float] = deque(maxlen=16)  # of the latest steps
+        self._steps_alone = 0  # since the last step of the report that speaks for this one
+        self._leader_steps = 0
         self._has_shared = False
         self._fastest_peer: float | None = None
         self._summarized_at = 0
@@ -146,6 +157,7 @@ class RunReport:
             is_steady: False while the method blocks in steps that it will later overlap with compute.
         """
         now = self._clock()
+        self._leave_idle_leader()
         if self._method is None:
             self._start(describe())
         step = self._step
@@ -156,9 +168,10 @@ class RunReport:
         self._total.include(step)
         if self._step_ended is not None and self._steps > UNTIMED_STEPS:
             step.seconds = now - self._step_ended
-            self._timed.include(step)
-            if is_steady:
-                self._steady.include(step)
+            if not self._is_pause(step):
+                self._timed.include(step)
+                if is_steady:
+                    self._steady.include(step)
         self._step_ended = now
         self._share_bandwidth()
         if not self._is_early_done:
@@ -170,6 +183,7 @@ class RunReport:
         """Print the summary at the end of training, unless there was no step since the last one."""
         self._step_ended = None  # if training continues, the pause is not part of a step
         if self._steps > self._summarized_at and self._total.sent_bytes:
+            self._read_peers()
             self._summarize("in total")
 
     def metrics(self) -> dict[str, float]:
@@ -181,32 +195,51 @@ class RunReport:
             found["decent/estimated_speedup"] = speedup(self._timed, seconds_per_byte)
         return found
 
+    def _is_pause(self, step: Costs) -> bool:
+        seconds = step.seconds - step.wait_seconds - step.codec_seconds
+        self._compute_seconds.append(seconds)
+        return seconds > max(_MIN_PAUSE_SECONDS, _PAUSE_RATIO * median(self._compute_seconds))
+
     # -- the bandwidth -------------------------------------------------------------------------------------------
 
     def _sample(self, sent_bytes: int, seconds: float) -> None:
-        self._turn.append((sent_bytes, max(0.0, seconds - self._network.latency)))
+        self._turn.append((sent_bytes, seconds))
         if len(self._turn) >= self._network.turns:
-            if sent := sum(nbytes for nbytes, _ in self._turn) * self._network.turns:
-                self._samples.append(sum(spent for _, spent in self._turn) / sent)
+            if sent := sum(nbytes for nbytes, _ in self._turn):
+                seconds = sum(spent for _, spent in self._turn) / self._network.turns
+                self._samples.append(seconds / sent)
+                self._exchange_bytes = sent
             self._turn = []
 
-    def _seconds_per_byte(self) -> float | None:
-        """Return the inverse bandwidth, from the fast exchanges of the rank that waits least.
+    def _upper_bound(self) -> float | None:
+        """Return the seconds per byte, including latency, in a typical exchange of the rank that waits least.
 
         A wait includes the time by which a peer is late. The last rank to arrive waits only for the network.
         """
         if len(self._samples) < _SAMPLES or not self._network.is_timed:
             return None
-        own = sorted(self._samples)[len(self._samples) // 4]
+        own = median(self._samples)
         return own if self._fastest_peer is None else min(own, self._fastest_peer)
+
+    def _seconds_per_byte(self) -> float | None:
+        """Return the inverse bandwidth, or None if the exchanges are too short to separate it from the latency."""
+        upper_bound = self._upper_bound()
+        if upper_bound is None:
+            return None
+        latency_per_byte = self._network.latency / self._exchange_bytes
+        return upper_bound - latency_per_byte if upper_bound >= _RESOLVED * latency_per_byte else None
 
     def _share_bandwidth(self) -> None:
         """Publish this rank's estimate once, early enough for rank 0's first summary."""
-        if self._has_shared or self._network.share is None or self._steps < EARLY_STEPS // 2:
+        if self._has_shared or self._network.share is None or len(self._samples) < _SAMPLES:
             return
-        if (seconds_per_byte := self._seconds_per_byte()) is not None:
-            self._network.share(seconds_per_byte)
+        if self._steps >= _SHARING_STEP and self._network.is_timed:
+            self._network.share(median(self._samples))
             self._has_shared = True
+
+    def _read_peers(self) -> None:
+        if self._has_shared and self._network.prints and self._fastest_peer is None:
+            self._fastest_peer = min(self._network.shared(), default=None)
 
     # -- the lines -----------------------------------------------------------------------------------------------
 
@@ -246,13 +279,25 @@ class RunReport:
             leader.finish()
         _process.leader = self
 
+    def _leave_idle_leader(self) -> None:
+        """Take over the report if the models turn out to train one after the other."""
+        leader = self._leader
+        if leader is None:
+            return
+        self._steps_alone = self._steps_alone + 1 if leader._steps == self._leader_steps else 0
+        self._leader_steps = leader._steps
+        if self._steps_alone >= _PATIENCE and leader is _process.leader:
+            leader.finish()
+            self._leader = None
+            self._method = None  # so that it is printed
+            _process.leader = self
+
     def _report_early(self) -> None:
         # With a long period, wait for enough rounds. The other ranks have published their estimates a round earlier.
         if self._steps < EARLY_STEPS or len(self._samples) <= _SAMPLES:
             return
         self._is_early_done = True
-        if self._has_shared and self._network.prints:
-            self._fastest_peer = min(self._network.shared(), default=None)
+        self._read_peers()
         self._summarize("so far")
         if self._steady.steps == self._timed.steps or self._advice() is not None:
             self._advise()
@@ -264,8 +309,11 @@ class RunReport:
         line += f" where a plain all-reduce sends {_size(total.plain_bytes)}"
         if self._has_times:
             line += f"; waited for the network {self._timed.wait_share:.0%} of the time"
+            if self._waits_for_slower_rank():
+                line += " (mostly for a slower rank)"
             # Before the other ranks' estimates are known, a slow peer would look like a slow network.
-            if self._is_early_done and (seconds_per_byte := self._seconds_per_byte()) is not None:
+            knows_peers = self._is_early_done or self._fastest_peer is not None
+            if knows_peers and (seconds_per_byte := self._seconds_per_byte()) is not None:
                 ratio = speedup(self._timed, seconds_per_byte)
                 line += f"; estimated speed {ratio:.1f}x that of a plain all-reduce on this network"
             if not self._is_steady:
@@ -273,11 +321,20 @@ class RunReport:
         self._say(line)
 
     def _advice(self) -> str | None:
-        seconds_per_byte = self._seconds_per_byte()
-        if self._method is None or seconds_per_byte is None or not self._has_times:
+        upper_bound = self._upper_bound()
+        if self._method is None or upper_bound is None or not self._has_times:
             return None
-        is_steady = self._steady.steps >= EARLY_STEPS - UNTIMED_STEPS
-        return advice(self._method, self.usage, self._steady if is_steady else self._timed, seconds_per_byte, is_steady)
+        is_steady = self._steady.steps >= _STEADY_STEPS
+        costs = self._steady if is_steady else self._timed
+        if (seconds_per_byte := self._seconds_per_byte()) is not None:
+            return advice(self._method, self.usage, costs, seconds_per_byte, is_steady)
+        # The bandwidth is unknown. Inside a host it is high enough for messages this small; otherwise assume the worst.
+        return plain_ddp_advice(self.usage, costs, 0.0 if self._network.hosts == 1 else upper_bound)
+
+    def _waits_for_slower_rank(self) -> bool:
+        if self._fastest_peer is None or not self._samples or self._timed.wait_share < SLOW:
+            return False
+        return self._fastest_peer < median(self._samples) / 2
 
     def _advise(self) -> None:
         self._is_advised = True

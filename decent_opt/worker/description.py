@@ -28,6 +28,8 @@ def method_of(algorithm: Algorithm, requested: DecentConfig, is_resumed: bool) -
         reason = RESUMED
     elif not is_named and (algorithm.group[PRESET] is not None or algorithm.replica.weight_like):
         reason = f"it is the default for {algorithm.replica.kind}"
+    elif requested.algorithm == "onebit" and name != "onebit":
+        reason = f'algorithm="onebit" stands for it with {algorithm.replica.kind}'
     else:
         reason = REQUESTED
     return Method(name, bits, reason, is_tunable=not algorithm.replica.weight_like)

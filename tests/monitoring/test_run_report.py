@@ -111,16 +111,54 @@ def test_messages_that_overlap_fully_do_not_look_like_a_fast_network(capsys: pyt
     assert len(lines(capsys)) == 2
 
 
-@pytest.mark.parametrize(
-    "network",
-    [replace(NETWORK, share=lambda _: None, shared=lambda: [1e-7, 1e-10]), replace(NETWORK, latency=0.0999)],
-    ids=["slow peer", "latency"],
-)
-def test_other_waits_are_not_taken_for_bandwidth(network: Network, capsys: pytest.CaptureFixture[str]) -> None:
-    run = Simulated(network=network)
+def test_a_slow_peer_is_not_taken_for_a_slow_network(capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated(network=replace(NETWORK, share=lambda _: None, shared=lambda: [1e-7, 1e-10]))
     run.train(50, compute=0.1, wait=0.1)
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.5, "decent/estimated_speedup": 1}, abs=1e-3)
-    assert lines(capsys)[-1].startswith("advice: the network is fast enough for plain DDP")
+    _, early, told = lines(capsys)
+    assert "50% of the time (mostly for a slower rank)" in early
+    assert told.startswith("advice: the network is fast enough for plain DDP")
+
+
+@pytest.mark.parametrize(
+    ("hosts", "compute", "wait", "advises_ddp"),
+    [(2, 0.1, 0.1, False), (2, 0.02, 0.001, False), (2, 1.0, 0.001, True), (1, 0.02, 0.001, True)],
+    ids=["high latency", "short steps", "long steps", "one host"],
+)
+def test_exchanges_within_the_latency_do_not_reveal_the_bandwidth(hosts, compute, wait, advises_ddp, capsys) -> None:
+    run = Simulated(network=replace(NETWORK, hosts=hosts, latency=wait))
+    run.train(50, compute, wait)
+    assert list(run.report.metrics()) == ["decent/wait_share"]
+    printed = lines(capsys)
+    assert "estimated speed" not in printed[1]
+    assert ["fast enough for plain DDP" in line for line in printed[2:]] == [True] * advises_ddp
+
+
+def test_a_pause_for_evaluation_changes_no_figure() -> None:
+    run = Simulated()
+    run.train(20, compute=0.3, wait=0.1)
+    run.now += 60
+    run.train(40, compute=0.3, wait=0.1)
+    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
+
+
+def test_a_short_run_ends_with_an_estimate(capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated(network=replace(NETWORK, share=lambda _: None, shared=lambda: [1e-7, 1e-7]))
+    run.train(20, compute=0.3, wait=0.1)
+    run.report.finish()
+    assert "estimated speed 2." in lines(capsys)[-1]
+
+
+def test_models_that_train_one_after_the_other_each_report(capsys: pytest.CaptureFixture[str]) -> None:
+    first = Simulated()
+    second = Simulated(ONEBIT)
+    first.train(4, compute=0.1, wait=0.1)
+    second.train(12, compute=0.1, wait=0.1)
+    second.report.finish()
+    _, first_end, second_start, second_end = lines(capsys)
+    assert first_end.startswith("4 steps in total: sent 4 MB")
+    assert second_start.startswith("1-bit sync")
+    assert second_end.startswith("12 steps in total: sent 12 MB")
 
 
 @pytest.mark.parametrize(
