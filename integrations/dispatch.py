@@ -65,6 +65,8 @@ def decentralize(
     Raises:
         ConfigError, Disagreement: On every rank, if an option is invalid or the ranks differ in options or model.
     """
+    if options.get("mesh") is None:
+        options.pop("mesh", None)  # Only the FSDP integration knows this argument.
     return _integration_for(model, options)(model, optimizer, config=config, **options)
 
 

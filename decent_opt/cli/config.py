@@ -6,7 +6,6 @@ import importlib
 import json
 import os
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -27,7 +26,9 @@ def schema() -> None:
 
 @app.command()
 def check(
-    file: Annotated[Path, typer.Argument(help="A JSON or YAML file.", show_default=False)],
+    file: Annotated[
+        str, typer.Argument(help="A JSON or YAML file, JSON text, or a method's name.", show_default=False)
+    ],
     size: Annotated[
         int | None,
         typer.Option("--size", "-n", min=1, help="Number of workers (with host_size: hosts), to check the topology."),

@@ -95,7 +95,9 @@ def plan(
     ] = "2048",
     precision: Annotated[
         Precision | None,
-        _option(MODEL, "NAME", "fp32, bf16-mixed (float32 weights; the default with --gpu) or bf16 (bf16 weights)."),
+        _option(
+            MODEL, "NAME", "fp32, bf16-mixed (float32 weights; default with --gpu) or bf16 (default with --gpu --lora)."
+        ),
     ] = None,
     optimizer: Annotated[
         Optimizer, _option(MODEL, "NAME", "adamw, adamw8bit, or sgd with momentum.")
@@ -159,7 +161,7 @@ def plan(
         bits = _bandwidth(bandwidth, one_host=ranks == per_host, per_host=per_host)
         tokens_per_gpu = None if tokens is None else ask.TOKENS.read(tokens) / ranks
         accumulation, micro_tokens = _micro_batches(tokens_per_gpu, ask.MICRO_BATCH.read(micro_batch))
-        precision = precision or (Precision.fp32 if card is None else Precision.mixed)
+        precision = precision or _default_precision(card, frozen=lora is not None)
         shape = _shape(model, parameters)
         job = Job(
             workers=ranks,
@@ -203,10 +205,17 @@ def plan(
     if as_json:
         typer.echo(json.dumps(as_data(rows, job), indent=2))
     else:
-        hint = [] if show_all else ["--all shows the other methods and the evidence."]
+        hint = [] if show_all else [f"--all shows all {count} rows, with methods that need a hook, such as PowerSGD."]
         show(rows, job, processor.memory, show_all, [*assumptions, *hint])
     for sentence in written:
         typer.echo(sentence, err=as_json)
+
+
+def _default_precision(card: Gpu | None, frozen: bool) -> Precision:
+    """Return the usual precision on a named GPU. Frozen weights need no float32 copy."""
+    if card is None:
+        return Precision.fp32
+    return Precision.bf16 if frozen else Precision.mixed
 
 
 def _card(name: str | None, on_gpu: bool) -> Gpu | None:

@@ -62,9 +62,9 @@ def show(
 
 def _show_details(rows: Sequence[Row]) -> None:
     typer.echo("Rows that need a hook or LocalAdamW in the script are never recommended, except the bf16 hook.\n")
-    for place, row in enumerate(rows, 1):
-        if row.too_large:
-            typer.echo(f"Row {place} would fit with {row.too_large}.")
+    for remedy in dict.fromkeys(row.too_large for row in rows if row.too_large):
+        places = [str(place) for place, row in enumerate(rows, 1) if row.too_large == remedy]
+        typer.echo(wrapped(f"Row{'s' * (len(places) > 1)} {', '.join(places)} would fit with {remedy}."))
     typer.echo("\nThe measured run that is closest to your job, for each method's loss:\n")
     _print(evidence(rows))
     distance = (
@@ -129,6 +129,8 @@ def _cheaper_training(row: Row, job: Job, memory: float) -> list[str]:
         "--precision bf16" + " --optimizer adamw8bit" * eight_bit: replace(job, precision="bf16", eight_bit=eight_bit),
         "--precision bf16 --lora 16": replace(job, precision="bf16", adapters=lora),
     }
+    if job.adapters:
+        changes = {"--precision bf16": replace(job, precision="bf16")}
     for flags, changed in changes.items():
         same = (row.method.name, row.method.mixes)
         method = next(method for method in methods(changed) if (method.name, method.mixes) == same)
@@ -143,7 +145,10 @@ def comparison(best: Row, job: Job) -> str:
     if best.between is None or best.method.baseline:
         return ""
     steps = max(1, job.steps // TRIAL)
-    return f"{best.method.family} was tested only on small jobs: first compare its loss for {steps} steps."
+    trial = "1 step" if steps == 1 else f"{steps} steps"
+    return (
+        f"{best.method.family} was tested only on small jobs: first compare its loss for {trial} with your baseline's."
+    )
 
 
 def _describe(job: Job, memory: float) -> str:
@@ -175,7 +180,7 @@ def ranking(rows: Sequence[Row], show_all: bool = True) -> Table:
 
 def _shortlist(rows: Sequence[Row]) -> list[Row]:
     """Return the recommendation, the best baseline, `allreduce`, `onebit`, and other baselines while there is room."""
-    main = [next(row for row in rows if row.method.kind == kind) for kind in ("allreduce", "common")]
+    main = [row for row in rows if row.method.kind in ("allreduce", "common")]
     candidates = [rows[0], best_baseline(rows), *main, *(row for row in rows if row.method.baseline)]
     return list({row.method.name: row for row in candidates}.values())[:SHORT_TABLE]
 

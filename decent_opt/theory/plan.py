@@ -62,15 +62,20 @@ class Row:
 
 
 def plan(job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CODEC) -> list[Row]:
-    """Return one row per method, for its best variant. The first row is the recommendation.
+    """Return a row for each method's best variant, and one for the 4-bit all-reduce. The first is the recommendation.
 
     The others follow by their time to DDP's loss, and those that do not fit into memory come last. If nothing fits, the
     first row is the one that needs the least memory.
     """
     rows = [_row(job, link, processor, method) for method in methods(job, sign_codec)]
     reference = min((row for row in rows if row.plain), key=lambda row: bool(row.too_large))
-    rows = _best_of_each(replace(row, to_loss=row.to_loss / reference.seconds) for row in rows)
+    variants = [replace(row, to_loss=row.to_loss / reference.seconds) for row in rows]
+    rows = _best_of_each(variants)
     recommended = _recommended(rows, job)
+    launcher_default = _best_of_each(
+        row for row in variants if row.method.quantized and row.method.options["bits"] == 4
+    )
+    rows += [row for row in launcher_default if row not in rows]
     return sorted(rows, key=lambda row: (row is not recommended, bool(row.too_large), row.to_loss))
 
 

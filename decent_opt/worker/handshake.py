@@ -29,7 +29,9 @@ from decent_opt.state.sharding import Transports, check_layout
 from decent_opt.topology.factory import COMMON
 
 logger = logging.getLogger(__name__)
-_SIGN_BITS = 1 + 32 / 256  # per element: its sign, and its share of a chunk's float32 scale
+# The bits per element in a message of the two default methods, with their scales. Each goes to a reducer and back.
+_SIGN_BITS = 1 + 32 / 256
+_QUANTIZED_BITS = 4.25
 
 
 def agree(
@@ -104,7 +106,7 @@ def take_values_of_rank_0(
 
 
 def warn_about_bare_period(requested: DecentConfig, setup: AlgorithmSetup, replica: Replica) -> None:
-    """Warn if `period` without `algorithm` has selected PD-SGDM, and that sends more than the 1-bit sync would."""
+    """Warn if `period` without `algorithm` has selected PD-SGDM, and that sends more than the default would."""
     config = setup.config
     given = requested.model_fields_set
     if "period" not in given or "algorithm" in given or config.algorithm != "pd" or isinstance(config.period, str):
@@ -115,14 +117,19 @@ def warn_about_bare_period(requested: DecentConfig, setup: AlgorithmSetup, repli
         element_bits = min(element_bits, 16)
     topology = setup.topology
     bits = len(topology.peers(0, 0).send) * element_bits / periods_of(config.period)[-1]
-    onebit_bits = _SIGN_BITS * 2 * (1 - 1 / topology.size)  # each bucket goes to its reducer and back
-    if bits > onebit_bits and not replica.weight_like and config.sync_init:
-        logger.warning(
-            "decent-opt: period=%s without an algorithm selects PD-SGDM, which sends uncompressed parameters: %.1f "
-            'bits per parameter and step, where the 1-bit sync sends about %.1f. Add algorithm="onebit" to send 1-bit '
-            'messages with this period, or algorithm="pd" to keep PD-SGDM without this warning.',
-            *(config.period, bits, onebit_bits),
-        )
+    suits_onebit = any(map(is_adam, replica.stepping)) or bool(groups_with_momentum(replica))
+    default_bits = (_SIGN_BITS if suits_onebit else _QUANTIZED_BITS) * 2 * (1 - 1 / topology.size)
+    if bits <= default_bits or replica.weight_like or not config.sync_init:
+        return
+    remedy = "Remove period to use the default"
+    if suits_onebit:
+        remedy = 'Add algorithm="onebit" to send 1-bit messages with this period'
+    logger.warning(
+        "decent-opt: period=%s without an algorithm selects PD-SGDM, which sends uncompressed parameters: %.1f bits "
+        'per parameter and step, where the default sends about %.1f. %s, or add algorithm="pd" to keep PD-SGDM '
+        "without this warning.",
+        *(config.period, bits, default_bits, remedy),
+    )
 
 
 def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | None) -> None:

@@ -82,3 +82,9 @@ def test_a_compressor_of_ones_own_is_known_by_its_module(tmp_path: Path, monkeyp
     assert json.loads(result.stdout)["compressor"] == "mine"
     result = checked(tmp_path, options, "--import", "no_such_module")
     assert result.exit_code == 2 and "got 'no_such_module': No module named" in result.stderr
+
+
+@pytest.mark.parametrize("config", ["allreduce", '{"bits": 2}'])
+def test_a_name_and_json_text_are_configurations(config: str) -> None:
+    result = CliRunner().invoke(app, ["config", "check", config])
+    assert json.loads(result.stdout)["algorithm"] == "allreduce"

@@ -166,7 +166,9 @@ def test_every_command_selects_its_method_and_fits_the_screen(trainer: bool) -> 
 def test_a_slow_link_is_answered_with_onebit_and_all_methods_are_in_the_json() -> None:
     assert planned().output.startswith("Use onebit: ")
     kinds = {m.name if m.key == "ddp" else m.kind for m in methods(Job(4, 5e6, 0.275, optimizer="sgd"))}
-    assert len(json.loads(planned("--json").stdout)["rows"]) == len(kinds)
+    listed = [row["method"] for row in json.loads(planned("--json").stdout)["rows"]]
+    assert len(listed) == len(kinds) + 1
+    assert {"allreduce, 2 bits", "allreduce, 4 bits"} <= set(listed)  # the best variant, and the launcher's default
 
 
 @pytest.mark.parametrize(
@@ -313,8 +315,8 @@ def test_another_row_can_be_written_and_a_file_is_never_overwritten(tmp_path: Pa
         ({"bandwidth": "1e99gbit"}, "--bandwidth must be local or a rate"),
         ({"bandwidth": None}, "--bandwidth must be given with several hosts"),
         ({"latency": "2h"}, "--latency must be a time from 0 to 60 seconds"),
-        ({"row": "99"}, "--row must be an integer from 1 to 13, got '99'"),
-        ({"row": "x"}, "--row must be an integer from 1 to 13, got 'x'"),
+        ({"row": "99"}, "--row must be an integer from 1 to 14, got '99'"),
+        ({"row": "x"}, "--row must be an integer from 1 to 14, got 'x'"),
         ({"hosts": "8"}, "one of --hosts and --workers must be given, got both"),
         ({"workers": None}, "one of --hosts and --workers must be given, got neither"),
         ({"workers": None, "hosts": "1"}, "--gpus-per-host must be at least 2 with one host, got 1"),
@@ -403,3 +405,10 @@ def test_the_probe_sees_hosts_and_the_link_between_them(tmp_path: Path) -> None:
     assert "4 workers, 2 hosts of 2, cpu" in said and "inside a host" in said
     found = re.search(r"while they send .* ([0-9.]+) Mbit/s", said)
     assert found is not None and 30 < float(found[1]) < 55  # of the host, whose two ranks share the 50
+
+
+def test_lora_keeps_the_frozen_weights_in_bf16_by_default() -> None:
+    flags = "--parameters 7B --lora 16 --hosts 2 --gpu 4090 --tokens 64K --bandwidth 1gbit --json"
+    planned_run = json.loads(CliRunner().invoke(app, ["plan", *flags.split()]).stdout)
+    assert planned_run["job"]["precision"] == "bf16"
+    assert planned_run["rows"][0]["seconds_per_step"] < 20

@@ -119,3 +119,11 @@ def test_no_warning_if_the_method_is_named_or_sends_little(options, caplog):
         lambda rank: Decentralized(torch.optim.AdamW(torch.nn.Linear(4, 4).parameters()), **options), 4, "loopback"
     )
     assert period_warnings(caplog) == []
+
+
+@pytest.mark.parametrize(("period", "warnings"), [(4, 1), (16, 0)])
+def test_other_optimizers_are_compared_with_the_allreduce(period, warnings, caplog):
+    run_ranks(
+        lambda _: Decentralized(torch.optim.SGD(torch.nn.Linear(4, 4).parameters()), period=period), 2, "loopback"
+    )
+    assert ["Remove period" in message for message in period_warnings(caplog)] == [True] * warnings
