@@ -1,0 +1,291 @@
+"""One rank's training steps on the simulated GPU of `gpu_cost.py`, with a stub transport for the other ranks."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any, NamedTuple
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Shard
+from torch.testing._internal.distributed.fake_pg import FakeStore
+
+from benchmarks.gpu_cost_device import CUDA, SMALL, Device, Work
+from decent_opt import Decentralized
+from decent_opt.algorithms.base import bytes_of_buckets
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.buckets import message
+from decent_opt.communication import DistributedTransport, Traffic
+from decent_opt.communication.hosts import ShardedHosts
+from decent_opt.communication.message_thread import MessageThread
+from decent_opt.compression.tiles import matrix_of
+from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.fsdp.shards import ShardedModel
+from decent_opt.optim import decentralized
+from decent_opt.state.param_groups import ROUND, STEP
+
+SHARDS = 8  # of a replica under FSDP2
+DDP_BUCKET_BYTES = 25 * 2**20  # DDP's default
+
+Shapes = Sequence[Sequence[tuple[int, ...]]]
+"""The shapes of a model's parameters, in the groups that FSDP2 reduces together."""
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What is run.
+
+    Attributes:
+        method: "onebit", "allreduce", or "none" for AdamW and clipping alone.
+        layout: "ddp" or "fsdp2".
+        host_size: The ranks per worker, for "allreduce" under DDP.
+        options: Further options of `Decentralized`, as pairs.
+    """
+
+    method: str
+    layout: str = "ddp"
+    dtype: torch.dtype = torch.float32
+    workers: int = 4
+    host_size: int = 1
+    options: tuple[tuple[str, Any], ...] = ()
+
+
+class Step(NamedTuple):
+    """The costs of one step. The seconds are CPU time without the simulation's."""
+
+    training: Work
+    messages: Work
+    training_seconds: float
+    message_seconds: float
+    peak_bytes: int
+
+
+class StubTransport(DistributedTransport):
+    """Rank 0 of a group with NCCL and gloo, whose other ranks agree with it and send empty updates."""
+
+    def __init__(self, size: int, device: Device) -> None:
+        self.rank = 0
+        self.size = size
+        self.in_world = range(size)
+        self.progress = (0, 0)
+        self.session = "stub"
+        self.timeout = 300.0
+        self.message_thread = MessageThread()
+        self._device = device
+
+    is_on_gloo = True
+
+    def is_stream_ordered(self, device: torch.device) -> bool:
+        return device.type == "cuda"
+
+    def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> Any:
+        if any(buffer.is_cuda for buffer in (*sends.values(), *receives.values())):
+            self._device.launch("nccl")  # a batch is one kernel
+        else:
+            for peer, buffer in receives.items():
+                message.stamp(buffer, round, peer)
+        return self
+
+    def wait(self) -> Traffic:
+        return Traffic()
+
+    def average_(self, tensors: Sequence[Tensor]) -> int:
+        self.broadcast_(tensors)
+        for tensor in tensors:
+            tensor.div_(1)  # the real transport divides the sum
+        return 0
+
+    def broadcast_(self, tensors: Sequence[Tensor], source: int = 0) -> None:
+        for tensor in tensors:
+            if tensor.is_cuda:
+                self._device.launch("nccl")
+
+    def gather(self, item: object) -> list[object]:
+        return [item] * self.size
+
+    def close(self) -> None:
+        self.message_thread.close()
+
+
+class Rank:
+    """A model with fixed gradients, fused AdamW, and a method. Create it with `simulated_rank`.
+
+    Attributes:
+        numel: The number of parameters on this rank.
+    """
+
+    def __init__(self, shapes: Shapes, setup: Setup, device: Device) -> None:
+        self.device = device
+        self._transport = StubTransport(setup.workers, device)
+        self._transport.message_thread(device.attach).result()
+        mesh = DeviceMesh("cpu", list(range(SHARDS))) if setup.layout == "fsdp2" else None
+        groups = [[_parameter(shape, setup.dtype, mesh) for shape in group] for group in shapes]
+        self._parameters = [parameter for group in groups for parameter in group]
+        self.numel = sum(_local(parameter).numel() for parameter in self._parameters)
+        # The framework's buffers exist with every method, and so are part of the baseline.
+        self._buckets = _fsdp_buckets(groups) if mesh else _ddp_buckets(self._parameters)
+        self._allreduce: QuantizedAllReduce | None = None
+        self.optimizer: Any = torch.optim.AdamW(self._parameters, lr=1e-3, fused=True)
+        self._clip: Callable[..., Tensor] = nn.utils.clip_grad_norm_
+        if setup.method != "none":
+            self.optimizer = self._decentralized(setup)
+            self._clip = self.optimizer.clip_grad_norm_
+
+    def step(self, number: int) -> Step:
+        """Run the step and round `number`, counted from 1, and wait for the message thread.
+
+        Earlier steps may be left out, as long as the last round that ran was a blocking one.
+        """
+        for group in self.optimizer.param_groups:
+            if STEP in group:
+                group[STEP] = number - 1
+                if self._allreduce is None:
+                    group[ROUND] = number - 1
+        self.device.step = number
+        self._new_gradients()
+        dispatch_seconds = self.device.dispatch_seconds()
+        self.device.memory.take_peak()
+        _, messages_began = self._in_message_thread()
+        _, began = self._take_work()
+
+        if self._allreduce is not None:
+            self._average_gradients(self._allreduce)
+        self._clip(self._parameters, 1.0)
+        self.optimizer.step()
+
+        training, ended = self._take_work()
+        messages, messages_ended = self._in_message_thread()
+        return Step(
+            training,
+            messages,
+            ended - began - training.simulation_seconds - training.dispatches * dispatch_seconds,
+            messages_ended - messages_began - messages.simulation_seconds - messages.dispatches * dispatch_seconds,
+            self.device.memory.take_peak(),
+        )
+
+    @torch.no_grad()
+    def randomize(self) -> None:
+        """Replace the zeros of the parameters and gradients, since kernels may skip zeros."""
+        generator = torch.Generator().manual_seed(0)
+        for tensor in (*self._parameters, *(p.grad for p in self._parameters), *(flat for flat, _ in self._buckets)):
+            tensor.copy_(torch.randn(tensor.shape, generator=generator))
+
+    def close(self) -> None:
+        """Complete the round in flight, and end the message thread."""
+        if isinstance(self.optimizer, Decentralized):
+            self.optimizer.close()
+        self._transport.close()
+
+    def _decentralized(self, setup: Setup) -> Decentralized:
+        """Wrap the optimizer as the integrations for DDP and FSDP2 do."""
+        model: nn.Module = nn.ParameterList(self._parameters)
+        options = {"algorithm": setup.method, "report": False, **dict(setup.options)}
+        if setup.method == "allreduce":
+            config = DecentConfig(**options)
+            intra_node = StubTransport(setup.host_size, self.device)
+            self._allreduce = QuantizedAllReduce(
+                self._transport, config.bits, intra_node=intra_node, bucket_bytes=bytes_of_buckets(config)
+            )
+            self._allreduce.monitor.report.enabled = False
+            return Decentralized(self.optimizer, model=model, allreduce=self._allreduce, **options)
+        if setup.layout == "ddp":
+            return Decentralized(self.optimizer, model=model, transport=self._transport, **options)
+        model = ShardedModel(model)
+        model.take_over(self.optimizer)
+        groups: Any = StubTransport(SHARDS, self.device), self._transport
+        with mock.patch.object(decentralized, "connect", lambda transport, timeout: transport):
+            return Decentralized(self.optimizer, model=model, process_group=ShardedHosts(*groups), **options)
+
+    def _new_gradients(self) -> None:
+        """Assign new tensor objects at the old addresses, as a backward pass with a warm allocator does."""
+        for parameter in self._parameters:
+            parameter.grad = parameter.grad.detach()
+
+    def _average_gradients(self, allreduce: QuantizedAllReduce) -> None:
+        """Make the calls of DDP's hook, or of FSDP2's reduction, in a backward pass."""
+        average = allreduce.average_flat_ if isinstance(self._parameters[0], DTensor) else allreduce.start
+        for buffer, tensors in self._buckets:
+            offsets = accumulate(map(Tensor.numel, tensors), initial=0)
+            average(buffer, list(map(matrix_of, tensors, offsets)))
+        allreduce.end_step()
+
+    def _take_work(self) -> tuple[Work, float]:
+        return self.device.take_work(), time.thread_time()
+
+    def _in_message_thread(self) -> tuple[Work, float]:
+        return self._transport.message_thread(self._take_work).result()
+
+
+@contextmanager
+def simulated_rank(shapes: Shapes, setup: Setup, small: int = SMALL) -> Iterator[Rank]:
+    """Yield a rank on a new simulated GPU. `small` is that of `Device`."""
+    device = Device(small)
+    with ExitStack() as stack:
+        if setup.layout == "fsdp2":
+            dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=SHARDS)
+            stack.callback(dist.destroy_process_group)
+        _clear_caches()
+        stack.callback(_clear_caches)
+        gc.disable()  # a collection would add its time, and free memory, in an arbitrary step
+        stack.callback(gc.enable)
+        stack.enter_context(mock.patch.multiple(message, _checksum=lambda _: 0))  # it would read the whole message
+        stack.enter_context(device.installed())
+        rank = Rank(shapes, setup, device)
+        stack.callback(rank.close)
+        yield rank
+
+
+def _clear_caches() -> None:
+    """Drop the tables and streams that the package has cached for a device, since each rank has a new one."""
+    for name, module in list(sys.modules.items()):
+        if name.startswith(("decent_opt.native.", "decent_opt.compression.", "decent_opt.buckets.", "decent_opt.alg")):
+            for value in vars(module).values():
+                if hasattr(value, "cache_clear") and value.__module__ not in _COMPILES_C:
+                    value.cache_clear()
+
+
+_COMPILES_C = ("decent_opt.native.build", "decent_opt.native.cpu", "decent_opt.native.hadamard_cpu")
+
+
+def _parameter(shape: tuple[int, ...], dtype: torch.dtype, mesh: DeviceMesh | None) -> nn.Parameter:
+    """Return a parameter with a gradient, both zero, sharded by rows if there is a mesh."""
+
+    def zeros() -> Tensor:
+        if mesh is None:
+            return torch.zeros(shape, dtype=dtype, device=CUDA)
+        local = torch.zeros((shape[0] // SHARDS, *shape[1:]), dtype=dtype, device=CUDA)
+        with mock.patch.object(Tensor, "device", torch.device("cpu")):  # or it would be moved to the mesh's device
+            return DTensor.from_local(local, mesh, [Shard(0)])
+
+    parameter = nn.Parameter(zeros())
+    parameter.grad = zeros()
+    return parameter
+
+
+def _local(parameter: Tensor) -> Tensor:
+    return parameter.detach().to_local() if isinstance(parameter, DTensor) else parameter
+
+
+def _ddp_buckets(parameters: Sequence[Tensor]) -> list[tuple[Tensor, list[Tensor]]]:
+    """Return the buckets that DDP forms after its first step."""
+    ready = list(reversed(parameters))
+    limits = [dist._DEFAULT_FIRST_BUCKET_BYTES, DDP_BUCKET_BYTES]
+    assignment, _ = dist._compute_bucket_assignment_by_size(ready, limits, [], list(range(len(ready))))
+    return [_bucket([ready[index] for index in indices]) for indices in assignment]
+
+
+def _fsdp_buckets(groups: Sequence[Sequence[Tensor]]) -> list[tuple[Tensor, list[Tensor]]]:
+    return [_bucket(list(map(_local, group))) for group in reversed(groups)]
+
+
+def _bucket(tensors: list[Tensor]) -> tuple[Tensor, list[Tensor]]:
+    return torch.zeros(sum(map(Tensor.numel, tensors)), dtype=tensors[0].dtype, device=CUDA), tensors
