@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import logging
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -30,6 +31,8 @@ from torch.distributed import distributed_c10d as torch_groups
 from decent_opt.communication.network_interface import told_to_gloo
 from decent_opt.communication.transport import Transport
 from decent_opt.errors import PeerLost
+
+logger = logging.getLogger(__name__)
 
 GROUP_DESCRIPTION = "decent_opt"
 
@@ -73,7 +76,10 @@ def new_group(
 
 def set_time_limit(group: dist.ProcessGroup, seconds: float) -> None:
     """From here on a call waits so long; each rank sets its own limit."""
-    torch_groups._set_pg_timeout(timedelta(seconds=seconds), group)
+    try:
+        group.set_timeout(timedelta(seconds=seconds))
+    except RuntimeError as error:  # Only some backends implement it, gloo and NCCL among them.
+        logger.warning("The timeout of a process group could not be set to %g s and is unchanged: %s", seconds, error)
 
 
 def end_group(group: dist.ProcessGroup, at_once: bool) -> None:

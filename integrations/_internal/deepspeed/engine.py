@@ -3,6 +3,8 @@
     engine.step()       DeepSpeed's own step, at an accumulation boundary
                         every p-th step: a round mixes the master weights, then the 16-bit model is updated from them
 
+With ZeRO stages 1 and 2, DeepSpeed's all-gather of the model waits until after the round, so that a step has only one.
+
 A step is anything that `engine.global_steps` counts, whether or not the update was applied. A worker whose gradients
 overflow therefore still takes part in the round.
 """
@@ -93,12 +95,18 @@ class DecentEngine(EngineExtension):
         before = self.engine.global_steps
         self.rounds.before_step()
         self.carrier.follow_schedule()
-        result = self._step(*args, **kwargs)
-        if self.engine.global_steps != before:
-            self._after_step()
+        with self.masters.postponing_gather() as gathers:
+            result = self._step(*args, **kwargs)
+        is_mixed = self.engine.global_steps != before and self._after_step()
+        if is_mixed:
+            self.masters.refresh()
+        else:
+            for gather in gathers:
+                gather()
         return result
 
-    def _after_step(self) -> None:
+    def _after_step(self) -> bool:
+        """Count an optimizer step, and return whether a round has changed the master weights."""
         rounds = self.rounds
         group = rounds.group
         self.carrier.follow_moments()
@@ -107,10 +115,9 @@ class DecentEngine(EngineExtension):
             self._record_all_reduce()
         counters_before = group[ROUND], group[DUE]
         rounds.after_step()
-        if (group[ROUND], group[DUE]) != counters_before:
-            self.masters.refresh()
         if in_warmup:
             self.enter_phase()
+        return (group[ROUND], group[DUE]) != counters_before
 
     def _before_update(self, base: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         """Prepare the moment corrections before the optimizer steps.

@@ -5,7 +5,9 @@ There is one class per layout. Each locates the master weights and updates the m
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -56,6 +58,13 @@ class Masters:
 
     def refresh(self) -> None:
         """Update the model from the master weights after mixing. Collective within a shard group."""
+
+    def postponing_gather(self) -> AbstractContextManager[Sequence[Callable[[], None]]]:
+        """Return a context for DeepSpeed's step that collects its all-gathers of the model instead of running them.
+
+        The caller must run them afterward, or call `refresh`, which makes them unnecessary.
+        """
+        return nullcontext(())
 
     def gradients(self) -> list[Tensor]:
         """Return this rank's ZeRO shard of the gradients for the upcoming step."""
@@ -121,6 +130,18 @@ class Partitions(Masters):
 
     def refresh(self) -> None:
         self.engine.optimizer.update_lp_params()  # casts this partition to 16 bits, then all-gathers in the group
+
+    @contextmanager
+    def postponing_gather(self) -> Iterator[Sequence[Callable[[], None]]]:
+        from deepspeed.runtime.zero import stage_1_and_2
+
+        gather = stage_1_and_2.all_gather_dp_groups
+        postponed: list[Callable[[], None]] = []
+        stage_1_and_2.all_gather_dp_groups = lambda *args, **kwargs: postponed.append(partial(gather, *args, **kwargs))
+        try:
+            yield postponed
+        finally:
+            stage_1_and_2.all_gather_dp_groups = gather
 
     def gradients(self) -> list[Tensor]:
         if self.engine.optimizer.cpu_offload:  # the gradients are already attached to the master weights

@@ -35,10 +35,9 @@ class Shard(nn.Parameter):
     @property
     def grad(self) -> Tensor | None:
         gradient = self.whole.grad
-        if not isinstance(gradient, DTensor):
-            return None
-        with torch.no_grad():
-            return gradient.to_local()
+        # This is what `to_local()` returns under `no_grad()`, whose overhead adds up over the many reads of a step.
+        # A cached view would keep the gradient's memory alive after `model.zero_grad()`.
+        return gradient._local_tensor if isinstance(gradient, DTensor) else None
 
     @grad.setter
     def grad(self, value: Tensor | None) -> None:
