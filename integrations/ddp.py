@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import islands
+from decent_opt._private_api import DDP
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
@@ -109,6 +110,7 @@ def decentralize(
     Raises:
         ConfigError, Disagreement: as `Decentralized`.
     """
+    DDP.check()
     if hosts is not None and not isinstance(hosts, Hosts):
         raise ConfigError(f"hosts: allowed is None or what host_groups() returns, got {hosts!r}")
     inner = getattr(model, "_orig_mod", model)
@@ -187,6 +189,7 @@ class GossipState:
         process_group: dist.ProcessGroup | None = None,
         **options: Any,
     ) -> None:
+        DDP.check()
         if isinstance(optimizer, Decentralized):
             raise ConfigError("optimizer: it is decentralised already; register no gossip_hook, or pass its `.base`")
         if isinstance(optimizer, LearnsFromAverages):

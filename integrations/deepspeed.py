@@ -18,6 +18,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from decent_opt._private_api import DEEPSPEED
 from decent_opt.communication import connect, time_limit
 from decent_opt.communication.hosts import groups_of
 from decent_opt.config import DecentConfig, Source, resolve
@@ -87,6 +88,7 @@ def initialize(
     address = given.pop("meet") or os.environ.get(VARIABLE)
     import deepspeed
 
+    DEEPSPEED.check()
     settings = settings_of(config if config is not None else config_params, args)
     if settings is None or not (address or has_block(settings)):
         return deepspeed.initialize(**given)

@@ -21,6 +21,7 @@ from transformers import Trainer, TrainingArguments
 from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
+from decent_opt._private_api import TRANSFORMERS
 from decent_opt.config import Source
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
@@ -32,6 +33,8 @@ from decent_opt.integrations._internal.hugging_face.trainer_method import choose
 from decent_opt.integrations.accelerate import shard_within_hosts
 
 __all__ = ["DecentArguments", "DecentTrainer", "DecentTrainerMixin", "DecentTrainingArguments"]
+
+TRANSFORMERS.check()
 
 _EARLIER = {"decent_opt": "config"}  # what was found at the trainer itself
 

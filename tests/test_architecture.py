@@ -19,6 +19,7 @@ ROOT = "the package itself"  # `import decent_opt`: its public names, for those 
 # Low to high. Folders of the same layer do not import each other.
 LAYERS: list[set[str]] = [
     {"_version", "_compile", "_extras", "_moved", "errors"},
+    {"_private_api"},
     {"config", "monitoring", "native"},
     {"topology", "compression", "communication"},
     {"theory", "buckets"},

@@ -77,13 +77,15 @@ def test_other_versions_are_told_which_were_tested(
     engine = SimpleNamespace(**dict.fromkeys(deepspeed_private._OF_THE_ENGINE))
     for _ in range(2):
         deepspeed_private.check_engine(engine)
-    tested = ", ".join(deepspeed_private.TESTED)
+    tested = ", ".join(deepspeed_private.TESTED["deepspeed"])
     assert caplog.messages == [f"deepspeed 9.8.7: tested are {tested}"]
-    del engine._take_model_step
+    del engine.param_names
     with pytest.raises(ConfigError) as error:
         deepspeed_private.check_engine(engine)
-    named = f"deepspeed: allowed are {tested} and versions like them, got 9.8.7, whose "
-    assert str(error.value) == named + "DeepSpeedEngine has no _take_model_step"
+    assert str(error.value) == (
+        "decent-opt needs DeepSpeedEngine.param_names, which deepspeed 9.8.7 does not have; install a version that it "
+        f"was tested with ({tested}) or upgrade decent-opt."
+    )
 
 
 # -- bad blocks ----------------------------------------------------------------------------------------------------

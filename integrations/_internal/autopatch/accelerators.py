@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from decent_opt._private_api import ACCELERATE
 from decent_opt.integrations._internal.autopatch.after_import import after_import
 from decent_opt.integrations._internal.autopatch.ddp_scripts import (
     in_integration,
@@ -36,6 +37,7 @@ def _connect_cpu_ranks(module: Any) -> None:
 
     ACCELERATE_USE_CPU has the same effect, but also makes Accelerate ignore DeepSpeed.
     """
+    ACCELERATE.check(only=module.__name__)
     original = module.PartialState._prepare_backend
 
     @functools.wraps(original)

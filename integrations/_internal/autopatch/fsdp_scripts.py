@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
+from decent_opt._private_api import FSDP
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.autopatch.after_import import after_import
@@ -59,6 +60,7 @@ def _patch(fsdp: Any) -> None:
     def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **kwargs: Any) -> Any:
         if called_by_integration() or VARIABLE in os.environ or kwargs.get("dp_mesh_dims") is not None:
             return original(module, mesh=mesh, **kwargs)
+        FSDP.check()
         mesh = _default_mesh() if mesh is None else mesh
         if mesh.size() < dist.get_world_size():  # The script has arranged its replicas itself.
             return original(module, mesh=mesh, **kwargs)
@@ -82,7 +84,8 @@ def _default_mesh() -> DeviceMesh:
     """Return the mesh that `fully_shard` uses if it is given none."""
     if not dist.is_initialized():
         dist.init_process_group()
-    return init_device_mesh(torch._C._get_accelerator().type, (dist.get_world_size(),))
+    device = torch.accelerator.current_accelerator() or torch.device("cpu")
+    return init_device_mesh(device.type, (dist.get_world_size(),))
 
 
 def _mesh_of_hosts(device_type: str) -> DeviceMesh | None:

@@ -93,7 +93,7 @@ class Rendezvous:
 
     def __init__(self, ignored: Sequence[Transport]) -> None:
         own_groups = [transport.group for transport in ignored if isinstance(transport, DistributedTransport)]
-        self._world = WeakSet([distributed_c10d._get_default_group()])
+        self._world = WeakSet([dist.group.WORLD])
         self._first_groups = WeakSet(group for group in distributed_c10d._world.pg_map if group not in own_groups)
         self._is_on_gloo = "gloo" in dist.get_backend_config()
         self._transport = DistributedTransport(None, time_limit() or dist.default_pg_timeout.total_seconds())

@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
+from decent_opt._private_api import DEEPSPEED
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import deepspeed as integration
@@ -69,6 +70,7 @@ def initialize_by_host(
     Returns:
         (engine, optimizer, training_dataloader, lr_scheduler), as DeepSpeed.
     """
+    DEEPSPEED.check()
     original = _original_initialize()
     given = dict(inspect.signature(original).bind(*args, **kwargs).arguments)
     init_distributed(**{name: given[name] for name in ("distributed_port", "dist_init_required") if name in given})
@@ -119,6 +121,7 @@ def _original_initialize() -> Callable[..., Any]:
 def _patch_zero_init() -> None:
     from deepspeed import zero
 
+    DEEPSPEED.check()
     _original_initialize()
     construct = zero.Init.__init__
     convert = zero.Init._post_init_method

@@ -14,10 +14,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt._private_api import TESTED, check_instance
 from decent_opt.errors import ConfigError
-
-TESTED = ("0.18.4", "0.19.8", "0.20.3")
-"""The DeepSpeed versions that this package is tested with."""
 
 
 class Masters:
@@ -162,7 +160,6 @@ class Weights(Masters):
         "offload_optimizer",
         "checkpoint_event_prologue",
         "checkpoint_event_epilogue",
-        "_reassign_or_swap_out_partitioned_parameters",
     )
 
     def find(self) -> list[dict[str, Tensor]]:
@@ -180,7 +177,10 @@ class Weights(Masters):
         for parameters, flat in zip(optimizer.fp16_groups, optimizer.fp32_partitioned_groups_flat, strict=True):
             sizes = [p.partition_numel() for p in parameters]
             if sum(sizes) != flat.numel():
-                raise ConfigError(f"deepspeed: allowed are {', '.join(TESTED)}; this one lays shards out differently")
+                raise ConfigError(
+                    "This version of DeepSpeed lays out ZeRO-3 shards in an unknown way; install a version that "
+                    f"decent-opt was tested with ({', '.join(TESTED['deepspeed'])})."
+                )
             moments = [m for m in self.engine.basic_optimizer.state.get(flat, {}).values() if torch.is_tensor(m)]
             for tensor in (flat, *(m for m in moments if m.shape == flat.shape)):
                 for parameter, part in zip(parameters, tensor.split(sizes), strict=True):
@@ -204,14 +204,7 @@ class Weights(Masters):
 
 def look_for(owner: str, place: Any, names: Sequence[str]) -> None:
     """Raise `ConfigError` if a DeepSpeed object lacks one of the named attributes in the installed version."""
-    import deepspeed
-
-    missing = [name for name in names if not hasattr(place, name)]
-    if missing:
-        raise ConfigError(
-            f"deepspeed: allowed are {', '.join(TESTED)} and versions like them, got {deepspeed.__version__}, whose "
-            f"{owner} has no {missing[0]}"
-        )
+    check_instance("deepspeed", owner, place, names)
 
 
 def _gradients_of(groups: list[dict[str, Tensor]]) -> list[Tensor]:

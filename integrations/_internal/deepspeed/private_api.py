@@ -1,7 +1,7 @@
 """Access to the private parts of DeepSpeed's engine.
 
-Private DeepSpeed names appear only in this file, `master_weights.py`, `gradient_shards.py` and `sharding.py`. Most are
-checked before they are used.
+`decent_opt/_private_api.py` declares the private names of DeepSpeed's modules and classes. The attributes of an engine
+and of its optimizer are checked with `look_for` when the engine has been built.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Any
 
 import torch
 
+from decent_opt._private_api import DEEPSPEED, TESTED
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.master_weights import (
-    TESTED,
     Fused,
     Masters,
     Partitions,
@@ -45,7 +45,6 @@ _OF_THE_ENGINE = (
     "clip_fp32_gradients",
     "allreduce_gradients",
     "buffered_allreduce_fallback",
-    "_take_model_step",
     "save_non_zero_checkpoint",
 )
 
@@ -75,10 +74,12 @@ def check_engine(engine: Any) -> None:
     """Raise `ConfigError` if the engine lacks a required attribute, and warn once about an untested version."""
     import deepspeed
 
+    DEEPSPEED.check()
     look_for("DeepSpeedEngine", engine, _OF_THE_ENGINE)
-    if deepspeed.__version__ not in TESTED and deepspeed.__version__ not in _warned:
+    tested = TESTED["deepspeed"]
+    if deepspeed.__version__ not in tested and deepspeed.__version__ not in _warned:
         _warned.add(deepspeed.__version__)
-        logger.warning("deepspeed %s: tested are %s", deepspeed.__version__, ", ".join(TESTED))
+        logger.warning("deepspeed %s: tested are %s", deepspeed.__version__, ", ".join(tested))
 
 
 def settings_of(config: Any, args: Any = None) -> dict[str, Any] | None:
@@ -162,7 +163,6 @@ def instead_of_broadcast(function: Callable[[Any], None]) -> Iterator[None]:
     """Make the engines that are built in this context call `function(engine)` instead of broadcasting the model."""
     from deepspeed.runtime.engine import DeepSpeedEngine
 
-    look_for("DeepSpeedEngine", DeepSpeedEngine, ("_broadcast_model",))
     broadcast = DeepSpeedEngine._broadcast_model
     DeepSpeedEngine._broadcast_model = function
     try:
@@ -176,7 +176,6 @@ def partition_again(parameters: Sequence[Any], mpu: Any, settings: dict[str, Any
     from deepspeed import zero
 
     init = zero.Init(data_parallel_group=mpu.get_data_parallel_group(), config_dict_or_path=settings, mpu=mpu)
-    look_for("zero.Init", init, ("_zero_init_param",))
     for parameter in parameters:
         parameter.all_gather()
         parameter.__dict__.pop("ds_zero_partition_process_group", None)  # it would override the new group

@@ -17,8 +17,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp._fully_shard._fsdp_common import DDPMeshInfo
-from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
 from torch.distributed.tensor import DTensor
 
 from decent_opt.algorithms.base import bytes_of_buckets
@@ -34,6 +32,7 @@ from decent_opt.integrations._internal.fsdp.groups import (
     refuse_other_wrappers,
     replicate_dimension,
 )
+from decent_opt.integrations._internal.fsdp.private_api import DDPMeshInfo, FSDPParamGroup
 from decent_opt.integrations._internal.fsdp.replicate_group import QuantizedReplicateGroup
 from decent_opt.integrations._internal.fsdp.slices import shard_positions
 from decent_opt.monitoring import Monitor, RoundRecord

@@ -18,15 +18,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
-from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo, HSDPMeshInfo
-from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
-from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt.communication import ShardedHosts
 from decent_opt.config import short_repr
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSDPParamGroup, FSDPState, HSDPMeshInfo
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored, leave_alone
 
 logger = logging.getLogger(__name__)

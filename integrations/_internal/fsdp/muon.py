@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import distribute_tensor
 from torch.optim import Muon
-from torch.optim._muon import _adjust_lr, _zeropower_via_newtonschulz
 
+from decent_opt.integrations._internal.fsdp.private_api import _adjust_lr, _zeropower_via_newtonschulz
 from decent_opt.integrations._internal.fsdp.shards import Shard
 
 

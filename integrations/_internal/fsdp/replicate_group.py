@@ -15,14 +15,17 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo, HSDPMeshInfo
-from torch.distributed.fsdp._fully_shard._fsdp_param import FSDPParam
-from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
-from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
 
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.errors import DecentError
+from decent_opt.integrations._internal.fsdp.private_api import (
+    FSDPMeshInfo,
+    FSDPParam,
+    FSDPParamGroup,
+    FSDPState,
+    HSDPMeshInfo,
+)
 from decent_opt.state.ddp_ignored import is_ddp_ignored
 
 

@@ -25,6 +25,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt._private_api import HOROVOD
 from decent_opt.algorithms.gradient_allreduce.all_gather import ErrorFeedbackCodec, Piece
 from decent_opt.compression import CompressorSpec, Key
 from decent_opt.compression.base import wide
@@ -54,6 +55,7 @@ def gather_compressed(
     Raises:
         ConfigError, Disagreement: On every rank, if the configuration is invalid or differs between ranks.
     """
+    HOROVOD.check()
     if not hasattr(optimizer, "_allreduce_grad_async"):
         raise ConfigError(f"optimizer: has to come from hvd.DistributedOptimizer, got {type(optimizer).__name__}")
     horovod: Any = optimizer

@@ -18,6 +18,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
+from decent_opt._private_api import HOROVOD
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.reducer import Reducer
@@ -59,6 +60,7 @@ def quantize_gradients(
         ConfigError: If an argument or an option of the optimizer is not supported.
     """
     DecentConfig(bits=bits, host_size=host_size, timeout=timeout, report=report)  # Raises if a value is invalid.
+    HOROVOD.check()
     if not hasattr(optimizer, "_allreduce_grad_async"):
         raise ConfigError(f"optimizer must come from hvd.DistributedOptimizer, got {type(optimizer).__name__}.")
     horovod: Any = optimizer

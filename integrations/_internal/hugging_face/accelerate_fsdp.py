@@ -17,7 +17,6 @@ from torch import nn
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD
-from decent_opt.integrations.fsdp import decentralize
 from decent_opt.optim import Decentralized
 
 
@@ -56,6 +55,9 @@ def decentralize_shards(
     accelerator: Accelerator, model: nn.Module, optimizer: AcceleratedOptimizer, config: Source
 ) -> Decentralized:
     """Put a `Decentralized` that steps this rank's shards inside a prepared optimizer, and return it. Collective."""
+    # Imported lazily, so that runs without FSDP2 do not depend on its private classes.
+    from decent_opt.integrations.fsdp import decentralize
+
     mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
     options = DecentConfig.load(config)
     # The mesh has taken the place of these options.

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, distribute_tensor
 
+from decent_opt._private_api import FSDP
 from decent_opt.config import Source
 from decent_opt.integrations._internal.deepspeed.checks import said_by_all
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, hosts, is_sharded, shard_groups
@@ -32,6 +33,7 @@ def install_mesh(accelerator: Accelerator, source: Source) -> None:
     """Give an Accelerator with FSDP2 a mesh of shard groups, unless it has replicas already. Collective."""
     if not (accelerator.is_fsdp2 and is_sharded(accelerator)):
         return
+    FSDP.check()
     present = accelerator.torch_device_mesh
     if present is not None and present.mesh_dim_names != (SHARD,):
         return

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
+from decent_opt._private_api import ACCELERATE
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations._internal.autopatch.after_import import after_import
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
@@ -119,6 +120,7 @@ def _patch_accelerator(module: Any) -> None:
 
     They must use the same groups as the trained model, and as `zero.Init`, which may have sharded them already.
     """
+    ACCELERATE.check(only=module.__name__)
 
     def by_host(prepare: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(prepare)
