@@ -7,6 +7,7 @@ import importlib
 import inspect
 import re
 import runpy
+import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -200,6 +201,16 @@ def test_a_removed_module_is_named_and_stops_only_its_integration(monkeypatch: p
         FSDP_IMPORT()
     assert str(error.value) == sentence("torch.optim._muon._adjust_lr")
     start_ddp()
+
+
+@pytest.mark.long
+def test_the_trainer_under_the_launcher_loads_without_the_private_classes_of_fsdp() -> None:
+    program = (
+        "from decent_opt.integrations._internal.autopatch.install import switch_on; switch_on()\n"
+        "import decent_opt.integrations.transformers, sys\n"
+        "assert 'decent_opt.integrations._internal.fsdp.private_api' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
 
 
 def start_with_renamed_attribute(rank: int) -> str:

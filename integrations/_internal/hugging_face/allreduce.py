@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.integrations import ddp, fsdp
+from decent_opt.integrations import ddp
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD
 from decent_opt.optim import Decentralized
 from decent_opt.worker.allreduce import AllReduceWorker
@@ -40,6 +40,8 @@ def attach_allreduce(
     """
     is_ddp = isinstance(getattr(model, "_orig_mod", model), DistributedDataParallel)
     if accelerator.distributed_type == DistributedType.FSDP:
+        from decent_opt.integrations import fsdp  # Other runs must not depend on the private classes of FSDP2.
+
         mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
         wrappers = fsdp.decentralize(model, optimizers, mesh=mesh, config=config)
     elif accelerator.num_processes > 1 and not is_ddp:
