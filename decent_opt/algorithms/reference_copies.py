@@ -22,11 +22,12 @@ from torch import Tensor
 
 from decent_opt.buckets.bucket import Fragment, flatten, not_finite
 from decent_opt.buckets.compressed import BucketState, Mixable, cut, restart
+from decent_opt.buckets.fused_ops import has_sign_kernels
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport, global_rank
 from decent_opt.communication.hosts import HostTransport
-from decent_opt.compression import PHILOX, Compressor, Identity, Key, Layout, make_compressor
+from decent_opt.compression import PHILOX, Compressor, Identity, Key, Layout, Sign, make_compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.state.consistency import ask_everyone
@@ -324,6 +325,8 @@ def compile_kernels(compressor: Compressor, device: torch.device) -> None:
     layout = Layout.of((64,))
     message = torch.empty(compressor.nbytes(layout, x.dtype), dtype=torch.uint8, device=device)
     compressor.encode(x, layout, message, Key(draws=PHILOX))
+    if isinstance(compressor, Sign):
+        has_sign_kernels(device)
 
 
 def check_message_path(config: DecentConfig, transports: Transports) -> None:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.buckets.bucket import ALL, Bucket, Fragment, flatten
-from decent_opt.buckets.fused_ops import CpuSignOps, TritonOps
+from decent_opt.buckets.fused_ops import CpuSignOps, TritonOps, TritonSignOps
 from decent_opt.buckets.message import payload
 from decent_opt.compression import Compressor, Layout, row_of
 from decent_opt.errors import ConfigError
@@ -43,7 +43,7 @@ class BucketState:
     compressor: Compressor
     copies: list[Tensor]
     corrections: list[Tensor]
-    ops: CpuSignOps | TritonOps | None  # fused kernels, or None to fall back to torch operations
+    ops: CpuSignOps | TritonSignOps | TritonOps | None  # fused kernels, or None to fall back to torch operations
 
     @property
     def bucket_id(self) -> int:
@@ -84,7 +84,11 @@ def cut(mixables: Sequence[Mixable], bucket_bytes: int, fragment: Fragment = ALL
             corrections = cut_alike(bucket, [m.pull for _, m in group])
             bucket.spans = [(group[i][0], start, stop) for i, start, stop in bucket.spans]
             layout = Layout.join(runs)
-            ops = CpuSignOps.over(bucket, compressor, layout) or TritonOps.over(bucket, compressor, layout)
+            ops = (
+                CpuSignOps.over(bucket, compressor, layout)
+                or TritonSignOps.over(bucket, compressor, layout)
+                or TritonOps.over(bucket, compressor, layout)
+            )
             states.append(BucketState(bucket, layout, compressor, copies, corrections, ops))
     return states
 

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.buckets.compressed import BucketState, Scratch
-from decent_opt.buckets.fused_ops import CpuSignOps, mix_but_zeros_
+from decent_opt.buckets.fused_ops import CpuSignOps, TritonSignOps, mix_but_zeros_
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.buckets.message import HEADER_BYTES, flag_empty, seal
 from decent_opt.buckets.stats import RoundStats
@@ -68,8 +68,8 @@ class DeltaCodec:
         self._buffers = {bucket_id: kept for bucket_id, kept in self._buffers.items() if bucket_id in current}
 
     def reserve(self, states: Sequence[BucketState]) -> None:
-        """Allocate scratch memory for the largest of these buckets."""
-        self._scratch.reserve(states)
+        """Allocate scratch memory for the largest of these buckets. Triton's kernels for signs need none."""
+        self._scratch.reserve([state for state in states if not isinstance(state.ops, TritonSignOps)])
 
     def zeros(self, state: BucketState) -> Tensor:
         """Return zeroed scratch memory of the bucket's length, which the next call of any method overwrites."""
@@ -126,10 +126,14 @@ class DeltaCodec:
 
     def accumulate(self, state: BucketState, total: list[Tensor], terms: Sequence[Term]) -> None:
         """Add sum_j w_j q_j to `total`, which is split into pieces like the bucket."""
-        if state.ops is not None:
-            state.ops.accumulate(total, [term.message for term in terms], [term.weight for term in terms])
-        else:
+        messages = [term.message for term in terms]
+        weights = [term.weight for term in terms]
+        if state.ops is None:
             torch._foreach_add_(total, state.bucket.split(self.decode(state, terms)))
+        elif isinstance(state.ops, CpuSignOps):
+            state.ops.accumulate(total, messages, weights)
+        else:
+            state.ops.add(total, messages, weights)
 
     def add_correction(self, state: BucketState, gamma: float, self_weight: float, zero_slack: float = 1.0) -> bool:
         """Add gamma times `state.corrections` to the parameters.
@@ -141,7 +145,7 @@ class DeltaCodec:
             False if the parameters are not finite. Only the fused CPU kernel detects this.
         """
         bucket = state.bucket
-        if isinstance(state.ops, CpuSignOps):
+        if isinstance(state.ops, (CpuSignOps, TritonSignOps)):
             return state.ops.mix(bucket.pieces, state.corrections, gamma, state.copies, self_weight, zero_slack)
         scratch = self._scratch.of(state)
         if isinstance(state.compressor, Sign):

@@ -36,12 +36,11 @@ from decent_opt.buckets.message import HEADER_BYTES, flag_empty, payload
 from decent_opt.compression import Compressor, Key, Layout, Sign
 from decent_opt.compression.chunks import count, table
 from decent_opt.compression.fused import Fused, Kernels
-from decent_opt.native import cpu
+from decent_opt.native import cpu, gpu
 
 # Threshold for keeping zeros. With 2 to 8 workers whose steps varied by a factor of 4, the ratio never exceeded 1.5.
 FEW = 2.0
 EARLY_ROUNDS = 24  # rounds with extra slack, because Adam's first updates all have the same magnitude
-AROUND = 2048  # number of surrounding elements over which the error of the public copies is averaged
 _LARGEST = torch.finfo(torch.float32).max
 
 
@@ -76,8 +75,7 @@ class CpuSignOps:
         slack: float = 1.0,
     ) -> bool:
         """Apply x <- x + gamma z and return whether x is finite."""
-        reach = 1 / (1 - self_weight) if self_weight < 1 else 0.0
-        return cpu.mix_(x, corrections, gamma, copies, FEW * slack, reach)
+        return cpu.mix_(x, corrections, gamma, copies, FEW * slack, _reach(self_weight))
 
     def mix_messages(
         self,
@@ -129,8 +127,116 @@ class CpuSignOps:
         return start + HEADER_BYTES, start + self._bits
 
 
+class TritonSignOps:
+    """Triton kernels for sign compression on a GPU, with the methods of `CpuSignOps`. x may have a 16-bit dtype.
+
+    No method syncs with the host, and the number of launches does not depend on the number of tensors.
+
+    Args:
+        sign: the compressor Q.
+        layout: the layout of the bucket's flat vector.
+        kernels: the kernels of Q for this layout.
+        remainders: the remainders of the bucket's pieces, if it has any.
+    """
+
+    def __init__(self, sign: Sign, layout: Layout, kernels: Kernels, remainders: Sequence[Tensor] = ()) -> None:
+        self._sign = sign
+        self._layout = layout
+        self._kernels = kernels
+        self._remainders = remainders
+
+    @classmethod
+    def over(cls, bucket: Bucket, compressor: Compressor, layout: Layout) -> TritonSignOps | None:
+        """Return the kernels for a bucket, or None if the compressor, dtype or device is unsupported.
+
+        Also returns None if Triton is not available.
+        """
+        if not (type(compressor) is Sign and suits_triton(bucket) and has_sign_kernels(bucket.device)):
+            return None
+        kernels = compressor.kernels(layout, torch.float32, bucket.device)
+        return None if kernels is None else cls(compressor, layout, kernels, bucket.remainders)
+
+    def mix(
+        self,
+        x: Sequence[Tensor],
+        corrections: Sequence[Tensor],
+        gamma: float,
+        copies: Sequence[Tensor],
+        self_weight: float,
+        slack: float = 1.0,
+    ) -> bool:
+        """Apply x <- x + gamma z. Always returns True, because x is not checked for non-finite values."""
+        gpu.correct_(x, self._remainders, corrections, gamma, (), copies, FEW * slack, _reach(self_weight))
+        return True
+
+    def mix_messages(
+        self,
+        x: Sequence[Tensor],
+        messages: Sequence[Tensor],
+        weights: Sequence[float],
+        copies: Sequence[Tensor],
+        moments: Sequence[cpu.Moments | cpu.Drift | None] = (),
+        slack: float = 1.0,
+    ) -> bool:
+        """Apply `mix` with z = sum_j w_j q_j and the momentum correction of `moments`, without materializing z."""
+        z = self._kernels.sum_of(list(map(payload, messages)), weights)
+        gpu.correct_(x, self._remainders, z, 1.0, moments, copies, FEW * slack)
+        return True
+
+    def encode(
+        self,
+        x: Sequence[Tensor],
+        corrections: Sequence[Tensor],
+        gamma: float,
+        copies: Sequence[Tensor],
+        message: Tensor,
+        key: Key,
+        update_copies: bool = True,
+    ) -> Tensor:
+        """Encode x - xhat into the message, as `TritonOps.encode` does."""
+        assert not gamma, "call `mix` before"
+        scales, codes = self._cut(message)
+        norms = self._kernels.signs(x, scales, codes, copies, self._remainders).sum(0)
+        _empty_unless_finite_(message, scales, norms[0])
+        if update_copies:
+            self.add(copies, [message], [1.0])
+        return norms
+
+    def add(self, total: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+        """Apply total <- total + sum_j w_j q_j in one launch, and return partial sums of ||total||^2."""
+        return self._kernels.add(total, list(map(payload, messages)), weights)
+
+    def accumulate(self, corrections: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+        """Apply z <- z + sum_j w_j q_j and return ||z||."""
+        return self.add(corrections, messages, weights).sum().sqrt()
+
+    def reduce(
+        self,
+        messages: Sequence[Tensor],
+        weight: float,
+        residual: Tensor,
+        out: Tensor,
+        gain: float,
+        lookahead: bool = False,
+        velocity: Tensor | None = None,
+        momentum: float = 0.0,
+    ) -> None:
+        """Run the arithmetic of a reducer (`compressed_allreduce.py`) in three launches, and write b into `out`.
+
+        d = weight sum_k q_k;    u <- mu u + d;    s <- s + d + mu u;    b = Q(s);    s <- s - b
+
+        With `lookahead`, b encodes s as if it had grown twice.
+        """
+        d = self._kernels.sum_of(list(map(payload, messages)), [weight] * len(messages))
+        self._kernels.reduce_signs(d, residual, velocity, momentum, float(lookahead), gain, *self._cut(out))
+        self.add([residual], [out], [-1.0])
+
+    def _cut(self, message: Tensor) -> tuple[Tensor, Tensor]:
+        return self._sign.cut(payload(message), self._layout, torch.float32)
+
+
 class TritonOps:
-    """Triton kernels for sign compression and integer quantization on a GPU.
+    """Triton kernels for integer quantization of float32 parameters on a GPU.
 
     No method syncs with the host. Each step takes one or two launches per bucket, regardless of its number of tensors.
 
@@ -154,17 +260,8 @@ class TritonOps:
         """
         if not (bucket.is_plain and isinstance(compressor, Fused) and type(compressor).encode is Fused.encode):
             return None
-        kernels = compressor.kernels(layout, bucket.dtype, bucket.device)
+        kernels = compressor.kernels(layout, bucket.dtype, bucket.device) if compressor.levels else None
         return None if kernels is None else cls(compressor, layout, kernels)
-
-    def mix_messages(
-        self, x: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float], copies: Sequence[Tensor]
-    ) -> bool:
-        """Apply x <- x + sum_j w_j q_j. Always returns True, because x is not checked for non-finite values."""
-        if messages:
-            self.accumulate(x, messages, weights)
-            torch.autograd.graph.increment_version(x)
-        return True
 
     def encode(
         self,
@@ -184,18 +281,51 @@ class TritonOps:
             A tensor of shape (2,) with ||x - xhat||^2 and ||x||^2.
         """
         scales, codes = self._compressor.cut(payload(message), self._layout, torch.float32)
-        norms = self._kernels.measure(x, scales, copies, corrections, gamma)
-        empty = norms[0].isfinite().logical_not()
-        flag_empty(message, empty)
-        scales.masked_fill_(empty, 0)
+        norms = self._kernels.measure(x, scales, copies, corrections, gamma).sum(0)
+        _empty_unless_finite_(message, scales, norms[0])
         self._kernels.encode(x, scales, codes, key, copies, self._damping if update_copies else 0.0)
         if gamma:
             torch.autograd.graph.increment_version(x)
         return norms
 
+    def add(self, total: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+        """Apply total <- total + sum_j w_j q_j in one launch, and return partial sums of ||total||^2."""
+        return self._kernels.add(total, list(map(payload, messages)), [self._damping * w for w in weights])
+
     def accumulate(self, corrections: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
         """Apply z <- z + sum_j w_j q_j and return ||z||."""
-        return self._kernels.add(corrections, [payload(m) for m in messages], [self._damping * w for w in weights])
+        return self.add(corrections, messages, weights).sum().sqrt()
+
+
+def suits_triton(bucket: Bucket) -> bool:
+    """Return whether a bucket's pieces are views of the parameters, in a dtype that `gpu.correct_` supports."""
+    return bucket.dtype in gpu.DTYPES and not bucket.scattered
+
+
+def has_sign_kernels(device: torch.device) -> bool:
+    """Return whether the kernels of `TritonSignOps` are usable on `device`.
+
+    The first call compiles them and synchronizes with the device.
+    """
+    return gpu.usable(device, _alike)
+
+
+def sample_bucket(dtype: torch.dtype, device: torch.device) -> Bucket:
+    """Return a bucket of `gpu.samples` with some zeros, for testing a kernel. With 16 bits, it has remainders."""
+    (values,) = gpu.samples(1, device)
+    values[1][::3].zero_()
+    bucket = Bucket(dtype, device, [torch.empty_like(v, dtype=dtype) for v in values], numel=sum(map(len, values)))
+    if dtype != torch.float32:
+        bucket.remainders = [torch.empty_like(v) for v in values]
+    bucket.write(torch.cat(values))
+    return bucket
+
+
+def values_of(bucket: Bucket) -> Tensor:
+    """Return a flat copy of a bucket's values in its compute dtype."""
+    values = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
+    bucket.read(values)
+    return values
 
 
 def mix_but_zeros_(
@@ -226,8 +356,7 @@ def mix_but_zeros_(
 
 def add_but_to_zeros_(bucket: Bucket, moves: list[Tensor], moved: list[bool]) -> None:
     """Add `moves` to the nonzero elements of x. `moves` has one tensor for each piece whose `moved` flag is set."""
-    x = moves[0].new_empty(bucket.numel)
-    bucket.read(x)
+    x = values_of(bucket)
     zeros = x == 0
     torch._foreach_add_(list(compress(bucket.split(x), moved)), moves)
     bucket.write(x.masked_fill_(zeros, 0))
@@ -236,15 +365,66 @@ def add_but_to_zeros_(bucket: Bucket, moves: list[Tensor], moved: list[bool]) ->
 def moves_(x: Tensor, copy: Tensor, pull: Tensor, self_weight: float, slack: float = 1.0) -> None:
     """Overwrite x with a mask that is 0 where an element stays 0, and 1 elsewhere.
 
-    x, `copy` (xhat) and `pull` (z) have shape (n,). The mask takes only a few kernel launches. `native/mix.c` applies
-    the same rule. The Triton kernels do not, so they update every element of float32 parameters on a GPU.
+    x, `copy` (xhat) and `pull` (z) have shape (n,). The mask takes only a few kernel launches. `native/mix.c` and
+    the Triton kernel `correct` apply the same rule.
     """
     error = x - copy
     mean = torch.add(copy, pull, alpha=1 / (1 - self_weight)) if self_weight < 1 else copy.clone()
     mean.abs_()
-    whole = len(x) // AROUND * AROUND
-    for start, stop, row in ((0, whole, AROUND), (whole, len(x), len(x) - whole)):
+    whole = len(x) // gpu.AROUND * gpu.AROUND
+    for start, stop, row in ((0, whole, gpu.AROUND), (whole, len(x), len(x) - whole)):
         if start < stop:
             sums = torch.linalg.vector_norm(error[start:stop].view(-1, row), 1, dim=1, keepdim=True)
             mean[start:stop].view(-1, row).gt_(sums.mul_(FEW * slack / row))
     torch.logical_or(x, mean, out=x)
+
+
+def _reach(self_weight: float) -> float:
+    """Return the factor of z in the neighbors' mean, xhat + z / (1 - w_kk)."""
+    return 1 / (1 - self_weight) if self_weight < 1 else 0.0
+
+
+def _empty_unless_finite_(message: Tensor, scales: Tensor, error: Tensor) -> None:
+    """Turn a message into an empty update of zeros if the scalar `error` is not finite, without a host sync."""
+    empty = (error <= _LARGEST).logical_not()
+    flag_empty(message, empty)
+    scales.masked_fill_(empty, 0)
+
+
+def _alike(device: torch.device) -> bool:
+    """Return whether `TritonSignOps` encodes, mixes and reduces sample data as torch does, in every dtype."""
+    sign = Sign(1000)
+    key = Key()
+    _, copies, residuals, velocities = gpu.samples(4, device)
+    layout = Layout(((sum(map(len, copies)), 1),))
+    kernels = Kernels(sign, layout, device)
+    message = torch.zeros(HEADER_BYTES + sign.nbytes(layout, torch.float32), dtype=torch.uint8, device=device)
+
+    def compressed(values: Tensor) -> Tensor:
+        encoded = torch.empty_like(payload(message))
+        sign.encode_in_torch(values, layout, encoded, key)
+        result = torch.zeros_like(values)
+        sign.decode_add_in_torch_(result, layout, encoded, 1.0)
+        return result
+
+    found = []
+    expected = []
+    for dtype in gpu.DTYPES:
+        bucket = sample_bucket(dtype, device)
+        ops = TritonSignOps(sign, layout, kernels, bucket.remainders)
+        x = values_of(bucket)
+        q = compressed(x - torch.cat(copies))
+        ops.encode(bucket.pieces, [], 0.0, copies, message, key, update_copies=False)
+        ops.mix_messages(bucket.pieces, [message, message], [0.75, -0.25], copies, slack=0.5)
+        mask = x.clone()
+        for parts in zip(bucket.split(mask), copies, bucket.split(0.5 * q), strict=True):
+            moves_(*parts, self_weight=0.0, slack=0.5)
+        found.append(values_of(bucket))
+        expected.append(x + 0.5 * q * mask)
+
+    s = torch.cat(residuals)
+    u = torch.cat(velocities)
+    step = q + 0.5 * (0.5 * u + q)
+    expected += [0.5 * u + q, s + step - 0.8 * compressed(s + 2 * step)]
+    ops.reduce([message, message], 0.5, s, torch.empty_like(message), 0.8, lookahead=True, velocity=u, momentum=0.5)
+    return gpu.are_close([*found, u, s], expected)

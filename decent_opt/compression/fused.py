@@ -17,10 +17,11 @@ from torch import Tensor
 
 from decent_opt.compression import wire
 from decent_opt.compression.base import PHILOX, Compressor, Key, Layout
-from decent_opt.compression.chunks import count, stretches
+from decent_opt.compression.chunks import count, longest, stretches
 from decent_opt.native import gpu
 
 SPAN = 1024  # as in the kernels
+CHUNK_BLOCK = 256  # elements that a program for one chunk processes at a time, with one warp; the default chunk length
 
 
 class Fused(Compressor):
@@ -44,8 +45,11 @@ class Fused(Compressor):
             self.encode_in_torch(x, layout, out, key)
             return
         scales, codes = self.cut(out, layout, x.dtype)
-        kernels.measure([x], scales)
-        kernels.encode([x], scales, codes, key)
+        if self.levels:
+            kernels.measure([x], scales)
+            kernels.encode([x], scales, codes, key)
+        else:
+            kernels.signs([x], scales, codes)
 
     def decode_add_(self, acc: Tensor, layout: Layout, message: Tensor, weight: float, key: Key) -> None:
         kernels = self.kernels(layout, acc.dtype, acc.device)
@@ -90,18 +94,25 @@ class Fused(Compressor):
 
     @classmethod
     def _alike(cls, device: torch.device) -> bool:
-        """Do kernels and torch do the same with a small vector, but for rounding? A round with one neighbour."""
-        compressor, lengths, layout, key = cls(), (3, 4500, 700, 17), Layout(((5220, 1),)), Key(draws=PHILOX)
+        """Return whether the kernels encode and decode a small vector as torch does, up to rounding."""
+        compressor = cls()
+        layout = Layout(((5220, 1),))
+        key = Key(draws=PHILOX)
+        kernels = Kernels(compressor, layout, device)
         x, copy, pull = gpu.random(3, layout.numel, device)
-        ours, kernels = [tensor.clone() for tensor in (x, copy, pull)], Kernels(compressor, layout, device)
-        pieces = [tensor.split(lengths) for tensor in ours]
+        ours = [tensor.clone() for tensor in (x, copy, pull)]
+        pieces = [tensor.split((3, 4500, 700, 17)) for tensor in ours]
         message = torch.zeros(compressor.nbytes(layout, x.dtype), dtype=torch.uint8, device=device)
         reference = torch.zeros_like(message)
         scales, codes = compressor.cut(message, layout, x.dtype)
-        kernels.measure(pieces[0], scales, pieces[1], pieces[2], 0.5)
-        kernels.encode(pieces[0], scales, codes, key, pieces[1], 0.75)
+        if compressor.levels:
+            kernels.measure(pieces[0], scales, pieces[1], pieces[2], 0.5)
+            kernels.encode(pieces[0], scales, codes, key, pieces[1], 0.75)
+            x.add_(pull, alpha=0.5)
+        else:
+            kernels.signs(pieces[0], scales, codes, pieces[1])
+            kernels.add(pieces[1], [message], [0.75])
         kernels.add(pieces[2], [message, message], [-0.5, 0.75])
-        x.add_(pull, alpha=0.5)
         compressor.encode_in_torch(x - copy, layout, reference, key)
         compressor.decode_add_in_torch_(copy, layout, reference, 0.75)
         compressor.decode_add_in_torch_(pull, layout, reference, 0.25)
@@ -110,66 +121,111 @@ class Fused(Compressor):
 
 
 class Kernels:
-    """Triton's kernels for vectors of one layout, float32, each in pieces. The host does not wait for them.
+    """Launches Triton's kernels on vectors of one layout, which are lists of pieces. No method syncs with the device.
 
     Args:
-        compressor: Q.
-        layout: of a whole vector.
-        device: where it lies.
+        compressor: the compressor Q.
+        layout: the layout of a whole vector.
     """
 
     def __init__(self, compressor: Fused, layout: Layout, device: torch.device) -> None:
-        from decent_opt.native import triton_kernels  # Triton need not be there
-
-        self._kernels, self._compressor, self._layout, self._device = triton_kernels, compressor, layout, device
-        self._levels, self._planes = compressor.levels, 8 // compressor.bits_per_element
+        self._compressor = compressor
+        self._layout = layout
+        self._device = device
+        self._levels = compressor.levels
+        self._planes = 8 // compressor.bits_per_element
         self._chunks = count(layout, compressor.chunk)
-        self._segments, rows, room = _segments(layout, compressor.chunk, self._planes, device)
-        # How many programs there are: for each chunk of each segment, and for so many bytes of each.
-        self._per_chunk, self._per_byte = (rows, len(self._segments)), (-(-room // gpu.BLOCK), len(self._segments))
+        self._stride = -(-longest(layout, compressor.chunk) // 8)  # bytes for the signs of one chunk
+        self._segments, self._segment_cuts, rows, room = _segments(layout, compressor.chunk, self._planes, device)
+        # The grids: a program for each chunk of each segment, or for each block of its bytes.
+        self._per_chunk = rows, len(self._segments)
+        self._per_byte = -(-room // gpu.BLOCK), len(self._segments)
+
+    def signs(
+        self, x: Sequence[Tensor], scales: Tensor, codes: Tensor, copies: Sequence[Tensor] = (),
+        remainders: Sequence[Tensor] = (),
+    ) -> Tensor:  # fmt: skip
+        """Encode the signs of x + remainder - copy, in one pass. Only here may x have a 16-bit dtype.
+
+        Returns:
+            ||x - copy||^2 and ||x||^2 of each chunk, with shape (chunks, 2).
+        """
+        norms = scales.new_empty(self._chunks, 2)
+        bits = codes.new_empty(self._chunks, self._stride)
+        pieces = gpu.piece_table([x, remainders, copies])
+        gain = float(self._compressor.gain)
+        self._for_chunks("signs", *self._where(x), pieces, gain, scales, bits, self._stride, norms)
+        self._for_bytes("pack", bits, self._stride, codes)
+        return norms
+
+    def reduce_signs(
+        self, total: gpu.Signs, residual: Tensor, velocity: Tensor | None, momentum: float, ahead: float, gain: float,
+        scales: Tensor, codes: Tensor,
+    ) -> None:  # fmt: skip
+        """Add `total` to a flat residual and encode the result, in one pass. See the kernel for the equations."""
+        bits = codes.new_empty(self._chunks, self._stride)
+        terms = total.messages, total.units, total.terms, total.chunks
+        velocities = (residual, -1.0) if velocity is None else (velocity, float(momentum))
+        outputs = scales, bits, self._stride
+        self._for_chunks("reduce_signs", *terms, residual, *velocities, float(ahead), float(gain), *outputs)
+        self._for_bytes("pack", bits, self._stride, codes)
+
+    def sum_of(self, messages: Sequence[Tensor], weights: Sequence[float]) -> gpu.Signs:
+        """Describe sum_j weight_j q_j for a kernel, without decoding it."""
+        addresses = tuple(message.data_ptr() for message in messages)
+        units = tuple(weight / max(1, self._levels) for weight in weights)
+        return gpu.Signs(
+            self._segments,
+            self._segment_cuts,
+            self._per_chunk[1],
+            gpu.table(addresses or (0,), torch.int64, self._device),
+            gpu.table(units or (0,), torch.float32, self._device),
+            len(messages),
+            self._chunks,
+        )
 
     def measure(
-        self, x: Sequence[Tensor], scales: Tensor, copies: Sequence[Tensor] | None = None,
-        pulls: Sequence[Tensor] | None = None, gamma: float = 0.0,
+        self, x: Sequence[Tensor], scales: Tensor, copies: Sequence[Tensor] = (), pulls: Sequence[Tensor] = (),
+        gamma: float = 0.0,
     ) -> Tensor:  # fmt: skip
-        """x <- x + gamma pull; fill the scales of x - copy; return ||x - copy||^2 and ||x||^2, (2,)."""
-        norms = torch.empty(self._chunks, 2, dtype=torch.float32, device=self._device)
-        vectors = _addresses(x), _addresses(copies), _addresses(pulls if gamma else None)
-        with gpu.on(self._device):
-            self._kernels.measure[self._per_chunk](
-                *self._where(x), *vectors, gamma, scales, norms, LEVELS=self._levels, BLOCK=gpu.BLOCK
-            )
-        if self._compressor.gain != 1:
-            scales.mul_(self._compressor.gain)
-        return norms.sum(0)
+        """Apply x <- x + gamma pull, and write the scales of x - copy for integer codes. Return norms like `signs`."""
+        norms = scales.new_empty(self._chunks, 2)
+        vectors = _addresses(x), _addresses(copies or x), len(copies), _addresses(pulls if gamma else x)
+        self._for_chunks("measure", *self._where(x), *vectors, float(gamma), scales, norms)
+        return norms
 
     def encode(
-        self, x: Sequence[Tensor], scales: Tensor, codes: Tensor, key: Key, copies: Sequence[Tensor] | None = None,
+        self, x: Sequence[Tensor], scales: Tensor, codes: Tensor, key: Key, copies: Sequence[Tensor] = (),
         weight: float = 0.0,
     ) -> None:  # fmt: skip
-        """Fill the codes of q = Q(x - copy); copy <- copy + weight q."""
-        compressor, unit = self._compressor, weight / max(1, self._levels)
-        noise = compressor.noise(self._layout, key, torch.float32, self._device)
-        with gpu.on(self._device):
-            self._kernels.encode[self._per_byte](
-                *self._where(x), _addresses(x), _addresses(copies), noise, compressor.slope, unit, scales, codes,
-                LEVELS=self._levels, PLANES=self._planes, BLOCK=gpu.BLOCK,
-            )  # fmt: skip
+        """Write the integer codes of q = Q(x - copy), and apply copy <- copy + weight q."""
+        noise = self._compressor.noise(self._layout, key, torch.float32, self._device)
+        vectors = _addresses(x), _addresses(copies or x), len(copies), noise
+        numbers = float(self._compressor.slope), weight / self._levels
+        self._for_bytes(
+            "encode", *self._where(x), *vectors, *numbers, scales, codes, LEVELS=self._levels, PLANES=self._planes
+        )
 
     def add(self, total: Sequence[Tensor], messages: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-        """total <- total + sum_j weight_j q_j; return ||total||."""
-        bodies = gpu.table(tuple(message.data_ptr() for message in messages), torch.int64, self._device)
-        units = gpu.table(tuple(weight / max(1, self._levels) for weight in weights), torch.float32, self._device)
-        squares = torch.empty(self._per_byte, dtype=torch.float32, device=self._device)
-        with gpu.on(self._device):
-            self._kernels.add[self._per_byte](
-                *self._where(total), _addresses(total), bodies, units, len(messages), self._chunks, squares,
-                LEVELS=self._levels, PLANES=self._planes, BLOCK=gpu.BLOCK,
-            )  # fmt: skip
-        return squares.sum().sqrt()
+        """Apply total <- total + sum_j weight_j q_j. Return partial sums of ||total||^2."""
+        added = self.sum_of(messages, weights)
+        terms = added.messages, added.units, added.terms, added.chunks
+        squares = added.units.new_empty(self._per_byte)
+        self._for_bytes(
+            "add", *self._where(total), _addresses(total), *terms, squares, LEVELS=self._levels, PLANES=self._planes
+        )
+        return squares
 
-    def _where(self, pieces: Sequence[Tensor]) -> tuple[Tensor, Tensor, int]:
-        return self._segments, _cuts(tuple(map(len, pieces)), self._device), len(pieces)
+    def _for_chunks(self, name: str, *arguments: object) -> None:
+        with gpu.on(self._device):
+            gpu.kernel(name)[self._per_chunk](self._segments, *arguments, BLOCK=CHUNK_BLOCK, num_warps=1)
+
+    def _for_bytes(self, name: str, *arguments: object, **constants: int) -> None:
+        with gpu.on(self._device):
+            gpu.kernel(name)[self._per_byte](self._segments, *arguments, **constants, BLOCK=gpu.BLOCK)
+
+    def _where(self, pieces: Sequence[Tensor]) -> tuple[Tensor, int]:
+        return _cuts(tuple(map(Tensor.numel, pieces)), self._device), len(pieces)
 
 
 @lru_cache(maxsize=4096)
@@ -178,8 +234,8 @@ def _kernels(compressor: Fused, layout: Layout, device: torch.device) -> Kernels
 
 
 @lru_cache(maxsize=4096)
-def _segments(layout: Layout, chunk: int, planes: int, device: torch.device) -> tuple[Tensor, int, int]:
-    """Five numbers for each segment, as the kernels have them; the most chunks and the most bytes of a segment."""
+def _segments(layout: Layout, chunk: int, planes: int, device: torch.device) -> tuple[Tensor, Tensor, int, int]:
+    """Return the kernels' tables `segments` and `cuts`, and the most chunks and the most bytes of a segment."""
     rows, chunks, room, byte = list[tuple[int, ...]](), 0, 0, 0
     for stretch in stretches(layout, chunk):
         length = -(-stretch.size // planes)
@@ -188,7 +244,8 @@ def _segments(layout: Layout, chunk: int, planes: int, device: torch.device) -> 
             start, first = stretch.start + i * stretch.size, stretch.chunk + i * stretch.rows
             rows.append((start, stretch.size, stretch.width, first, byte))
             byte += length
-    return torch.tensor(rows).to(device, non_blocking=True), chunks, room
+    cuts = _cuts(tuple(size for _, size, *_ in rows), device)
+    return torch.tensor(rows).to(device, non_blocking=True), cuts, chunks, room
 
 
 @lru_cache(maxsize=4096)
@@ -199,11 +256,9 @@ def _cuts(lengths: tuple[int, ...], device: torch.device) -> Tensor:
     return torch.cat([ends, torch.searchsorted(ends, at, right=True)]).to(device, non_blocking=True)
 
 
-def _addresses(pieces: Sequence[Tensor] | None) -> Tensor | None:
+def _addresses(pieces: Sequence[Tensor]) -> Tensor:
     """For each piece the address that element 0 of the vector would have if all lay as it does."""
-    if pieces is None:
-        return None
-    begins = accumulate(map(len, pieces), initial=0)
+    begins = accumulate(map(Tensor.numel, pieces), initial=0)
     found = tuple(piece.data_ptr() - 4 * begin for piece, begin in zip(pieces, begins, strict=False))
     return gpu.table(found, torch.int64, pieces[0].device)
 

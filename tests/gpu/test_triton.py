@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 from collections.abc import Iterator
 from typing import Any
 from unittest import mock
@@ -14,7 +16,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.fused_ops import TritonOps
+from decent_opt.buckets.fused_ops import TritonOps, TritonSignOps
 from decent_opt.buckets.message import HEADER_BYTES, is_empty, payload, stamp
 from decent_opt.compression import PHILOX, Int2, Int4, Int8, Key, Layout, Sign, chunks, fused, philox, row_of
 from decent_opt.compression.fused import Kernels
@@ -63,8 +65,9 @@ class Part:
         self.message = torch.full((nbytes,), 0xA5, dtype=torch.uint8, device=DEVICE)
         stamp(self.message, 0, 0)
 
-    def ops(self) -> TritonOps:
-        return TritonOps(self.compressor, self.layout, Kernels(self.compressor, self.layout, DEVICE))
+    def ops(self) -> Any:
+        kind = TritonSignOps if isinstance(self.compressor, Sign) else TritonOps
+        return kind(self.compressor, self.layout, Kernels(self.compressor, self.layout, DEVICE))
 
     def send(self, gamma: float) -> Tensor:
         x, copies, pulls = self.pieces
@@ -123,7 +126,7 @@ def test_compressors_use_them_wherever_they_are_called(compressor: Any, monkeypa
 
 
 def test_x_is_mixed_on_the_way() -> None:
-    part = Part(Sign(), SHAPES)
+    part = Part(Int8(), SHAPES)
     part.send(0.5)
     assert torch.allclose(torch.cat(part.pieces[0]), part.x + 0.5 * part.pull, atol=1e-6)
 
@@ -163,31 +166,26 @@ def test_a_kernel_that_fails_is_not_used() -> None:
     assert all(compressor._alike(DEVICE) for compressor in (Sign, Int8, Int4, Int2))
 
 
-COMPILE = """
-import triton
-from triton.backends.compiler import GPUTarget
-from triton.compiler import ASTSource
-from decent_opt.native import triton_kernels as kernels
-
-LISTS = "segments cuts x copies pulls total messages stretches firsts g m v z"
-NUMBERS = "noise scales norms units squares out sums partial skipped factor"
-SCALARS = "gamma slope unit of_v of_m of_g least rate bound ahead most"
-TYPES = {"codes": "*u8", "seed": "i64", **dict.fromkeys(SCALARS.split(), "fp32")}
-TYPES |= dict.fromkeys(LISTS.split(), "*i64") | dict.fromkeys(NUMBERS.split(), "*fp32")
-OPTIONAL = "copies pulls noise skipped factor".split()
-for architecture, levels, planes, absent in ((80, 127, 1, ()), (90, 0, 8, OPTIONAL)):
-    for name in "measure encode add uniform products totals add_squares pull".split():
-        kernel = getattr(kernels, name)
-        constants = {"LEVELS": levels, "PLANES": planes, "BLOCK": 1024, **dict.fromkeys(absent)}
-        constants = {name: value for name, value in constants.items() if name in kernel.arg_names}
-        types = {name: "constexpr" if name in constants else TYPES.get(name, "i32") for name in kernel.arg_names}
-        source = ASTSource(kernel, types, constexprs=constants)
-        assert triton.compile(source, target=GPUTarget("cuda", architecture, 32)).asm["cubin"]
-"""
+KERNELS = {
+    "sign": "signs pack add correct reduce_signs add_squares logs_largest logs_encode average_squares logs_mean "
+    "guard_squares products totals",
+    "int": "uniform measure encode add encode add encode add",
+}
 
 
-@pytest.mark.long
-def test_they_compile_for_gpus_that_are_not_here(tmp_path: Any) -> None:
-    environment = {**os.environ, "TRITON_INTERPRET": "0", "TRITON_CACHE_DIR": str(tmp_path)}
-    done = subprocess.run([sys.executable, "-c", COMPILE], env=environment, capture_output=True, text=True, timeout=100)
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("kind", quick(["sign"], KERNELS))
+def test_they_compile_for_gpus_that_are_not_here(kind: str, tmp_path: Path) -> None:
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.gpu.compile_kernels", kind, "80", "90"],
+        env={**os.environ, "TRITON_INTERPRET": "0", "TRITON_CACHE_DIR": str(tmp_path)},
+        cwd=Path(__file__).parents[2],
+        capture_output=True,
+        text=True,
+        timeout=280,
+    )
     assert done.returncode == 0, done.stderr[-2000:]
+    variants = [json.loads(line) for line in done.stdout.splitlines()]
+    for architecture in (80, 90):  # one variant of each kernel per code width
+        assert [v["kernel"] for v in variants if v["architecture"] == architecture] == KERNELS[kind].split()
+    assert max(variant["spilled_bytes"] for variant in variants) <= 64  # a few scalars, but no tensor

@@ -9,7 +9,8 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.algorithms.onebit import first_moment, grad_noise, second_moment, sgd_momentum
+from decent_opt.algorithms.onebit import first_moment, grad_noise, guarded_estimate, second_moment, second_moment_sync, sgd_momentum
+from decent_opt.buckets import fused_ops
 from decent_opt.buckets.bucket import Bucket
 from decent_opt.compression import Sign
 from decent_opt.native import cpu, gpu
@@ -98,7 +99,7 @@ def test_drifts() -> None:
 
 @pytest.mark.parametrize(
     ("module", "kernel"),
-    [(grad_noise, "products"), (second_moment, "add_squares_"), (first_moment, "pull_"), (sgd_momentum, "follow_")],
+    [(grad_noise, "products"), (second_moment, "add_squares_"), (first_moment, "correct_"), (sgd_momentum, "correct_"), (guarded_estimate, "guard_squares_"), (second_moment_sync, "average_squares_")],
 )
 def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
     torch.set_default_dtype(torch.bfloat16)  # kernels would take its memory for float32
@@ -114,12 +115,13 @@ def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
 @pytest.mark.parametrize("path", ["host"], indirect=True)
 def test_training_uses_them_and_the_host_does_not_wait(path, monkeypatch, caplog) -> None:
     monkeypatch.setattr(clip_grad, "FIRST_STEPS", on_fake_device.FIRST_STEPS)
-    monkeypatch.setattr(Sign, "kernels", lambda *_: None)  # the interpreter would take minutes for them
+    monkeypatch.setattr(Sign, "kernels", lambda *_: None)  # `test_triton_training.py` has them
+    monkeypatch.setattr(fused_ops, "_alike", lambda _: True)
     expected = run_ranks(on_fake_device.train, 2, "loopback", ("cpu", 0.4))
     with fake_triton(), mock.patch.object(gpu, "_launch", wraps=gpu._launch) as launch:
         found = run_ranks(on_fake_device.train, 2, "loopback", ("cuda", 0.4, True), timeout=100)
     launches = Counter(call.args[0] for call in launch.call_args_list)
-    assert not caplog.records and min(launches[name] for name in ("products", "add_squares", "pull")) >= 16
+    assert not caplog.records and min(launches[name] for name in ("products", "add_squares", "correct")) >= 16
     for (*values, stops), (*same, _) in zip(found, expected, strict=True):
         assert not stops
         torch.testing.assert_close(values, same, rtol=0, atol=1e-4)

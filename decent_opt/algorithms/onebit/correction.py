@@ -8,11 +8,14 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from decent_opt.algorithms.onebit import first_moment, sgd_momentum
 from decent_opt.buckets.bucket import Bucket
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.delta import DeltaCodec, Term
-from decent_opt.buckets.fused_ops import CpuSignOps
+from decent_opt.buckets.fused_ops import TritonOps
 from decent_opt.compression import Sign
+from decent_opt.native import gpu
+from decent_opt.native.cpu import Moments
 
 
 class MomentumCorrection(NamedTuple):
@@ -49,19 +52,19 @@ def _correct_bucket(
     momenta = [] if momentum is None else momentum.for_bucket(state)
 
     # Fused kernels read the messages directly.
-    if state.ops is not None and not state.corrections:
+    if state.ops is not None and not state.corrections and _can_fuse(momenta, bucket.device):
         messages = [term.message for term in terms]
         weights = [term.weight for term in terms]
-        if isinstance(state.ops, CpuSignOps):
-            return state.ops.mix_messages(bucket.pieces, messages, weights, state.copies, momenta, zero_slack)
-        if momentum is None or not any(momenta):
-            return state.ops.mix_messages(bucket.pieces, messages, weights, state.copies)
-        pending = bucket.split(codec.zeros(state))
-        if terms:
-            codec.accumulate(state, pending, terms)
-        torch._foreach_add_(bucket.pieces, pending)
-        momentum.apply_(momenta, pending, bucket)
-        return True
+        if isinstance(state.ops, TritonOps):
+            if any(momenta):
+                pending = bucket.split(codec.zeros(state))
+                state.ops.add(pending, messages, weights)
+                gpu.correct_(bucket.pieces, [], pending, 1.0, momenta)
+            else:
+                state.ops.add(bucket.pieces, messages, weights)
+                torch.autograd.graph.increment_version(bucket.pieces)
+            return True
+        return state.ops.mix_messages(bucket.pieces, messages, weights, state.copies, momenta, zero_slack)
 
     # Without momenta, and without zeros that signs could disturb, no copy of the correction is needed.
     if not (state.corrections or any(momenta) or isinstance(state.compressor, Sign)):
@@ -78,3 +81,11 @@ def _correct_bucket(
         momentum.apply_(momenta, state.corrections, bucket)
     state.corrections = []
     return finite
+
+
+def _can_fuse(momenta: Sequence[Any], device: torch.device) -> bool:
+    """Return whether the kernel that applies this momentum correction has passed its self-test, if it needs one."""
+    first = next(filter(None, momenta), None)
+    if first is None or device.type == "cpu":
+        return True
+    return first_moment.has_kernels(device) if isinstance(first, Moments) else sgd_momentum.has_kernels(device)

@@ -55,7 +55,7 @@ from decent_opt.algorithms.adam.detect import (
 from decent_opt.algorithms.onebit import rare_rows
 from decent_opt.buckets.bucket import Bucket, piece_of
 from decent_opt.buckets.compressed import BucketState
-from decent_opt.buckets.fused_ops import add_but_to_zeros_
+from decent_opt.buckets.fused_ops import add_but_to_zeros_, sample_bucket, suits_triton, values_of
 from decent_opt.compression import Sign
 from decent_opt.native import cpu, gpu
 from decent_opt.native.cpu import Moments
@@ -137,8 +137,8 @@ def pull_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Buc
     """
     if bucket.is_native:
         cpu.pull_moments_(moments, late, bucket.pieces)
-    elif bucket.is_plain and has_kernels(bucket.device):
-        gpu.pull_(moments, late, bucket.pieces)
+    elif suits_triton(bucket) and has_kernels(bucket.device):
+        gpu.correct_(bucket.pieces, bucket.remainders, late, 0.0, moments)
     else:
         _pull_in_torch_(moments, late, bucket)
 
@@ -268,15 +268,22 @@ def is_like(moment: Any, parameter: Tensor) -> bool:
 
 def _alike(device: torch.device) -> bool:
     """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
-    x, m, v, late = gpu.samples(4, device)
-    expected_x, expected_m, _, _ = gpu.samples(4, device)
-    for factor in (None, x[0].new_full((), 0.5)):
-        coefficients = 2.0, 1.5, factor, 0.3, 0.8
-        moments = [Moments(first, second, *coefficients) for first, second in zip(m, v, strict=True)]
-        expected_moments = [Moments(first, second, *coefficients) for first, second in zip(expected_m, v, strict=True)]
-        gpu.pull_(moments, late, x)
-        _pull_in_torch_(expected_moments, late, Bucket(torch.float32, device, expected_x, numel=sum(map(len, x))))
-    return torch.allclose(torch.cat(x + m), torch.cat(expected_x + expected_m), atol=1e-5)
+    late = gpu.samples(4, device)[3]
+    factors = None, late[0].new_full((), 0.5), None
+    for dtype, factor in zip(gpu.DTYPES, factors, strict=True):
+        results = []
+        for in_torch in (False, True):
+            bucket = sample_bucket(dtype, device)
+            _, m, v = gpu.samples(3, device, dtype)
+            moments = [Moments(first, second, 2.0, 1.5, factor, 0.3, 0.8) for first, second in zip(m, v, strict=True)]
+            if in_torch:
+                _pull_in_torch_(moments, late, bucket)
+            else:
+                gpu.correct_(bucket.pieces, bucket.remainders, late, 0.0, moments)
+            results.append((m, [values_of(bucket)]))
+        if not all(map(gpu.are_close, *results)):
+            return False
+    return True
 
 
 def _pull_in_torch_(moments: Sequence[Moments | None], late: Sequence[Tensor], bucket: Bucket) -> None:

@@ -16,19 +16,22 @@ def products(g: list[Tensor], m: list[Tensor], device: torch.device) -> tuple[Te
 
     This does not synchronize with the accelerator.
     """
-    if has_kernels(device) and all(are_plain(pair, device) for pair in zip(m, g, strict=True)):
+    if has_kernels(device) and all(are_plain(pair, device, gpu.DTYPES) for pair in zip(m, g, strict=True)):
         dots, g_squares, m_squares = gpu.products(g, m).unbind(1)
         return dots, g_squares.sqrt(), m_squares.sqrt()
     return _in_torch(g, m, device)
 
 
-def are_plain(tensors: Sequence[Tensor], device: torch.device) -> bool:
+def are_plain(
+    tensors: Sequence[Tensor], device: torch.device, dtypes: Sequence[torch.dtype] = (torch.float32,)
+) -> bool:
     """Return whether the compiled kernels for `device` can operate on these tensors of one parameter.
 
-    The tensors must be float32, on that device, and dense in memory with the same strides.
+    The tensors must share one of `dtypes`, be on that device, and be dense in memory with the same strides.
     """
     last = tensors[-1]
-    uniform = all(t.dtype == torch.float32 and t.device == device and t.stride() == last.stride() for t in tensors)
+    kind = last.dtype, device, last.stride()
+    uniform = last.dtype in dtypes and all((t.dtype, t.device, t.stride()) == kind for t in tensors)
     return uniform and (last.is_contiguous() or not flatten(last)[1])
 
 
@@ -53,7 +56,9 @@ def _in_torch(g: list[Tensor], m: list[Tensor], device: torch.device) -> tuple[T
 
 def _alike(device: torch.device) -> bool:
     """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
-    g, m = gpu.samples(2, device)
-    dots, g_norms, m_norms = _in_torch(g, m, device)
+    g, m = (
+        [piece.to(dtype) for piece, dtype in zip(vector, gpu.DTYPES, strict=True)] for vector in gpu.samples(2, device)
+    )
+    dots, g_norms, m_norms = _in_torch([piece.float() for piece in g], [piece.float() for piece in m], device)
     expected = torch.stack([dots, g_norms.square(), m_norms.square()], dim=1)
     return torch.allclose(gpu.products(g, m), expected, rtol=1e-4, atol=1e-2)

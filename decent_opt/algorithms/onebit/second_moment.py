@@ -58,7 +58,7 @@ from decent_opt.algorithms.adam.detect import (
 )
 from decent_opt.algorithms.adam.find_moments import GradientWatch, GroupMoments
 from decent_opt.algorithms.adam.local_correction import add_unless_
-from decent_opt.algorithms.onebit import rare_rows, second_moment_sync
+from decent_opt.algorithms.onebit import guarded_estimate, rare_rows, second_moment_sync
 from decent_opt.algorithms.onebit.grad_noise import are_plain
 from decent_opt.algorithms.onebit.guarded_estimate import GuardedEstimate
 from decent_opt.buckets.bucket import flatten, piece_of
@@ -184,9 +184,10 @@ class SecondMomentEstimator:
                 if are_tables:
                     gradients = [_of_table(g, v, workers, b2, coefficients) for v, _, g in rows]
                 if may_skip:
-                    parts = _batches(second)
+                    fused = guarded_estimate.can_fuse(second, first, gradients)
+                    parts = [slice(None)] if fused else _batches(second)  # the kernel needs no temporary tensors
                     self._guarded += [
-                        GuardedEstimate(second[i], first[i], gradients[i], coefficients, b2) for i in parts
+                        GuardedEstimate(second[i], first[i], gradients[i], coefficients, b2, fused) for i in parts
                     ]
                 else:
                     self._unguarded += second
@@ -294,10 +295,9 @@ class SecondMomentEstimator:
         Elements that have no second moment are encoded as 0.
         """
         span = second_moment_sync.span(pass_index, state.bucket.numel)
-        values = torch.zeros(span.stop - span.start, dtype=torch.float32, device=state.bucket.device)
-        for part in self._slices(state, span):
-            values[part.place].add_(part.v, alpha=1 / (1 - part.beta2**part.steps))
-        second_moment_sync.encode(values, out, pass_index)
+        parts = self._slices(state, span)
+        slices = [gpu.Slice(part.v, part.place.start, 1 / (1 - part.beta2**part.steps)) for part in parts]
+        second_moment_sync.encode_slices(slices, out, pass_index)
 
     @torch.no_grad()
     def receive(self, state: BucketState, pass_index: int, sent: Tensor, mean: Tensor, since: int) -> None:
@@ -308,9 +308,9 @@ class SecondMomentEstimator:
         Here t is Adam's current step count. The factor, which is clamped at 0, undoes the bias correction of `encode`
         and applies the decay of the last `since` steps.
         """
-        for part in self._slices(state, second_moment_sync.span(pass_index, state.bucket.numel)):
-            weight = max(0.0, part.beta2**since - part.beta2**part.steps)
-            second_moment_sync.average_(part.v, sent[part.place], mean[part.place], weight)
+        parts = self._slices(state, second_moment_sync.span(pass_index, state.bucket.numel))
+        slices = [gpu.Slice(p.v, p.place.start, max(0.0, p.beta2**since - p.beta2**p.steps)) for p in parts]
+        second_moment_sync.average_slices_(slices, sent, mean)
 
     def _slices(self, state: BucketState, span: slice) -> Iterator[ParameterSlice]:
         """Yield a slice for each parameter that overlaps a span of a bucket and has a second moment."""
@@ -393,14 +393,15 @@ def prepare_(v: list[Tensor], m: list[Tensor], g: list[Tensor], weights: Weights
     All tensors in `v` must have the same dtype and device.
     """
     device = v[0].device
-    plain = all(are_plain(tensors, device) for tensors in zip(v, m, g, strict=True))
+    dtypes = gpu.DTYPES if device.type != "cpu" else (torch.float32,)
+    plain = all(are_plain(tensors, device, dtypes) for tensors in zip(v, m, g, strict=True))
     skipped = None if found_inf is None else (found_inf.to(device, non_blocking=True).reshape(()) != 0).float()
     if plain and device.type == "cpu" and skipped is None and cpu.available():
         cpu.add_squares_(v, m, g, weights)
         return
     # Rounding errors near 0 are absolute rather than relative, so subtract slightly less.
     least = _ROUNDING_MARGIN * torch.finfo(v[0].dtype).eps * torch.finfo(v[0].dtype).tiny + _LEAST
-    add_squares_ = gpu.add_squares_ if plain and has_kernels(device) else _add_squares_
+    add_squares_ = gpu.add_squares_ if plain and gpu.usable(device, _alike) else _add_squares_
     add_squares_(v, m, g, *weights, least, skipped)
 
 
@@ -412,11 +413,12 @@ def _of_table(g: Tensor, v: Tensor, workers: int, beta2: float, weights: Weights
 
 
 def has_kernels(device: torch.device) -> bool:
-    """Return whether the Triton kernel for `prepare_` is usable on `device`.
+    """Return whether all Triton kernels for the second moment are usable on `device`.
 
-    The first call compiles the kernel and synchronizes with the device.
+    The first call compiles them and synchronizes with the device.
     """
-    return gpu.usable(device, _alike)
+    usable = gpu.usable(device, _alike), guarded_estimate.has_kernels(device), second_moment_sync.has_kernels(device)
+    return all(usable)
 
 
 def are_noise(
@@ -462,13 +464,16 @@ def _add_squares_(
 
 def _alike(device: torch.device) -> bool:
     """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
-    results = []
-    for add_squares_ in (gpu.add_squares_, _add_squares_):
-        v, m, g = gpu.samples(3, device)
-        for skipped in (None, v[0].new_zeros(()), v[0].new_ones(())):
-            add_squares_(v, m, g, 0.9, 0.3, -0.5, 0.01, skipped)
-        results.append(torch.cat(v))
-    return torch.allclose(results[0], results[1], atol=1e-5)
+    flags = gpu.table((0.0, 1.0), torch.float32, device)
+    for dtype in gpu.DTYPES:
+        v, m, g = gpu.samples(3, device, dtype)
+        expected = [piece.float() for piece in gpu.samples(3, device, dtype)[0]]
+        for skipped in flags.unbind():
+            gpu.add_squares_(v, m, g, 0.9, 0.3, -0.5, 0.01, skipped)
+        _add_squares_(expected, [t.float() for t in m], [t.float() for t in g], 0.9, 0.3, -0.5, 0.01, None)
+        if not gpu.are_close(v, expected):
+            return False
+    return True
 
 
 def _batches(tensors: list[Tensor]) -> Iterator[slice]:

@@ -21,6 +21,7 @@ the grid points.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate
 
 import torch
 from torch import Tensor
@@ -61,29 +62,37 @@ def encode(values: Tensor, out: Tensor, grid: float = 0) -> None:
     """
     if not values.numel():
         return
-    shift = 2 ** ((grid * _GOLDEN % 1 - 0.5) / STEPS)
     if _is_native(out) and _is_native(values) and values.dtype == torch.float32:
-        cpu.logs_encode(values, shift, out)
+        cpu.logs_encode(values, _shift(grid), out)
+    elif _suits_triton([values], out.device):
+        gpu.logs_encode([gpu.Slice(values, 0, 1.0)], _shift(grid), out)
+    else:
+        _encode_in_torch(values, _shift(grid), out)
+
+
+def encode_slices(slices: Sequence[gpu.Slice], out: Tensor, grid: float) -> None:
+    """Encode factor v of each slice into its part of `out`, and 0 for the elements that no slice covers."""
+    numel = max(0, len(out) - _HEAD)
+    if slices and _suits_triton([part.v for part in slices], out.device):
+        if sum(part.v.numel() for part in slices) < numel:
+            out.zero_()
+        gpu.logs_encode(slices, _shift(grid), out)
         return
-    values = values.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
-    largest = values.max() * shift
-    out[:_HEAD].view(2, -1).copy_(largest.float().view(1).view(torch.uint8))
-    codes = values.div_(largest).log2_().mul_(STEPS).add_(_MAX_CODE).round_()
-    out[_HEAD:].copy_(codes.nan_to_num_(nan=0.0, neginf=0.0).clamp_(0, _MAX_CODE))
+    values = torch.zeros(numel, dtype=torch.float32, device=out.device)
+    for v, offset, factor in slices:
+        values[offset : offset + len(v)].add_(v, alpha=factor)
+    encode(values, out, grid)
 
 
 def decode(message: Tensor) -> Tensor:
     """Decode a payload into float32 values."""
     if not message.numel():
         return torch.zeros(0, dtype=torch.float32, device=message.device)
-    shares = gpu.table(_SHARES, torch.float32, message.device)
     if _is_native(message):
-        values = shares.new_empty(message.numel() - _HEAD)
-        cpu.logs_decode(message, shares, values)
+        values = torch.empty(message.numel() - _HEAD, dtype=torch.float32, device=message.device)
+        cpu.logs_decode(message, gpu.table(_SHARES, torch.float32, message.device), values)
         return values
-    largest = message[:_HEAD].clone().view(torch.float32)[0]
-    codes = message[_HEAD:]
-    return (shares * largest).index_select(0, codes.int())  # int64 indices would take twice the memory.
+    return _mean_in_triton([message]) if has_kernels(message.device) else _decode_in_torch(message)
 
 
 def encode_mean(messages: Sequence[Tensor], out: Tensor, grid: int) -> None:
@@ -91,9 +100,12 @@ def encode_mean(messages: Sequence[Tensor], out: Tensor, grid: int) -> None:
 
     A mean of 0, which also results if there are no payloads, tells the workers to keep their own values.
     """
-    mean = torch.zeros(len(out) - _HEAD, dtype=torch.float32, device=out.device)
-    for message in messages:
-        mean.add_(decode(message), alpha=1 / len(messages))
+    if messages and has_kernels(out.device):
+        mean = _mean_in_triton(messages)
+    else:
+        mean = torch.zeros(len(out) - _HEAD, dtype=torch.float32, device=out.device)
+        for message in messages:
+            mean.add_(decode(message), alpha=1 / len(messages))
     encode(mean, out, grid * 2**0.5)  # The irrational factor decouples this grid from the workers' grid.
 
 
@@ -108,6 +120,74 @@ def average_(v: Tensor, sent: Tensor, mean: Tensor, weight: float) -> None:
         return
     lower_bound = torch.minimum(v, mean * (weight / 2))
     v.add_(mean.addcmul(sent, mean.sign(), value=-1), alpha=weight).clamp_(min=lower_bound.to(v.dtype))
+
+
+def average_slices_(slices: Sequence[gpu.Slice], sent: Tensor, mean: Tensor) -> None:
+    """Apply `average_` to each slice, with its factor as the weight and with its part of `sent` and `mean`."""
+    if _suits_triton([part.v for part in slices], sent.device):
+        gpu.average_squares_(slices, sent, mean)
+        return
+    for v, offset, weight in slices:
+        average_(v, sent[offset : offset + len(v)], mean[offset : offset + len(v)], weight)
+
+
+def has_kernels(device: torch.device) -> bool:
+    """Return whether the Triton kernels of this module are usable on `device`.
+
+    The first call compiles them and synchronizes with the device.
+    """
+    return gpu.usable(device, _alike)
+
+
+def _shift(grid: float) -> float:
+    return float(2 ** ((grid * _GOLDEN % 1 - 0.5) / STEPS))
+
+
+def _encode_in_torch(values: Tensor, shift: float, out: Tensor) -> None:
+    values = values.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
+    largest = values.max() * shift
+    out[:_HEAD].view(2, -1).copy_(largest.float().view(1).view(torch.uint8))
+    codes = values.div_(largest).log2_().mul_(STEPS).add_(_MAX_CODE).round_()
+    out[_HEAD:].copy_(codes.nan_to_num_(nan=0.0, neginf=0.0).clamp_(0, _MAX_CODE))
+
+
+def _decode_in_torch(message: Tensor) -> Tensor:
+    shares = gpu.table(_SHARES, torch.float32, message.device)
+    largest = message[:_HEAD].clone().view(torch.float32)[0]
+    return (shares * largest).index_select(0, message[_HEAD:].int())  # int64 indices would take twice the memory.
+
+
+def _mean_in_triton(messages: Sequence[Tensor]) -> Tensor:
+    mean = messages[0].new_empty(len(messages[0]) - _HEAD, dtype=torch.float32)
+    gpu.logs_mean(messages, mean)
+    return mean
+
+
+def _suits_triton(tensors: Sequence[Tensor], device: torch.device) -> bool:
+    return has_kernels(device) and all(
+        t.dtype in gpu.DTYPES and t.device == device and t.is_contiguous() for t in tensors
+    )
+
+
+def _alike(device: torch.device) -> bool:
+    """Return whether the Triton kernels match the PyTorch implementation on sample data, with a slice of each dtype."""
+    (pieces,) = gpu.samples(1, device)
+    offsets = accumulate(map(len, pieces), initial=0)
+    slices = [gpu.Slice(v.square().to(t), at, 0.5) for v, t, at in zip(pieces, gpu.DTYPES, offsets, strict=False)]
+    v = torch.cat([part.v.float() for part in slices])
+    found, expected, other = torch.zeros(3, _HEAD + len(v), dtype=torch.uint8, device=device)
+    gpu.logs_encode(slices, 1.01, found)
+    _encode_in_torch(0.5 * v, 1.01, expected)
+    encodes = int((found != expected).sum()) <= len(v) // 1000  # Halfway between two codes, rounding errors decide.
+
+    _encode_in_torch(v.flip(0), 1.0, other)
+    sent = _decode_in_torch(found)
+    mean = (sent + _decode_in_torch(other)) / 2
+    gpu.average_squares_(slices, sent, mean)
+    average_(v, sent, mean, 0.5)
+    averaged = zip(slices, v.split(list(map(len, pieces))), strict=True)
+    decodes = gpu.are_close([_mean_in_triton([found, other])], [mean])
+    return encodes and decodes and all(gpu.are_close([part.v], [piece]) for part, piece in averaged)
 
 
 def _is_native(tensor: Tensor) -> bool:

@@ -32,7 +32,7 @@ from torch import Tensor
 from decent_opt.algorithms.adam.detect import has_plain_parameters, stepping_optimizer
 from decent_opt.buckets.bucket import Bucket, piece_of
 from decent_opt.buckets.compressed import BucketState
-from decent_opt.buckets.fused_ops import add_but_to_zeros_
+from decent_opt.buckets.fused_ops import add_but_to_zeros_, sample_bucket, suits_triton, values_of
 from decent_opt.native import cpu, gpu
 from decent_opt.native.cpu import Drift
 from decent_opt.state.optimizer_state import COPY, DRIFT, like
@@ -55,8 +55,8 @@ def follow_(drifts: Sequence[Drift | None], late: Sequence[Tensor], bucket: Buck
     """
     if bucket.is_native:
         cpu.pull_moments_(drifts, late, bucket.pieces)
-    elif bucket.is_plain and has_kernels(bucket.device):
-        gpu.follow_(drifts, late, bucket.pieces)
+    elif suits_triton(bucket) and has_kernels(bucket.device):
+        gpu.correct_(bucket.pieces, bucket.remainders, late, 0.0, drifts)
     else:
         _follow_in_torch_(drifts, late, bucket)
 
@@ -140,14 +140,19 @@ def groups_with_momentum(replica: Replica) -> list[tuple[dict[str, Any], float]]
 
 def _alike(device: torch.device) -> bool:
     """Return whether the Triton kernel matches the PyTorch implementation on sample data."""
-    x, u, late = gpu.samples(3, device)
-    expected_x, expected_u, _ = gpu.samples(3, device)
-    coefficients = 0.9, 0.5, 0.2
-    drifts = [Drift(piece, *coefficients) for piece in u]
-    expected_drifts = [Drift(piece, *coefficients) for piece in expected_u]
-    gpu.follow_(drifts, late, x)
-    _follow_in_torch_(expected_drifts, late, Bucket(torch.float32, device, expected_x, numel=sum(map(len, x))))
-    return torch.allclose(torch.cat(x + u), torch.cat(expected_x + expected_u), atol=1e-5)
+    found: list[Tensor] = []
+    expected: list[Tensor] = []
+    for dtype in gpu.DTYPES:
+        for results in (found, expected):
+            bucket = sample_bucket(dtype, device)
+            _, u, late = gpu.samples(3, device)
+            drifts = [Drift(piece, 0.9, 0.5, 0.2) for piece in u]
+            if results is expected:
+                _follow_in_torch_(drifts, late, bucket)
+            else:
+                gpu.correct_(bucket.pieces, bucket.remainders, late, 0.0, drifts)
+            results += [values_of(bucket), *u]
+    return gpu.are_close(found, expected)
 
 
 def _follow_in_torch_(drifts: Sequence[Drift | None], late: Sequence[Tensor], bucket: Bucket) -> None:
