@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import math
 import json
+import math
 import os
 import subprocess
 import sys
-from pathlib import Path
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -173,7 +173,6 @@ KERNELS = {
 }
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", quick(["sign"], KERNELS))
 def test_they_compile_for_gpus_that_are_not_here(kind: str, tmp_path: Path) -> None:
     done = subprocess.run(

@@ -9,7 +9,14 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.algorithms.onebit import first_moment, grad_noise, guarded_estimate, second_moment, second_moment_sync, sgd_momentum
+from decent_opt.algorithms.onebit import (
+    first_moment,
+    grad_noise,
+    guarded_estimate,
+    second_moment,
+    second_moment_sync,
+    sgd_momentum,
+)
 from decent_opt.buckets import fused_ops
 from decent_opt.buckets.bucket import Bucket
 from decent_opt.compression import Sign
@@ -99,7 +106,14 @@ def test_drifts() -> None:
 
 @pytest.mark.parametrize(
     ("module", "kernel"),
-    [(grad_noise, "products"), (second_moment, "add_squares_"), (first_moment, "correct_"), (sgd_momentum, "correct_"), (guarded_estimate, "guard_squares_"), (second_moment_sync, "average_squares_")],
+    [
+        (grad_noise, "products"),
+        (second_moment, "add_squares_"),
+        (first_moment, "correct_"),
+        (sgd_momentum, "correct_"),
+        (guarded_estimate, "guard_squares_"),
+        (second_moment_sync, "average_squares_"),
+    ],
 )
 def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
     torch.set_default_dtype(torch.bfloat16)  # kernels would take its memory for float32
