@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.buckets.compressed import BucketState
-from decent_opt.buckets.fused_ops import CpuSignOps
+from decent_opt.buckets.fused_ops import CpuSignOps, TritonSignOps
 from decent_opt.buckets.host_copy import copying
 from decent_opt.buckets.message import (
     check,
@@ -211,6 +211,11 @@ class CompressedAllReduce:
         n = self._transport.size
         compressor = state.compressor
         s = _entry_for(self.residuals, state)
+        gain = min(settings.gain, LOOKAHEAD_GAIN) if settings.lookahead else settings.gain
+        if isinstance(state.ops, TritonSignOps):
+            velocity = None if settings.momentum is None else (_entry_for(self.velocities, state), settings.momentum)
+            state.ops.reduce(list(messages.values()), settings.rate / n, s, out, gain, settings.lookahead, velocity)
+            return
         previous = s.clone() if settings.lookahead and isinstance(compressor, Sign) else None
 
         # s <- s + d + mu u
@@ -223,11 +228,7 @@ class CompressedAllReduce:
             s.add_(u, alpha=1 + settings.momentum)
 
         # b = Q(s), or Q(s + d) with lookahead
-        target = s
-        gain = settings.gain
-        if previous is not None:
-            target = previous.lerp_(s, 2)
-            gain = min(gain, LOOKAHEAD_GAIN)
+        target = s if previous is None else previous.lerp_(s, 2)
         if isinstance(compressor, Sign):
             compressor = replace(compressor, gain=gain)
         if (ops := _fused_ops(state, compressor)) is not None:

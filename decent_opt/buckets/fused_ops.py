@@ -218,17 +218,16 @@ class TritonSignOps:
         out: Tensor,
         gain: float,
         lookahead: bool = False,
-        velocity: Tensor | None = None,
-        momentum: float = 0.0,
+        velocity: tuple[Tensor, float] | None = None,
     ) -> None:
         """Run the arithmetic of a reducer (`compressed_allreduce.py`) in three launches, and write b into `out`.
 
         d = weight sum_k q_k;    u <- mu u + d;    s <- s + d + mu u;    b = Q(s);    s <- s - b
 
-        With `lookahead`, b encodes s as if it had grown twice.
+        `velocity` is (u, mu), if there is momentum. With `lookahead`, b encodes s as if it had grown twice.
         """
         d = self._kernels.sum_of(list(map(payload, messages)), [weight] * len(messages))
-        self._kernels.reduce_signs(d, residual, velocity, momentum, float(lookahead), gain, *self._cut(out))
+        self._kernels.reduce_signs(d, residual, velocity, float(lookahead), gain, *self._cut(out))
         self.add([residual], [out], [-1.0])
 
     def _cut(self, message: Tensor) -> tuple[Tensor, Tensor]:
@@ -426,5 +425,5 @@ def _alike(device: torch.device) -> bool:
     u = torch.cat(velocities)
     step = q + 0.5 * (0.5 * u + q)
     expected += [0.5 * u + q, s + step - 0.8 * compressed(s + 2 * step)]
-    ops.reduce([message, message], 0.5, s, torch.empty_like(message), 0.8, lookahead=True, velocity=u, momentum=0.5)
+    ops.reduce([message, message], 0.5, s, torch.empty_like(message), 0.8, lookahead=True, velocity=(u, 0.5))
     return gpu.are_close([*found, u, s], expected)

@@ -159,15 +159,15 @@ class Kernels:
         return norms
 
     def reduce_signs(
-        self, total: gpu.Signs, residual: Tensor, velocity: Tensor | None, momentum: float, ahead: float, gain: float,
+        self, total: gpu.Signs, residual: Tensor, velocity: tuple[Tensor, float] | None, ahead: float, gain: float,
         scales: Tensor, codes: Tensor,
     ) -> None:  # fmt: skip
         """Add `total` to a flat residual and encode the result, in one pass. See the kernel for the equations."""
         bits = codes.new_empty(self._chunks, self._stride)
         terms = total.messages, total.units, total.terms, total.chunks
-        velocities = (residual, -1.0) if velocity is None else (velocity, float(momentum))
+        u, momentum = velocity or (residual, -1.0)
         outputs = scales, bits, self._stride
-        self._for_chunks("reduce_signs", *terms, residual, *velocities, float(ahead), float(gain), *outputs)
+        self._for_chunks("reduce_signs", *terms, residual, u, float(momentum), float(ahead), float(gain), *outputs)
         self._for_bytes("pack", bits, self._stride, codes)
 
     def sum_of(self, messages: Sequence[Tensor], weights: Sequence[float]) -> gpu.Signs:

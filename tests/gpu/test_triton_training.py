@@ -152,6 +152,21 @@ def variants(run: bool) -> Iterator[set[tuple[str, str]]]:
         yield found
 
 
+@contextmanager
+def faster_interpreter() -> Iterator[None]:
+    """Triton's interpreter patches its whole language again for each call of a helper, which takes most of its time."""
+    from triton.runtime.interpreter import InterpretedFunction
+
+    plain = InterpretedFunction.__call__
+
+    def call(function: Any, *args: Any, **kwargs: Any) -> Any:
+        is_ours = function.fn.__module__.startswith("decent_opt.")
+        return function.rewrite()(*args, **kwargs) if is_ours else plain(function, *args, **kwargs)
+
+    with mock.patch.object(InterpretedFunction, "__call__", call):
+        yield
+
+
 def train_with_triton(case: Case) -> tuple[list[Result], set[str]]:
     """Return the results and the names of the kernels. Other tests run the self-tests, which are slow here."""
     with fake_triton(), mock.patch.object(gpu, "usable", side_effect=lambda device, _: device.type == "cuda") as usable:
@@ -161,7 +176,7 @@ def train_with_triton(case: Case) -> tuple[list[Result], set[str]]:
         with variants(run=False) as checked, mock.patch.object(torch, "allclose", return_value=True):
             for self_test in self_tests:
                 self_test(torch.device("cpu"))
-        with variants(run=True) as launched:
+        with variants(run=True) as launched, faster_interpreter():
             results = run_ranks(train, case.workers, "loopback", ("cuda", case), timeout=200)
     assert launched <= checked
     return results, {name for name, _ in launched}
