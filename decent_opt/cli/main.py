@@ -54,11 +54,24 @@ def doctor(
     gloo: Annotated[
         bool, typer.Option("--gloo", help="Also let two real processes average a number over gloo (seconds).")
     ] = False,
+    gpu: Annotated[
+        bool,
+        typer.Option(
+            "--gpu", help="Instead, test the kernels and both methods on one GPU, or under torchrun on all of them."
+        ),
+    ] = False,
 ) -> None:
     """Show what is installed, also for which integrations, which backends work here, and run a live check.
 
     Exits with 1, and says why, when something that is needed is missing.
     """
+    if gpu:
+        from decent_opt.cli import doctor_gpu
+
+        if gloo:
+            raise typer.BadParameter("--gloo cannot be combined with --gpu. Run one after the other.")
+        raise typer.Exit(0 if doctor_gpu.run() else 1)
+
     from decent_opt.cli import doctor as report  # imports torch, which `--version` and `--help` can do without
 
     checks = [report.live_check("loopback")]

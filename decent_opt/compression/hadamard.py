@@ -114,12 +114,17 @@ def decode_mean_in_torch(messages: Tensor, layout: MessageLayout, buffer: Tensor
         torch._foreach_copy_(regions, total.to(buffer.dtype).unbind())
 
 
+def has_kernels(device: torch.device, bits: int, dtype: torch.dtype) -> bool:
+    """Return whether the Triton kernels are usable on `device`. The first call compiles and tests them."""
+    return dtype in hadamard_gpu.DTYPES and gpu.usable(device, _SelfTest(bits, dtype))
+
+
 def _uses_c(buffer: Tensor) -> bool:
     return buffer.is_cpu and buffer.dtype in hadamard_cpu.DTYPES and cpu.available()
 
 
 def _uses_triton(buffer: Tensor, bits: int) -> bool:
-    return buffer.dtype in hadamard_gpu.DTYPES and gpu.usable(buffer.device, _SelfTest(bits, buffer.dtype))
+    return has_kernels(buffer.device, bits, buffer.dtype)
 
 
 @dataclass(frozen=True)

@@ -23,11 +23,16 @@ def uniform(seed: int, count: int, dtype: torch.dtype = torch.float32, device: t
     out = torch.empty(-(-count // 4), 4, dtype=dtype, device=device)
     if dtype == torch.float32 and out.device.type == "cpu" and cpu.available():
         cpu.uniform_(seed, out)
-    elif dtype == torch.float32 and count and gpu.usable(out.device, _alike):
+    elif dtype == torch.float32 and count and has_kernels(out.device):
         gpu.uniform_(seed, out)
     else:
         _fill(seed, out)
     return out.view(-1)[:count]
+
+
+def has_kernels(device: torch.device) -> bool:
+    """Return whether the Triton kernel is usable on `device`. The first call compiles and tests it."""
+    return gpu.usable(device, _alike)
 
 
 def _fill(seed: int, out: Tensor) -> None:

@@ -6,6 +6,8 @@ Two processes share the GPU. NCCL allows that from 2.30 on; tests of its own way
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
@@ -157,3 +159,14 @@ def hooked(rank: int, device: str, kind: str, store: str) -> Tensor:
 def test_gradient_hooks_over_nccl(ranks: RankPool, own_ranks: RankPool, tmp_path: Path, kind: str) -> None:
     found = on_one_gpu(own_ranks, hooked, "cuda", kind, str(tmp_path / "store"))
     assert alike(found, ranks.run(hooked, 2, ("cpu", kind, "")))
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("processes", [1, 2])
+def test_doctor_passes_alone_and_under_torchrun(processes: int) -> None:
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"] if processes == 2 else []
+    command = [sys.executable, *torchrun, "-m", "decent_opt.cli", "doctor", "--gpu"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=500, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.count("ok     training: ") == 2
+    assert ("2 ranks on 1 host" if processes == 2 else "2 virtual workers") in done.stdout

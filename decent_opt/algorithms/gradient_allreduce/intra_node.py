@@ -26,7 +26,7 @@ def reduce_scatter_(host: Transport, buffer: Tensor, spans: Sequence[slice], scr
     send_and_receive(host, {peer: buffer[spans[peer]] for peer in peers}, dict(zip(peers, received, strict=True)))
     if not len(own):
         return
-    if own.dtype in hadamard_gpu.DTYPES and gpu.usable(own.device, _SelfTest(own.dtype)):
+    if has_kernels(own.device, own.dtype):
         hadamard_gpu.mean_in_order_(own, received, host.rank)
     else:
         _mean_in_order_(own, received, host.rank)
@@ -36,6 +36,11 @@ def all_gather_(host: Transport, buffer: Tensor, spans: Sequence[slice]) -> None
     """Copy every rank's span to the buffers of the other ranks of the host."""
     others = {peer: buffer[spans[peer]] for peer in range(host.size) if peer != host.rank}
     send_and_receive(host, dict.fromkeys(others, buffer[spans[host.rank]]), others)
+
+
+def has_kernels(device: torch.device, dtype: torch.dtype) -> bool:
+    """Return whether the Triton kernel is usable on `device`. The first call compiles and tests it."""
+    return dtype in hadamard_gpu.DTYPES and gpu.usable(device, _SelfTest(dtype))
 
 
 def _mean_in_order_(own: Tensor, received: Tensor, rank: int) -> None:

@@ -1,0 +1,217 @@
+"""The checks of `decent-opt doctor --gpu`. Each returns what it has found, or raises if it fails."""
+
+from __future__ import annotations
+
+import hashlib
+import pkgutil
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from decent_opt.algorithms import onebit
+from decent_opt.algorithms.gradient_allreduce import intra_node
+from decent_opt.communication import connect
+from decent_opt.compression import PHILOX, Key, Layout, hadamard, make_compressor, names, philox
+from decent_opt.compression.fused import Fused
+from decent_opt.compression.tiles import matrix_of, tiles_of
+from decent_opt.config import DecentConfig
+from decent_opt.config.default_exchange import DEFAULT_EXCHANGE_WITH_ADAM
+from decent_opt.integrations.ddp import decentralize
+from decent_opt.native import gpu, hadamard_gpu
+from decent_opt.testing import run_ranks
+
+Check = Callable[[torch.device], str]
+
+TIMEOUT = 60.0  # seconds that a rank waits for a peer, which may be compiling kernels
+STEPS = 12
+CODEC_SHAPE = (4096, 4096)
+_BLOCKING_ROUNDS = 4  # The remaining steps of the 1-bit sync overlap their messages with compute.
+_LEARNING_RATE = 3e-3
+_REPEATS = 10
+
+
+class CheckFailed(Exception):
+    """A check has run and found a wrong result."""
+
+
+def all_checks() -> Iterator[tuple[str, Check]]:
+    """Yield the checks with their names, in the same order on every rank."""
+    for name, self_test in _self_tests():
+        yield f"kernels: {name}", partial(_check_kernels, self_test)
+    yield "throughput: allreduce, 4 bits", _time_hadamard
+    yield "throughput: onebit", _time_signs
+    # These come last, because NCCL ends the process if a collective fails.
+    for algorithm in ("allreduce", "onebit"):
+        yield f"training: {algorithm}", partial(_check_training, algorithm)
+
+
+# -- kernels -------------------------------------------------------------------------------------------------------
+
+
+def _self_tests() -> Iterator[tuple[str, Callable[[torch.device], bool]]]:
+    """Yield the comparisons with torch that training itself makes before it uses a kernel."""
+    for dtype in hadamard_gpu.DTYPES:
+        name = str(dtype).removeprefix("torch.")
+        # Compiling takes most of the time, so the other bit widths are tested with one dtype only.
+        for bits in hadamard.BITS if dtype == torch.float32 else [4]:
+            yield f"allreduce, {bits} bits, {name}", partial(hadamard.has_kernels, bits=bits, dtype=dtype)
+        yield f"mean in a host, {name}", partial(intra_node.has_kernels, dtype=dtype)
+    for module in pkgutil.iter_modules(onebit.__path__):
+        if (has_kernels := getattr(import_module(f"{onebit.__name__}.{module.name}"), "has_kernels", None)) is not None:
+            yield f"onebit, {module.name}", has_kernels
+    for name in names():
+        if isinstance(compressor := make_compressor(name), Fused):
+            yield f"compressor {name}", partial(_has_kernels, compressor)
+    yield "random numbers", philox.has_kernels
+
+
+def _has_kernels(compressor: Fused, device: torch.device) -> bool:
+    return compressor.kernels(Layout.of((1,)), torch.float32, device) is not None
+
+
+def _check_kernels(self_test: Callable[[torch.device], bool], device: torch.device) -> str:
+    if find_spec("triton") is None:
+        raise CheckFailed("Triton is not installed, so training uses slower torch operations")
+    if not self_test(device):
+        raise CheckFailed("not usable, so training uses slower torch operations")
+    return "match the reference"
+
+
+# -- throughput ----------------------------------------------------------------------------------------------------
+
+
+def _time_hadamard(device: torch.device) -> str:
+    values = gpu.random(*CODEC_SHAPE, device)
+    layout = hadamard.MessageLayout(list(tiles_of(matrix_of(values))), 4, values.dtype)
+    messages = values.new_zeros(1, layout.nbytes, dtype=torch.uint8)
+    encode = partial(hadamard.encode, values.view(-1), layout, messages[0], 0)
+    # With 4 bits, normally distributed values have a relative error of 0.10.
+    return _time_codec(values, encode, partial(hadamard.decode_mean, messages, layout), max_error=0.12)
+
+
+def _time_signs(device: torch.device) -> str:
+    values = gpu.random(*CODEC_SHAPE, device)
+    compressor = make_compressor(DEFAULT_EXCHANGE_WITH_ADAM["compressor"])
+    layout = Layout.of(CODEC_SHAPE)
+    key = Key(draws=PHILOX)
+    message = values.new_zeros(compressor.nbytes(layout, values.dtype), dtype=torch.uint8)
+    encode = partial(compressor.encode, values.view(-1), layout, message, key)
+    decode = partial(compressor.decode_add_, layout=layout, message=message, weight=1.0, key=key)
+    # With these signs, normally distributed values have a relative error of 0.66.
+    return _time_codec(values, encode, decode, max_error=0.75)
+
+
+def _time_codec(values: Tensor, encode: Callable[[], None], decode: Callable[[Tensor], None], max_error: float) -> str:
+    """Check one round trip, which also compiles the kernels, and then time both directions and a plain copy."""
+    decoded = torch.zeros_like(values)
+    encode()
+    decode(decoded.view(-1))
+    error = float((decoded - values).norm() / values.norm())
+    if not error <= max_error:
+        raise CheckFailed(f"the decoded values have a relative error of {error:.3g}, expected at most {max_error}")
+    calls = {"encode": encode, "decode": partial(decode, decoded.view(-1)), "copy": partial(decoded.copy_, values)}
+    speeds = (f"{name} {values.nbytes / _seconds(call) / 1e9:.4g}" for name, call in calls.items())
+    return f"{', '.join(speeds)} GB/s of float32"
+
+
+def _seconds(call: Callable[[], object]) -> float:
+    torch.cuda.synchronize()
+    start = time.perf_counter()
+    for _ in range(_REPEATS):
+        call()
+    torch.cuda.synchronize()
+    return (time.perf_counter() - start) / _REPEATS
+
+
+# -- training ------------------------------------------------------------------------------------------------------
+
+
+class _Student(nn.Module):
+    """A two-layer network whose forward pass returns its loss at reproducing its input."""
+
+    def __init__(self, device: torch.device) -> None:
+        super().__init__()
+        first, second = gpu.random(2, 32 * 64, device) / 8
+        self.first = nn.Parameter(first.view(32, 64).clone())
+        self.second = nn.Parameter(second.view(64, 32).clone())
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return (torch.tanh(inputs @ self.first) @ self.second - inputs).square().mean()
+
+    def flat(self) -> Tensor:
+        """Return all parameters as one vector in host memory."""
+        return torch.cat([parameter.detach().flatten() for parameter in self.parameters()]).cpu()
+
+
+def _batch(rank: int, step: int) -> Tensor:
+    return torch.randn(128, 32, generator=torch.Generator().manual_seed(rank * (STEPS + 1) + step))
+
+
+def _check_training(algorithm: str, device: torch.device) -> str:
+    if dist.is_initialized():
+        return _train(dist.get_rank(), algorithm, device)
+    return str(run_ranks(_train, 2, "loopback", (algorithm, device), timeout=2 * TIMEOUT)[0])
+
+
+def _train(rank: int, algorithm: str, device: torch.device) -> str:
+    """Train one worker, and compare it with its peers and with uncompressed training on the CPU. Collective."""
+    student = _Student(device)
+    model = DistributedDataParallel(student) if dist.is_initialized() else student
+    initial = student.flat()
+    options = {"waiting_rounds": _BLOCKING_ROUNDS} if algorithm == "onebit" else {}
+    config = DecentConfig.load({"algorithm": algorithm, "timeout": TIMEOUT, "report": False, **options})
+    base = torch.optim.AdamW(model.parameters(), lr=_LEARNING_RATE)
+    # Virtual workers would otherwise share the GPU's one autograd thread, and could not wait for each other in it.
+    with (
+        closing(decentralize(model, base, config=config)) as optimizer,
+        torch.autograd.set_multithreading_enabled(False),
+    ):
+        for step in range(STEPS):
+            optimizer.zero_grad()
+            model(_batch(rank, step).to(device)).backward()
+            optimizer.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+        own = student.flat()
+        if algorithm == "onebit":
+            optimizer.consensus_()
+    final = student.flat()
+    with torch.no_grad():
+        loss = float(student(_batch(0, STEPS).to(device)))
+    spread = float((own - final).norm() / (final - initial).norm())
+    with closing(connect(timeout=TIMEOUT)) as transport:
+        digests = transport.gather(hashlib.sha256(final.numpy().tobytes()).hexdigest())
+
+    start, expected = _reference_losses(len(digests))
+    losses = f"loss {start:.3f} to {loss:.3f} (uncompressed on the CPU: {expected:.3f})"
+    # Correct runs on CPUs miss the reference by a few percent of its progress.
+    if not abs(loss - expected) <= 0.15 * (start - expected):
+        raise CheckFailed(losses)
+    if len(set(digests)) > 1:
+        raise CheckFailed(f"the replicas should be bit-identical at the end, but differ; {losses}")
+    if algorithm == "allreduce":
+        return f"{losses}; replicas bit-identical"
+    apart = f"replicas differ from their average by {spread:.0%} of the distance moved"
+    if not spread <= 0.5:
+        raise CheckFailed(apart)
+    return f"{losses}; {apart}"
+
+
+def _reference_losses(workers: int) -> tuple[float, float]:
+    """Return the loss before and after training with the workers' exact mean gradient."""
+    student = _Student(torch.device("cpu"))
+    optimizer = torch.optim.AdamW(student.parameters(), lr=_LEARNING_RATE)
+    start = student(_batch(0, STEPS)).item()
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        student(torch.cat([_batch(rank, step) for rank in range(workers)])).backward()
+        nn.utils.clip_grad_norm_(student.parameters(), 1.0)
+        optimizer.step()
+    return start, student(_batch(0, STEPS)).item()
