@@ -7,6 +7,7 @@ import pkgutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from fnmatch import fnmatch
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -16,6 +17,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt import buckets
 from decent_opt.algorithms import onebit
 from decent_opt.algorithms.gradient_allreduce import intra_node
 from decent_opt.communication import connect
@@ -64,9 +66,13 @@ def _self_tests() -> Iterator[tuple[str, Callable[[torch.device], bool]]]:
         for bits in hadamard.BITS if dtype == torch.float32 else [4]:
             yield f"allreduce, {bits} bits, {name}", partial(hadamard.has_kernels, bits=bits, dtype=dtype)
         yield f"mean in a host, {name}", partial(intra_node.has_kernels, dtype=dtype)
-    for module in pkgutil.iter_modules(onebit.__path__):
-        if (has_kernels := getattr(import_module(f"{onebit.__name__}.{module.name}"), "has_kernels", None)) is not None:
-            yield f"onebit, {module.name}", has_kernels
+    # Each module of the 1-bit sync that has kernels defines `has_kernels(device)` or `has_<kind>_kernels(device)`.
+    for package in (onebit, buckets):
+        for _, name, _ in pkgutil.iter_modules(package.__path__):
+            module = import_module(f"{package.__name__}.{name}")
+            for attribute, function in vars(module).items():
+                if fnmatch(attribute, "has_*kernels") and function.__module__ == module.__name__:
+                    yield f"onebit, {name}", function
     for name in names():
         if isinstance(compressor := make_compressor(name), Fused):
             yield f"compressor {name}", partial(_has_kernels, compressor)
@@ -117,7 +123,11 @@ def _time_codec(values: Tensor, encode: Callable[[], None], decode: Callable[[Te
     error = float((decoded - values).norm() / values.norm())
     if not error <= max_error:
         raise CheckFailed(f"the decoded values have a relative error of {error:.3g}, expected at most {max_error}")
-    calls = {"encode": encode, "decode": partial(decode, decoded.view(-1)), "copy": partial(decoded.copy_, values)}
+    calls: dict[str, Callable[[], object]] = {
+        "encode": encode,
+        "decode": partial(decode, decoded.view(-1)),
+        "copy": partial(decoded.copy_, values),
+    }
     speeds = (f"{name} {values.nbytes / _seconds(call) / 1e9:.4g}" for name, call in calls.items())
     return f"{', '.join(speeds)} GB/s of float32"
 

@@ -27,7 +27,7 @@ from decent_opt._version import __version__
 from decent_opt.cli import doctor_checks
 from decent_opt.cli.doctor import installed_version
 from decent_opt.communication import Transport, connect
-from decent_opt.errors import PeerLost
+from decent_opt.errors import DecentError
 from decent_opt.native import gpu
 from decent_opt.testing import RankFailed
 
@@ -72,7 +72,7 @@ def report(device: torch.device) -> bool:
             results.append(passed)
             status = "ok" if passed else "FAILED"
             found = found if passed else _redact(found, hosts)
-            _print(transport, f"{status:<7}{name:<38}{time.monotonic() - check_start:5.1f} s  {found}")
+            _print(transport, f"{status:<7}{name:<39}{time.monotonic() - check_start:5.1f} s  {found}")
         _print(transport, f"\n{sum(results)} of {len(results)} checks passed in {time.monotonic() - start:.0f} s.")
     return all(results)
 
@@ -141,7 +141,7 @@ def _of_all_ranks(transport: Transport, result: tuple[bool, str]) -> tuple[bool,
     """Return rank 0's result if a check has passed on all ranks, and otherwise the failures with their ranks."""
     try:
         results = cast("list[tuple[bool, str]]", transport.gather(result))
-    except PeerLost as error:
+    except DecentError as error:
         return False, f"{result[1]}; no result from the other ranks: {error}"
     failures: dict[str, list[str]] = {}
     for rank, (passed, found) in enumerate(results):

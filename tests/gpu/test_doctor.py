@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 import socket
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stdout
 from types import SimpleNamespace
@@ -21,6 +22,7 @@ from decent_opt.native import gpu, hadamard_gpu
 from decent_opt.testing import RankPool
 from tests.gpu.fake import Mode, fake_triton
 from tests.gpu.test_fake import path as path
+from tests.test_architecture import sources
 
 pytest.importorskip("triton", reason="there is none for this machine")
 pytestmark = [
@@ -60,6 +62,7 @@ def doctor(path: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str
     monkeypatch.setattr(doctor_checks, "_train", train_on_device)
     monkeypatch.setattr(doctor_checks, "CODEC_SHAPE", (16, 256))
     monkeypatch.setattr(doctor_checks, "_REPEATS", 1)
+    monkeypatch.setattr(doctor_checks, "STEPS", 6)
     cuda = SimpleNamespace(
         is_available=lambda: True, device_count=lambda: 1, set_device=id, get_device_properties=lambda _: PROPERTIES
     )
@@ -90,6 +93,19 @@ def test_both_methods_train_and_are_timed(doctor: Any) -> None:
     assert "4 of 4 checks passed" in output
     assert results["training: allreduce"][1].endswith("replicas bit-identical")
     assert re.fullmatch(r"encode \S+, decode \S+, copy \S+ GB/s of float32", results["throughput: onebit"][1])
+
+
+def test_every_module_with_a_self_test_is_checked() -> None:
+    callers = set()
+
+    def usable(*args: Any) -> bool:
+        callers.add(sys._getframe(1).f_globals["__name__"].removeprefix("decent_opt."))
+        return False
+
+    with mock.patch.object(gpu, "usable", usable):
+        for _, self_test in doctor_checks._self_tests():
+            self_test(torch.device("cuda"))
+    assert callers == {module for module, file in sources().items() if "gpu.usable(" in file.read_text("utf-8")}
 
 
 @pytest.mark.long
