@@ -7,7 +7,8 @@
 `HostTransport` connects hosts whose ranks hold copies of one replica, so that each message crosses the slow link only
 once. All ranks of a host compute the same messages. The first rank exchanges the first message with its counterparts on
 the other hosts, the second rank the second message, and so on, which uses all network interfaces. Each rank forwards
-what it receives to the other ranks of its host, so they stay bit-identical.
+what it receives to the other ranks of its host through shared memory (`host_broadcast.py`), so they stay
+bit-identical, and each of them can save a checkpoint alone.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -26,6 +28,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.communication.host_broadcast import HostBroadcast
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.transport import Pending, Traffic, Transport, global_rank
 from decent_opt.errors import ConfigError
@@ -126,6 +129,7 @@ class HostTransport:
         self.size = inter_node.size
         self.in_world = [global_rank(inter_node, rank) for rank in range(inter_node.size)]
         self.message_thread: MessageThread = getattr(inter_node, "message_thread", None) or MessageThread()
+        self._host = HostBroadcast(intra_node)
         self._posted = 0
 
     @property
@@ -138,13 +142,11 @@ class HostTransport:
         sender = self._posted % self.intra_node.size
         self._posted += 1
         own = self.inter_node.post(sends, receives, round) if sender == self.intra_node.rank else None
-        return _OnHost(self.intra_node, sender, own, receives, round)
+        return _OnHost(self._host, sender, own, receives, round)
 
     def any_on_host(self, flag: bool, round: int) -> bool:
         """Return whether any rank of this host passes True. Like `post`, this may run on the message thread."""
-        others = [rank for rank in range(self.intra_node.size) if rank != self.intra_node.rank]
-        received = {rank: torch.zeros(1, dtype=torch.uint8) for rank in others}
-        self.intra_node.post(dict.fromkeys(others, torch.tensor([flag], dtype=torch.uint8)), received, round).wait()
+        received = self._host.gather(torch.tensor([flag], dtype=torch.uint8), round)
         return flag or any(map(bool, received.values()))
 
     def average_(self, tensors: Sequence[Tensor]) -> int:
@@ -191,9 +193,9 @@ class _OnHost:
     """
 
     def __init__(
-        self, intra_node: Transport, sender: int, own: Pending | None, receives: Mapping[int, Tensor], round: int
+        self, host: HostBroadcast, sender: int, own: Pending | None, receives: Mapping[int, Tensor], round: int
     ) -> None:
-        self._intra_node = intra_node
+        self._host = host
         self._sender = sender
         self._own = own
         self._receives = receives
@@ -202,11 +204,9 @@ class _OnHost:
     def wait(self) -> Traffic:
         """Wait for the messages and return the inter-node traffic, which has no bytes on ranks that did not post."""
         traffic = Traffic() if self._own is None else self._own.wait()
-        others = [rank for rank in range(self._intra_node.size) if rank != self._intra_node.rank]
         for peer, message in sorted(self._receives.items()):
+            began = time.perf_counter()
+            self._host.broadcast_(message, self._sender, self._round)
             if self._own is None:
-                forwarded = self._intra_node.post({}, {self._sender: message}, self._round).wait()
-                traffic.wait_seconds[peer] = sum(forwarded.wait_seconds.values())
-            else:
-                self._intra_node.post(dict.fromkeys(others, message), {}, self._round).wait()
+                traffic.wait_seconds[peer] = time.perf_counter() - began
         return traffic
