@@ -7,7 +7,8 @@ Each bucket has one reducer. All n workers send it their message q_k, and it bro
 s is the error-feedback residual, so both directions have error feedback, as in DoubleSqueeze (arXiv 1905.05957). u is
 Nesterov momentum, as in DiLoCo's outer step (arXiv 2311.08105), but only the reducer keeps it. A worker sends
 2 (n - 1) / n messages per bucket for any n. Messages travel through host memory, and the arithmetic runs on the
-parameters' device.
+parameters' device (`transfer.py`). On an accelerator, the buckets form a pipeline: each wave of them is posted as soon
+as it is in host memory, and uploaded as soon as it has arrived. A reducer waits for the device once per bucket.
 
 Sign compression lags behind an update that keeps its direction, so the workers compute their gradients where the mean
 was some steps ago. With lookahead, the reducer sends b = Q(s + d), as if the next mean had arrived and were the same.
@@ -15,15 +16,16 @@ was some steps ago. With lookahead, the reducer sends b = Q(s + d), as if the ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 
 import torch
 from torch import Tensor
 
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.fused_ops import CpuSignOps, TritonSignOps
-from decent_opt.buckets.host_copy import copying
+from decent_opt.buckets.host_copy import copying, finish_copying, on_device, to_host
 from decent_opt.buckets.message import (
     check,
     flag_idle,
@@ -35,6 +37,7 @@ from decent_opt.buckets.message import (
     seal,
     stamp,
 )
+from decent_opt.buckets.transfer import HostBuffers, Transfer
 from decent_opt.communication import Pending, Traffic, Transport
 from decent_opt.compression import Compressor, Key, Sign
 from decent_opt.native import cpu
@@ -98,8 +101,7 @@ class CompressedAllReduce:
         self.idle: set[int] = set()
         self.jumped = False
         self._all_equal: list[bool] = []
-        # Message buffers by (bucket index, sender). They are kept between rounds, since new memory costs page faults.
-        self._buffers: dict[tuple[int, int], Tensor] = {}
+        self._buffers = HostBuffers()
 
     def clear(self) -> None:
         """Drop all per-bucket state, because the buckets may have changed."""
@@ -122,15 +124,13 @@ class CompressedAllReduce:
         return bool(self._all_equal) and all(self._all_equal)
 
     def exchange(
-        self, states: Sequence[BucketState], messages: Sequence[Tensor], round: int, settings: ReducerSettings
-    ) -> tuple[list[Tensor], Traffic]:
-        """Run the all-reduce. Collective.
+        self, transfers: Sequence[Transfer], messages: Iterator[Tensor], round: int, settings: ReducerSettings
+    ) -> Traffic:
+        """Run the all-reduce, and hand each transfer its b (in a direct exchange, the other worker's q_k). Collective.
 
         Args:
-            messages: q_k of each bucket, sealed and in host memory.
-
-        Returns:
-            b of each bucket (in a direct exchange, the other worker's q_k), and the traffic.
+            messages: q_k of each bucket, sealed and in host memory. It may wait for each of them: the earlier ones
+                are already in flight then.
 
         Raises:
             PeerLost: a peer did not answer in time, or sent an unexpected message.
@@ -141,68 +141,86 @@ class CompressedAllReduce:
         self.empty_from = []
         self._all_equal = []
         # A wave is a run of n buckets, one per reducer.
-        waves = [range(first, min(first + n, len(states))) for first in range(0, len(states), n)]
+        waves = [range(first, min(first + n, len(transfers))) for first in range(0, len(transfers), n)]
 
         # Reduce-scatter: post every message to its reducer.
         to_reducers: list[Pending] = []
         for wave in waves:
-            sends = {i % n: messages[i] for i in wave if i % n != me}
-            to_reducers.append(self._transport.post(sends, self._incoming(wave, messages), round))
+            sends = dict(enumerate(islice(messages, len(wave))))
+            sends.pop(me, None)
+            to_reducers.append(self._transport.post(sends, self._incoming(wave, transfers), round))
 
         # Reduce this worker's bucket of each wave, and start the all-gather.
         to_all: list[Pending] = []
         for wave, pending in zip(waves, to_reducers, strict=True):
             traffic.include(pending.wait())
+            answers = {i % n: self._buffer(transfers, i, n) for i in wave}
             sends = {}
-            if (mine := wave.start + me) in wave:
-                received = self._incoming(wave, messages)
-                for sender, message in received.items():
-                    check(message, round, sender, self._transport)
-                answer = self._buffer(messages[mine], mine, n)
-                self._reduce(states[mine], {**received, me: messages[mine]}, answer, round, settings)
+            if (answer := answers.pop(me, None)) is not None:
+                self._reduce(transfers[wave.start + me], self._incoming(wave, transfers), answer, round, settings)
                 sends = {peer: answer for peer in range(n) if peer != me}
-            answers = {i % n: self._buffer(messages[i], i, n) for i in wave if i % n != me}
             to_all.append(self._transport.post(sends, answers, round))
 
-        # Complete the all-gather.
-        for pending in to_all:
+        # Complete the all-gather, and start uploading each wave while the next ones arrive.
+        for wave, pending in zip(waves, to_all, strict=True):
             traffic.include(pending.wait())
-        means = [self._buffer(message, i, n) for i, message in enumerate(messages)]
-        self.idle = {state.bucket_id for state, answer in zip(states, means, strict=True) if is_idle(answer)}
+            for i in wave:
+                if i % n != me:
+                    answer = self._buffer(transfers, i, n)
+                    check(answer, round, i % n, self._transport)
+                    transfers[i].receive(answer)
+        means = [self._buffer(transfers, i, n) for i in range(len(transfers))]
+        self.idle = {one.state.bucket_id for one, mean in zip(transfers, means, strict=True) if is_idle(mean)}
         self.jumped = any(map(has_jump, means))
-        if settings.is_direct(n):
-            means[me::n] = [self._buffer(messages[i], i, 1 - me) for i in range(me, len(messages), n)]
-        for i, message in enumerate(means):
-            if i % n != me:
-                check(message, round, i % n, self._transport)
-        return means, traffic
+        return traffic
 
     def _reduce(
-        self, state: BucketState, received: dict[int, Tensor], answer: Tensor, round: int, settings: ReducerSettings
+        self, transfer: Transfer, incoming: dict[int, Tensor], answer: Tensor, round: int, settings: ReducerSettings
     ) -> None:
-        """Fill `answer` with b, or in a direct exchange with this worker's q_k."""
+        """Fill `answer` with b, or in a direct exchange with this worker's q_k, and complete the transfer."""
         me = self._transport.rank
-        device = state.bucket.device
+        for sender, message in incoming.items():
+            check(message, round, sender, self._transport)
+        received = {**incoming, me: transfer.host_message}
         self.empty_from += [sender for sender, message in received.items() if is_empty(message)]
-        if round == 0 and self._is_nonzero(state, received[me]):  # later rounds say nothing about the workers' data
+        if round == 0 and self._is_nonzero(transfer):  # later rounds say nothing about the workers' data
             self._all_equal.append(all(bool(say_the_same(message, received[me])) for message in received.values()))
         if settings.is_direct(self._transport.size):
             answer.copy_(received[me])
+            transfer.receive(received[1 - me])
         else:
-            with copying(device):
-                # Sum in rank order, so that a repeated run is bit-exact.
-                finite = {k: received[k].to(device) for k in sorted(received) if k not in self.empty_from}
-                on_device = answer if device.type == "cpu" else torch.empty_like(answer, device=device)
-                self._encode_mean(state, finite, on_device, settings)
-                if len(trailer := state.appended(on_device)):
-                    self._encode_trailer_mean(list(map(state.appended, finite.values())), trailer, round)
-                answer.copy_(on_device)
+            # Sum in rank order, so that a repeated run is bit-exact.
+            finite = {k: received[k] for k in sorted(received) if k not in self.empty_from}
+            with copying(transfer.message.device):
+                self._compute_answer(transfer, finite, answer, round, settings)
+            finish_copying(transfer.message.device)
+            transfer.receive(answer, upload=False)
         stamp(answer, round, me)
         if any(map(is_idle, received.values())):
             flag_idle(answer)
         if any(map(has_jump, received.values())):
             flag_jump(answer)
         seal(answer)
+
+    def _compute_answer(
+        self, transfer: Transfer, received: dict[int, Tensor], answer: Tensor, round: int, settings: ReducerSettings
+    ) -> None:
+        """Compute the payload of b on the bucket's device, and start copying it to `answer`. Does not block."""
+        state = transfer.state
+        own = transfer.message
+        me = self._transport.rank
+        messages = {k: own if k == me else on_device(q[: len(own)], own.device) for k, q in received.items()}
+        mean = answer if transfer.mean is None else transfer.mean
+        self._encode_mean(state, messages, mean, settings)
+        if transfer.trailer_is_on_host:
+            trailer = own.new_empty(len(answer) - len(own))
+            trailers = [on_device(state.appended(q), own.device) for q in received.values()]
+            self._encode_trailer_mean(trailers, trailer, round)
+            to_host(trailer, state.appended(answer))
+        elif len(trailer := state.appended(mean)):
+            self._encode_trailer_mean(list(map(state.appended, messages.values())), trailer, round)
+        if mean is not answer:
+            to_host(mean, answer[: len(mean)])
 
     def _encode_mean(
         self, state: BucketState, messages: dict[int, Tensor], out: Tensor, settings: ReducerSettings
@@ -239,11 +257,12 @@ class CompressedAllReduce:
         # s <- s - b
         self._add(state, compressor, s, {n: out}, -1.0)
 
-    def _is_nonzero(self, state: BucketState, message: Tensor) -> bool:
+    def _is_nonzero(self, transfer: Transfer) -> bool:
+        state = transfer.state
         device = state.bucket.device
         with copying(device):
             q = torch.zeros(state.bucket.numel, dtype=state.bucket.compute_dtype, device=device)
-            self._add(state, state.compressor, q, {self._transport.rank: message.to(device)}, 1.0)
+            self._add(state, state.compressor, q, {self._transport.rank: transfer.message}, 1.0)
             return bool(q.any())
 
     def _add(
@@ -257,20 +276,20 @@ class CompressedAllReduce:
         for k, message in messages.items():
             compressor.decode_add_(total, state.layout, state.encoded(message), weight, self._key(k, state))
 
-    def _incoming(self, wave: range, messages: Sequence[Tensor]) -> dict[int, Tensor]:
+    def _incoming(self, wave: range, transfers: Sequence[Transfer]) -> dict[int, Tensor]:
         """Return the buffers for the other workers' messages about this worker's bucket in a wave."""
         me = self._transport.rank
         if (mine := wave.start + me) not in wave:
             return {}
-        return {k: self._buffer(messages[mine], mine, k) for k in range(self._transport.size) if k != me}
+        return {k: self._buffer(transfers, mine, k) for k in range(self._transport.size) if k != me}
 
-    def _buffer(self, message: Tensor, bucket: int, sender: int) -> Tensor:
-        """Return a host buffer as long as `message`. The sender of a mean is n."""
-        buffer = self._buffers.get((bucket, sender))
-        if buffer is None or buffer.numel() != message.numel():
-            buffer = torch.empty(message.numel(), dtype=torch.uint8)
-            self._buffers[bucket, sender] = buffer
-        return buffer
+    def _buffer(self, transfers: Sequence[Transfer], index: int, sender: int) -> Tensor:
+        """Return the host buffer for a sender's message about a bucket. The sender of a mean is n.
+
+        The previous round's uploads from it are complete, since the bucket's download, which followed them, is.
+        """
+        transfer = transfers[index]
+        return self._buffers.get((index, sender), len(transfer.host_message), transfer.message.device)
 
 
 def _entry_for(kept: dict[int, Tensor], state: BucketState) -> Tensor:

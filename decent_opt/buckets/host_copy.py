@@ -1,4 +1,9 @@
-"""Asynchronous copies between an accelerator and the host, on a dedicated CUDA stream."""
+"""Asynchronous copies between an accelerator and the host, on two dedicated CUDA streams.
+
+The download stream waits for the training stream, which may be a whole step behind the host. Work on messages that
+have arrived must not queue behind such a wait, so it has the upload stream. Both have a high priority, since peers wait
+for their results.
+"""
 
 from __future__ import annotations
 
@@ -8,25 +13,30 @@ from functools import cache
 import torch
 from torch import Tensor
 
+_HIGH_PRIORITY = -1
+
 
 class HostCopy:
     """An asynchronous copy of a tensor's current values, which the host reads later.
 
     A CPU tensor is not copied.
+
+    Args:
+        out: the host memory to copy into, pinned for CUDA. By default it is allocated.
     """
 
-    def __init__(self, tensor: Tensor) -> None:
+    def __init__(self, tensor: Tensor, out: Tensor | None = None) -> None:
         self._ready: torch.cuda.Event | None = None
         if tensor.device.type != "cuda":
-            self._tensor = tensor.to("cpu")
+            self._tensor = tensor.to("cpu") if out is None else out.copy_(tensor)
             return
-        self._tensor = host_buffer(tensor)
+        self._tensor = host_buffer(tensor) if out is None else out
         stream = copies(tensor.device)
         stream.wait_stream(torch.cuda.current_stream(tensor.device))
         with torch.cuda.stream(stream):
             self._tensor.copy_(tensor, non_blocking=True)
             tensor.record_stream(stream)
-            self._ready = stream.record_event(torch.cuda.Event(blocking=True))  # a waiting thread sleeps, not spins
+            self._ready = _record_event(stream)
 
     def read(self) -> Tensor:
         """Wait for the copy and return it. Device work that was queued after the copy is not waited for."""
@@ -37,16 +47,22 @@ class HostCopy:
 
 @cache
 def copies(device: torch.device) -> torch.cuda.Stream:
-    """Return the device's copy stream."""
-    return torch.cuda.Stream(device)
+    """Return the device's download stream."""
+    return torch.cuda.Stream(device, priority=_HIGH_PRIORITY)
+
+
+@cache
+def uploads(device: torch.device) -> torch.cuda.Stream:
+    """Return the device's upload stream. It waits for no other stream: read a `HostCopy` first to order it."""
+    return torch.cuda.Stream(device, priority=_HIGH_PRIORITY)
 
 
 def copying(device: torch.device) -> AbstractContextManager[object]:
-    """Return a context manager that makes the copy stream current in this thread.
+    """Return a context manager that makes the upload stream current in this thread.
 
-    A device sync inside the block then waits only for the copies.
+    A device sync inside the block then does not wait for the training stream.
     """
-    return torch.cuda.stream(copies(device)) if device.type == "cuda" else nullcontext()
+    return torch.cuda.stream(uploads(device)) if device.type == "cuda" else nullcontext()
 
 
 def host_buffer(like: Tensor) -> Tensor:
@@ -54,17 +70,45 @@ def host_buffer(like: Tensor) -> Tensor:
     return torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=like.device.type == "cuda")
 
 
+def release_pinned_memory() -> None:
+    """Return the unused blocks of torch's cache of pinned memory to the system, if this version of torch can."""
+    empty_cache = getattr(torch.accelerator, "empty_host_cache", None) or getattr(torch._C, "_host_emptyCache", None)
+    if empty_cache is not None and torch.cuda.is_initialized():
+        empty_cache()
+
+
+def on_device(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return a tensor on the device. One in pinned memory is copied on the current stream, without blocking."""
+    return tensor.to(device, non_blocking=device.type == "cuda")
+
+
+def to_host(source: Tensor, target: Tensor) -> None:
+    """Copy a tensor to pinned memory on the current stream. Wait for that stream before reading the target."""
+    target.copy_(source, non_blocking=source.device.type == "cuda")
+
+
 def to_device(source: Tensor, target: Tensor) -> None:
     """Copy a `host_buffer` to the device. Call `wait_for_copies` before reading the target."""
     if target.device.type != "cuda":
         target.copy_(source)
         return
-    with torch.cuda.stream(copies(target.device)):
+    with copying(target.device):
         target.copy_(source, non_blocking=True)
-        target.record_stream(copies(target.device))
+        target.record_stream(uploads(target.device))
 
 
 def wait_for_copies(device: torch.device) -> None:
-    """Make the current stream wait for the copy stream, without blocking the host."""
+    """Make the current stream wait for the upload stream, without blocking the host."""
     if device.type == "cuda":
-        torch.cuda.current_stream(device).wait_stream(copies(device))
+        torch.cuda.current_stream(device).wait_stream(uploads(device))
+
+
+def finish_copying(device: torch.device) -> None:
+    """Block this thread until the upload stream has finished its work."""
+    if device.type == "cuda":
+        _record_event(uploads(device)).synchronize()
+
+
+def _record_event(stream: torch.cuda.Stream) -> torch.cuda.Event:
+    event: torch.cuda.Event = stream.record_event(torch.cuda.Event(blocking=True))  # a waiting thread sleeps, not spins
+    return event

@@ -33,7 +33,7 @@ from torch.utils._pytree import tree_flatten, tree_map
 from decent_opt import native
 from decent_opt.algorithms.onebit import first_moment
 from decent_opt.buckets.compressed_allreduce import CompressedAllReduce
-from decent_opt.buckets.host_copy import copies
+from decent_opt.buckets.host_copy import copies, uploads
 from decent_opt.native import gpu
 
 DEVICE = torch.device("cuda", 0)
@@ -56,6 +56,11 @@ class Log:
         _here.log = log = cls()
         return log
 
+    @classmethod
+    def current(cls) -> Log:
+        """The log that this thread began last, or else an empty one."""
+        return getattr(_here, "log", None) or cls()
+
 
 def _stop(what: str) -> None:
     if (log := getattr(_here, "log", None)) is not None:
@@ -71,6 +76,7 @@ class Stream:
         self._copies: deque[Callable[[], None]] = deque()
         self._lock = threading.RLock()
         self.given = self.done = 0
+        self.priority = priority
 
     def put(self, copy: Callable[[], None]) -> None:
         with self._lock:
@@ -282,8 +288,8 @@ class Mode(TorchDispatchMode):
 
 def catch_up() -> None:
     """Time passes: the copies that were under way are made."""
-    stream = copies(DEVICE)
-    stream.run(stream.given)  # type: ignore[attr-defined]
+    for stream in (copies(DEVICE), uploads(DEVICE)):
+        stream.run(stream.given)  # type: ignore[attr-defined]
 
 
 def _exchange(*args: Any, plain: Any = CompressedAllReduce.exchange) -> Any:
@@ -320,8 +326,10 @@ def fake_cuda() -> Iterator[None]:
         mock.patch.object(torch, "empty", lambda *a, pin_memory=False, **k: _plain_empty(*a, **k)),
     ):
         copies.cache_clear()
+        uploads.cache_clear()
         yield
     copies.cache_clear()
+    uploads.cache_clear()
 
 
 def to_cuda(tensor: Tensor) -> Cuda:

@@ -7,9 +7,8 @@ applied, or when the state is saved.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from torch import Tensor
 
@@ -19,9 +18,10 @@ from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.compressed_allreduce import CompressedAllReduce, ReducerSettings
 from decent_opt.buckets.delta import BackgroundRound, DeltaCodec, Term, encoded_bytes, record_norms
-from decent_opt.buckets.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
+from decent_opt.buckets.host_copy import HostCopy, on_device, release_pinned_memory, to_host, wait_for_copies
 from decent_opt.buckets.message import address, flag_idle, flag_jump, seal, stamp
 from decent_opt.buckets.stats import RoundStats
+from decent_opt.buckets.transfer import HostBuffers, Transfer
 from decent_opt.communication import Transport
 from decent_opt.communication.hosts import HostTransport
 from decent_opt.communication.message_thread import MessageThread
@@ -49,15 +49,6 @@ class RoundPlan:
     jumped: HostCopy | None = None
 
 
-class _Sent(NamedTuple):
-    """A bucket whose message q_k is in flight."""
-
-    state: BucketState
-    message: Tensor
-    on_host: HostCopy
-    mean_buffer: Tensor | None  # on an accelerator: where the message thread copies b
-
-
 class OneBitExchange:
     """Encodes, reduces and applies the messages of one worker.
 
@@ -71,6 +62,7 @@ class OneBitExchange:
         pending: the last round's pending correction by bucket, as the messages that it consists of. If the buckets
             have changed since, it is not applied. It then stays in x_k - C, and is part of the next message.
         received_moments: (bucket, sent trailer, received trailer) of the last round, for `average_second_moments`.
+            Trailers with whole second moments are in host memory.
     """
 
     def __init__(self, transport: Transport, seed: int, second_moment: SecondMomentEstimator | None) -> None:
@@ -84,8 +76,9 @@ class OneBitExchange:
         self._background = BackgroundRound()
         self._plan = RoundPlan()
         self._stats = RoundStats()
-        self._sent: list[_Sent] = []
-        self._means: list[Tensor] = []
+        self._sent: list[Transfer] = []
+        self._host_buffers = HostBuffers()
+        self._had_long_trailers = False
 
     @property
     def in_flight(self) -> int | None:
@@ -137,28 +130,51 @@ class OneBitExchange:
     def send(self, states: Sequence[BucketState], plan: RoundPlan) -> RoundStats:
         """Encode q_k = Q(x_k - C) of each bucket. `receive` completes the returned statistics.
 
-        Nothing is posted until all buckets are encoded, since a reducer has to wait for all workers anyway.
+        On an accelerator this only queues the work, and each bucket's download behind it.
         """
         self._plan = plan
         self._stats = RoundStats()
         self.pending = {}  # its messages are about to be overwritten
         self._codec.begin_round(states, plan.round, plan.draws)
         norms = []
-        for state in states:
-            on_cpu = state.bucket.device.type == "cpu"
-            trailer_bytes = self._trailer_bytes(state)
-            buffers = self._codec.buffers(state, 1 if on_cpu else 2, trailer_bytes)
-            message = buffers[0]
+        for index, state in enumerate(states):
+            message, host_message, mean = self._buffers(index, state)
             began = time.perf_counter()
             with phase("encode"):
                 stamp(message, plan.round, self.transport.rank)
-                if self._second_moment is not None and trailer_bytes:
-                    self._second_moment.encode(state, plan.pass_index, message[-trailer_bytes:])
+                self._encode_trailer(state, message, host_message)
                 norms.append(self._codec.encode(state, message))
             self._stats.encode_seconds += time.perf_counter() - began
-            self._sent.append(_Sent(state, message, HostCopy(message), None if on_cpu else buffers[1]))
+            download = HostCopy(message, None if mean is None else host_message[: len(message)])
+            self._sent.append(Transfer(state, message, host_message, download, mean))
         record_norms(self._stats, norms)
         return self._stats
+
+    def _buffers(self, index: int, state: BucketState) -> tuple[Tensor, Tensor, Tensor | None]:
+        """Return `message`, `host_message` and `mean` for the `Transfer` of the round's bucket with this index."""
+        trailer_bytes = self._trailer_bytes(state)
+        if state.bucket.device.type == "cpu":
+            (message,) = self._codec.buffers(state, 1, trailer_bytes)
+            return message, message, None
+        # The device's buffers have the same size in every pass, including those that send whole second moments.
+        usual_span = slice(0, -(-state.bucket.numel // second_moment_sync.EVERY))
+        room = 0 if self._second_moment is None else second_moment_sync.nbytes(usual_span)
+        message, mean = self._codec.buffers(state, 2, room)
+        without_trailer = len(message) - room
+        host_message = self._host_buffers.get(index, without_trailer + trailer_bytes, message.device)
+        length = len(host_message) if trailer_bytes <= room else without_trailer
+        return message[:length], host_message, mean[:length]
+
+    def _encode_trailer(self, state: BucketState, message: Tensor, host_message: Tensor) -> None:
+        if self._second_moment is None or not (nbytes := self._trailer_bytes(state)):
+            return
+        if len(message) == len(host_message):
+            self._second_moment.encode(state, self._plan.pass_index, message[-nbytes:])
+            return
+        # Copy on the training stream. The next bucket can then reuse this memory, however far ahead the host is.
+        trailer = message.new_empty(nbytes)
+        self._second_moment.encode(state, self._plan.pass_index, trailer)
+        to_host(trailer, host_message[-nbytes:])
 
     def send_in_thread(self, states: Sequence[BucketState], plan: RoundPlan, disturbed: Callable[[], bool]) -> None:
         """Run steps 2 to 4 on the message thread. The parameters must not change until `wait_until_read` returns.
@@ -196,49 +212,56 @@ class OneBitExchange:
             self._stats.limit_wait(waited)
         else:
             self._reduce()
-        for (state, message, _, _), mean in zip(self._sent, self._means, strict=True):
-            if state.bucket.device.type != "cpu":
-                wait_for_copies(state.bucket.device)
-                self._update_global_model(state, message, mean)
-            if self._trailer_bytes(state):
-                self.received_moments.append((state, state.appended(message), state.appended(mean)))
+        for device in {transfer.message.device for transfer in self._sent}:
+            wait_for_copies(device)
+        for transfer in self._sent:
+            if not transfer.message.is_cpu:
+                self._update_global_model(transfer)
+            if self._trailer_bytes(transfer.state):
+                self.received_moments.append((transfer.state, *transfer.trailers()))
+        self._release_long_trailers()
         self._sent = []
+        if self._stats.error is not None:
+            self._stats.spread = self._stats.error.sqrt().float()
+            if self._plan.round == 0:
+                self._stats.identical = (self._stats.error > 0) & self.all_reduce.identical
         return self._stats
+
+    def _release_long_trailers(self) -> None:
+        """Release the pinned memory of whole second moments, one round after the last that has sent them."""
+        has_long_trailers = any(transfer.trailer_is_on_host for transfer in self._sent)
+        if self._had_long_trailers and not has_long_trailers:
+            release_pinned_memory()
+        self._had_long_trailers = has_long_trailers
 
     def _reduce(self) -> None:
         """Run the all-reduce, and update the global model of the buckets on the CPU."""
         plan = self._plan
-        messages = [sent.on_host.read() for sent in self._sent]
-        jumped = self._has_jumped(plan)
-        for sent, message in zip(self._sent, messages, strict=True):
-            if sent.mean_buffer is not None:  # the header of a message from an accelerator is completed on the host
-                address(message, plan.round, self.transport.rank)
-            if sent.state.bucket_id in plan.idle:
-                flag_idle(message)
-            if jumped:
-                flag_jump(message)
+        messages = self._completed_messages(self._has_jumped(plan))
         with phase("wait"):
-            states = [sent.state for sent in self._sent]
-            means, traffic = self.all_reduce.exchange(states, messages, plan.round, plan.reducer)
+            traffic = self.all_reduce.exchange(self._sent, messages, plan.round, plan.reducer)
         self._stats.count(traffic)
         self._stats.empty_from += self.all_reduce.empty_from
 
         began = time.perf_counter()
-        self._means = []
-        for sent, mean in zip(self._sent, means, strict=True):
-            if sent.mean_buffer is None:
+        for transfer in self._sent:
+            if transfer.message.is_cpu:
                 with phase("decode"):
-                    self._update_global_model(sent.state, sent.message, mean)
-                self._means.append(mean)
-            else:
-                to_device(host_buffer(sent.mean_buffer).copy_(mean), sent.mean_buffer)
-                self._means.append(sent.mean_buffer)
+                    self._update_global_model(transfer)
         self._stats.decode_seconds += time.perf_counter() - began
 
-        if self._stats.error is not None:
-            self._stats.spread = self._stats.error.sqrt().float()
-            if plan.round == 0:
-                self._stats.identical = (self._stats.error > 0) & self.all_reduce.identical
+    def _completed_messages(self, jumped: bool) -> Iterator[Tensor]:
+        """Yield each message as soon as it is in host memory, with its header completed."""
+        for transfer in self._sent:
+            transfer.download.read()
+            message = transfer.host_message
+            if not transfer.message.is_cpu:
+                address(message, self._plan.round, self.transport.rank)
+            if transfer.state.bucket_id in self._plan.idle:
+                flag_idle(message)
+            if jumped:
+                flag_jump(message)
+            yield message
 
     def _has_jumped(self, plan: RoundPlan) -> bool:
         """Return whether this worker's weights have jumped. The ranks of a host must send the same answer."""
@@ -247,8 +270,12 @@ class OneBitExchange:
             return self.transport.any_on_host(jumped, plan.round)
         return jumped
 
-    def _update_global_model(self, state: BucketState, message: Tensor, mean: Tensor) -> None:
+    def _update_global_model(self, transfer: Transfer) -> None:
         """Apply C <- C + b, and note the pending correction b - q_k."""
+        state = transfer.state
+        message = transfer.message
+        mean = transfer.mean
+        assert mean is not None
         me = self.transport.rank
         if self._plan.reducer.is_direct(self.transport.size):
             # `mean` is the other worker's q_j, and b = rate (q_j + q_k) / 2. Rank order keeps C bit-identical on both.
@@ -273,7 +300,7 @@ class OneBitExchange:
         if self._second_moment is None:
             return
         for state, *trailers in received:
-            sent, answer = map(second_moment_sync.decode, trailers)
+            sent, answer = (second_moment_sync.decode(on_device(one, state.bucket.device)) for one in trailers)
             mean = answer.lerp_(sent, 0.5) if direct else answer
             self._second_moment.receive(state, pass_index, sent, mean, steps_since)
 

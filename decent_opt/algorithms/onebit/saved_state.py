@@ -72,7 +72,8 @@ class SavedState:
     def store_last_round(self) -> None:
         """Store the second moments that the last round delivered, and the flags of its messages."""
         if received := self._exchange.received_moments:
-            self._first_entries()[MOMENTS] = torch.cat([torch.stack(both) for _, *both in received], dim=1)
+            device = received[0][1].device
+            self._first_entries()[MOMENTS] = torch.cat([torch.stack(both).to(device) for _, *both in received], dim=1)
         if idle := self._all_reduce.idle:
             self._first_entries()[IDLE] = torch.tensor(sorted(idle))
         if self._all_reduce.jumped:
