@@ -220,7 +220,7 @@ class TritonSignOps:
         lookahead: bool = False,
         velocity: tuple[Tensor, float] | None = None,
     ) -> None:
-        """Run the arithmetic of a reducer (`compressed_allreduce.py`) in three launches, and write b into `out`.
+        """Run the arithmetic of a reducer (`compressed_allreduce.py`) in two launches, and write b into `out`.
 
         d = weight sum_k q_k;    u <- mu u + d;    s <- s + d + mu u;    b = Q(s);    s <- s - b
 
@@ -228,7 +228,6 @@ class TritonSignOps:
         """
         d = self._kernels.sum_of(list(map(payload, messages)), [weight] * len(messages))
         self._kernels.reduce_signs(d, residual, velocity, float(lookahead), gain, *self._cut(out))
-        self.add([residual], [out], [-1.0])
 
     def _cut(self, message: Tensor) -> tuple[Tensor, Tensor]:
         return self._sign.cut(payload(message), self._layout, torch.float32)
@@ -424,6 +423,10 @@ def _alike(device: torch.device) -> bool:
     s = torch.cat(residuals)
     u = torch.cat(velocities)
     step = q + 0.5 * (0.5 * u + q)
-    expected += [0.5 * u + q, s + step - 0.8 * compressed(s + 2 * step)]
-    ops.reduce([message, message], 0.5, s, torch.empty_like(message), 0.8, lookahead=True, velocity=(u, 0.5))
-    return gpu.are_close([*found, u, s], expected)
+    b = 0.8 * compressed(s + 2 * step)
+    expected += [0.5 * u + q, s + step - b, b]
+    answer = torch.empty_like(message)
+    ops.reduce([message, message], 0.5, s, answer, 0.8, lookahead=True, velocity=(u, 0.5))
+    decoded = torch.zeros_like(s)
+    ops.add([decoded], [answer], [1.0])
+    return gpu.are_close([*found, u, s, decoded], expected)

@@ -162,7 +162,7 @@ class Kernels:
         self, total: gpu.Signs, residual: Tensor, velocity: tuple[Tensor, float] | None, ahead: float, gain: float,
         scales: Tensor, codes: Tensor,
     ) -> None:  # fmt: skip
-        """Add `total` to a flat residual and encode the result, in one pass. See the kernel for the equations."""
+        """Add `total` to a flat residual, encode it and subtract what was encoded. The kernel has the equations."""
         bits = codes.new_empty(self._chunks, self._stride)
         terms = total.messages, total.units, total.terms, total.chunks
         u, momentum = velocity or (residual, -1.0)

@@ -128,6 +128,12 @@ def place_of(addresses: tl.tensor, piece: tl.tensor, element: tl.tensor) -> tl.t
     return tl.load(addresses + piece).to(tl.pointer_type(tl.float32)) + element
 
 
+@triton.jit
+def decoded(code: tl.tensor, LEVELS: tl.constexpr) -> tl.tensor:
+    """Return the value of a code, in units of its chunk's scale. Signs have no levels."""
+    return (code - LEVELS).to(tl.float32) if LEVELS else 1.0 - 2.0 * code.to(tl.float32)
+
+
 # -- Sign compression ------------------------------------------------------------------------------------------------
 
 
@@ -148,7 +154,7 @@ def add_signs(
         codes = (scales + chunks).to(tl.pointer_type(tl.uint8)) + tl.load(segment + 4)
         negative = tl.load(codes + byte).to(tl.int32) >> plane & 1
         scale = tl.load(scales + tl.load(segment + 3) + row, inside, 0.0)
-        total += (1.0 - 2.0 * negative.to(tl.float32)) * (scale * tl.load(units + term))
+        total += decoded(negative, 0) * (scale * tl.load(units + term))
     return total
 
 
@@ -206,9 +212,9 @@ def reduce_signs(
     residual: tl.tensor, velocity: tl.tensor, momentum: tl.tensor, ahead: tl.tensor, gain: tl.tensor,
     scales: tl.tensor, bits: tl.tensor, stride: tl.tensor, BLOCK: tl.constexpr,
 ) -> None:  # fmt: skip
-    """Add a reducer's messages to its residual s, and write each chunk's scale and signs. Programs: (chunk, segment).
+    """Update a reducer's residual s, and write each chunk's scale and signs of b. Programs: (chunk, segment).
 
-    d = sum_j unit_j q_j;    u <- mu u + d;    s <- s + d + mu u;    encode s + ahead (d + mu u)
+    d = sum_j unit_j q_j;    u <- mu u + d;    s <- s + d + mu u;    b = Q(s + ahead (d + mu u));    s <- s - b
 
     A negative `momentum` means that there is no velocity u.
     """
@@ -232,7 +238,17 @@ def reduce_signs(
             value += ahead * step
             sizes += tl.abs(value)
             store_signs(bits + chunk * stride, value, done, width, BLOCK)
-        tl.store(scales + chunk, tl.sum(sizes, 0) / width * gain)
+        scale = tl.sum(sizes, 0) / width * gain
+        tl.store(scales + chunk, scale)
+
+        # The chunk is still in the cache. The barrier lets threads read what others have stored.
+        tl.debug_barrier()
+        for done in range(0, width, BLOCK):
+            column = done + tl.arange(0, BLOCK)
+            byte = tl.load(bits + chunk * stride + (column >> 3), column < width, 0).to(tl.int32)
+            place = residual + start + tl.program_id(0) * width + column
+            b = decoded(byte >> (column & 7) & 1, 0) * scale
+            tl.store(place, tl.load(place, column < width, 0.0) - b, column < width)
 
 
 @kernel
@@ -360,12 +376,6 @@ def measure(
         tl.store(scales + chunk, tl.max(sizes, 0))
         tl.store(norms + 2 * chunk, tl.sum(errors, 0))
         tl.store(norms + 2 * chunk + 1, tl.sum(squares, 0))
-
-
-@triton.jit
-def decoded(code: tl.tensor, LEVELS: tl.constexpr) -> tl.tensor:
-    """Return the value of a code, in units of its chunk."""
-    return (code - LEVELS).to(tl.float32) if LEVELS else 1.0 - 2.0 * code.to(tl.float32)
 
 
 @kernel

@@ -37,7 +37,6 @@ from decent_opt._compile import untraced
 from decent_opt.algorithms.base import SharedMomentum
 from decent_opt.algorithms.onebit.first_moment import is_like
 from decent_opt.algorithms.onebit.grad_noise import products
-from decent_opt.buckets.bucket import flatten
 from decent_opt.state.optimizer_state import NORM
 from decent_opt.state.param_groups import STEP
 from decent_opt.worker.worker import Worker
@@ -88,14 +87,17 @@ def clip_grad_norm_(
         return _torch_clip_grad_norm_(parameters, max_norm, norm_type, error_if_nonfinite, foreach)
 
     # Estimate the norm of the mean gradient.
-    norms = [
-        utils.get_total_norm([p.grad for p in on_mesh], 2, error_if_nonfinite, foreach) for on_mesh in by_mesh.values()
-    ]
-    full_norms = (part.full_tensor() if hasattr(part, "full_tensor") else part for part in norms)
-    local_norm = reduce(torch.hypot, (part.float() for part in full_norms))
+    noise_share, squares = _share_of_noise(rounds, momentum.key, parameters, corrected)
+    is_whole = rounds.shards is None and rounds.sharded_state is None and by_mesh.keys() == {None}
+    if is_whole and not squares.is_cpu and not error_if_nonfinite:  # this saves a pass over the gradients
+        local_norm = squares.sqrt()
+    else:
+        gradients = ([p.grad for p in on_mesh] for on_mesh in by_mesh.values())
+        norms = [utils.get_total_norm(on_mesh, 2, error_if_nonfinite, foreach) for on_mesh in gradients]
+        full_norms = (part.full_tensor() if hasattr(part, "full_tensor") else part for part in norms)
+        local_norm = reduce(torch.hypot, (part.float() for part in full_norms))
     averaged_away = (1 - 1 / rounds.local_step.workers()) * (1 - DOUBT ** rounds.group[STEP])
-    noise_share = _share_of_noise(rounds, momentum.key, parameters, corrected).to(local_norm.device)
-    norm: Tensor = local_norm * (1 - averaged_away * noise_share).sqrt()
+    norm: Tensor = local_norm * (1 - averaged_away * noise_share.to(local_norm.device)).sqrt()
 
     state = rounds.optimizer.state
     # With an infinite `max_norm` the caller only queries the norm, so the running norm is not updated.
@@ -146,8 +148,10 @@ def _smoothed(estimate: Tensor, entries: dict[str, Any]) -> Tensor:
     return norm
 
 
-def _share_of_noise(rounds: Worker, key: str, parameters: list[Tensor], corrected: dict[int, Tensor]) -> Tensor:
-    """Return noise / ||g||^2 as a scalar tensor in [0, 1], without synchronizing with the accelerator."""
+def _share_of_noise(
+    rounds: Worker, key: str, parameters: list[Tensor], corrected: dict[int, Tensor]
+) -> tuple[Tensor, Tensor]:
+    """Return noise / ||g||^2, which is in [0, 1], and ||g||^2 averaged over the shards, without a host sync."""
     device = rounds.replica.device
     gradients = []
     moments = []
@@ -158,8 +162,8 @@ def _share_of_noise(rounds: Worker, key: str, parameters: list[Tensor], correcte
             continue
         moment = rounds.optimizer.state.get(stepped, {}).get(key)
         if id(parameter) in corrected and is_like(moment, gradient):
-            gradients.append(flatten(gradient)[0])
-            moments.append(flatten(moment)[0])
+            gradients.append(gradient)
+            moments.append(moment)
         else:
             others.append(gradient.to_local() if hasattr(gradient, "to_local") else gradient)
 
@@ -172,4 +176,4 @@ def _share_of_noise(rounds: Worker, key: str, parameters: list[Tensor], correcte
     sums = torch.stack([noise.float(), torch.cat([part.float() for part in norms]).square().sum()])
     if rounds.shards is not None:
         rounds.shards.average_([sums])
-    return (sums[0] / sums[1]).nan_to_num(nan=0.0).clamp(max=1)
+    return (sums[0] / sums[1]).nan_to_num(nan=0.0).clamp(max=1), sums[1]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import os
@@ -16,7 +17,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.fused_ops import TritonOps, TritonSignOps
+from decent_opt.buckets import fused_ops
+from decent_opt.buckets.bucket import Bucket
+from decent_opt.buckets.fused_ops import TritonOps, TritonSignOps, moves_, values_of
 from decent_opt.buckets.message import HEADER_BYTES, is_empty, payload, stamp
 from decent_opt.compression import PHILOX, Int2, Int4, Int8, Key, Layout, Sign, chunks, fused, philox, row_of
 from decent_opt.compression.fused import Kernels
@@ -125,6 +128,36 @@ def test_compressors_use_them_wherever_they_are_called(compressor: Any, monkeypa
     assert torch.allclose(part.x, expected, atol=1e-6)
 
 
+@pytest.mark.parametrize(
+    ("dtype", "shapes"), quick([(torch.bfloat16, 0)], itertools.product(gpu.DTYPES, range(2))), ids=str
+)
+def test_signs_are_encoded_and_applied_across_segments_and_pieces(dtype: torch.dtype, shapes: int) -> None:
+    part = Part(Sign(500), [SHAPES[1:], TINY][shapes])
+    part.x[::3] = 0
+    _, copies, _ = part.pieces
+    bucket = Bucket(dtype, DEVICE, [torch.empty_like(copy, dtype=dtype) for copy in copies], numel=len(part.x))
+    bucket.remainders = [] if dtype == torch.float32 else [torch.empty_like(copy) for copy in copies]
+    bucket.write(part.x)
+    ops = TritonSignOps(part.compressor, part.layout, Kernels(part.compressor, part.layout, DEVICE), bucket.remainders)
+
+    ops.encode(bucket.pieces, [], 0.0, copies, part.message, KEY, update_copies=False)
+    expected = torch.empty_like(payload(part.message))
+    part.compressor.encode_in_torch(part.x - part.copy, part.layout, expected, KEY)
+    scales = 4 * chunks.count(part.layout, part.compressor.chunk)
+    assert torch.equal(payload(part.message)[scales:], expected[scales:])
+
+    ops.mix_messages(bucket.pieces, [part.message] * 2, [1.0, -0.5], copies, slack=0.25)
+    z = part.decoded(expected, 0.5)
+    moves = part.x.clone()
+    for pieces in zip(bucket.split(moves), copies, bucket.split(z), strict=True):
+        moves_(*pieces, self_weight=0.0, slack=0.25)
+    assert 0.1 < 1 - moves[::3].mean() < 0.9  # some zeros stay, and some follow
+    values = values_of(bucket)
+    torch.testing.assert_close(values, part.x + z * moves, rtol=0, atol=1e-6)
+    assert torch.equal(torch.cat(bucket.pieces), values.to(dtype))
+    assert torch.equal(torch.cat(copies), part.copy)
+
+
 def test_x_is_mixed_on_the_way() -> None:
     part = Part(Int8(), SHAPES)
     part.send(0.5)
@@ -140,6 +173,17 @@ def test_what_is_not_finite_stays_at_home(compressor: Any, sick: float) -> None:
     assert is_empty(part.message.cpu())
     part.receive([1.0])
     assert torch.equal(torch.cat(part.pieces[2]), part.pull)
+
+
+def test_the_self_test_of_the_sign_kernels_passes() -> None:
+    assert fused_ops._alike(DEVICE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("method", ["mix_messages", "reduce"])
+def test_a_sign_kernel_that_does_nothing_is_found_out(method: str) -> None:
+    with mock.patch.object(TritonSignOps, method):
+        assert not fused_ops._alike(DEVICE)
 
 
 def test_random_numbers_are_those_of_every_device() -> None:

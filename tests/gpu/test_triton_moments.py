@@ -90,6 +90,26 @@ def test_first_moments(factor) -> None:
     assert not ours[0][2][::3].any() and torch.equal(ours[1][2], drawn(1)[2]) == (factor == 0)
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("scale", [0.0, 1e-12, 1.0])
+def test_second_moments_are_averaged_through_unaligned_payloads(dtype, scale) -> None:
+    def run():
+        v = [(scale * drawn(seed)[4].flatten()[:300] ** 8).to(dtype) for seed in range(2)]
+        v[0][:3] = torch.tensor([math.nan, math.inf, 0.0])
+        own, other, answer = torch.full((3, 8 + 701), 0xA5, dtype=torch.uint8, device=DEVICE)
+        slices = [gpu.Slice(v[0], 10, 2.0), gpu.Slice(v[1], 400, 0.5)]  # with gaps between them
+        second_moment_sync.encode_slices(slices, own, 3)
+        second_moment_sync.encode(scale * drawn(2)[4].flatten()[:701].square(), other, 3)
+        second_moment_sync.encode_mean([own, other], answer, 3)
+        sent, mean = map(second_moment_sync.decode, (own, answer))
+        assert not sent[:13].any() and not sent[310:400].any() and sent.any() == bool(scale)
+        v = [piece.float() for piece in v]
+        second_moment_sync.average_slices_([gpu.Slice(v[0], 10, 0.9), gpu.Slice(v[1], 400, 0.5)], sent, mean)
+        return sent, mean, v
+
+    torch.testing.assert_close(*both_ways(run), rtol=1e-4, atol=1e-6 * scale, equal_nan=True)
+
+
 def test_drifts() -> None:
     def run():
         x, u, late = ([tensor.flatten() for tensor in drawn(seed)] for seed in range(3))

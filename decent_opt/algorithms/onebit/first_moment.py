@@ -196,14 +196,15 @@ class FirstMomentCorrection:
     def for_bucket(self, state: BucketState) -> list[Moments | None]:
         """Return the moments and coefficients for each piece of a bucket, or None if a piece is not corrected."""
         lookahead = lookahead_factor(self._workers, self._hidden, isinstance(state.compressor, Sign))
-        return [self._moments(*span, lookahead) for span in state.bucket.spans]
+        needs_flat = not (suits_triton(state.bucket) and has_kernels(state.bucket.device))
+        return [self._moments(*span, lookahead, needs_flat) for span in state.bucket.spans]
 
     def is_idle(self, state: BucketState) -> bool:
         """Return whether the last step skipped a corrected parameter of this bucket because it had no gradient."""
         parameters = (self._mixed[index] for index, _, _ in state.bucket.spans)
         return any(group is not None and self._left_out.get(id(p), False) for p, group in parameters)
 
-    def _moments(self, index: int, start: int, stop: int, lookahead: float) -> Moments | None:
+    def _moments(self, index: int, start: int, stop: int, lookahead: float, needs_flat: bool) -> Moments | None:
         """Return the moments and coefficients for elements `start:stop` of parameter `index`, if it is corrected."""
         parameter, group = self._mixed[index]
         entries = self._replica.optimizer.state.get(parameter, {})
@@ -216,7 +217,11 @@ class FirstMomentCorrection:
         if key not in self._numbers:
             self._numbers[key] = self._coefficients(group, parameter.device, steps, lookahead)
         numbers = self._numbers[key]
-        return None if numbers is None else Moments(piece_of(m, start, stop), piece_of(v, start, stop), *numbers)
+        if numbers is None:
+            return None
+        if needs_flat or stop - start < m.numel():  # Triton needs only addresses, and views cost time in every step.
+            return Moments(piece_of(m, start, stop), piece_of(v, start, stop), *numbers)
+        return Moments(m, v, *numbers)
 
     def _coefficients(
         self, group: dict[str, Any], device: torch.device, steps: float, lookahead: float

@@ -19,7 +19,7 @@ def products(g: list[Tensor], m: list[Tensor], device: torch.device) -> tuple[Te
     if has_kernels(device) and all(are_plain(pair, device, gpu.DTYPES) for pair in zip(m, g, strict=True)):
         dots, g_squares, m_squares = gpu.products(g, m).unbind(1)
         return dots, g_squares.sqrt(), m_squares.sqrt()
-    return _in_torch(g, m, device)
+    return _in_torch([flatten(grad)[0] for grad in g], [flatten(moment)[0] for moment in m], device)
 
 
 def are_plain(

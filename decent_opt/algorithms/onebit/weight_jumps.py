@@ -51,6 +51,7 @@ class JumpDetector:
         self._replica = replica
         self._tensors: dict[str, Tensor] = {}
         self._views: list[Tensor] = []
+        self._on_one_device = True
         self._layout: list[tuple[str, int, torch.device]] = []
         self._owners = torch.zeros(0)  # the index of the tensor of each sampled element
         self._rounding = _ROUNDING
@@ -113,7 +114,8 @@ class JumpDetector:
         return values.new_zeros(len(self._views)).index_add_(0, self._owners, values)
 
     def _sample(self) -> Tensor:
-        return torch.cat([view.to(self._owners.device) for view in self._views]).float()
+        views = self._views if self._on_one_device else [view.to(self._owners.device) for view in self._views]
+        return torch.cat(views).float()
 
     def _follow_parameters(self) -> None:
         """Update the views if parameters have changed. After `p.data = new`, the recorded samples still apply."""
@@ -124,6 +126,7 @@ class JumpDetector:
         # The step of another optimizer would look like a jump.
         views = {name: _view_of(p) for name, p in tensors.items() if p.numel() and not self._replica.shares(p)}
         self._views = list(views.values())
+        self._on_one_device = all(view.device == self._replica.device for view in self._views)
         self._rounding = max([_ROUNDING, *(torch.finfo(view.dtype).eps for view in self._views)])
         layout = [(name, len(view), view.device) for name, view in views.items()]
         if layout == self._layout:
