@@ -87,8 +87,8 @@ def _raise_missing(package: str, attribute: str) -> NoReturn:
 
 
 _FOREACH = (
-    "abs abs_ add add_ addcdiv_ addcmul_ clamp_max_ clamp_min_ copy_ div_ lerp_ maximum_ minimum_ mul mul_ neg_ norm pow "
-    "reciprocal_ sqrt_ sub_ zero_"
+    "abs abs_ add add_ addcdiv_ addcmul_ clamp_max_ clamp_min_ copy_ div_ lerp_ maximum_ minimum_ mul mul_ neg_ norm "
+    "pow reciprocal_ sqrt_ sub_ zero_"
 )
 
 # What every method needs. It is checked by `import decent_opt`.
