@@ -76,7 +76,8 @@ class CompressedAllReduce:
     Args:
         transport: the transport to the other workers.
         key: returns the key of a random compressor for a sender and a bucket. The sender of a mean is n.
-        encode_mean: `encode_mean(trailers, out, round)` averages the bytes that follow the compressed differences.
+        encode_mean: `encode_mean(trailers, out, round, device)` averages the bytes that follow the compressed
+            differences. It computes on the device, even if they and `out` are in host memory.
 
     Attributes:
         residuals: s of this worker's buckets by bucket id, each of shape (numel,). A missing entry is 0.
@@ -90,7 +91,7 @@ class CompressedAllReduce:
         self,
         transport: Transport,
         key: Callable[[int, BucketState], Key],
-        encode_mean: Callable[[Sequence[Tensor], Tensor, int], None],
+        encode_mean: Callable[[Sequence[Tensor], Tensor, int, torch.device], None],
     ) -> None:
         self._transport = transport
         self._key = key
@@ -212,13 +213,9 @@ class CompressedAllReduce:
         messages = {k: own if k == me else on_device(q[: len(own)], own.device) for k, q in received.items()}
         mean = answer if transfer.mean is None else transfer.mean
         self._encode_mean(state, messages, mean, settings)
-        if transfer.trailer_is_on_host:
-            trailer = own.new_empty(len(answer) - len(own))
-            trailers = [on_device(state.appended(q), own.device) for q in received.values()]
-            self._encode_trailer_mean(trailers, trailer, round)
-            to_host(trailer, state.appended(answer))
-        elif len(trailer := state.appended(mean)):
-            self._encode_trailer_mean(list(map(state.appended, messages.values())), trailer, round)
+        sources, target = (received, answer) if transfer.trailer_is_on_host else (messages, mean)
+        if len(trailer := state.appended(target)):
+            self._encode_trailer_mean(list(map(state.appended, sources.values())), trailer, round, own.device)
         if mean is not answer:
             to_host(mean, answer[: len(mean)])
 

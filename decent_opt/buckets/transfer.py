@@ -1,7 +1,7 @@
 """The memory that the messages of a compressed all-reduce pass through, between the parameters' device and the network.
 
 Messages travel through host memory. An accelerator holds two of them per bucket: the worker's own, and the mean. Both
-have room for a short trailer only. A longer trailer stays in host memory, and visits the device one bucket at a time.
+have room for a short trailer only. A longer trailer stays in host memory, and visits the device in pieces.
 """
 
 from __future__ import annotations

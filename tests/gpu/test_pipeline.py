@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from decent_opt import Decentralized
-from decent_opt.algorithms.onebit import exchange, second_moment_sync
+from decent_opt.algorithms.onebit import exchange, second_moment_sync, whole_moments
 from decent_opt.buckets import compressed_allreduce, transfer
 from decent_opt.buckets.compressed_allreduce import CompressedAllReduce
 from decent_opt.buckets.host_copy import HostCopy, copies, uploads
@@ -36,6 +36,7 @@ def short_schedule() -> Iterator[None]:
         mock.patch.object(Turns, "PATIENCE", 0.0),
         mock.patch.object(second_moment_sync, "WHOLE", (WHOLE + 1,)),
         mock.patch.object(second_moment_sync, "EVERY", USUAL + 1),
+        mock.patch.multiple(whole_moments, PIECES=2, MIN_PIECE=1),
     ):
         yield
 
@@ -71,6 +72,20 @@ def test_second_moments_arrive_as_on_the_cpu_also_after_a_resume(workers: int) -
     for one, other, on_cpu in zip(uninterrupted, resumed, expected, strict=True):
         assert torch.equal(one["x"], other["x"]) and torch.equal(one["v"], other["v"])
         assert torch.allclose(one["v"], on_cpu["v"], rtol=1e-4)  # the C kernels round differently
+
+
+@pytest.mark.parametrize("workers", [0, 3])
+def test_the_mean_of_whole_second_moments_does_not_depend_on_the_pieces(workers: int) -> None:
+    generator = torch.Generator().manual_seed(0)
+    payloads = torch.empty(workers, second_moment_sync.nbytes(slice(0, 101)), dtype=torch.uint8)
+    for payload in payloads:
+        second_moment_sync.encode(torch.randn(101, generator=generator).square(), payload)
+    found = torch.full(payloads.shape[1:], 7, dtype=torch.uint8)
+    expected = to_cuda(found)
+    with Mode():
+        whole_moments.encode_mean(list(payloads), found, 5, DEVICE)
+        second_moment_sync.encode_mean(list(map(to_cuda, payloads)), expected, 5)
+    assert torch.equal(found, expected.inner)
 
 
 def test_whole_second_moments_stay_in_host_memory_which_is_then_released() -> None:

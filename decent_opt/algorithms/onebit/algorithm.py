@@ -26,6 +26,7 @@ Steps 3 and 4 overlap with the next local step. The first rounds block instead (
     second_moment.py                   the correction of Adam's second moment, before each local step
     rare_rows.py                       how both corrections treat embedding tables with rare rows
     second_moment_sync.py              the occasional averaging of second moments
+    whole_moments.py                   its memory on accelerators, in the passes that send all of them
     weight_jumps.py                    the restart after the program has changed the weights between two steps
     bucket_count.py                    the number of buckets on accelerators
     saved_state.py                     what a checkpoint stores of a round in flight

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from decent_opt.algorithms.onebit import second_moment_sync
+from decent_opt.algorithms.onebit import second_moment_sync, whole_moments
 from decent_opt.algorithms.onebit.correction import MomentumCorrection, correct_
 from decent_opt.algorithms.onebit.second_moment import SecondMomentEstimator
 from decent_opt.buckets.compressed import BucketState
 from decent_opt.buckets.compressed_allreduce import CompressedAllReduce, ReducerSettings
 from decent_opt.buckets.delta import BackgroundRound, DeltaCodec, Term, encoded_bytes, record_norms
-from decent_opt.buckets.host_copy import HostCopy, on_device, release_pinned_memory, to_host, wait_for_copies
+from decent_opt.buckets.host_copy import HostCopy, release_pinned_memory, to_host, wait_for_copies
 from decent_opt.buckets.message import address, flag_idle, flag_jump, seal, stamp
 from decent_opt.buckets.stats import RoundStats
 from decent_opt.buckets.transfer import HostBuffers, Transfer
@@ -69,7 +69,7 @@ class OneBitExchange:
         self.transport = transport
         self._second_moment = second_moment
         self._codec = DeltaCodec(transport.rank, seed)
-        self.all_reduce = CompressedAllReduce(transport, self._codec.key, second_moment_sync.encode_mean)
+        self.all_reduce = CompressedAllReduce(transport, self._codec.key, whole_moments.encode_mean)
         self.pending: dict[object, list[Term]] = {}
         self.received_moments: list[tuple[BucketState, Tensor, Tensor]] = []
         self._thread = getattr(transport, "message_thread", None) or MessageThread()
@@ -300,9 +300,11 @@ class OneBitExchange:
         if self._second_moment is None:
             return
         for state, *trailers in received:
-            sent, answer = (second_moment_sync.decode(on_device(one, state.bucket.device)) for one in trailers)
-            mean = answer.lerp_(sent, 0.5) if direct else answer
-            self._second_moment.receive(state, pass_index, sent, mean, steps_since)
+            first = second_moment_sync.span(pass_index, state.bucket.numel).start
+            for run, payloads in whole_moments.pieces(trailers, len(trailers[0]), state.bucket.device):
+                sent, answer = map(second_moment_sync.decode, payloads)
+                mean = answer.lerp_(sent, 0.5) if direct else answer
+                self._second_moment.receive(state, slice(first + run.start, first + run.stop), sent, mean, steps_since)
 
     def relative_message_size(self, states: Sequence[BucketState]) -> float:
         """Return the last round's message size relative to later rounds. Early ones carry whole second moments."""

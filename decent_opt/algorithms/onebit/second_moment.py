@@ -300,15 +300,15 @@ class SecondMomentEstimator:
         second_moment_sync.encode_slices(slices, out, pass_index)
 
     @torch.no_grad()
-    def receive(self, state: BucketState, pass_index: int, sent: Tensor, mean: Tensor, since: int) -> None:
-        """Replace the second moments that this worker sent `since` steps ago with the workers' mean.
+    def receive(self, state: BucketState, span: slice, sent: Tensor, mean: Tensor, since: int) -> None:
+        """Replace the second moments in a span of a bucket, which were sent `since` steps ago, with the workers' mean.
 
             v <- v + (beta2^since - beta2^t) (mean - sent)
 
         Here t is Adam's current step count. The factor, which is clamped at 0, undoes the bias correction of `encode`
         and applies the decay of the last `since` steps.
         """
-        parts = self._slices(state, second_moment_sync.span(pass_index, state.bucket.numel))
+        parts = self._slices(state, span)
         slices = [gpu.Slice(p.v, p.place.start, max(0.0, p.beta2**since - p.beta2**p.steps)) for p in parts]
         second_moment_sync.average_slices_(slices, sent, mean)
 

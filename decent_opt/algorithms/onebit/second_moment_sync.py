@@ -31,7 +31,7 @@ from decent_opt.native import cpu, gpu
 EVERY = 64  # Passes between two averages of the same element.
 WHOLE = (4, 8, 16, 32)  # Passes, counted from 1, that cover the whole bucket while the estimates are still poor.
 STEPS = 8  # Codes per factor of 2, which limits the relative error to 4.5%.
-_HEAD = 8  # Bytes in the header, which holds the largest value.
+HEAD = 8  # Bytes in the header, which holds the largest value.
 _MAX_CODE = 255  # The code of the largest value. Code 0 stands for 0.
 _GOLDEN = (5**0.5 - 1) / 2  # Multiples of the golden ratio modulo 1 spread the grid shifts evenly.
 # The value of each code, as a fraction of the largest value.
@@ -49,7 +49,7 @@ def span(turn: int, numel: int) -> slice:
 
 def nbytes(span: slice) -> int:
     """Return the size in bytes of the payload for the elements in `span`."""
-    return _HEAD + span.stop - span.start if span.stop > span.start else 0
+    return HEAD + span.stop - span.start if span.stop > span.start else 0
 
 
 def encode(values: Tensor, out: Tensor, grid: float = 0) -> None:
@@ -72,7 +72,7 @@ def encode(values: Tensor, out: Tensor, grid: float = 0) -> None:
 
 def encode_slices(slices: Sequence[gpu.Slice], out: Tensor, grid: float) -> None:
     """Encode factor v of each slice into its part of `out`, and 0 for the elements that no slice covers."""
-    numel = max(0, len(out) - _HEAD)
+    numel = max(0, len(out) - HEAD)
     if slices and _suits_triton([part.v for part in slices], out.device):
         if sum(part.v.numel() for part in slices) < numel:
             out.zero_()
@@ -89,7 +89,7 @@ def decode(message: Tensor) -> Tensor:
     if not message.numel():
         return torch.zeros(0, dtype=torch.float32, device=message.device)
     if _is_native(message):
-        values = torch.empty(message.numel() - _HEAD, dtype=torch.float32, device=message.device)
+        values = torch.empty(message.numel() - HEAD, dtype=torch.float32, device=message.device)
         cpu.logs_decode(message, gpu.table(_SHARES, torch.float32, message.device), values)
         return values
     return _mean_in_triton([message]) if has_kernels(message.device) else _decode_in_torch(message)
@@ -100,12 +100,21 @@ def encode_mean(messages: Sequence[Tensor], out: Tensor, grid: int) -> None:
 
     A mean of 0, which also results if there are no payloads, tells the workers to keep their own values.
     """
-    if messages and has_kernels(out.device):
-        mean = _mean_in_triton(messages)
-    else:
-        mean = torch.zeros(len(out) - _HEAD, dtype=torch.float32, device=out.device)
-        for message in messages:
-            mean.add_(decode(message), alpha=1 / len(messages))
+    encode_reply(decode_mean(messages, len(out) - HEAD, out.device), out, grid)
+
+
+def decode_mean(messages: Sequence[Tensor], numel: int, device: torch.device) -> Tensor:
+    """Return the mean of payloads of `numel` elements as float32 values; 0 if there are none."""
+    if messages and has_kernels(device):
+        return _mean_in_triton(messages)
+    mean = torch.zeros(numel, dtype=torch.float32, device=device)
+    for message in messages:
+        mean.add_(decode(message), alpha=1 / len(messages))
+    return mean
+
+
+def encode_reply(mean: Tensor, out: Tensor, grid: int) -> None:
+    """Encode a result of `decode_mean` into `out`."""
     encode(mean, out, grid * 2**0.5)  # The irrational factor decouples this grid from the workers' grid.
 
 
@@ -146,19 +155,19 @@ def _shift(grid: float) -> float:
 def _encode_in_torch(values: Tensor, shift: float, out: Tensor) -> None:
     values = values.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
     largest = values.max() * shift
-    out[:_HEAD].view(2, -1).copy_(largest.float().view(1).view(torch.uint8))
+    out[:HEAD].view(2, -1).copy_(largest.float().view(1).view(torch.uint8))
     codes = values.div_(largest).log2_().mul_(STEPS).add_(_MAX_CODE).round_()
-    out[_HEAD:].copy_(codes.nan_to_num_(nan=0.0, neginf=0.0).clamp_(0, _MAX_CODE))
+    out[HEAD:].copy_(codes.nan_to_num_(nan=0.0, neginf=0.0).clamp_(0, _MAX_CODE))
 
 
 def _decode_in_torch(message: Tensor) -> Tensor:
     shares = gpu.table(_SHARES, torch.float32, message.device)
-    largest = message[:_HEAD].clone().view(torch.float32)[0]
-    return (shares * largest).index_select(0, message[_HEAD:].int())  # int64 indices would take twice the memory.
+    largest = message[:HEAD].clone().view(torch.float32)[0]
+    return (shares * largest).index_select(0, message[HEAD:].int())  # int64 indices would take twice the memory.
 
 
 def _mean_in_triton(messages: Sequence[Tensor]) -> Tensor:
-    mean = messages[0].new_empty(len(messages[0]) - _HEAD, dtype=torch.float32)
+    mean = messages[0].new_empty(len(messages[0]) - HEAD, dtype=torch.float32)
     gpu.logs_mean(messages, mean)
     return mean
 
@@ -175,7 +184,7 @@ def _alike(device: torch.device) -> bool:
     offsets = accumulate(map(len, pieces), initial=0)
     slices = [gpu.Slice(v.square().to(t), at, 0.5) for v, t, at in zip(pieces, gpu.DTYPES, offsets, strict=False)]
     v = torch.cat([part.v.float() for part in slices])
-    found, expected, other = torch.zeros(3, _HEAD + len(v), dtype=torch.uint8, device=device)
+    found, expected, other = torch.zeros(3, HEAD + len(v), dtype=torch.uint8, device=device)
     gpu.logs_encode(slices, 1.01, found)
     _encode_in_torch(0.5 * v, 1.01, expected)
     encodes = int((found != expected).sum()) <= len(v) // 1000  # Halfway between two codes, rounding errors decide.
