@@ -2,44 +2,55 @@
 
     python -m benchmarks.gpu_cost                                                    # the whole table
     python -m benchmarks.gpu_cost --model 1B --layout ddp --dtype float32 --method onebit --lines
+    python -m benchmarks.gpu_cost --write                                            # refresh the planner's figures
 
 Rank 0 of four workers runs the package's GPU code, with fused AdamW and clipping, on a simulated device
-(`gpu_cost_device.py`). Under FSDP2 it holds one of eight shards. Every figure is per step and rank, after the blocking
-rounds, and is what the method adds to AdamW and torch's clipping, which the rows "none" show.
+(`gpu_cost_counting.py`). Under FSDP2 it holds one of eight shards. Every figure is per step and rank, after the
+blocking rounds, and is what the method adds to AdamW and torch's clipping, which the rows "none" show.
 
     launches   Kernels and copies. A foreach operation counts once, and so does a batch of NCCL's sends and receives.
-    syncs      Calls in which the host waits for the GPU.
-    CPU ms     Thread CPU time on this machine, without the simulation's. It covers Python and torch's dispatcher. It
-               leaves out the CUDA driver, Triton's launcher, gloo and NCCL, checksums and copies of messages in host
-               memory, garbage collection, and waiting for the GIL.
+    syncs      Calls in which the host waits for work that the GPU was given in the same step.
+    CPU ms     Thread CPU time on this machine, in the fastest of a few steps, with the same calls on tiny tensors
+               (`gpu_cost_timing.py`). It leaves out the CUDA driver, Triton's launcher, gloo and NCCL, checksums and
+               copies of messages in host memory, garbage collection, and waiting for the GIL. About a tenth of it is
+               the simulation's own, mostly the patched `Tensor.device`.
     traffic    Bytes of GPU memory that are read or written, per parameter of the rank, without NCCL's. An operation of
                torch reads its inputs and writes its outputs once. Triton's loads and stores are recorded in its
                interpreter, on a small model (`gpu_cost_triton.py`).
     memory     Peak allocated GPU memory, in the steady state and in the first 64 rounds, without fragmentation.
+
+The gradients are zero, so no embedding table is found to have rare rows (`algorithms/onebit/rare_rows.py`).
 """
 
 from __future__ import annotations
 
 import os
 
-os.environ["TRITON_INTERPRET"] = "1"  # Triton reads it when it is imported
+os.environ.setdefault("TRITON_INTERPRET", "1")  # Triton reads it when it is imported
 
 import argparse
 import json
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import product
+from pathlib import Path
 
 import torch
 
-from benchmarks.gpu_cost_step import Setup, Shapes, Step, simulated_rank
+from benchmarks.gpu_cost_counting import CountingDevice
+from benchmarks.gpu_cost_step import Rank, Setup, Shapes, Step, held_shapes, simulated_rank
+from benchmarks.gpu_cost_timing import TimingDevice
+from decent_opt.theory.overhead import COUNTED_WORKERS
+
+DATA = Path(__file__).resolve().parents[1] / "decent_opt" / "theory" / "gpu_costs.json"
 
 EARLY_ROUNDS = (1, 2, 4, 5, 8, 16, 17, 32, 64)  # the other ones repeat round 2 or round 5
-FIRST_OVERLAPPED = 1025  # a step after the blocking rounds, and after the ramps of the moment corrections
-SETTLING_STEPS = 2  # overlapped rounds until each one finds the previous one's work, and all tables are cached
-STEADY_STEPS = 3
+FIRST_STEADY = 1027  # a step after the blocking rounds, and after the ramps of the moment corrections
+COUNTED_STEPS = 2
+TIMED_STEPS = 8
 
 
 def llama(layers: int, width: int, inner: int, is_tied: bool) -> Shapes:
@@ -57,39 +68,47 @@ METHODS = ("onebit", "allreduce")
 
 
 @dataclass(frozen=True)
-class Cost:
-    """One rank's cost of a step. Pairs are (training thread, message thread)."""
+class Counts:
+    """One rank's counts in a step, each the largest of a few steps. Pairs are (training thread, message thread)."""
 
     parameters: int
     launches: tuple[int, int]
     syncs: tuple[int, int]
-    cpu_seconds: tuple[float, float]
     bytes_per_parameter: float
     steady_bytes: int
     early_bytes: int
     last_step: Step
 
+    def added_to(self, baseline: Counts) -> Counts:
+        """Return what this adds to a baseline without a message thread."""
+        return replace(
+            self,
+            launches=(self.launches[0] - baseline.launches[0], self.launches[1]),
+            syncs=(self.syncs[0] - baseline.syncs[0], self.syncs[1]),
+            bytes_per_parameter=self.bytes_per_parameter - baseline.bytes_per_parameter,
+            steady_bytes=self.steady_bytes - baseline.steady_bytes,
+            early_bytes=self.early_bytes - baseline.steady_bytes,
+        )
 
-def measure(shapes: Shapes, setup: Setup, early_rounds: Iterable[int] = EARLY_ROUNDS, traces: bool = False) -> Cost:
-    """Return the cost of a step, including the base optimizer's. Counts are the largest of a few steady steps."""
-    # The reducers of the quantized all-reduce take turns, and each turn has tables of its own.
-    numbers = {"onebit": early_rounds, "allreduce": range(1, setup.workers + 1), "none": [1]}[setup.method]
-    with simulated_rank(shapes, setup) as rank:
-        early = [rank.step(number) for number in numbers]
-        steady = [rank.step(FIRST_OVERLAPPED + i) for i in range(SETTLING_STEPS + STEADY_STEPS)][SETTLING_STEPS:]
-        rank.device.traces = traces
-        last_step = rank.step(FIRST_OVERLAPPED + SETTLING_STEPS + STEADY_STEPS) if traces else steady[-1]
 
-    kernels = triton_traffic(replace(setup, layout="ddp")) if setup.method != "none" else Counter[str]()
-    launched = {name for step in steady for name in (*step.training.triton_bytes, *step.messages.triton_bytes)}
+def count(shapes: Shapes, setup: Setup, early_rounds: Iterable[int] = EARLY_ROUNDS, traces: bool = False) -> Counts:
+    """Count a step, including the base optimizer. With `traces`, `last_step` has the source lines."""
+    device = CountingDevice()
+    with simulated_rank(shapes, setup, device) as rank:
+        early = _run_until_steady(rank, setup, early_rounds)
+        steady = [rank.step(FIRST_STEADY + i) for i in range(1 if setup.method == "none" else COUNTED_STEPS)]
+        device.traces = traces
+        last_step = rank.step(FIRST_STEADY + len(steady)) if traces else steady[-1]
+
+    launched = _triton_launches(last_step).keys()
+    kernels = triton_traffic(replace(setup, layout="ddp")) if launched else {}
     if unknown := launched - kernels.keys():
         raise RuntimeError(f"The small model must launch every kernel of the large one, but lacks {sorted(unknown)}.")
     torch_bytes = max(step.training.torch_bytes.total() + step.messages.torch_bytes.total() for step in steady)
-    return Cost(
+    return Counts(
         rank.numel,
         (max(s.training.launches.total() for s in steady), max(s.messages.launches.total() for s in steady)),
         (max(s.training.syncs.total() for s in steady), max(s.messages.syncs.total() for s in steady)),
-        (min(s.training_seconds for s in steady), min(s.message_seconds for s in steady)),
         torch_bytes / rank.numel + sum(kernels[name] for name in launched),
         max(step.peak_bytes for step in steady),
         max(step.peak_bytes for step in early),
@@ -97,58 +116,99 @@ def measure(shapes: Shapes, setup: Setup, early_rounds: Iterable[int] = EARLY_RO
     )
 
 
-def added(cost: Cost, baseline: Cost) -> Cost:
-    """Return what a method adds to the baseline, which has no message thread."""
-    return replace(
-        cost,
-        launches=(cost.launches[0] - baseline.launches[0], cost.launches[1]),
-        syncs=(cost.syncs[0] - baseline.syncs[0], cost.syncs[1]),
-        cpu_seconds=(max(0.0, cost.cpu_seconds[0] - baseline.cpu_seconds[0]), cost.cpu_seconds[1]),
-        bytes_per_parameter=cost.bytes_per_parameter - baseline.bytes_per_parameter,
-        steady_bytes=cost.steady_bytes - baseline.steady_bytes,
-        early_bytes=cost.early_bytes - baseline.steady_bytes,
-    )
-
-
 @cache
 def triton_traffic(setup: Setup) -> dict[str, float]:
     """Return the bytes per parameter and step that each Triton kernel moves, measured on a small model.
 
-    That model has one bucket of the 1-bit sync, or one full tile of the quantized all-reduce, for each reducer.
+    That model has one bucket of the 1-bit sync, or one full tile of the quantized all-reduce, for each rank.
     """
     rows = 8 if setup.method == "onebit" else 256
     shapes = [[(rows, 256)] * setup.workers * setup.host_size]
-    if setup.method == "onebit":
-        setup = replace(setup, options=(*setup.options, ("bucket_mb", rows * 256 * setup.dtype.itemsize / 1e6)))
-    with simulated_rank(shapes, setup, small=2**26) as rank:
+    device = CountingDevice(small=2**26)
+    with simulated_rank(shapes, _with_buckets_of(rows * 256, setup), device) as rank:
         rank.randomize()
-        for number in (1, 2, *range(FIRST_OVERLAPPED, FIRST_OVERLAPPED + SETTLING_STEPS)):
+        _run_until_steady(rank, setup, (1, 2))
+        device.interprets = True
+        step = rank.step(FIRST_STEADY)
+    nbytes = step.training.triton_bytes + step.messages.triton_bytes
+    return {name: nbytes[name] / rank.numel for name in _triton_launches(step)}
+
+
+def cpu_seconds(shapes: Shapes, setup: Setup, counts: Counts) -> tuple[float, float]:
+    """Return the CPU time of the training thread and of the message thread in a step, including the base optimizer.
+
+    The model is shrunk, but has the same number of tensors and of buckets as in `counts`.
+    """
+    setup = replace(setup, shrunk=True)
+    if setup.method == "onebit":
+        # A rank receives 2 (n - 1) messages for every n buckets. The package rounds up to multiples of n.
+        buckets = setup.workers * max(1, counts.last_step.received_messages // (2 * (setup.workers - 1)))
+        numel = sum(math.prod(shape) for shape in held_shapes(shapes, setup))
+        setup = _with_buckets_of(numel / (buckets - 0.5), setup)
+    with simulated_rank(shapes, setup, TimingDevice()) as rank:
+        _run_until_steady(rank, setup, EARLY_ROUNDS)
+        steps = [rank.step(FIRST_STEADY + i) for i in range(TIMED_STEPS)]
+    timed = _triton_launches(steps[-1]).total()
+    counted = _triton_launches(counts.last_step).total()
+    if abs(timed - counted) > 0.15 * counted:
+        raise RuntimeError(f"The shrunk model must launch about {counted} Triton kernels, got {timed}.")
+    return min(step.training_seconds for step in steps), min(step.message_seconds for step in steps)
+
+
+def _run_until_steady(rank: Rank, setup: Setup, early_rounds: Iterable[int]) -> list[Step]:
+    """Run the steps before `FIRST_STEADY`, and return the early ones."""
+    # The reducers of the quantized all-reduce take turns, and each turn has tables of its own.
+    numbers = {"onebit": early_rounds, "allreduce": range(1, setup.workers + 1), "none": [1]}[setup.method]
+    early = [rank.step(number) for number in numbers]
+    if setup.method == "onebit":
+        for number in (FIRST_STEADY - 2, FIRST_STEADY - 1):  # an overlapped round completes the one before it
             rank.step(number)
-        rank.device.interprets = True
-        step = rank.step(FIRST_OVERLAPPED + SETTLING_STEPS)
-    nbytes = Counter(step.training.triton_bytes)
-    nbytes.update(step.messages.triton_bytes)
-    return {name: total / rank.numel for name, total in nbytes.items()}
+    return early
+
+
+def _with_buckets_of(numel: float, setup: Setup) -> Setup:
+    if setup.method != "onebit":
+        return setup
+    return replace(setup, options=(*setup.options, ("bucket_mb", numel * setup.dtype.itemsize / 1e6)))
+
+
+def _triton_launches(step: Step) -> Counter[str]:
+    return step.training.triton_launches + step.messages.triton_launches
 
 
 # -- output --------------------------------------------------------------------------------------------------------
 
+KEYS = ("model", "layout", "dtype", "method")
 COLUMNS = (
     "model", "layout", "dtype", "method", "launches", "syncs", "CPU ms", "traffic, B/param", "memory, MB",
     "in rounds 1-64",
 )  # fmt: skip
 
 
-def cells(cost: Cost) -> list[str]:
-    """Format a cost. The two threads' figures are written as "training + messages"."""
+def cells(counts: Counts, seconds: Sequence[float]) -> list[str]:
+    """Format a row's figures. Those of the two threads are written as "training + messages"."""
     return [
-        "{} + {}".format(*cost.launches),
-        "{} + {}".format(*cost.syncs),
-        "{:.0f} + {:.0f}".format(*(max(0.0, 1e3 * seconds) for seconds in cost.cpu_seconds)),
-        f"{cost.bytes_per_parameter:.1f}",
-        f"{cost.steady_bytes / 1e6:.0f}",
-        f"{cost.early_bytes / 1e6:.0f}",
+        "{} + {}".format(*counts.launches),
+        "{} + {}".format(*counts.syncs),
+        "{:.0f} + {:.0f}".format(*(1e3 * part for part in seconds)),
+        f"{counts.bytes_per_parameter:.1f}",
+        f"{counts.steady_bytes / 1e6:.0f}",
+        f"{counts.early_bytes / 1e6:.0f}",
     ]
+
+
+def stored(counts: Counts, seconds: Sequence[float]) -> dict[str, object]:
+    """Return a row's figures as the fields of `theory.overhead.Counted`."""
+    figures = {name: value for name, value in vars(counts).items() if name != "last_step"}
+    figures["bytes_per_parameter"] = round(counts.bytes_per_parameter, 1)
+    return {**figures, "cpu_seconds": [round(part, 4) for part in seconds]}
+
+
+def write(rows: Iterable[dict[str, object]]) -> None:
+    """Replace these rows in the planner's data file, which stays sorted with the smaller model first."""
+    by_key = {tuple(row[name] for name in KEYS): row for row in (*json.loads(DATA.read_text("utf-8")), *rows)}
+    lines = (json.dumps(by_key[key]) for key in sorted(by_key))
+    DATA.write_text("[\n" + ",\n".join(lines) + "\n]\n", "utf-8")
 
 
 def print_row(row: Sequence[str], markdown: bool) -> None:
@@ -159,12 +219,12 @@ def print_row(row: Sequence[str], markdown: bool) -> None:
         print("  ".join(cell.rjust(width) for cell, width in zip(row, widths, strict=True)), flush=True)
 
 
-def print_lines(cost: Cost, setup: Setup) -> None:
+def print_lines(counts: Counts, setup: Setup) -> None:
     """Print the launches, synchronizations and traffic of one step by source line, including the base optimizer's."""
-    for thread, work in (("training", cost.last_step.training), ("message", cost.last_step.messages)):
+    for thread, work in (("training", counts.last_step.training), ("message", counts.last_step.messages)):
         print(f"\n  {thread} thread: launches, torch's bytes per parameter")
         for line, count in work.launches.most_common():
-            print(f"  {count:7} {work.torch_bytes[line] / cost.parameters:7.2f}  {line}")
+            print(f"  {count:7} {work.torch_bytes[line] / counts.parameters:7.2f}  {line}")
         for line, count in work.syncs.most_common():
             print(f"  {count:7}   syncs  {line}")
     print("\n  Triton's bytes per parameter, in both threads")
@@ -177,27 +237,40 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, choices in (("model", list(MODELS)), ("layout", LAYOUTS), ("dtype", DTYPES), ("method", METHODS)):
         parser.add_argument(f"--{name}", nargs="+", choices=choices, default=choices)
-    parser.add_argument("--workers", type=int, default=4)
+    parser.add_argument("--workers", type=int, default=COUNTED_WORKERS)
     parser.add_argument("--options", type=json.loads, default={}, help="""of the method, as '{"bucket_mb": 400}'""")
     parser.add_argument("--every-round", action="store_true", help="run all of the first 64 rounds, not a selection")
     parser.add_argument("--lines", action="store_true", help="list launches, syncs and traffic by source line")
     parser.add_argument("--markdown", action="store_true")
+    parser.add_argument("--write", action="store_true", help="store the figures for `decent-opt plan` and the tests")
     arguments = parser.parse_args()
     early_rounds = range(1, 65) if arguments.every_round else EARLY_ROUNDS
+
+    if arguments.write and (arguments.options or arguments.workers != COUNTED_WORKERS):
+        parser.error("--write must be used without --options and --workers")
 
     print_row(COLUMNS, arguments.markdown)
     if arguments.markdown:
         print("|---" * len(COLUMNS) + "|")
+    rows = []
     for model, layout, dtype in product(arguments.model, arguments.layout, arguments.dtype):
+        shapes = MODELS[model]
         plain = Setup("none", layout, getattr(torch, dtype), arguments.workers)
-        baseline = measure(MODELS[model], plain)
-        print_row([model, layout, dtype, "none", *cells(baseline)[:-2], "", ""], arguments.markdown)
+        baseline = count(shapes, plain)
+        baseline_seconds, _ = cpu_seconds(shapes, plain, baseline)
+        figures = cells(baseline, (baseline_seconds, 0.0))
+        print_row([model, layout, dtype, "none", *figures[:-2], "", ""], arguments.markdown)
         for method in arguments.method:
             setup = replace(plain, method=method, options=tuple(arguments.options.items()))
-            cost = added(measure(MODELS[model], setup, early_rounds, arguments.lines), baseline)
-            print_row([model, layout, dtype, method, *cells(cost)], arguments.markdown)
+            counts = count(shapes, setup, early_rounds, arguments.lines).added_to(baseline)
+            training_seconds, message_seconds = cpu_seconds(shapes, setup, counts)
+            seconds = max(0.0, training_seconds - baseline_seconds), message_seconds
+            print_row([model, layout, dtype, method, *cells(counts, seconds)], arguments.markdown)
             if arguments.lines:
-                print_lines(cost, setup)
+                print_lines(counts, setup)
+            rows.append({"model": model, "layout": layout, "dtype": dtype, "method": method, **stored(counts, seconds)})
+    if arguments.write:
+        write(rows)
 
 
 if __name__ == "__main__":

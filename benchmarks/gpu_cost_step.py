@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,7 +20,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from benchmarks.gpu_cost_device import CUDA, SMALL, Device, Work
+from benchmarks.gpu_cost_device import CUDA, Device, Work
 from decent_opt import Decentralized
 from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
@@ -35,6 +36,10 @@ from decent_opt.state.param_groups import ROUND, STEP
 
 SHARDS = 8  # of a replica under FSDP2
 DDP_BUCKET_BYTES = 25 * 2**20  # DDP's default
+SHRINK = 128  # divides each dimension of the parameters, and the columns of the all-reduce's matrices
+
+_CACHING_FOLDERS = tuple(f"decent_opt.{name}." for name in ("native", "compression", "buckets", "algorithms"))
+_COMPILES_C = ("decent_opt.native.build", "decent_opt.native.cpu", "decent_opt.native.hadamard_cpu")
 
 Shapes = Sequence[Sequence[tuple[int, ...]]]
 """The shapes of a model's parameters, in the groups that FSDP2 reduces together."""
@@ -49,6 +54,7 @@ class Setup:
         layout: "ddp" or "fsdp2".
         host_size: The ranks per worker, for "allreduce" under DDP.
         options: Further options of `Decentralized`, as pairs.
+        shrunk: Whether to shrink the tensors, for `TimingDevice`. The buckets of "allreduce" keep their number.
     """
 
     method: str
@@ -57,16 +63,18 @@ class Setup:
     workers: int = 4
     host_size: int = 1
     options: tuple[tuple[str, Any], ...] = ()
+    shrunk: bool = False
 
 
 class Step(NamedTuple):
-    """The costs of one step. The seconds are CPU time without the simulation's."""
+    """The costs of one step. The seconds are meaningful only on a `TimingDevice`."""
 
     training: Work
     messages: Work
     training_seconds: float
     message_seconds: float
     peak_bytes: int
+    received_messages: int
 
 
 class StubTransport(DistributedTransport):
@@ -80,6 +88,7 @@ class StubTransport(DistributedTransport):
         self.session = "stub"
         self.timeout = 300.0
         self.message_thread = MessageThread()
+        self.received_messages = 0  # in host memory
         self._device = device
 
     is_on_gloo = True
@@ -91,6 +100,7 @@ class StubTransport(DistributedTransport):
         if any(buffer.is_cuda for buffer in (*sends.values(), *receives.values())):
             self._device.launch("nccl")  # a batch is one kernel
         else:
+            self.received_messages += len(receives)
             for peer, buffer in receives.items():
                 message.stamp(buffer, round, peer)
         return self
@@ -128,11 +138,13 @@ class Rank:
         self._transport = StubTransport(setup.workers, device)
         self._transport.message_thread(device.attach).result()
         mesh = DeviceMesh("cpu", list(range(SHARDS))) if setup.layout == "fsdp2" else None
-        groups = [[_parameter(shape, setup.dtype, mesh) for shape in group] for group in shapes]
-        self._parameters = [parameter for group in groups for parameter in group]
-        self.numel = sum(_local(parameter).numel() for parameter in self._parameters)
+        self._divisor = SHRINK if setup.shrunk else 1
+        held = held_shapes(shapes, setup)
+        self._parameters = [_parameter(shape, setup.dtype, mesh) for shape in held]
+        self.numel = sum(map(math.prod, held))
         # The framework's buffers exist with every method, and so are part of the baseline.
-        self._buckets = _fsdp_buckets(groups) if mesh else _ddp_buckets(self._parameters)
+        buckets = _ddp_buckets(shapes, setup.dtype) if mesh is None else reversed(_shards(shapes))
+        self._buckets = [_bucket(bucket, setup.dtype, self._divisor) for bucket in buckets]
         self._allreduce: QuantizedAllReduce | None = None
         self.optimizer: Any = torch.optim.AdamW(self._parameters, lr=1e-3, fused=True)
         self._clip: Callable[..., Tensor] = nn.utils.clip_grad_norm_
@@ -152,7 +164,7 @@ class Rank:
                     group[ROUND] = number - 1
         self.device.step = number
         self._new_gradients()
-        dispatch_seconds = self.device.dispatch_seconds()
+        self._transport.received_messages = 0
         self.device.memory.take_peak()
         _, messages_began = self._in_message_thread()
         _, began = self._take_work()
@@ -167,9 +179,10 @@ class Rank:
         return Step(
             training,
             messages,
-            ended - began - training.simulation_seconds - training.dispatches * dispatch_seconds,
-            messages_ended - messages_began - messages.simulation_seconds - messages.dispatches * dispatch_seconds,
+            ended - began - training.simulation_seconds,
+            messages_ended - messages_began - messages.simulation_seconds,
             self.device.memory.take_peak(),
+            self._transport.received_messages,
         )
 
     @torch.no_grad()
@@ -193,7 +206,10 @@ class Rank:
             config = DecentConfig(**options)
             intra_node = StubTransport(setup.host_size, self.device)
             self._allreduce = QuantizedAllReduce(
-                self._transport, config.bits, intra_node=intra_node, bucket_bytes=bytes_of_buckets(config)
+                self._transport,
+                config.bits,
+                intra_node=intra_node,
+                bucket_bytes=bytes_of_buckets(config) // self._divisor,
             )
             self._allreduce.monitor.report.enabled = False
             return Decentralized(self.optimizer, model=model, allreduce=self._allreduce, **options)
@@ -226,9 +242,8 @@ class Rank:
 
 
 @contextmanager
-def simulated_rank(shapes: Shapes, setup: Setup, small: int = SMALL) -> Iterator[Rank]:
-    """Yield a rank on a new simulated GPU. `small` is that of `Device`."""
-    device = Device(small)
+def simulated_rank(shapes: Shapes, setup: Setup, device: Device) -> Iterator[Rank]:
+    """Yield a rank on a device that has not been used yet."""
     with ExitStack() as stack:
         if setup.layout == "fsdp2":
             dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=SHARDS)
@@ -244,25 +259,33 @@ def simulated_rank(shapes: Shapes, setup: Setup, small: int = SMALL) -> Iterator
         yield rank
 
 
+def held_shapes(shapes: Shapes, setup: Setup) -> list[tuple[int, ...]]:
+    """Return the shapes of the tensors that the rank holds."""
+    groups = _shards(shapes) if setup.layout == "fsdp2" else shapes
+    divisor = SHRINK if setup.shrunk else 1
+    return [tuple(math.ceil(size / divisor) for size in shape) for group in groups for shape in group]
+
+
+def _shards(shapes: Shapes) -> Shapes:
+    return [[(rows // SHARDS, *rest) for rows, *rest in group] for group in shapes]
+
+
 def _clear_caches() -> None:
     """Drop the tables and streams that the package has cached for a device, since each rank has a new one."""
     for name, module in list(sys.modules.items()):
-        if name.startswith(("decent_opt.native.", "decent_opt.compression.", "decent_opt.buckets.", "decent_opt.alg")):
+        if name.startswith(_CACHING_FOLDERS):
             for value in vars(module).values():
                 if hasattr(value, "cache_clear") and value.__module__ not in _COMPILES_C:
                     value.cache_clear()
 
 
-_COMPILES_C = ("decent_opt.native.build", "decent_opt.native.cpu", "decent_opt.native.hadamard_cpu")
-
-
 def _parameter(shape: tuple[int, ...], dtype: torch.dtype, mesh: DeviceMesh | None) -> nn.Parameter:
-    """Return a parameter with a gradient, both zero, sharded by rows if there is a mesh."""
+    """Return a parameter with a gradient, both zero. With a mesh, `shape` is that of this rank's rows."""
 
     def zeros() -> Tensor:
+        local = torch.zeros(shape, dtype=dtype, device=CUDA)
         if mesh is None:
-            return torch.zeros(shape, dtype=dtype, device=CUDA)
-        local = torch.zeros((shape[0] // SHARDS, *shape[1:]), dtype=dtype, device=CUDA)
+            return local
         with mock.patch.object(Tensor, "device", torch.device("cpu")):  # or it would be moved to the mesh's device
             return DTensor.from_local(local, mesh, [Shard(0)])
 
@@ -271,21 +294,15 @@ def _parameter(shape: tuple[int, ...], dtype: torch.dtype, mesh: DeviceMesh | No
     return parameter
 
 
-def _local(parameter: Tensor) -> Tensor:
-    return parameter.detach().to_local() if isinstance(parameter, DTensor) else parameter
-
-
-def _ddp_buckets(parameters: Sequence[Tensor]) -> list[tuple[Tensor, list[Tensor]]]:
-    """Return the buckets that DDP forms after its first step."""
-    ready = list(reversed(parameters))
+def _ddp_buckets(shapes: Shapes, dtype: torch.dtype) -> Shapes:
+    """Return the shapes in each of the buckets that DDP forms after its first step."""
+    ready = [torch.empty(shape, dtype=dtype, device="meta") for group in reversed(shapes) for shape in reversed(group)]
     limits = [dist._DEFAULT_FIRST_BUCKET_BYTES, DDP_BUCKET_BYTES]
     assignment, _ = dist._compute_bucket_assignment_by_size(ready, limits, [], list(range(len(ready))))
-    return [_bucket([ready[index] for index in indices]) for indices in assignment]
+    return [[tuple(ready[index].shape) for index in indices] for indices in assignment]
 
 
-def _fsdp_buckets(groups: Sequence[Sequence[Tensor]]) -> list[tuple[Tensor, list[Tensor]]]:
-    return [_bucket(list(map(_local, group))) for group in reversed(groups)]
-
-
-def _bucket(tensors: list[Tensor]) -> tuple[Tensor, list[Tensor]]:
-    return torch.zeros(sum(map(Tensor.numel, tensors)), dtype=tensors[0].dtype, device=CUDA), tensors
+def _bucket(shapes: Sequence[tuple[int, ...]], dtype: torch.dtype, divisor: int) -> tuple[Tensor, list[Tensor]]:
+    """Return a flat buffer of gradients, and meta tensors with their shapes. `divisor` divides their columns."""
+    tensors = [torch.empty((*rest, math.ceil(columns / divisor)), device="meta") for *rest, columns in shapes]
+    return torch.zeros(sum(map(Tensor.numel, tensors)), dtype=dtype, device=CUDA), tensors

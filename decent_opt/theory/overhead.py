@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from decent_opt.theory.time import BUCKET
 
 LAUNCH_SECONDS = 5e-6  # assumed CPU time of one kernel launch
+COUNTED_WORKERS = 4
 
 
 @dataclass(frozen=True)
