@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
 
+import torch
 from torch import Tensor
 
 from decent_opt.algorithms.onebit import second_moment_sync, whole_moments
@@ -136,13 +137,14 @@ class OneBitExchange:
         self._stats = RoundStats()
         self.pending = {}  # its messages are about to be overwritten
         self._codec.begin_round(states, plan.round, plan.draws)
+        scratch: dict[torch.device, Tensor] = {}
         norms = []
         for index, state in enumerate(states):
             message, host_message, mean = self._buffers(index, state)
             began = time.perf_counter()
             with phase("encode"):
                 stamp(message, plan.round, self.transport.rank)
-                self._encode_trailer(state, message, host_message)
+                self._encode_trailer(state, message, host_message, scratch)
                 norms.append(self._codec.encode(state, message))
             self._stats.encode_seconds += time.perf_counter() - began
             download = HostCopy(message, None if mean is None else host_message[: len(message)])
@@ -165,16 +167,20 @@ class OneBitExchange:
         length = len(host_message) if trailer_bytes <= room else without_trailer
         return message[:length], host_message, mean[:length]
 
-    def _encode_trailer(self, state: BucketState, message: Tensor, host_message: Tensor) -> None:
+    def _encode_trailer(
+        self, state: BucketState, message: Tensor, host_message: Tensor, scratch: dict[torch.device, Tensor]
+    ) -> None:
+        """Encode the bucket's second moments. A trailer that is too long for `message` passes through `scratch`."""
         if self._second_moment is None or not (nbytes := self._trailer_bytes(state)):
             return
         if len(message) == len(host_message):
             self._second_moment.encode(state, self._plan.pass_index, message[-nbytes:])
             return
-        # Copy on the training stream. The next bucket can then reuse this memory, however far ahead the host is.
-        trailer = message.new_empty(nbytes)
+        if len(scratch.get(message.device, ())) < nbytes:
+            scratch[message.device] = message.new_empty(nbytes)
+        trailer = scratch[message.device][:nbytes]
         self._second_moment.encode(state, self._plan.pass_index, trailer)
-        to_host(trailer, host_message[-nbytes:])
+        to_host(trailer, host_message[-nbytes:])  # on the training stream, so before the next bucket overwrites it
 
     def send_in_thread(self, states: Sequence[BucketState], plan: RoundPlan, disturbed: Callable[[], bool]) -> None:
         """Run steps 2 to 4 on the message thread. The parameters must not change until `wait_until_read` returns.

@@ -23,8 +23,8 @@ MIN_PIECE = 2**20  # elements; smaller pieces would cost launches and save littl
 def pieces(payloads: Sequence[Tensor], nbytes: int, device: torch.device) -> Iterator[tuple[slice, list[Tensor]]]:
     """Yield runs of the elements of payloads of `nbytes`, with a payload on the device for each that holds the run."""
     numel = max(0, nbytes - HEAD)
-    if all(payload.device == device for payload in payloads):
-        yield slice(0, numel), list(payloads)
+    if numel <= MIN_PIECE or all(payload.device == device for payload in payloads):
+        yield slice(0, numel), [on_device(payload, device) for payload in payloads]
         return
     heads = [on_device(payload[:HEAD], device) for payload in payloads]
     length = max(MIN_PIECE, -(-numel // PIECES))
