@@ -31,7 +31,7 @@ EXEMPT = {
     # The code also works where these are absent.
     *("_fill_missing_grad_partitions", "_grad_scale_for_cpu_adam", "_zero_padding"),
     *("_foreach_supported_types", "_is_accelerate_prepared", "_load_pretrained_model", "_orig_mod"),
-    "_step_supports_amp_scaling",
+    *("_host_emptyCache", "_step_supports_amp_scaling"),
     # No integration uses these: `decent-opt plan` and a recipe read them as they build their model.
     *("_from_config", "_no_split_modules"),
 }
