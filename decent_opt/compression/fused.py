@@ -248,8 +248,8 @@ def _segments(layout: Layout, chunk: int, planes: int, device: torch.device) -> 
     return torch.tensor(rows).to(device, non_blocking=True), cuts, chunks, room
 
 
-@lru_cache(maxsize=4096)
-def _cuts(lengths: tuple[int, ...], device: torch.device) -> Tensor:
+@gpu.cached_per_stream
+def _cuts(lengths: tuple[int, ...], device: torch.device, /) -> Tensor:
     """Where each piece ends; then the pieces that hold the elements 0, SPAN, 2 SPAN ... and the last one."""
     ends = torch.tensor(lengths).cumsum(0)
     at = torch.arange(0, int(ends[-1]) + SPAN, SPAN).clamp_(max=int(ends[-1]) - 1)

@@ -14,10 +14,10 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache, lru_cache
+from functools import cache, lru_cache, wraps
 from importlib.util import find_spec
 from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, ParamSpec, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -31,6 +31,8 @@ STRETCH = 8 * BLOCK  # total elements that one Triton program processes
 AROUND = 2048  # the block of `correct_`, over which the rule for zeros averages; the same as in `mix.c`
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 
+P = ParamSpec("P")
+T = TypeVar("T")
 Operand = Sequence[Tensor]  # one tensor for each piece, or an empty list if the operand is absent
 
 
@@ -83,13 +85,29 @@ def current_stream(device: torch.device) -> object:
     return None if device.type in ("cpu", "meta") else torch.get_device_module(device).current_stream(device)
 
 
-@lru_cache(maxsize=16384)  # each bucket needs about ten tables
-def table(numbers: tuple[float, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return a cached device tensor of numbers for kernels to read. A bucket's tables are the same in every round.
+def cached_per_stream(function: Callable[P, T]) -> Callable[P, T]:
+    """Cache a function that uploads a table to the device that is its last argument.
 
-    The copy does not block the host. Kernels on another stream already wait for this stream, because they need the
-    parameters.
+    An upload is ordered only with the stream that was current. A reducer's stream waits for single buckets, so it
+    could overtake the upload of a table that the training stream has needed first.
     """
+    plain: Callable[..., T] = function
+
+    @lru_cache(maxsize=16384)  # each bucket needs about ten tables, and a few for each part of the second moment
+    def cached(stream: object, *arguments: object) -> T:
+        return plain(*arguments)
+
+    @wraps(function)
+    def lookup(*arguments: P.args, **_: P.kwargs) -> T:
+        device = cast(torch.device, arguments[-1])
+        return cached(torch.cuda.current_stream(device) if device.type == "cuda" else None, *arguments)
+
+    return lookup
+
+
+@cached_per_stream
+def table(numbers: tuple[float, ...], dtype: torch.dtype, device: torch.device, /) -> Tensor:
+    """Return a cached device tensor of numbers for kernels to read. The copy does not block the host."""
     host = torch.empty(len(numbers), dtype=dtype, device="cpu", pin_memory=device.type == "cuda")
     return host.copy_(torch.tensor(numbers, dtype=dtype, device="cpu")).to(device, non_blocking=True)
 
@@ -254,8 +272,8 @@ def _launch_slices(name: str, slices: Sequence[Slice], *arguments: object) -> No
         _launch(name, [[part.v for part in parts]], float(factor), *arguments, offsets=[part.offset for part in parts])
 
 
-@lru_cache(maxsize=4096)
-def _stretches(lengths: tuple[int, ...], device: torch.device) -> tuple[Tensor, Tensor]:
+@cached_per_stream
+def _stretches(lengths: tuple[int, ...], device: torch.device, /) -> tuple[Tensor, Tensor]:
     """Divide pieces of these lengths among Triton programs.
 
     Returns:

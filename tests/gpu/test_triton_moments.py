@@ -51,11 +51,9 @@ def both_ways(run):
 
 
 def test_products() -> None:
-    with mock.patch.object(gpu, "BLOCK", 2):  # so that `totals` has more stretches than it takes at a time
-        gpu._stretches.cache_clear()
-        with mock.patch.object(gpu, "STRETCH", 4):
-            short = gpu.products([torch.arange(19.0, device=DEVICE)], [torch.ones(19, device=DEVICE)])
-        gpu._stretches.cache_clear()
+    # Small sizes, so that `totals` has more stretches than it takes at a time. They must not stay in the cache.
+    with mock.patch.multiple(gpu, BLOCK=2, STRETCH=4, _stretches=gpu._stretches.__wrapped__):
+        short = gpu.products([torch.arange(19.0, device=DEVICE)], [torch.ones(19, device=DEVICE)])
     assert short.tolist() == [[171, 2109, 19]]
     ours, theirs = both_ways(lambda: grad_noise.products(drawn(0), drawn(1), DEVICE))
     torch.testing.assert_close(ours, theirs, rtol=1e-5, atol=1e-3)  # sums of 16 thousand, in another order

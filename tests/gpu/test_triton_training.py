@@ -154,16 +154,26 @@ def variants(run: bool) -> Iterator[set[tuple[str, str]]]:
 
 @contextmanager
 def faster_interpreter() -> Iterator[None]:
-    """Triton's interpreter patches its whole language again for each call of a helper, which takes most of its time."""
-    from triton.runtime.interpreter import InterpretedFunction
+    """Triton's interpreter patches its language in each call of a helper. Once per launch and module is enough."""
+    from triton.runtime import interpreter
 
-    plain = InterpretedFunction.__call__
+    patched = {}
+    patch = interpreter._patch_lang
+    execute = interpreter.GridExecutor.__call__
 
-    def call(function: Any, *args: Any, **kwargs: Any) -> Any:
-        is_ours = function.fn.__module__.startswith("decent_opt.")
-        return function.rewrite()(*args, **kwargs) if is_ours else plain(function, *args, **kwargs)
+    def patch_once(function: Any) -> Any:
+        if function.__module__ not in patched:
+            patched[function.__module__] = patch(function)
+        return patched[function.__module__]
 
-    with mock.patch.object(InterpretedFunction, "__call__", call):
+    def launch(*args: Any, **kwargs: Any) -> None:
+        patched.clear()
+        execute(*args, **kwargs)
+
+    with (
+        mock.patch.object(interpreter, "_patch_lang", patch_once),
+        mock.patch.object(interpreter.GridExecutor, "__call__", launch),
+    ):
         yield
 
 

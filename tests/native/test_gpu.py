@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from unittest import mock
 
 import pytest
 import torch
@@ -46,3 +47,10 @@ def test_without_triton_or_a_gpu_nobody_asks(monkeypatch: pytest.MonkeyPatch, ca
     assert not gpu.usable(CUDA, fails)
     assert not gpu.usable(torch.device("cpu"), fails)
     assert not caplog.messages
+
+
+def test_streams_do_not_share_tables() -> None:
+    upload = gpu.cached_per_stream(lambda numbers, device: object())
+    with mock.patch.object(torch.cuda, "current_stream", side_effect=["training", "copies", "training"]):
+        first, other, again = (upload((1, 2), CUDA) for _ in range(3))
+    assert first is again and first is not other
