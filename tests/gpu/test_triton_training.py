@@ -208,7 +208,10 @@ CASES: dict[str, tuple[Case, set[str]]] = {
     "int8": (Case(options={"compressor": "int8"}), {"measure", "encode", "add", "correct"}),
     "CPD-SGDM": (Case(optimizer="sgd", options={"algorithm": "cpd", "compressor": "sign", "period": 1}), {"correct"}),
 }
-QUICK = [("zeros", "triton"), ("bfloat16", "triton"), *itertools.product(CASES, ["torch"])]
+QUICK = [
+    ("zeros", "triton"),
+    *itertools.product(["bfloat16", "mask", "jump", "skipped step", "not finite", "rare rows"], ["torch"]),
+]
 
 
 @pytest.mark.parametrize(("name", "kernels"), quick(QUICK, itertools.product(CASES, ["triton", "torch"])))
