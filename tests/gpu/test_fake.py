@@ -156,9 +156,9 @@ WAITS: dict[str, tuple[dict[str, Any], int, int]] = {
     "16 bits": ({**DEFAULT_EXCHANGE, "dtype": torch.bfloat16}, 0, 60),
     "lr on the device": ({"lr on the device": True, "period": 1, "averaged_moment": True, **SIGNS}, 0, 60),
     # Owners decode and encode, too; with Adam they send second moments.
-    "unasked": ({}, 0, 80),
-    "unasked, buffers": ({"buffers": "average"}, 0, 80),
-    "unasked, 16 bits": ({"dtype": torch.bfloat16}, 0, 90),
+    "unasked": ({}, 0, 76),
+    "unasked, buffers": ({"buffers": "average"}, 0, 76),
+    "unasked, 16 bits": ({"dtype": torch.bfloat16}, 0, 87),
     "a common model": ({"lr on the device": True, "waiting_rounds": 0}, 0, 100),
     "overlap": ({"period": 2, "overlap_steps": 1}, 0, 40),
     "dense": ({"period": 2}, 1, 40),
