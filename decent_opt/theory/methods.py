@@ -13,7 +13,7 @@ from typing import Any, Literal
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, SPARSE_EXCHANGE, slow_exchange
 from decent_opt.theory import memory
 from decent_opt.theory.collectives import Group
-from decent_opt.theory.overhead import OUTER_MOMENTUM_COPIES, OVERHEAD, Overhead
+from decent_opt.theory.overhead import COPIES, OUTER_MOMENTUM_COPIES
 from decent_opt.theory.time import BUCKET, Exchange, Job
 from decent_opt.theory.workload import ModelShape
 
@@ -25,8 +25,8 @@ BF16_HOOK = "DDP, bf16 hook"
 RANK = 4  # of PowerSGD
 TAU = 0.25  # share of the blocks of gradients, as measured
 
-SIGN_CODEC = OVERHEAD["onebit"].copies
-DENSE_CODEC = OVERHEAD["pd"].copies
+SIGN_CODEC = COPIES["onebit"]
+DENSE_CODEC = COPIES["pd"]
 
 QUANTIZED_BITS = (4, 3, 2)
 SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and each column, and 16 bytes for the seed
@@ -44,7 +44,7 @@ MOST_NEIGHBOURS = {"ring": 2, "auto": 4, ONE_PEER: 1}
 Mixes = Literal["ranks", "hosts", "shards", "world"]
 """What holds one replica: each rank, a host that runs DDP, a host that shards the model, or all GPUs together."""
 
-# `Method.kind` -> the algorithm, or torch's hook, of which it is a variant. These are the keys of `OVERHEAD`.
+# `Method.kind` -> the algorithm, or torch's hook, of which it is a variant. These are the keys of `COPIES`.
 FAMILIES = {
     "common": "onebit",
     "momentum": "onebit",
@@ -108,11 +108,6 @@ class Method:
         return FAMILIES.get(self.kind, self.kind)
 
     @property
-    def overhead(self) -> Overhead:
-        """What an exchange costs the device."""
-        return OVERHEAD[self.family]
-
-    @property
     def quantized(self) -> bool:
         """Whether it is the quantized all-reduce."""
         return self.options.get("algorithm") == "allreduce"
@@ -126,6 +121,10 @@ class Method:
     def shard_state(self) -> bool:
         """Does each GPU hold the whole model, and a part of the optimizer's state?"""
         return bool(self.options.get("shard_state"))
+
+    def held(self, job: Job) -> float:
+        """Return the bytes, in float32, of the parameters that one GPU exchanges."""
+        return job.nbytes / (job.gpus_per_host if self.sharded or self.shard_state else 1)
 
     def workers(self, job: Job) -> int:
         """How many mix with each other."""
@@ -181,7 +180,7 @@ def _layout_memory(job: Job, method: Method) -> float:
     buckets = memory.ddp_buckets(job) if method.mixes == "hosts" else 0.0
     if not (method.local_steps and job.trains_in_bf16):
         return buckets
-    return buckets + job.nbytes / (job.gpus_per_host if method.sharded or method.shard_state else 1)
+    return buckets + method.held(job)
 
 
 def _for_trainer(found: list[Method]) -> Iterator[Method]:
@@ -203,7 +202,7 @@ def ddp(job: Job) -> Iterator[Method]:
     buckets = memory.ddp_buckets(job)
     yield Method(DDP, Exchange(sent, 1, 0, "backward", all_reduce=True), buckets, "ddp")
     if not job.trains_in_bf16:
-        half = Exchange(sent / 2, 1, OVERHEAD["bf16"].copies, "backward", all_reduce=True)
+        half = Exchange(sent / 2, 1, COPIES["bf16"], "backward", all_reduce=True)
         yield Method(BF16_HOOK, half, 1.5 * buckets, "bf16")
     if job.gpus_per_host > 1:
         across = Group(job.hosts, 1)
@@ -218,7 +217,7 @@ def ddp(job: Job) -> Iterator[Method]:
     # Three all-reduces follow one another: vectors, P, Q, of `RANK` columns each, for a matrix. Models differ in the
     # width d of theirs; here it is that of a typical transformer.
     low_rank = min(1.0, 2 * RANK / ModelShape.typical(job.trained).width)
-    compressed = Exchange(low_rank * sent, 3, OVERHEAD["powersgd"].copies, "backward", all_reduce=True)
+    compressed = Exchange(low_rank * sent, 3, COPIES["powersgd"], "backward", all_reduce=True)
     yield Method(f"DDP, PowerSGD rank {RANK}", compressed, (2 + low_rank) * buckets, "powersgd")
 
 
@@ -243,7 +242,7 @@ def quantized(job: Job, mixes: Mixes) -> Iterator[Method]:
         exchange = Exchange(
             sent=2 * (workers - 1) / workers * share * job.nbytes,
             messages=1 if workers == 2 else 2,
-            codec=OVERHEAD["allreduce"].copies / job.gpus_per_host,
+            codec=COPIES["allreduce"] / job.gpus_per_host,
             when="backward",
             bucket=job.gradient_bytes / memory.LAYERS if mixes == "shards" else BUCKET,
             same_backend=True,
@@ -269,7 +268,7 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
     adam = job.optimizer == "adamw"
     corrected = {"averaged_moment": True} if adam else {}
     in_step = job.gpus_per_host if mixes == "hosts" else 1
-    cpd_codec = codec * OVERHEAD["cpd"].copies / SIGN_CODEC  # a measured `codec` scales both methods
+    cpd_codec = codec * COPIES["cpd"] / SIGN_CODEC  # a measured `codec` scales both methods
     for parts in PARTS:
         period = f", period {parts}" if parts > 1 else ""
         in_parts = {"period": parts, "parts": parts} if parts > 1 else {}

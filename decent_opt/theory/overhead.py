@@ -1,51 +1,105 @@
 """What each method costs the device per exchange, apart from the network. The planner reads these only from here.
 
-None of them has been timed on a GPU. `copies` was measured on CPUs, and the planner scales it by the GPU's memory
-bandwidth. A zero stands for a cost that nobody has counted yet.
+None of it has been timed on a GPU. For the 1-bit sync and the quantized all-reduce, `gpu_costs.json` has what was
+counted on a simulated GPU; `python -m benchmarks.gpu_cost --write` refreshes it. `COPIES` was measured on CPUs, and for
+the other methods the planner scales it by the GPU's memory bandwidth.
 """
 
 from __future__ import annotations
 
-import math
+import json
 from dataclasses import dataclass
+from functools import cache
+from importlib.resources import files
+from typing import NamedTuple
 
-from decent_opt.theory.time import BUCKET
+from decent_opt.theory.time import FLOAT32
 
-LAUNCH_SECONDS = 5e-6  # assumed CPU time of one kernel launch
+LAUNCH_SECONDS = 5e-6  # assumed CPU time of one kernel launch in the driver, which the counted CPU time leaves out
 COUNTED_WORKERS = 4
+
+COPIES = {
+    "ddp": 0.0,  # also HSDP and FSDP; their own costs are part of the step time
+    # torch's hooks: the measured step minus the transfer, at two workers per core.
+    "bf16": 7.0,
+    "powersgd": 20.0,
+    # It encodes and decodes about 1.5 times the model, at no more than 8 copies for the C kernels
+    # (`benchmarks/codec.py`).
+    "allreduce": 12.0,
+    # Rounds were measured on a ring. A third and a fourth neighbor add a tenth, which is left out.
+    "onebit": 5.0,
+    "cpd": 5.0,
+    "pd": 4.5,
+}
+"""The time to encode, decode and apply one exchange, in float32 copies of the trained parameters."""
+
+OUTER_MOMENTUM_COPIES = 3  # added to "pd" by `LocalAdamW`: half of the tensors that it reads and writes
 
 
 @dataclass(frozen=True)
-class Overhead:
-    """The cost of encoding, decoding and applying one exchange of all trained parameters.
+class Counted:
+    """What a method adds to one rank's step with AdamW. Pairs are (training thread, message thread).
 
     Attributes:
-        copies: Memory traffic, in float32 copies of the trained parameters. A copy moves 8 bytes per parameter.
-        launches: Kernel launches per 25 MiB bucket of gradients.
-        cpu_seconds: Other CPU time that delays the step, such as Python's.
+        parameters: The parameters that the rank holds.
+        bytes_per_parameter: The traffic in GPU memory.
+        steady_bytes, early_bytes: The peak of GPU memory in the steady state, and in the first 64 rounds.
     """
 
-    copies: float
-    launches: float = 0.0
-    cpu_seconds: float = 0.0
+    model: str
+    layout: str
+    dtype: str
+    method: str
+    parameters: int
+    launches: list[int]
+    syncs: list[int]
+    cpu_seconds: list[float]
+    bytes_per_parameter: float
+    steady_bytes: int
+    early_bytes: int
 
-    def host_seconds(self, gradient_bytes: float) -> float:
-        """Return the CPU time of one exchange, including its launches."""
-        return self.cpu_seconds + math.ceil(gradient_bytes / BUCKET) * self.launches * LAUNCH_SECONDS
+
+class GpuCost(NamedTuple):
+    """What a method adds to a step on one GPU.
+
+    Attributes:
+        copied_bytes: The memory traffic, as the size of a copy that has the same.
+        host_seconds: The CPU time of the training thread.
+        peak_bytes: The most GPU memory at any time.
+    """
+
+    copied_bytes: float
+    host_seconds: float
+    peak_bytes: float
 
 
-OVERHEAD = {
-    "ddp": Overhead(copies=0),  # also HSDP and FSDP; their own costs are part of the step time
-    # torch's hooks: the measured step minus the transfer, at two workers per core.
-    "bf16": Overhead(copies=7),
-    "powersgd": Overhead(copies=20),
-    # It encodes and decodes about 1.5 times the model, at no more than 8 copies for the C kernels
-    # (`benchmarks/codec.py`). The launches were counted by `benchmarks/quantized_gpu_counts.py`.
-    "allreduce": Overhead(copies=12, launches=7),
-    # Rounds were measured on a ring. A third and a fourth neighbor add a tenth, which is left out.
-    "onebit": Overhead(copies=5),
-    "cpd": Overhead(copies=5),
-    "pd": Overhead(copies=4.5),
-}
+@cache
+def counted() -> tuple[Counted, ...]:
+    """Return the rows of `gpu_costs.json`."""
+    text = files("decent_opt.theory").joinpath("gpu_costs.json").read_text("utf-8")
+    return tuple(Counted(**row) for row in json.loads(text))
 
-OUTER_MOMENTUM_COPIES = 3  # added to "pd" by `LocalAdamW`: half of the tensors that it reads and writes
+
+def gpu_cost(method: str, nbytes: float, sharded: bool, in_bf16: bool) -> GpuCost:
+    """Estimate the cost of "onebit" or "allreduce" from the two counted models.
+
+    It is proportional to the size below the smaller model, and follows the line through both above that.
+
+    Args:
+        nbytes: The bytes, in float32, of the trained parameters that the GPU holds.
+    """
+    wanted = method, "fsdp2" if sharded else "ddp", "bfloat16" if in_bf16 else "float32"
+    small, large = (row for row in counted() if (row.method, row.layout, row.dtype) == wanted)
+    parameters = nbytes / FLOAT32
+    below = min(1.0, parameters / small.parameters)
+    above = max(0.0, parameters - small.parameters) / (large.parameters - small.parameters)
+    pairs = zip(_cost_of(small), _cost_of(large), strict=True)
+    return GpuCost(*(below * low + above * max(0.0, high - low) for low, high in pairs))
+
+
+def _cost_of(row: Counted) -> GpuCost:
+    return GpuCost(
+        copied_bytes=row.parameters * row.bytes_per_parameter / 2,  # a copy reads and writes
+        host_seconds=row.cpu_seconds[0] + row.launches[0] * LAUNCH_SECONDS,
+        peak_bytes=max(row.steady_bytes, row.early_bytes),
+    )

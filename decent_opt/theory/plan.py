@@ -14,6 +14,7 @@ from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.theory import memory
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
 from decent_opt.theory.methods import FSDP, SIGN_CODEC, Method, averaging, methods
+from decent_opt.theory.overhead import COUNTED_WORKERS, gpu_cost
 from decent_opt.theory.time import Job, Link, Processor, seconds_per_step
 
 WORTH_IT = 1.05
@@ -123,6 +124,9 @@ def sooner(job: Job, link: Link, processor: Processor, sign_codec: float, method
 
 def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     """Return a method's estimates, with `to_loss` still in seconds per step of DDP."""
+    host_seconds = 0.0
+    if processor.is_gpu and (method.quantized or (method.local_steps and method.family in ("onebit", "cpd"))):
+        method, host_seconds = _with_counted_cost(job, processor, method)
     broadcast = job.gradient_bytes / link.inside if method.shard_state else 0.0  # after the step, so not overlapped
     local = replace(job, step=max(job.step, inside_host(job, link, method)) + broadcast)
     seconds = seconds_per_step(local, link, processor, method.exchange)
@@ -135,7 +139,7 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         first = min(1.0, waiting_rounds(method.workers(job), pulled=method.key == "common") / job.steps)
         waited = seconds_per_step(local, link, processor, replace(method.exchange, when="waits", bucket=math.inf))
         seconds = first * waited + (1 - first) * seconds
-    seconds += method.overhead.host_seconds(job.gradient_bytes) / method.period
+    seconds += host_seconds / method.period
     known = _evidence(job, method)
     return Row(
         method,
@@ -147,6 +151,20 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
         needs := memory_per_gpu(job, method),
         "" if needs <= processor.memory else what_would_fit(job, processor.memory, method),
     )
+
+
+def _with_counted_cost(job: Job, processor: Processor, method: Method) -> tuple[Method, float]:
+    """Return the method with its counted memory traffic, and the seconds per exchange that the GPU waits for the host.
+
+    Only the default 1-bit sync with AdamW was counted. Its variants and `cpd` are assumed to cost the same.
+    """
+    family = "allreduce" if method.quantized else "onebit"
+    cost = gpu_cost(family, method.held(job), method.sharded, job.trains_in_bf16)
+    # The ranks of a host that runs DDP each quantize a share of the gradients.
+    copied_bytes = cost.copied_bytes / (job.gpus_per_host if method.quantized and method.mixes == "hosts" else 1)
+    exchange = replace(method.exchange, codec=copied_bytes / job.nbytes)
+    # The host launches kernels while the GPU runs earlier ones, so only the slower of the two counts.
+    return replace(method, exchange=exchange), max(0.0, cost.host_seconds - copied_bytes / processor.copies)
 
 
 def _evidence(job: Job, method: Method) -> Estimate | None:
@@ -163,7 +181,21 @@ def memory_per_gpu(job: Job, method: Method) -> float:
     group = replace(job, gpus_per_host=_shards(job, method))
     # DDP allocates its buckets when it wraps the model, and keeps them although local steps never fill them.
     idle_buckets = memory.ddp_buckets(job) if method.local_steps and method.mixes == "ranks" else 0.0
-    return memory.training(group, method.sharded, method.shard_state) + method.memory + idle_buckets
+    training = memory.training(group, method.sharded, method.shard_state)
+    return training + method.memory + _temporary_memory(job, method) + idle_buckets
+
+
+def _temporary_memory(job: Job, method: Method) -> float:
+    """Return by how many bytes the counted peak of a method exceeds the formula for what it keeps."""
+    held = method.held(job)
+    if method.quantized:
+        family, kept = "allreduce", memory.quantized(held, 4 / 32)
+    elif method.key == "common" and job.optimizer == "adamw":
+        remainders = held if job.trains_in_bf16 else 0.0
+        family, kept = "onebit", memory.common(held, COUNTED_WORKERS, adam=True) + remainders
+    else:
+        return 0.0
+    return max(0.0, gpu_cost(family, held, method.sharded, job.trains_in_bf16).peak_bytes - kept)
 
 
 def _shards(job: Job, method: Method) -> int:

@@ -163,12 +163,17 @@ class Processor:
     Attributes:
         copies: bytes per second at which it copies a model.
         crowd: workers per core, if they are more than one: rounds that wait have all of them compute at once.
-        memory: bytes of a GPU.
+        memory: bytes of a GPU; infinite for a CPU.
     """
 
     copies: float = GPU_COPIES
     crowd: float = 1.0
     memory: float = math.inf
+
+    @property
+    def is_gpu(self) -> bool:
+        """Whether the counted costs of a GPU apply (`overhead.py`)."""
+        return self.memory < math.inf
 
 
 @dataclass(frozen=True)

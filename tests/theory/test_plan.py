@@ -10,6 +10,7 @@ import torch
 
 from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.tiles import Matrix, tiles_of
+from decent_opt.theory import overhead
 from decent_opt.theory.evidence import FAR, estimate, studies
 from decent_opt.theory.methods import (
     DDP,
@@ -21,8 +22,8 @@ from decent_opt.theory.methods import (
     neighbours,
     quantized_key,
 )
-from decent_opt.theory.overhead import LAUNCH_SECONDS, OVERHEAD, Overhead
-from decent_opt.theory.plan import Row, plan
+from decent_opt.theory.overhead import LAUNCH_SECONDS, counted
+from decent_opt.theory.plan import Row, memory_per_gpu, plan
 from decent_opt.theory.time import FORWARD, Job, Link, Processor, seconds_per_step
 from decent_opt.topology import make_topology
 
@@ -152,17 +153,38 @@ def test_all_variants_of_a_method_are_offered_to_hosts_with_several_gpus() -> No
     assert [method.name for method in methods(LARGE) if method.key == "ddp"] == [DDP, SHARDED_DDP, FSDP]
 
 
-def test_each_overhead_reaches_its_own_method_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    def seconds() -> dict[str, float]:
-        return {row.method.kind: row.seconds for row in plan(Job(8, 1e9, 10.0), cluster(100), GPU) if not row.plain}
+def seconds_with(monkeypatch: pytest.MonkeyPatch, processor: Processor, **figures: object) -> dict[str, float]:
+    """Return each method's step time if the quantized all-reduce had been counted with these figures."""
+    rows = [replace(row, **figures) if row.method == "allreduce" else row for row in counted()]
+    monkeypatch.setattr(overhead, "counted", lambda: rows)
+    job = Job(8, 2e9, 10.0)
+    return {row.method.kind: row.seconds for row in plan(job, cluster(100), processor) if not row.plain}
 
-    before = seconds()
-    old = OVERHEAD["allreduce"]
-    monkeypatch.setitem(OVERHEAD, "allreduce", Overhead(old.copies + 3, old.launches + 100, old.cpu_seconds + 0.01))
-    after = seconds()
-    # 3 copies of 4 GB at 300 GB/s, 100 launches for each of 153 buckets, and the CPU time.
-    assert after.pop("allreduce") - before.pop("allreduce") == pytest.approx(0.04 + 15300 * LAUNCH_SECONDS + 0.01)
+
+@pytest.mark.parametrize(
+    ("traffic", "cpu_seconds", "added"),
+    [(30, 0.0, 0.1), (0, 0.2, 0.2 + 100 * LAUNCH_SECONDS), (30, 0.2, 0.2 + 100 * LAUNCH_SECONDS), (30, 0.05, 0.1)],
+)
+def test_the_slower_of_gpu_and_host_is_added_to_its_own_method(
+    monkeypatch: pytest.MonkeyPatch, traffic: float, cpu_seconds: float, added: float
+) -> None:
+    """30 bytes for each of 2B parameters take 0.1 s at 600 GB/s."""
+    free = {"bytes_per_parameter": 0, "cpu_seconds": [0, 0], "launches": [0, 0]}
+    costly = {"bytes_per_parameter": traffic, "cpu_seconds": [cpu_seconds, 9], "launches": [100, 9]}
+    before = seconds_with(monkeypatch, GPU, **free)
+    after = seconds_with(monkeypatch, GPU, **costly)
+    assert after.pop("allreduce") - before.pop("allreduce") == pytest.approx(added)
     assert after == before
+    assert seconds_with(monkeypatch, Processor(), **free) == seconds_with(monkeypatch, Processor(), **costly)
+
+
+@pytest.mark.parametrize("precision", ["fp32", "bf16"])
+def test_the_planned_memory_of_onebit_is_its_counted_peak(precision: str) -> None:
+    wanted = "onebit", "ddp", "bfloat16" if precision == "bf16" else "float32"
+    for row in (row for row in counted() if (row.method, row.layout, row.dtype) == wanted):
+        job = Job(4, row.parameters, 1.0, precision=precision)
+        needs = {method.name: memory_per_gpu(job, method) for method in methods(job)}
+        assert needs["onebit"] - needs[DDP] == pytest.approx(max(row.steady_bytes, row.early_bytes), rel=0.01)
 
 
 def quantized_row(job: Job, link: Link) -> Row:

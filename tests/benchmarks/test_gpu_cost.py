@@ -1,0 +1,103 @@
+"""The counted GPU costs of a step match the figures that the planner ships with. Times are not tested."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+
+if sys.platform != "linux" or torch.cuda.is_available():
+    pytest.skip("the simulated GPU needs Linux and Triton's interpreter", allow_module_level=True)
+pytest.importorskip("triton")
+
+from benchmarks.gpu_cost import MODELS, Counts, count, cpu_seconds
+from benchmarks.gpu_cost_counting import CountingDevice
+from benchmarks.gpu_cost_device import CUDA
+from benchmarks.gpu_cost_step import Setup
+from decent_opt.native import gpu
+from decent_opt.theory.overhead import Counted, counted
+
+ADVICE = "If this is intended, run `python -m benchmarks.gpu_cost --write`."
+
+
+def added(model: str, setup: Setup, **options: Any) -> Counts:
+    return count(MODELS[model], setup, **options).added_to(count(MODELS[model], replace(setup, method="none")))
+
+
+def case(row: Counted) -> Any:
+    name = f"{row.model}-{row.layout}-{row.dtype}-{row.method}"
+    return pytest.param(row, id=name, marks=[] if name.startswith("1B-ddp-float32") else [pytest.mark.long])
+
+
+@pytest.mark.parametrize("row", list(map(case, counted())))
+def test_the_stored_counts_are_neither_exceeded_nor_stale(row: Counted) -> None:
+    counts = added(row.model, Setup(row.method, row.layout, getattr(torch, row.dtype)))
+    assert counts.parameters == row.parameters
+    assert counts.syncs[0] == row.syncs[0], ADVICE
+    pairs = {
+        "launches of the training thread": (counts.launches[0], row.launches[0]),
+        "launches of the message thread": (counts.launches[1], row.launches[1]),
+        "syncs of the message thread": (counts.syncs[1], row.syncs[1]),
+        "traffic": (counts.bytes_per_parameter, row.bytes_per_parameter),
+        "steady memory": (counts.steady_bytes, row.steady_bytes),
+        "early memory": (counts.early_bytes, row.early_bytes),
+    }
+    for name, (found, stored) in pairs.items():
+        # The 3% allow for other versions of torch, and for rounding.
+        assert 0.8 * stored <= found <= 1.03 * stored, f"{name}: {found}, stored {stored}. {ADVICE}"
+
+
+def test_the_device_counts_known_operations_exactly() -> None:
+    numel = 10**9
+    device = CountingDevice()
+    with device.installed():
+        x = torch.empty(numel, device=CUDA)
+        y = x + 1
+        y[: numel // 2].mul_(2)
+        del y
+        x.to(torch.bfloat16)
+        assert float(x.sum()) == 0
+        torch.empty(numel, pin_memory=True).copy_(x, non_blocking=True)
+        torch.empty(8).copy_(x[:8], non_blocking=True)  # pageable memory makes it block
+        work = device.take_work()
+    assert work.launches == {"add": 1, "mul_": 1, "_to_copy": 1, "sum": 1, "copy to host": 2}
+    assert work.syncs == {"_local_scalar_dense": 1, "copy to host": 1}
+    assert work.torch_bytes.total() == (8 + 4 + 6 + 4 + 4) * numel + 4 + 32
+    assert device.memory.take_peak() == 8 * numel
+    assert x.is_cpu
+
+
+def test_the_traffic_of_a_triton_kernel_is_measured() -> None:
+    device = CountingDevice()
+    device.interprets = True
+    with device.installed():
+        gpu.uniform_(0, torch.empty(1000, 4, device=CUDA))
+        assert device.take_work().triton_bytes == {"triton uniform": 16_000}
+
+
+@pytest.mark.long
+def test_the_selected_rounds_have_the_peak_of_all_64() -> None:
+    setup = Setup("onebit")
+    every = added("1B", setup, early_rounds=range(1, 65))
+    assert added("1B", setup).early_bytes == pytest.approx(every.early_bytes, rel=0.02)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("method", ["onebit", "allreduce"])
+def test_the_timed_model_launches_the_kernels_of_the_counted_one(method: str) -> None:
+    """`cpu_seconds` raises otherwise."""
+    setup = Setup(method, "fsdp2")
+    assert cpu_seconds(MODELS["1B"], setup, count(MODELS["1B"], setup))[0] > 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("workers", "host_size"), [(2, 1), (3, 1), (8, 8)])
+def test_the_quantized_all_reduce_meets_its_targets(workers: int, host_size: int) -> None:
+    counts = added("1B", Setup("allreduce", workers=workers, host_size=host_size))
+    buckets = 65  # at least, with DDP's default size
+    assert 3 * buckets <= sum(counts.launches) <= 1000
+    assert 4 < counts.bytes_per_parameter <= 30
+    assert 0 < counts.steady_bytes <= 3 * 4 * counts.parameters / buckets
