@@ -336,6 +336,8 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "integrations._internal.hugging_face.averaged_view": {"Shown": "AveragedView"},
     "integrations.fsdp": {"Shard": "integrations._internal.fsdp.shards:Shard"},
+    "native.gpu": {"follow_": "_moved:follow_", "pull_": "_moved:pull_"},
+    "native.triton_kernels": {"said": "decoded"},
     "optim": {"POSITIONS": "WEIGHT_LIKE_STATE"},
     "optim.decentralized": {"AroundBase": "Decentralized"},
     "optim.local_adamw": {"SharedMomentAdamW": "WarmupMomentAdamW"},
@@ -560,3 +562,13 @@ def blank_(tensors: Sequence[Tensor], where: Tensor) -> None:
     """Set the tensors to 0 if the scalar `where` is true, without synchronizing with the host."""
     for tensor in tensors:
         tensor.masked_fill_(where.to(tensor.device), 0)
+
+
+def pull_(moments: Sequence[Any], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
+    """Apply Adam's momentum correction on a GPU, which `native.gpu.correct_` now does together with the mixing."""
+    import_module(_PREFIX + "native.gpu").correct_(x, (), pulls, 0.0, moments)
+
+
+def follow_(drifts: Sequence[Any], pulls: Sequence[Tensor], x: Sequence[Tensor]) -> None:
+    """Apply SGD's momentum correction on a GPU, like `pull_`."""
+    pull_(drifts, pulls, x)

@@ -102,6 +102,7 @@ def cached_per_stream(function: Callable[P, T]) -> Callable[P, T]:
         device = cast(torch.device, arguments[-1])
         return cached(torch.cuda.current_stream(device) if device.type == "cuda" else None, *arguments)
 
+    lookup.cache_clear = cached.cache_clear  # type: ignore[attr-defined]
     return lookup
 
 

@@ -46,8 +46,10 @@ def test_the_stored_counts_are_neither_exceeded_nor_stale(row: Counted) -> None:
         "early memory": (counts.early_bytes, row.early_bytes),
     }
     for name, (found, stored) in pairs.items():
-        # The 3% allow for other versions of torch, and for rounding.
-        assert 0.8 * stored <= found <= 1.03 * stored, f"{name}: {found}, stored {stored}. {ADVICE}"
+        # 3% allow for other versions of torch, and for rounding. Launches include the uploads of address tables that
+        # are not cached yet, which vary by one or two per bucket with the addresses of temporary tensors.
+        margin = 1.15 if name.startswith("launches") else 1.03
+        assert 0.8 * stored <= found <= margin * stored, f"{name}: {found}, stored {stored}. {ADVICE}"
 
 
 def test_the_device_counts_known_operations_exactly() -> None:

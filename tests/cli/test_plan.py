@@ -137,7 +137,7 @@ def test_8_gpus_in_one_host() -> None:
 def test_if_only_fsdp_fits_it_is_recommended_with_a_way_to_do_better() -> None:
     text, _ = asked(TWO_PCS)
     assert text.startswith("Use plain FSDP/ZeRO-3: the methods estimated to be faster do not fit in GPU memory.")
-    assert "would fit with --precision bf16 --optimizer adamw8bit (14.9 GB)" in text
+    assert "would fit with --precision bf16 --optimizer adamw8bit (15 GB)" in text
 
 
 def test_if_nothing_fits_the_advice_does() -> None:

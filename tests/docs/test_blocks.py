@@ -258,7 +258,8 @@ def test_a_command_exists_and_takes_these_flags(
     elif program == "decent-opt":
         monkeypatch.chdir(written(tmp_path))
         (tmp_path / "run.yaml").unlink() if "--write" in rest else None
-        if rest[0] in ("status", "reproduce", "checkpoint"):  # a run that listens, minutes, a checkpoint
+        # These need a running job, minutes, a checkpoint and a GPU.
+        if rest[0] in ("status", "reproduce", "checkpoint") or rest == ["doctor", "--gpu"]:
             command = typer.main.get_command(app)
             while hasattr(command, "commands"):
                 command = command.commands[rest.pop(0)]

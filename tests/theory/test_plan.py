@@ -212,11 +212,11 @@ def test_the_quantized_all_reduce_sends_the_bytes_of_its_format(
 def test_the_quantized_all_reduce_overlaps_only_with_the_backward_pass() -> None:
     job = Job(8, 1e9, 1.0)
     slow = quantized_row(job, cluster(1))
-    assert slow.seconds == pytest.approx(
-        FORWARD * job.step + slow.sent / cluster(1).rate + 0.31, abs=0.02
-    )  # 0.31: codec and latency
+    codec = 22.2 * job.parameters / 2 / GPU.copies  # its counted memory traffic; a copy reads and writes
+    latency = 0.16
+    assert slow.seconds == pytest.approx(FORWARD * job.step + slow.sent / cluster(1).rate + codec + latency, abs=0.02)
     fast = quantized_row(job, cluster(100))
-    assert fast.seconds == pytest.approx(job.step + 0.16, abs=0.01)  # only the codec is left
+    assert fast.seconds == pytest.approx(job.step + codec, abs=0.01)  # only the codec is left
 
 
 def test_the_quantized_all_reduce_uses_rdma_and_little_more_memory_than_ddp() -> None:
@@ -225,4 +225,5 @@ def test_the_quantized_all_reduce_uses_rdma_and_little_more_memory_than_ddp() ->
     exchange = next(method.exchange for method in methods(job) if method.key == quantized_key(4))
     assert seconds_per_step(job, cluster(100), GPU, exchange) < seconds_per_step(job, sockets, GPU, exchange) - 0.15
     ddp = next(row for row in plan(job, sockets, GPU) if row.method.name == DDP)
-    assert 0 < quantized_row(job, sockets).needs - ddp.needs < 10e6
+    scratch = 26e6  # as counted by benchmarks/gpu_cost.py
+    assert 0 < quantized_row(job, sockets).needs - ddp.needs < scratch
