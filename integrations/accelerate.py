@@ -67,7 +67,10 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
     check_accelerator(accelerator)
     optimizers = [item for item in objects if isinstance(item, torch.optim.Optimizer)]
     if any(isinstance(optimizer, AcceleratedOptimizer) for optimizer in optimizers):
-        raise ConfigError("optimizer: it is prepared already; call this prepare() in the place of accelerator.prepare")
+        raise ConfigError(
+            "optimizer must not be prepared yet, got one that Accelerate has already prepared. Call this prepare() "
+            "instead of accelerator.prepare."
+        )
     own = next((optimizer for optimizer in optimizers if isinstance(optimizer, Decentralized)), None)
     if accelerator.distributed_type == DistributedType.DEEPSPEED:
         module, _ = _only_pair(objects)
@@ -103,8 +106,8 @@ def _only_pair(objects: tuple[Any, ...]) -> tuple[nn.Module, torch.optim.Optimiz
     optimizers = [item for item in objects if isinstance(item, (torch.optim.Optimizer, DummyOptim))]
     if len(models) != 1 or len(optimizers) != 1:
         raise ConfigError(
-            f"objects: allowed are one model and its optimizer a call, got {len(models)} models and "
-            f"{len(optimizers)} optimizers; call prepare() once for each pair"
+            f"objects must include exactly one model and its optimizer, got {len(models)} models and "
+            f"{len(optimizers)} optimizers. Call prepare() once for each pair."
         )
     return models[0], optimizers[0]
 
@@ -131,9 +134,9 @@ def _prepare_local_steps(accelerator: Accelerator, objects: tuple[Any, ...], con
     result = tuple(model if item is module else next(rest) for item in objects)
     if any(isinstance(item, DataLoaderDispatcher) for item in result):
         raise ConfigError(
-            "dispatch_batches: allowed is False, got True (the default for an IterableDataset), with which every step "
-            "waits for rank 0's batch; use DataLoaderConfiguration(dispatch_batches=False) or "
-            'algorithm="allreduce"'
+            "dispatch_batches must be False with local steps, got True (the default for an IterableDataset), which "
+            "makes every step wait for rank 0's batch. Use DataLoaderConfiguration(dispatch_batches=False) or "
+            'algorithm="allreduce".'
         )
     _SavedState(accelerator, module, optimizer, report_rounds(accelerator, optimizer))
     return result
@@ -166,7 +169,7 @@ def decentralized(optimizer: torch.optim.Optimizer) -> Decentralized:
     inner = wrapper_of(inner) or inner
     if not isinstance(inner, Decentralized):
         raise ConfigError(
-            f"optimizer: allowed is one that prepare() has returned, got one around {type(inner).__name__}"
+            f"optimizer must be one returned by decent-opt's prepare(), got one based on {type(inner).__name__}."
         )
     return inner
 
@@ -237,9 +240,9 @@ class _SavedState:
     def _note(self, models: list[nn.Module], folder: str) -> None:
         if not on_any_rank(self.optimizer.rounds.transports, self.parts.there(folder)):
             raise ConfigError(
-                f"load_state: allowed is a folder that save_state has written after prepare(), got {folder!r} without "
-                f'{self.parts.name}; resume a plain checkpoint with algorithm="allreduce", or load its weights '
-                "into the model before prepare()"
+                f"The folder passed to load_state must be one that save_state wrote after prepare(), got {folder!r}, "
+                f'which does not contain {self.parts.name}. Resume a plain checkpoint with algorithm="allreduce", or '
+                "load its weights into the model before prepare()."
             )
         self._folder = folder
 

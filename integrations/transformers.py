@@ -46,8 +46,8 @@ class DecentArguments:
     decent_opt: str | None = field(
         default=None,
         metadata={
-            "help": "How the workers mix: a JSON or YAML file, or JSON text. Default: what the environment variable "
-            "DECENT_OPT_CONFIG names."
+            "help": "The decent-opt options, as the path of a JSON or YAML file or as JSON text. Defaults to the "
+            "environment variable DECENT_OPT_CONFIG."
         },
     )
 

@@ -180,4 +180,4 @@ def refused(rank: int, folder: str) -> list[str]:
 def test_what_cannot_work_is_refused(ranks: RankPool, tmp_path: Path) -> None:
     for mixes, state in ranks.run(refused, 4, (str(tmp_path),)):
         assert "must be a plain torch optimizer with FSDP2, got LocalAdamW" in mixes
-        assert "allowed is a folder that save_state has written after prepare()" in state
+        assert "load_state must be one that save_state wrote after prepare()" in state

@@ -161,7 +161,9 @@ class Rendezvous:
                 self._confirm()
                 return True
         raise PeerLost(
-            f"rank {self.rank}: the other ranks have not moved for {self._transport.timeout:g} s.", rank=None, round=-1
+            f"Rank {self.rank} timed out, because the other ranks made no progress for {self._transport.timeout:g} s.",
+            rank=None,
+            round=-1,
         )
 
     def barrier(self) -> None:

@@ -111,8 +111,8 @@ class AveragedView:
         if module is self.model:
             self._warned = True
             logger.warning(
-                "state_dict() was called on one worker's own model, and the others' differ; `with "
-                "trainer.consensus_model():`, entered on all ranks, shows their average"
+                "state_dict() was called on one worker's local model, which differs from the other replicas. To get "
+                "their average, call it inside `with trainer.consensus_model():` on all ranks."
             )
 
 

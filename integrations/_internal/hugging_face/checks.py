@@ -17,7 +17,7 @@ from decent_opt.errors import ConfigError
 if TYPE_CHECKING:
     from transformers import Trainer
 
-_STEPS_IN_BACKWARD = "they step inside backward(), before the workers can communicate"
+_STEPS_IN_BACKWARD = "steps inside backward(), before the workers can communicate"
 
 
 def check_accelerator(accelerator: Accelerator) -> None:
@@ -29,25 +29,25 @@ def check_accelerator(accelerator: Accelerator) -> None:
     kind = accelerator.distributed_type
     if dist.is_initialized() and dist.get_world_size() != accelerator.num_processes:
         raise ConfigError(
-            f"num_processes: allowed is the number of processes that were started, {dist.get_world_size()}, got "
-            f"{accelerator.num_processes}, since Accelerate finds no GPU; set ACCELERATE_USE_CPU=true, or pass "
-            "--use_cpu to a Trainer"
+            f"num_processes must be the number of launched processes, {dist.get_world_size()}, got "
+            f"{accelerator.num_processes}, because Accelerate found no GPU. Set ACCELERATE_USE_CPU=true, or pass "
+            "--use_cpu to a Trainer."
         )
     if kind == DistributedType.FSDP:
         check_sharded(accelerator)
     if kind in (DistributedType.MEGATRON_LM, DistributedType.XLA):
         raise ConfigError(
-            f"distributed_type: allowed are DDP, FSDP2 and DeepSpeed, got {kind.value}; use DDP, one process a GPU"
+            f"distributed_type must be DDP, FSDP2 or DeepSpeed, got {kind.value}. Use DDP with one process per GPU."
         )
     parallel = accelerator.parallelism_config
     # Sequence parallelism is available from Accelerate 1.12.
     if parallel is not None and (parallel.tp_enabled or parallel.cp_enabled or getattr(parallel, "sp_enabled", False)):
         raise ConfigError(
-            "parallelism_config: allowed is data parallelism alone, with replicas as workers, got tensor, context "
-            "or sequence parallelism; leave out tp_size, cp_size and sp_size"
+            "parallelism_config must use only data parallelism, in which each replica is a worker, got tensor, context "
+            "or sequence parallelism. Remove tp_size, cp_size and sp_size."
         )
     if accelerator.mixed_precision == "fp8":
-        raise ConfigError('mixed_precision: allowed are "no", "bf16" and "fp16", got "fp8"; use "bf16"')
+        raise ConfigError('mixed_precision must be "no", "bf16" or "fp16", got "fp8". Use "bf16".')
     hook = getattr(accelerator.ddp_handler, "comm_hook", DDPCommunicationHookType.NO)
     if hook != DDPCommunicationHookType.NO:
         raise ConfigError(
@@ -85,18 +85,18 @@ def check_trainer(trainer: Trainer) -> None:
     # This attribute is available from transformers 5.19.
     if getattr(trainer, "is_distributed_loading_by_transformers", False):
         raise ConfigError(
-            "distributed_config: allowed is a model that each process holds as a whole, got one that was sharded when "
-            "it was loaded; use from_pretrained() without distributed_config"
+            "distributed_config must not be set, because each process needs the whole model, got a model that was "
+            "sharded while loading. Call from_pretrained() without distributed_config."
         )
     if args.n_gpu > 1:
         raise ConfigError(
-            f"n_gpu: allowed is one GPU a process, which is a worker, got {args.n_gpu}; use torchrun --nproc_per_node "
-            f"{args.n_gpu}"
+            f"n_gpu must be at most 1, because each process is one worker, got {args.n_gpu}. Launch with "
+            f"torchrun --nproc_per_node {args.n_gpu}."
         )
     name = _optimizer_name(trainer)
     if "lomo" in name or "layerwise" in name:
         raise ConfigError(
-            f'optim: allowed is no "{name}", since {_STEPS_IN_BACKWARD}; use "adamw_torch" or "adafactor"'
+            f'optim must not be an optimizer that {_STEPS_IN_BACKWARD}, got "{name}". Use "adamw_torch" or "adafactor".'
         )
 
 
@@ -109,7 +109,7 @@ def check_trainer_for_local_steps(trainer: Trainer) -> None:
     check_accelerator_for_local_steps(trainer.accelerator)
     problem = _obstacle_to_local_steps(trainer)
     if problem is not None:
-        raise ConfigError(f'{problem}; algorithm="allreduce" supports this setting')
+        raise ConfigError(f'{problem}. Alternatively, use algorithm="allreduce", which supports this setting.')
 
 
 def _obstacle_to_local_steps(trainer: Trainer) -> str | None:
@@ -117,35 +117,37 @@ def _obstacle_to_local_steps(trainer: Trainer) -> str | None:
     name = _optimizer_name(trainer)
     if "schedule_free" in name:
         return (
-            f'optim: allowed is no "{name}", which keeps two models, and rounds would mix one of them; use '
-            '"adamw_torch" with lr_scheduler_type="constant"'
+            f'optim must not be a schedule-free optimizer with local steps, got "{name}", which keeps two sets of '
+            'weights, of which only one would be synchronized. Use "adamw_torch" with lr_scheduler_type="constant"'
         )
     if ("galore" in name or "apollo" in name) and args.save_strategy != "no":
         return (
-            f'optim: allowed with checkpoints is no "{name}", whose state cannot be loaded without running code, also '
-            'by a plain Trainer; use save_strategy="no", or "adafactor"'
+            f'optim must not be GaLore or APOLLO with local steps and checkpoints, got "{name}", whose state cannot be '
+            'loaded without executing code, even by a plain Trainer. Use save_strategy="no" or "adafactor"'
         )
     if args.auto_find_batch_size:
         return (
-            "auto_find_batch_size: allowed is False, got True, with which the worker that runs out of memory begins "
-            "anew, alone; use a fixed per_device_train_batch_size"
+            "auto_find_batch_size must be False with local steps, got True, which restarts training only on the worker "
+            "that runs out of memory. Use a fixed per_device_train_batch_size"
         )
     if getattr(args, "enable_jit_checkpoint", False):  # Available from transformers 5.
         return (
-            "enable_jit_checkpoint: allowed is False, got True, with which a worker saves when its own signal comes; "
-            "use save_steps, with which all save together"
+            "enable_jit_checkpoint must be False with local steps, got True, which makes each worker save whenever it "
+            "receives a signal. Use save_steps, so that all workers save together"
         )
     if args.include_num_input_tokens_seen != "no":
         return (
-            f'include_num_input_tokens_seen: allowed is "no", got {args.include_num_input_tokens_seen!r}, with which '
-            "all workers wait for each other at every micro-batch; count the tokens of a worker in a callback"
+            'include_num_input_tokens_seen must be "no" with local steps, got '
+            f"{args.include_num_input_tokens_seen!r}, which makes all workers wait for each other at every "
+            "micro-batch. Count each worker's tokens in a callback"
         )
     config: Any = args.accelerator_config  # Already converted to an AcceleratorConfig.
     dispatch = config.dispatch_batches
     if dispatch or (dispatch is None and isinstance(trainer.train_dataset, IterableDataset)):
         return (
-            f"dispatch_batches: allowed is False, got {dispatch} (which is True for an IterableDataset), with which "
-            "every step waits for rank 0's batch; use accelerator_config={'dispatch_batches': False}"
+            f"dispatch_batches must be False with local steps, got {dispatch} (the default, None, means True for an "
+            "IterableDataset), which makes every step wait for rank 0's batch. Use "
+            "accelerator_config={'dispatch_batches': False}"
         )
     return None
 

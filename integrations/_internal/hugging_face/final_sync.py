@@ -40,7 +40,7 @@ def _make_equal(rounds: Worker, transport: Transport, model: nn.Module, agreed: 
     changed = {name: value for name, value in now.items() if value != agreed.get(name)}
     reports = cast("list[tuple[dict[str, int], list[str]]]", transport.gather((changed, list(now))))
     if any(names != list(now) for _, names in reports):
-        logger.warning("train: the workers end with models of different structure, and each keeps its own")
+        logger.warning("The workers' models differ in structure at the end of train(), so they are not synchronized.")
         return
     num_synchronized = 0
     for name, tensor in tensors.items():
@@ -58,7 +58,7 @@ def _make_equal(rounds: Worker, transport: Transport, model: nn.Module, agreed: 
         tensor.copy_(value)
     if num_synchronized:
         logger.warning(
-            "train: %d tensors of the model were changed at the end on some workers; now all are equal",
+            "%d tensors of the model were changed on some workers at the end of train(), and are now synchronized.",
             num_synchronized,
         )
 

@@ -109,7 +109,7 @@ def agree_on_config(
     bits = None if config is None else config.bits
     if saved is not None and saved.bits not in (None, bits) and accelerator.is_main_process:
         logger.warning(
-            '%s was saved with algorithm="allreduce" and bits=%d, but continues with %s, as its options ask',
+            '%s was saved with algorithm="allreduce" and bits=%d, but continues with %s, as the options request.',
             saved.folder,
             saved.bits,
             "a method with local steps" if bits is None else f"bits={bits}",

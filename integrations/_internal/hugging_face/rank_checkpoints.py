@@ -68,7 +68,8 @@ class OwnValues:
         if saved != here:
             name = min(name for name in saved.keys() | here.keys() if saved.get(name) != here.get(name))
             raise ConfigError(
-                f"model: {name} has shape {saved.get(name, 'none')} in the checkpoint and {here.get(name, 'none')} here"
+                f"The shape of {name} must match the checkpoint, got {here.get(name, 'none')} in the model and "
+                f"{saved.get(name, 'none')} in the checkpoint."
             )
         for name, tensor in own.items():
             tensor.copy_(state[name])
@@ -140,7 +141,7 @@ class RankParts:
         model = None if in_files else self.model
         optimizer = None if in_files else self.optimizer
         if not save_together(Path(folder, self.name), model, optimizer, extra, exact):
-            raise OSError(errno.ENOSPC, "there was no room for this worker's part")
+            raise OSError(errno.ENOSPC, "Not enough disk space for this worker's part of the checkpoint")
 
     def load(self, folder: str | os.PathLike[str]) -> None:
         """Load this rank's part. This is a collective call.
@@ -154,7 +155,7 @@ class RankParts:
             checkpoint.load(path, model=self.model, optimizer=self.optimizer)
         rounds = self.optimizer.rounds
         for name, (loaded, asked) in ask_again(self.optimizer.param_groups, rounds.config).items():
-            logger.warning("%s: %r from here on, as this run asks for; the saved one had %r", name, asked, loaded)
+            logger.warning("%s is now %r, as set for this run. The checkpoint was saved with %r.", name, asked, loaded)
         rounds.enter_hyperparameters()
         self.metrics.load_state_dict(extra["metrics"])
         if (host := rounds.copies) is not None:

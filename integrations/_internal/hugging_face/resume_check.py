@@ -61,7 +61,7 @@ def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> A
                 return _nothing_complete(run_dir, asked)
             found = run_dir / f"{_PREFIX}{max(steps)}"
             if asked is not True and transport.rank == 0:
-                logger.warning("%s was interrupted while it was saved; the run resumes from %s", asked, found)
+                logger.warning("%s is incomplete, because saving it was interrupted. Resuming from %s.", asked, found)
         descriptions = cast("list[str]", transport.gather(_describe_checkpoint(found)))
         with agreement(transport) as fingerprint:
             known = [text for text in descriptions if text != _INCOMPLETE] if found is not None else []
@@ -118,7 +118,11 @@ def _nothing_complete(run_dir: Path, asked: Any) -> Any:
     interrupted = [path for path in run_dir.glob(f"{_PREFIX}*") if path.is_dir()] if run_dir.is_dir() else []
     if not interrupted:
         return asked
-    logger.warning("%s was interrupted while it was saved, and there is none before it: the run begins", interrupted[0])
+    logger.warning(
+        "%s is incomplete, because saving it was interrupted, and there is no earlier checkpoint. Training starts from "
+        "the beginning.",
+        interrupted[0],
+    )
     return None
 
 

@@ -308,8 +308,8 @@ class LocalStepsSide(TrainerSide):
             self._part().load(checkpoint)
         elif self.trainer.is_world_process_zero():
             logger.warning(
-                "resume_from_checkpoint: %s has no parts of the workers, so all start from the model in it. A plain "
-                "Trainer, the all-reduce and save_only_model write such checkpoints.",
+                "The checkpoint %s has no per-rank state, so all workers start from the model in it. A plain Trainer, "
+                "the quantized all-reduce and save_only_model write such checkpoints.",
                 os.fspath(checkpoint),
             )
 

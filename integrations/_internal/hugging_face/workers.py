@@ -55,7 +55,7 @@ class Workers:
         ddp = getattr(model, "_orig_mod", model)
         rounds = self.optimizer.rounds
         if not isinstance(ddp, DistributedDataParallel) or not ddp.require_backward_grad_sync or ddp._comm_hooks:
-            refuse(rounds.config.host_size, "the model is under no DDP that averages its gradients without a hook")
+            refuse(rounds.config.host_size, "the model is not wrapped in a DDP that averages gradients without a hook")
         average_inside(ddp, self.hosts.intra_node)
         settle_buckets(ddp)
         wait_as_long_as(None, rounds)

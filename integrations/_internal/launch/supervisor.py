@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 ADVICE = (
-    "It serves the Trainer, Accelerate, DistributedDataParallel, FSDP2 and DeepSpeed on several processes. They must "
+    "It supports the Trainer, Accelerate, DistributedDataParallel, FSDP2 and DeepSpeed on several processes. They must "
     "inherit PYTHONPATH and be able to import decent_opt; otherwise start them with `-m decent_opt.run SCRIPT`."
 )
 # These programs may start all ranks on other hosts. Rank 0 then reports for itself.
