@@ -1,10 +1,10 @@
-"""Hugging Face Accelerate: one call in the place of `accelerator.prepare`.
+"""Hugging Face Accelerate integration: use `prepare` as a replacement for `accelerator.prepare`.
 
     model, optimizer, loader = prepare(accelerator, model, optimizer, loader, config="decent.yaml")
 
 With `algorithm="allreduce"` replicas are bit-identical, and everything else works as in plain Accelerate. With the
-other methods gradients stay on their worker, `optimizer.step()` runs the rounds, and `save_state` writes the averaged
-model and each rank's own part. Trackers receive the `decent/` metrics, and `load_state` resumes bit-exactly.
+other methods gradients stay local, `optimizer.step()` synchronizes the parameters, and `save_state` writes the averaged
+model and each rank's own state. Trackers receive the `decent/` metrics, and `load_state` resumes bit-exactly.
 
 With ZeRO or FSDP2 the model is sharded inside each host, and the hosts are the workers.
 """
@@ -54,14 +54,14 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
     """Call `accelerator.prepare(*objects)` and add decent-opt's communication. The same kinds of objects are returned.
 
     Args:
-        accelerator: An Accelerator with DDP, FSDP2 or DeepSpeed. A single process trains as it did.
-        objects: one model, its optimizer (also one of decent_opt's own), and whatever else, in any order. With
-            `algorithm="allreduce"` there may be several models and optimizers.
-        config: see `Decentralized`; default: what the environment variable DECENT_OPT_CONFIG names.
+        accelerator: An Accelerator with DDP, FSDP2 or DeepSpeed. With a single process, training is unchanged.
+        objects: One model, its optimizer (which may be one of decent_opt's own), and any other objects to prepare, in
+            any order. With `algorithm="allreduce"` there may be several models and optimizers.
+        config: The options, as for `Decentralized`. Defaults to the environment variable DECENT_OPT_CONFIG.
 
     Raises:
-        ConfigError: a combination that cannot work; the message says what to use. docs/accelerate.md lists them.
-        ConfigError, Disagreement: as `Decentralized`.
+        ConfigError: If a setting is not supported. The message names an alternative, and docs/accelerate.md lists them.
+        ConfigError, Disagreement: See `Decentralized`.
     """
     refuse_to_meet("Accelerate")
     check_accelerator(accelerator)
@@ -120,7 +120,7 @@ def _prepare_local_steps(accelerator: Accelerator, objects: tuple[Any, ...], con
         clip_for_mean(accelerator, inner)
         _SavedState(accelerator, sharded, inner, report_rounds(accelerator, inner))
         return result
-    # On its device, and under DDP, before the workers compare it and start from rank 0's.
+    # Move the model to its device and wrap it in DDP before the workers compare it and copy rank 0's weights.
     model = accelerator.prepare_model(module)
     workers = Workers(model, base, config)
     if workers.hosts is not None:
@@ -143,9 +143,12 @@ def _prepare_local_steps(accelerator: Accelerator, objects: tuple[Any, ...], con
 
 
 def attach_deepspeed(accelerator: Accelerator, config: Source, engine: Any = None) -> Any:
-    """Hand an engine, by default the accelerator's first one, to `integrations.deepspeed`, and return it.
+    """Attach decent-opt to a DeepSpeed engine that Accelerate has built, and return the engine.
 
-    Without `config` the block `decent_opt` of DeepSpeed's settings counts, without that DECENT_OPT_CONFIG.
+    Args:
+        accelerator: An Accelerator with DeepSpeed.
+        config: The options. If None, the `decent_opt` block in DeepSpeed's config is used, or else DECENT_OPT_CONFIG.
+        engine: The engine. Defaults to the accelerator's first one.
     """
     from decent_opt.integrations.deepspeed import attach
 
@@ -175,17 +178,17 @@ def decentralized(optimizer: torch.optim.Optimizer) -> Decentralized:
 
 
 def averaged(optimizer: torch.optim.Optimizer) -> AbstractContextManager[None]:
-    """The model is the workers' average inside the block, to evaluate or save it, and each one's own after it.
+    """Return a context in which the model holds the average of all workers, for evaluation or saving.
 
-    Collective: all workers enter it.
+    Each worker's local parameters are restored on exit. This is a collective call, so all ranks must enter the context.
     """
     return decentralized(optimizer).averaged()
 
 
 class _SavedState:
-    """Hangs every rank's own part into `save_state` and `load_state`.
+    """Add each rank's own part of a checkpoint to `save_state` and `load_state`.
 
-    The part is loaded after everything else: Accelerate calls `load_state_dict` of a registered object last.
+    The part is loaded after everything else, because Accelerate calls `load_state_dict` of registered objects last.
     """
 
     def __init__(
@@ -208,22 +211,22 @@ class _SavedState:
 
     @property
     def _writes(self) -> bool:
-        """Does this process write the files that there is one of?"""
+        """Whether this process writes the files that are saved only once per checkpoint folder."""
         one = "is_local_main_process" if self.accelerator.project_configuration.save_on_each_node else "is_main_process"
         return bool(getattr(self.accelerator, one))
 
     def _save(self, models: list[nn.Module], weights: list[dict[str, Tensor]], folder: str) -> None:
-        """Accelerate is about to write `weights`, and then the states of the optimizers."""
+        """Save this rank's part, and set up the `weights` and optimizer states that Accelerate writes next."""
         self._first.saving.folder = Path(folder)
         self.parts.clear(folder)
-        Path(folder, RUN_FILE).unlink(missing_ok=True)  # Of an all-reduce checkpoint that is being overwritten.
+        Path(folder, RUN_FILE).unlink(missing_ok=True)  # Left by an all-reduce checkpoint that is being overwritten.
         self.accelerator.wait_for_everyone()
         exact = self.optimizer.rounds.config.exact_checkpoints and not self.optimizer.rounds.alone
-        if self.model not in models:  # a sharded one, see `prepare_sharded`
+        if self.model not in models:  # The model is sharded. See `prepare_sharded`.
             self.parts.save(folder, exact, in_files=False)
             return
         if exact:
-            meet(self.optimizer)  # which `weights` follow: the model is in the checkpoint once
+            meet(self.optimizer)  # `weights` shares the model's storage, so the checkpoint stores the model only once.
         else:
             with self.optimizer.averaged():
                 place = models.index(self.model)
@@ -233,7 +236,7 @@ class _SavedState:
         self._shown.enter_context(shown_as(self.optimizer, state))
 
     def _discard(self, folder: Path) -> None:
-        """Without parts `load_state` refuses what there is of a checkpoint."""
+        """Remove the per-rank parts of an incomplete checkpoint, so that `load_state` rejects it."""
         self._shown.close()
         self.parts.clear(folder)
 
@@ -247,7 +250,10 @@ class _SavedState:
         self._folder = folder
 
     def state_dict(self) -> dict[str, Any]:
-        """Nothing: this would be rank 0's alone. Accelerate asks last, when it has written the optimizers."""
+        """Restore the optimizer's own `state_dict` method, and return an empty state.
+
+        Accelerate calls this last, after it has written the optimizers. It would save only rank 0's result.
+        """
         self._shown.close()
         return {}
 

@@ -1,8 +1,8 @@
-"""Hugging Face Trainer: the same script with `DecentTrainer` in the place of `Trainer`.
+"""Hugging Face Trainer integration: use `DecentTrainer` as a drop-in replacement for `Trainer`.
 
     from decent_opt.integrations.transformers import DecentTrainer, DecentTrainingArguments
 
-Own subclasses put the mixin first: `class Mine(DecentTrainerMixin, Seq2SeqTrainer)`.
+For a Trainer subclass, list the mixin first: `class MyTrainer(DecentTrainerMixin, Seq2SeqTrainer)`.
 
 With `algorithm="allreduce"` replicas are bit-identical, and the Trainer behaves like the plain one. With the other
 methods workers take local steps, and the Trainer evaluates and saves their average. With ZeRO or FSDP2 the model is
@@ -36,12 +36,15 @@ __all__ = ["DecentArguments", "DecentTrainer", "DecentTrainerMixin", "DecentTrai
 
 TRANSFORMERS.check()
 
-_EARLIER = {"decent_opt": "config"}  # what was found at the trainer itself
+_EARLIER = {"decent_opt": "config"}  # Former attributes of the trainer, and their names in `trainer.decent`.
 
 
 @dataclass
 class DecentArguments:
-    """The flag `--decent_opt`, for HfArgumentParser: `class Arguments(DecentArguments, Seq2SeqTrainingArguments)`."""
+    """A mixin for training arguments that adds the `--decent_opt` flag to `HfArgumentParser`.
+
+    Use it as in `class Arguments(DecentArguments, Seq2SeqTrainingArguments)`.
+    """
 
     decent_opt: str | None = field(
         default=None,
@@ -59,7 +62,7 @@ class DecentArguments:
 
 @dataclass
 class DecentTrainingArguments(DecentArguments, TrainingArguments):
-    """`TrainingArguments` with the flag `--decent_opt`."""
+    """`TrainingArguments` with the `--decent_opt` flag."""
 
 
 if TYPE_CHECKING:
@@ -72,19 +75,20 @@ class DecentTrainerMixin(_Base):
     """Add decent-opt's communication to a `Trainer` or a subclass of it. It must come first in the list of bases.
 
     Args:
-        decent_opt: see `Decentralized`'s `config`; default: `args.decent_opt`, else the environment. Nothing may be
-            given where the optimizer is one of decent_opt's own.
-        args, kwargs: the Trainer's.
+        decent_opt: The options, in any form that the `config` argument of `Decentralized` accepts. Defaults to
+            `args.decent_opt`, and then to the environment variable DECENT_OPT_CONFIG. It must not be given if the
+            optimizer is one of decent_opt's own.
+        args, kwargs: Passed on to the Trainer.
 
     Raises:
-        ConfigError: a combination that cannot work; the message says what to use. docs/trainer.md lists them.
+        ConfigError: If a setting is not supported. The message names an alternative, and docs/trainer.md lists them.
     """
 
     decent_default_algorithm: ClassVar[str | None] = None
     """Set to "allreduce" in a subclass to make it the method of new runs whose options do not name one."""
 
     def __init__(self, *args: Any, decent_opt: Source = None, **kwargs: Any) -> None:
-        # All that is ours has this one name: the trainers below have attributes and methods of their own.
+        # Keep all our state under one attribute, so that it cannot collide with the names of other Trainer subclasses.
         self.decent = TrainerSide(self, decent_opt)
         given = next((item for item in (*args, *kwargs.values()) if isinstance(item, TrainingArguments)), None)
         # TRL's constructors build an engine for their reference model.
@@ -102,28 +106,28 @@ class DecentTrainerMixin(_Base):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            """Names that a trainer below may have for itself: ours are asked last."""
+            """Resolve our former attribute names, unless another base class defines the same name."""
             if name in _EARLIER and "decent" in self.__dict__:
                 return getattr(self.decent, _EARLIER[name])
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
     def consensus_model(self) -> AbstractContextManager[None]:
-        """While it trains, the model is the workers' average inside the block, and each one's own after it.
+        """Return a context in which the model holds the average of all workers. This is a collective call.
 
-        Collective.
+        Each worker's local parameters are restored on exit. Outside of training, the context has no effect.
         """
         return self.decent.average()
 
-    # Two earlier names of what is in `decent`; they give way to those of a trainer below.
+    # Two aliases for backward compatibility. A method of the same name in another base class takes precedence.
     def begin(self, *args: Any, **kwargs: Any) -> Any:
-        """`decent.begin()`: called when all is made and loaded, before the first step."""
+        """Finish the setup before the first step, after everything is loaded. An alias of `decent.begin()`."""
         return getattr(super(), "begin", self.decent.begin)(*args, **kwargs)
 
     def agree(self, *args: Any, **kwargs: Any) -> Any:
-        """`decent.agree()`: all workers take their average, once, at the end; collective."""
+        """Average the replicas once at the end of training. An alias of `decent.agree()`, and a collective call."""
         return getattr(super(), "agree", self.decent.agree)(*args, **kwargs)
 
-    # -- what the Trainer does, and what is ours in it -----------------------------------------------------------
+    # -- Overrides of Trainer methods ----------------------------------------------------------------------------
 
     def create_accelerator_and_postprocess(self) -> None:
         """Create the Trainer's Accelerator, which under FSDP2 gets a mesh with one replica per host."""
@@ -131,7 +135,10 @@ class DecentTrainerMixin(_Base):
         install_mesh(self.accelerator, _source(self.decent.config, self.args))
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
-        """Train. A checkpoint is resumed with the method that saved it, and all workers return with the same model."""
+        """Train the model, and return with the same weights on all workers.
+
+        A checkpoint is resumed with the method that it was saved with.
+        """
         asked = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
         checkpoint = agree_on_resume(self, asked, self.decent.is_sharded)
         choose_for_training(self, checkpoint if isinstance(checkpoint, str) else None)
@@ -153,23 +160,27 @@ class DecentTrainerMixin(_Base):
         return super().create_scheduler(*args, **kwargs)
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
-        """Log; the training loss comes with the numbers of `RoundMetrics`."""
+        """Log metrics, and add those of `RoundMetrics` whenever the training loss is logged."""
         if "loss" in logs:
             logs.update(self.decent.logs())
         super().log(logs, *args, **kwargs)
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
-        """Evaluate, while it trains the workers' average."""
+        """Evaluate the model. During training, this uses the average of all workers."""
         with self.decent.sharding_by_host(), self.consensus_model():
             return super().evaluate(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
-        """Predict, while it trains by the workers' average."""
+        """Run prediction. During training, this uses the average of all workers."""
         with self.decent.sharding_by_host(), self.consensus_model():
             return super().predict(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
-        """Save, while it trains the workers' average (then on all ranks), after training the model as it is."""
+        """Save the model.
+
+        During training, this saves the average of all workers and must be called on all ranks. After training, it saves
+        the model as it is.
+        """
         with self.consensus_model(), self.decent.writing(), self.decent.weights_on_each_node():
             super().save_model(*args, **kwargs)
 

@@ -191,7 +191,7 @@ def _average() -> None:
 
 
 def _meet_if_all_arrive() -> None:
-    """Average the replicas, unless some ranks go on without coming here."""
+    """Average the replicas, unless some ranks skip this point."""
     if script.rendezvous is None:
         _average()
         return

@@ -45,7 +45,7 @@ def _install() -> None:
 
 
 def _watch_spawn() -> None:
-    """Switch on spawned processes also if a script calls `switch_on` itself, without the launcher's environment."""
+    """Activate decent-opt in spawned processes even if a script calls `switch_on` itself, without the launcher."""
     spawn = torch.multiprocessing.spawn
 
     @functools.wraps(spawn)

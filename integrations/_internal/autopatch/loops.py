@@ -49,7 +49,7 @@ _in_first_step: WeakKeyDictionary[Optimizer, DistributedDataParallel] = WeakKeyD
 
 
 def watch_loops() -> None:
-    """Observe DDP models and optimizers, to find those that need local steps and those that cannot be served."""
+    """Observe DDP models and optimizers, to find those that need local steps and those that are not supported."""
     original_init = DistributedDataParallel.__init__
     original_load = Optimizer.load_state_dict
 

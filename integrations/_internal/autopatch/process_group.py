@@ -1,4 +1,4 @@
-"""Check in `init_process_group` that the launcher is in front of every rank.
+"""Check in `init_process_group` that every rank was started through the launcher.
 
 A rank without it would wait in plain collectives while the others wait in ours. The check uses the process group's
 key-value store, because such a rank would not answer a collective.
@@ -84,7 +84,7 @@ def _missing_ranks(store: dist.Store, keys: list[str], seconds: float) -> list[i
 
 
 def _leave_children_alone() -> None:
-    """Keep the helpers of a rank, such as data loader workers and compilers, from being switched on."""
+    """Keep decent-opt from being activated in a rank's subprocesses, such as data loader workers and compilers."""
     entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     if BOOTSTRAP in entries:
         os.environ["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry != BOOTSTRAP)

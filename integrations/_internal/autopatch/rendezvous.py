@@ -58,12 +58,12 @@ class Point(IntEnum):
 
 @dataclass(frozen=True)
 class Position:
-    """How far a rank has come.
+    """The progress of one rank through its script.
 
     Attributes:
         steps: The number of optimizer steps that it has begun.
         recent: The number of collectives, in any group of the script, that it has started since its last step.
-        total: The number of collectives of all ranks that it has started.
+        total: The number of collectives over all ranks that it has started.
         point: The `Point` at which it is waiting.
         declined: The points at which it has stopped waiting since its last step.
         ended: Whether its script has ended.

@@ -22,7 +22,7 @@ from decent_opt.integrations._internal.autopatch.averaging import registered, sc
 from decent_opt.integrations._internal.autopatch.rendezvous import Point, Rendezvous
 from decent_opt.worker.clip_grad import listed
 
-QUERY_NORM = 1e6  # From this `max_norm` on, a call is taken to only measure the norm, which one rank may do alone.
+QUERY_NORM = 1e6  # A call with at least this `max_norm` only measures the norm, which one rank may do alone.
 
 _is_clipping = ContextVar("is_clipping", default=False)
 

@@ -1,4 +1,4 @@
-"""What the patches for plain FSDP2 and DeepSpeed scripts have in common."""
+"""Helpers shared by the patches for plain FSDP2 and DeepSpeed scripts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _INTEGRATIONS = ("accelerate", "decent_opt")
 
 
 def called_by_integration() -> bool:
-    """Return whether the function that calls this one was called by Accelerate, and so the Trainer, or by decent_opt.
+    """Return whether the calling function was itself called by Accelerate (and thus the Trainer) or by decent_opt.
 
     Only the direct caller counts, because Accelerate's launchers may be further up the stack of any script.
     """

@@ -1,4 +1,4 @@
-"""The methods with local steps for a model that Accelerate has sharded with FSDP2.
+"""Set up a method with local steps for a model that Accelerate has sharded with FSDP2.
 
 Each replica is sharded over the `dp_shard` mesh dimension, and replicas synchronize across `dp_replicate`.
 """
@@ -60,7 +60,7 @@ def decentralize_shards(
 
     mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
     options = DecentConfig.load(config)
-    # The mesh has taken the place of these options.
+    # The mesh already defines the layout, so drop the options that describe the same one.
     layout = {name for name in ("shard_group_size", "host_size") if getattr(options, name) in ("auto", mesh.size(1))}
     others = DecentConfig(**{name: getattr(options, name) for name in options.model_fields_set - layout})
     base: torch.optim.Optimizer = optimizer.optimizer

@@ -78,7 +78,7 @@ def wrapper_of(optimizer: Optimizer) -> Decentralized | None:
 
 
 def continue_from(worker: AllReduceWorker, step: int) -> None:
-    """Number the next steps and records after those of a loaded checkpoint."""
+    """Continue the step count of the worker and its records from that of a loaded checkpoint."""
     worker.steps = step
     worker.allreduce.step = step
 

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 
 def install_mesh(accelerator: Accelerator, source: Source) -> None:
-    """Give an Accelerator with FSDP2 a mesh of shard groups, unless it has replicas already. Collective."""
+    """Give an FSDP2 Accelerator a mesh of shard groups, unless it already has replicas. This is a collective call."""
     if not (accelerator.is_fsdp2 and is_sharded(accelerator)):
         return
     FSDP.check()
@@ -41,7 +41,7 @@ def install_mesh(accelerator: Accelerator, source: Source) -> None:
     mesh = mesh_of_shard_groups(accelerator.device.type, groups, (REPLICATE, SHARD))
     # Accelerate's own builder would assume consecutive ranks, and leave out a dimension of size 1.
     mesh[SHARD]._flatten("dp_shard_cp")
-    if present is not None:  # The script knows of a mesh, and may use its other names.
+    if present is not None:  # The script has configured a mesh, and may use its other dimension names.
         mesh._flatten("dp")
         mesh._flatten("dp_cp")
     parallelism = ParallelismConfig(dp_replicate_size=len(groups), dp_shard_size=len(groups[0]))

@@ -60,7 +60,10 @@ def write_empty_optimizer(folder: str) -> None:
 
 
 def gathered(state: Any, keep: bool) -> Any:
-    """Return a state dict with whole tensors in host memory, or None unless `keep`. Collective in a shard group."""
+    """Gather a sharded state dict into CPU memory. This is a collective call within a shard group.
+
+    Ranks on which `keep` is False take part, but return None.
+    """
 
     def gather(tensor: Tensor) -> Tensor | None:
         if isinstance(tensor, DTensor):

@@ -20,7 +20,7 @@ SHARD = "dp_shard"
 
 
 def load_options(source: Source, deepspeed_plugin: Any) -> DecentConfig:
-    """Return the options in `source`. If that is None, the block in DeepSpeed's config counts, or the environment."""
+    """Load the options from `source`. If it is None, use the block in DeepSpeed's config, or else DECENT_OPT_CONFIG."""
     if source is None and deepspeed_plugin is not None:
         source = deepspeed_plugin.deepspeed_config.get(BLOCK)
     return DecentConfig.load(source)

@@ -37,7 +37,7 @@ class RoundMetrics:
         self._last: RoundRecord | None = None
 
     def follow(self, monitor: Monitor, usage: Usage) -> None:
-        """Count the records of a monitor, whose report then words its advice for this kind of user."""
+        """Subscribe to a monitor's records, and adapt the advice in its report to the given `usage`."""
         monitor.sinks.append(self)
         self.report = monitor.report
         self.report.usage = usage

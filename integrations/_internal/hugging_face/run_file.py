@@ -1,4 +1,4 @@
-"""The small JSON file in a checkpoint of the Trainer or Accelerate with the method and the metrics' counters.
+"""Read and write the run file, which stores the method and metric counters in a Trainer or Accelerate checkpoint.
 
 The frameworks ignore it, and a checkpoint without it can be resumed.
 """
@@ -20,15 +20,15 @@ RUN_FILE = "decent_opt.json"
 
 
 def write_run_file(folder: Path, bits: int | None, metrics: RoundMetrics, averages_tokens: bool | None = None) -> None:
-    """Write the file.
+    """Write the run file into a checkpoint folder.
 
     Args:
-        bits: That of the quantized all-reduce, or None for a method with local steps.
+        bits: The bit width of the quantized all-reduce, or None for a method with local steps.
         averages_tokens: `average_tokens_across_devices` of a Trainer with local steps.
     """
     folder.mkdir(parents=True, exist_ok=True)
     if bits is not None:
-        shutil.rmtree(folder / PARTS, ignore_errors=True)  # Of another method's checkpoint that is being overwritten.
+        shutil.rmtree(folder / PARTS, ignore_errors=True)  # Left by an overwritten checkpoint of another method.
     content = {"allreduce_bits": bits, "metrics": metrics.state_dict(), "averages_tokens": averages_tokens}
     (folder / RUN_FILE).write_text(json.dumps(content), "utf-8")
 

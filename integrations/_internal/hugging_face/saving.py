@@ -98,9 +98,9 @@ def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable
 
 
 def raising_if_not_saved(engine: Any) -> AbstractContextManager[None]:
-    """Return a context in which a DeepSpeed engine of ours raises `NoRoom` on all ranks if a disk is full.
+    """Return a context in which a DeepSpeed engine with decent-opt raises `NoRoom` on all ranks if a disk is full.
 
-    Its `save_checkpoint` returns False then. The Trainer would ignore that, and delete the earlier checkpoints.
+    Otherwise its `save_checkpoint` returns False, which the Trainer would ignore before deleting earlier checkpoints.
     """
     if not hasattr(engine, "decent"):
         return nullcontext()

@@ -35,7 +35,7 @@ _is_preparing = ContextVar("is_preparing", default=False)
 
 
 def prepare_for_sharding(options: Callable[[], DecentConfig]) -> None:
-    """Shard within hosts whatever transformers loads or Accelerate prepares from now on. Idempotent, not collective.
+    """Shard every model that transformers loads or Accelerate prepares within hosts. Idempotent, not collective.
 
     Args:
         options: Returns the options. A block `decent_opt` in DeepSpeed's config takes precedence.

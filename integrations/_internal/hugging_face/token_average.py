@@ -21,14 +21,17 @@ logger = logging.getLogger(__name__)
 
 
 def settle_token_average_early(args: TrainingArguments, source: Source) -> None:
-    """Decide before training if the options fix the period, so that evaluation losses before and during it agree."""
+    """Call `settle_token_average` before training if the options already determine the period.
+
+    Evaluation losses before and during training are then computed in the same way.
+    """
     config = resolve(source, {})
     if isinstance(config, DecentConfig) and (has_exchange_options(config) or "period" in config.model_fields_set):
         settle_token_average(args, config, None)
 
 
 def settle_token_average(args: TrainingArguments, config: DecentConfig, resumed_from: str | None) -> None:
-    """Turn the argument off, with a warning, if this run cannot keep it. This is a collective call."""
+    """Disable `average_tokens_across_devices` with a warning if this run cannot use it. This is a collective call."""
     if not args.average_tokens_across_devices or args.world_size == 1:
         return
     if config.period != 1 and not isinstance(config.period, str):

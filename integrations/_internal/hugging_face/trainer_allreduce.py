@@ -1,4 +1,4 @@
-"""The quantized all-reduce in a Trainer. Replicas are bit-identical, so the Trainer works as it does without us."""
+"""Run a Trainer with the quantized all-reduce. Replicas are bit-identical, so it behaves like a plain Trainer."""
 
 from __future__ import annotations
 

@@ -175,8 +175,8 @@ class TrainerSide:
     def make_folder(self, folder: Path) -> list[Path]:
         """Create a checkpoint's folder on this machine, and return the checkpoints that were there before.
 
-        The Trainer takes a checkpoint for the best one only on ranks that see its folder. All ranks of a sharded model
-        must load it together.
+        The Trainer records a checkpoint as the best one only on ranks that see its folder, but all ranks of a sharded
+        model must load it together.
         """
         earlier = list(folder.parent.glob(f"{PREFIX_CHECKPOINT_DIR}-*"))
         if self.is_sharded:

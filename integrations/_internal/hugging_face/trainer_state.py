@@ -1,4 +1,4 @@
-"""The methods with local steps in a Trainer: replicas differ, so it evaluates and saves their average."""
+"""Run a Trainer with a method that takes local steps. Replicas differ, so it evaluates and saves their average."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ class LocalStepsSide(TrainerSide):
     # -- Optimizer -----------------------------------------------------------------------------------------------
 
     def restart(self) -> None:
-        """Make the Trainer create a new optimizer under FSDP2, because Accelerate cannot prepare one of shards."""
+        """Make the Trainer create a new optimizer under FSDP2, because Accelerate cannot prepare one over shards."""
         if self.trainer.is_fsdp_enabled and self._optimizer is not None:
             self._optimizer.close()
             self._optimizer = None

@@ -1,4 +1,4 @@
-"""The environment variables through which the launcher switches on the processes that a command starts.
+"""The environment variables through which the launcher activates decent-opt in the processes that a command starts.
 
 PYTHONPATH leads them to `bootstrap/sitecustomize.py`, which calls `activate`. The options travel by value, because a
 file may not exist on other hosts. All names start with PYTHON, because DeepSpeed forwards only such variables over ssh.
@@ -54,7 +54,7 @@ def export_bootstrap() -> None:
 
 
 def activate() -> None:
-    """Take over the launcher's options in this process, and install the patches."""
+    """Apply the launcher's options in this process, and install the patches."""
     if OPTIONS in os.environ:
         text = base64.b64decode(os.environ[OPTIONS]).decode()
         tell_if_unheard(text)

@@ -1,4 +1,4 @@
-"""The two ways to start training: in front of a launch command, or by running a script in this process."""
+"""Start training under decent-opt, either by wrapping a launch command or by running a script in this process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from decent_opt.integrations._internal.launch.environment import activate, expor
 
 
 def run_command(config: str | None, command: Sequence[str]) -> NoReturn:
-    """Replace this process with a command in which every Python process is switched on.
+    """Replace this process with a command, and activate decent-opt in every Python process that it starts.
 
     Raises:
         ConfigError: If the options are invalid or the program does not exist. Nothing has been started then.
@@ -36,7 +36,7 @@ def run_command(config: str | None, command: Sequence[str]) -> NoReturn:
 
 
 def run_script(config: str | None, script: str, flags: Sequence[str], is_module: bool) -> None:
-    """Run a script or module as `__main__`, with this process and those that it starts switched on.
+    """Run a script or module as `__main__`, with decent-opt active in this process and in those that it starts.
 
     Raises:
         ConfigError: If the options are invalid or the script does not exist.

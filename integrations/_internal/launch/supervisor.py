@@ -27,7 +27,7 @@ _SI_KERNEL = 0x80  # The code of a signal that the terminal has sent, on Linux.
 
 
 def main(marker: str, command: Sequence[str]) -> None:
-    """Run the command, and end in the same way as it did."""
+    """Run the command, and exit with its exit code or signal."""
     try:
         code = _run(command)
     except OSError as error:
@@ -94,7 +94,7 @@ def _next_signal(awaited: set[signal.Signals]) -> tuple[int, bool]:
 def _forget_in_deepspeed_env() -> None:
     """Remove our variables from the file in which `accelerate launch` stores its environment for other hosts.
 
-    DeepSpeed reads that file in every later run, which would be switched on without being asked.
+    DeepSpeed reads that file in every later run, which would then activate decent-opt unintentionally.
     """
     file = Path(os.environ.get("DS_ENV_FILE", ".deepspeed_env"))
     with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Switch decent-opt on in a process under `decent-opt run`, as soon as the program has imported torch.
+"""Activate decent-opt in a process under `decent-opt run`, as soon as the program has imported torch.
 
 Every Python that the command starts imports this file, including old ones and those without decent_opt. It therefore
 uses only the syntax of Python 3.6, and imports nothing that the interpreter has not loaded already.
