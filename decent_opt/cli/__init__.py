@@ -1,4 +1,4 @@
-"""The command `decent-opt`: `main`, and a file for each of its commands."""
+"""The `decent-opt` command line: `main` defines the application, and most subcommands have their own module."""
 
 from decent_opt.cli.main import app
 

@@ -1,4 +1,4 @@
-"""`python -m decent_opt.cli` is the command `decent-opt`."""
+"""Run the `decent-opt` command line as `python -m decent_opt.cli`."""
 
 from decent_opt.cli import app
 

@@ -1,4 +1,4 @@
-"""`decent-opt checkpoint ...`: what is in a checkpoint, and the model of it for others."""
+"""`decent-opt checkpoint`: inspect a checkpoint, or export its model."""
 
 from __future__ import annotations
 
@@ -10,17 +10,19 @@ import typer
 
 from decent_opt.cli.tables import plain_console, table
 
-app = typer.Typer(help="Checkpoints: what is in one, and its model as safetensors.", no_args_is_help=True)
-Folder = Annotated[Path, typer.Argument(help="Of checkpoint.save, the Trainer or Accelerate.", show_default=False)]
+app = typer.Typer(help="Inspect a checkpoint, or export its model as safetensors.", no_args_is_help=True)
+Folder = Annotated[
+    Path, typer.Argument(help="A folder written by checkpoint.save, the Trainer or Accelerate.", show_default=False)
+]
 
 
 @app.command()
 def show(folder: Folder) -> None:
     """Show the step, workers, options and size of a checkpoint, and verify its checksums.
 
-    Exits with 1 if a part is missing here, damaged or from another save, and with 2 if nothing can be read.
+    Exits with status 1 if a rank's files are missing, corrupted or from another save, and 2 if nothing can be read.
     """
-    from decent_opt.checkpoint.summary import summary  # imports torch, which `--help` can do without
+    from decent_opt.checkpoint.summary import summary  # imports torch, which `--help` does not need
     from decent_opt.errors import ConfigError
 
     try:
@@ -28,19 +30,19 @@ def show(folder: Folder) -> None:
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
         raise typer.Exit(2) from None
-    rows = table(str(folder), "what", "found")
+    rows = table(str(folder), "field", "value")
     rows.add_row("step", "unknown" if found.step is None else str(found.step))
     rows.add_row("run id", found.run_id or "unknown")
     rows.add_row("workers", f"{found.workers}, saved by {found.ranks} ranks")
-    rows.add_row("holds", "each worker's own state" if found.exact else "the workers' average")
+    rows.add_row("contents", "each worker's own state" if found.exact else "the workers' average")
     rows.add_row("options", ", ".join(f"{name}={json.dumps(value)}" for name, value in found.options.items()))
     rows.add_row("size", f"{found.nbytes / 1e6:.1f} MB")
     for rank, machine in found.missing.items():
         rows.add_row(
-            "missing", f"the part of rank {rank}" + (f", written by {machine}" if machine else ""), style="red"
+            "missing", f"the files of rank {rank}" + (f", written by {machine}" if machine else ""), style="red"
         )
     plain_console().print(rows)
-    for problem in found.damaged:  # not in the table, which would break a long path into lines
+    for problem in found.damaged:  # not in the table, which would wrap long paths
         typer.echo(f"decent-opt: {problem}", err=True)
     if found.missing or found.damaged:
         raise typer.Exit(1)
@@ -49,12 +51,12 @@ def show(folder: Folder) -> None:
 @app.command()
 def export(
     folder: Folder,
-    out: Annotated[Path, typer.Argument(help="A folder for the model; it is made.", show_default=False)],
+    out: Annotated[Path, typer.Argument(help="The output folder, which is created if needed.", show_default=False)],
 ) -> None:
-    """Write the average of the workers' models as safetensors, for from_pretrained and others.
+    """Export the average of the workers' models as safetensors, for example to load it with from_pretrained.
 
-    Needs no GPU and no training script, and reads one tensor at a time. Exits with 2, and says why, if the checkpoint
-    is incomplete or damaged, or the model cannot be written.
+    Needs no GPU or training script, and reads one tensor at a time.
+    Exits with status 2 if the checkpoint is incomplete or corrupted, or the model cannot be written.
     """
     from decent_opt.checkpoint.export import export as write
     from decent_opt.errors import ConfigError

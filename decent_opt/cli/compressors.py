@@ -1,4 +1,4 @@
-"""`decent-opt compressors`: what there is, what it promises, and how fast it is on this machine."""
+"""`decent-opt compressors`: list the compressors with their error bounds and their speed on this machine."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ SHAPE = (1024, 1024)
 
 
 def table(specs: Sequence[str] | None, elements: int) -> Table:
-    """A row for each of these compressors, or for all; each is timed on `elements` float32 numbers.
+    """Return a table of the given compressors, or of all, each timed on `elements` float32 values.
 
     Raises:
-        ConfigError: an unknown name or option.
+        ConfigError: If a name or an option is unknown.
     """
     chosen = [make_compressor(spec) for spec in specs or names()]
     found = Table(title="compressors", title_justify="left")

@@ -1,4 +1,4 @@
-"""`decent-opt config ...`: the schema of a configuration file, and a check of one."""
+"""`decent-opt config`: validate a configuration, or print its JSON schema."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ import typer
 if TYPE_CHECKING:
     from decent_opt.config import DecentConfig
 
-app = typer.Typer(help="Configuration files: their schema, and a check of one.", no_args_is_help=True)
+app = typer.Typer(help="Validate a configuration, or print its JSON schema.", no_args_is_help=True)
 
 
 @app.command()
 def schema() -> None:
     """Print the JSON schema of a configuration file, for editors and other tools."""
-    from decent_opt.config import DecentConfig  # imports pydantic, which `--help` can do without
+    from decent_opt.config import DecentConfig  # imports pydantic, which `--help` does not need
 
     typer.echo(json.dumps(DecentConfig.json_schema(), indent=2))
 
@@ -31,14 +31,17 @@ def check(
     ],
     size: Annotated[
         int | None,
-        typer.Option("--size", "-n", min=1, help="Number of workers (with host_size: hosts), to check the topology."),
+        typer.Option("--size", "-n", min=1, help="Check the topology for this many workers (hosts, with host_size)."),
     ] = None,
     modules: Annotated[
         list[str] | None,
-        typer.Option("--import", metavar="MODULE", help="Import it first: it registers compressors of your own."),
+        typer.Option("--import", metavar="MODULE", help="A module to import first, to register custom compressors."),
     ] = None,
 ) -> None:
-    """Read a configuration file and print all options as they will be; exits with 2, and says why, if it cannot be."""
+    """Validate a configuration and print all options, including defaults.
+
+    Exits with status 2 if the configuration is invalid.
+    """
     from decent_opt.config import DecentConfig
     from decent_opt.config.default_exchange import (
         DEFAULT_EXCHANGE,
@@ -66,31 +69,31 @@ def check(
     typer.echo(json.dumps(config.model_dump(mode="json", include=applicable), indent=2))
     if unasked:
         names, adam = ", ".join(DEFAULT_EXCHANGE), json.dumps(dict(DEFAULT_EXCHANGE_WITH_ADAM))
-        typer.echo(f"The file leaves open how to exchange: {names} are what a new run takes then.", err=True)
-        typer.echo(f"With SGD that has a momentum it takes {json.dumps(dict(DEFAULT_EXCHANGE_WITH_SGD))}.", err=True)
-        typer.echo(f"With Adam or AdamW it takes {adam}.", err=True)
+        typer.echo(f"The configuration selects no method, so a new run uses the values shown for {names}.", err=True)
+        typer.echo(f"With momentum SGD, it uses {json.dumps(dict(DEFAULT_EXCHANGE_WITH_SGD))}.", err=True)
+        typer.echo(f"With Adam or AdamW, it uses {adam}.", err=True)
     if workers is None and has_rounds:
-        typer.echo("Whether the topology suits the workers is checked when their number is known: --size N.", err=True)
+        typer.echo("The topology was not checked against the number of workers. Pass --size N to check it.", err=True)
     if config.dense or isinstance(config.buffers, dict):
-        typer.echo("Patterns of names are compared with the model's when the training begins.", err=True)
+        typer.echo("Name patterns are matched against the model when training starts.", err=True)
 
 
 def _import(module: str) -> None:
-    """Import a module, also one of the folder that the command is called in, as `python -m` does."""
+    """Import a module, also searching the current directory as `python -m` does."""
     from decent_opt.errors import ConfigError
 
     if os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
     try:
         if not all(part.isidentifier() for part in module.split(".")):
-            raise ImportError("a name has letters, digits, _ and dots")
+            raise ImportError("module names contain only letters, digits, underscores and dots")
         importlib.import_module(module)
     except ImportError as error:
-        raise ConfigError(f"import: allowed is a module that can be imported, got {module!r}: {error}") from None
+        raise ConfigError(f"--import must be an importable module, got {module!r}: {error}") from None
 
 
 def _rows(topology: Any) -> int | None:
-    """The number of workers that a matrix in the file is for; None if there is none."""
+    """Return the number of workers of an explicit mixing matrix, or None if the topology has none."""
     if isinstance(topology, str):
         return None
     rounds = topology if isinstance(topology[0], str) or isinstance(topology[0][0], list) else [topology]
@@ -98,7 +101,7 @@ def _rows(topology: Any) -> int | None:
 
 
 def _check_exchange(config: DecentConfig, workers: int | None) -> None:
-    """Raise the `ConfigError` that a run would raise about the graph, the compressor or gamma."""
+    """Raise the `ConfigError` that training would raise for an invalid topology, compressor or gamma."""
     from decent_opt.algorithms.cpd_sgdm.setup import check_topology
     from decent_opt.algorithms.onebit.algorithm import check_gamma
     from decent_opt.compression import make_compressor, names
@@ -121,4 +124,4 @@ def _check_exchange(config: DecentConfig, workers: int | None) -> None:
     except ConfigError as error:
         if config.compressor.partition(":")[0].strip() in names():
             raise
-        raise ConfigError(f"{error}; if it is your own, name the module that registers it: --import MODULE") from None
+        raise ConfigError(f"{error} (for a custom compressor, pass its module with --import MODULE)") from None

@@ -1,7 +1,7 @@
-"""What is installed and what works on this machine, as plain data; `cli.py` prints it.
+"""The checks of `decent-opt doctor`: what is installed and what works on this machine. `main.py` prints the results.
 
-Nothing here imports a framework: versions are read from the installed metadata, and an integration counts as
-shipped when its module can be found. The live checks run the real thing: two workers average one number.
+No framework is imported: versions come from the installed metadata, and an integration counts as shipped if its module
+can be found. The live checks start two real workers that average one number.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from decent_opt.communication.network_interface import VARIABLE, interface_towar
 from decent_opt.native import build
 from decent_opt.testing import run_ranks
 
-# Distribution -> the lowest version that this package is tested for, as in pyproject.toml.
+# Distribution -> the oldest version that this package is tested with, as in pyproject.toml.
 REQUIRED: dict[str, tuple[int, ...]] = {
     "torch": (2, 9),
     "numpy": (1, 26),
     "networkx": (3, 0),
     "pydantic": (2, 7),
 }
-# Module of decent_opt.integrations -> the distribution that it serves.
+# Module of decent_opt.integrations -> the distribution that it integrates with.
 FRAMEWORKS = {
     "ddp": "torch",
     "fsdp": "torch",
@@ -41,7 +41,7 @@ FRAMEWORKS = {
 
 @dataclass(frozen=True)
 class Finding:
-    """One row of the report. `problem` is a sentence when something that is needed is missing."""
+    """One row of the report. `problem` is an error message if a requirement is not met."""
 
     name: str
     value: str
@@ -50,7 +50,7 @@ class Finding:
 
 @dataclass(frozen=True)
 class Integration:
-    """A framework: the version installed here (None: not installed), and whether we ship a module for it."""
+    """A framework, its installed version (None if it is missing), and whether this package has a module for it."""
 
     name: str
     distribution: str
@@ -67,31 +67,31 @@ def installed_version(distribution: str) -> str | None:
 
 
 def packages() -> list[Finding]:
-    """Python and the packages that decent_opt cannot do without."""
+    """Return the versions of Python and of the required packages."""
     findings = [Finding("python", platform.python_version())]
     for name, lowest in REQUIRED.items():
         found = installed_version(name)
         problem = None
         if found is None:
-            problem = f"{name} is not installed; run `pip install {name}`"
+            problem = f"{name} is not installed. Run `pip install {name}`."
         elif _release(found) < lowest:
             wanted = ".".join(map(str, lowest))
-            problem = f"{name} {found} is too old, at least {wanted} is needed; run `pip install -U {name}`"
+            problem = f"{name} must be version {wanted} or newer, got {found}. Run `pip install -U {name}`."
         findings.append(Finding(name, found or "not installed", problem))
     return findings
 
 
 def compiled_code() -> Finding:
-    """Is there compiled code for rounds on the CPU? A machine without it is fine, but slower."""
+    """Report whether the C kernels are available. Without them, training on a CPU works but is slower."""
     try:
         build.load()
     except build.Unavailable as reason:
-        return Finding("compiled rounds", f"no, rounds take more processor time: {reason}")
-    return Finding("compiled rounds", "yes")
+        return Finding("C kernels", f"no, so compression and mixing take more CPU time: {reason}")
+    return Finding("C kernels", "yes")
 
 
 def devices() -> list[Finding]:
-    """The CUDA devices; a machine without one is fine."""
+    """List the CUDA devices. Having none is not an error."""
     if not torch.cuda.is_available():
         return [Finding("cuda", "no device, training runs on the CPU")]
     findings = []
@@ -102,11 +102,11 @@ def devices() -> list[Finding]:
 
 
 def backends() -> list[Finding]:
-    """The backends of torch.distributed in this build of torch: one of gloo and nccl is needed."""
+    """List the torch.distributed backends in this build of torch. Either gloo or nccl is required."""
     problem = None
     there: dict[str, bool] = {}
     if not dist.is_available():
-        problem = "this build of torch has no torch.distributed, so only one process can train; install another"
+        problem = "this build of torch has no torch.distributed, so only one process can train. Install another build."
     else:
         there = {
             "gloo": dist.is_gloo_available(),
@@ -114,32 +114,32 @@ def backends() -> list[Finding]:
             "mpi": dist.is_mpi_available(),
         }
         if not (there["gloo"] or there["nccl"]):
-            problem = "torch.distributed has neither gloo nor nccl here; install a build of torch with one of them"
+            problem = "torch.distributed has neither gloo nor nccl. Install a build of torch with one of them."
     findings = [Finding("torch.distributed", "missing" if problem else "available", problem)]
     return findings + [Finding(name, "yes" if yes else "not in this build") for name, yes in there.items()]
 
 
 def messages() -> list[Finding]:
-    """How messages between workers would travel from here, and by which network interface."""
+    """Report the transport and the network interface that messages between workers would use."""
     path = "through host memory, over gloo" if torch.cuda.is_available() else "over gloo"
     named = os.environ.get(VARIABLE)
     there = [name for _, name in socket.if_nameindex()]
     problem = None
     if named is not None:
-        interface = f"{named}, by {VARIABLE}"
-        # Gloo takes a list, too.
+        interface = f"{named}, set by {VARIABLE}"
+        # Gloo also accepts a comma-separated list.
         if unknown := [name for name in named.split(",") if name not in there]:
-            problem = f"{VARIABLE}: there is no interface {unknown[0]!r} here, only {', '.join(there)}"
+            problem = f"{VARIABLE} must name interfaces of this host ({', '.join(there)}), got {unknown[0]!r}."
     elif not (address := own_address()).is_loopback:
-        interface = f"that of {address}, which this machine's name stands for"
+        interface = f"the one with {address}, which the host name resolves to"
     else:
         others = interface_towards("0.0.0.0")
-        interface = f"the loopback on one machine; to others set {VARIABLE}" + (f"={others}" if others else "")
+        interface = f"loopback (single host only); for several hosts, set {VARIABLE}" + (f"={others}" if others else "")
     return [Finding("messages", path), Finding("network interface", interface, problem)]
 
 
 def integrations() -> list[Integration]:
-    """Every framework that the design names, with what is installed and what this version ships."""
+    """List the supported frameworks with their installed versions."""
     return [
         Integration(name, distribution, installed_version(distribution), _ships(name))
         for name, distribution in FRAMEWORKS.items()
@@ -147,11 +147,11 @@ def integrations() -> list[Integration]:
 
 
 def live_check(backend: str) -> Finding:
-    """Let two workers average 0 and 1 over a backend; anything but 0.5 on both is a problem."""
+    """Average 0 and 1 between two workers over a backend, and report a problem unless both get 0.5."""
     name = f"2 workers, {backend}"
     try:
         means = run_ranks(average_of_ranks, 2, backend=backend, timeout=60.0)
-    except Exception as error:  # whatever went wrong, the report has to go on and name it
+    except Exception as error:  # any failure is reported, and the remaining checks still run
         problem = f"averaging over {backend} between 2 workers failed: {_cause(error)}"
         return Finding(name, "failed", problem)
     if means != [0.5, 0.5]:
@@ -160,7 +160,7 @@ def live_check(backend: str) -> Finding:
 
 
 def average_of_ranks(rank: int) -> float:
-    """Return the mean of all workers' ranks. At module level, so that it pickles into another process."""
+    """Return the mean of all workers' ranks. It is defined at module level so that it can be pickled."""
     transport = connect(timeout=30.0)
     try:
         number = torch.tensor([float(rank)])
@@ -176,14 +176,14 @@ def _ships(integration: str) -> bool:
 
 
 def _cause(error: Exception) -> str:
-    """One line for a person. The error of a failed rank carries its traceback: skip to what it raised."""
+    """Summarize an exception in one line, skipping the traceback that a failed rank's error contains."""
     lines = str(error).splitlines()
     told = (line for line in lines if line and not line.startswith((" ", "rank ", "Traceback")))
     return next(told, type(error).__name__)
 
 
 def _release(text: str) -> tuple[int, ...]:
-    """Leading numbers of a version: "2.13.0+cpu" -> (2, 13), enough to compare with a floor."""
+    """Return a version's major and minor numbers, such as (2, 13) for "2.13.0+cpu"."""
     numbers = []
     for part in text.split("+")[0].split(".")[:2]:
         digits = part[: len(part) - len(part.lstrip("0123456789"))]

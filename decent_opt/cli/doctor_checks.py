@@ -65,7 +65,7 @@ def _self_tests() -> Iterator[tuple[str, Callable[[torch.device], bool]]]:
         # Compiling takes most of the time, so the other bit widths are tested with one dtype only.
         for bits in hadamard.BITS if dtype == torch.float32 else [4]:
             yield f"allreduce, {bits} bits, {name}", partial(hadamard.has_kernels, bits=bits, dtype=dtype)
-        yield f"mean in a host, {name}", partial(intra_node.has_kernels, dtype=dtype)
+        yield f"intra-node mean, {name}", partial(intra_node.has_kernels, dtype=dtype)
     # Each module of the 1-bit sync that has kernels defines `has_kernels(device)` or `has_<kind>_kernels(device)`.
     for package in (onebit, buckets):
         for _, name, _ in pkgutil.iter_modules(package.__path__):

@@ -1,7 +1,7 @@
-"""A picture of the graph: in characters for the terminal, or as a PNG with matplotlib.
+"""Draw a topology as ASCII art for the terminal, or as a PNG with matplotlib.
 
-The workers stand on a circle, worker 0 on top; a worker that alone is linked with everybody else stands in its middle.
-A schedule is drawn with the links of all its rounds.
+Workers are placed on a circle, with worker 0 at the top. If exactly one worker is connected to all others, it is placed
+in the center. A time-varying topology is drawn with the edges of all its rounds.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _ROWS, _COLUMNS = 17, 41  # a character is about twice as high as wide, and 16 l
 
 
 def draw(topology: Topology) -> str:
-    """The graph in ASCII: ranks, and dots along the links. Up to 16 workers or so can be told apart."""
+    """Return the graph as ASCII art, with ranks as nodes and dots as edges. It is legible for about 16 workers."""
     canvas = [[" "] * (_COLUMNS + 2) for _ in range(_ROWS)]
     places = [
         (round((1 - y) / 2 * (_ROWS - 1)), round((1 + x) / 2 * (_COLUMNS - 1))) for x, y in positions(topology).tolist()
@@ -34,12 +34,13 @@ def draw(topology: Topology) -> str:
 
 
 def save_png(topology: Topology, path: str | PathLike[str]) -> None:
-    """The same picture as a PNG."""
+    """Draw the graph to a PNG file."""
     try:
         from matplotlib.figure import Figure
     except ImportError:
         raise ConfigError(
-            "png: needs matplotlib, which is not installed (pip install matplotlib); up to 16 workers are drawn in text"
+            "--png needs matplotlib, which is not installed. Run `pip install matplotlib`. "
+            "Graphs of up to 16 workers are also drawn as text."
         ) from None
     figure = Figure(figsize=(6, 6), layout="constrained")
     axes = figure.subplots()
@@ -58,18 +59,18 @@ def save_png(topology: Topology, path: str | PathLike[str]) -> None:
         figure.savefig(path, format="png", dpi=150)
     except OSError as error:
         raise ConfigError(
-            f"png: cannot write {str(path)!r} ({error.strerror}); give a file in a folder that exists"
+            f"--png must be a writable file in an existing folder, got {str(path)!r}: {error.strerror}"
         ) from None
 
 
 def links(topology: Topology) -> list[tuple[int, int]]:
-    """The pairs that exchange something in any round, in whichever direction."""
+    """Return the pairs of workers that communicate in any round, in either direction."""
     W = sum(topology.matrix(r) for r in range(topology.period))
     return [(int(k), int(i)) for k, i in np.argwhere(np.triu(W + np.transpose(W), 1))]
 
 
 def positions(topology: Topology) -> np.ndarray:
-    """x and y of every worker, from -1 to 1."""
+    """Return each worker's x and y coordinates, between -1 and 1."""
     size = topology.size
     degree = np.bincount(np.array(links(topology), dtype=int).ravel(), minlength=size)
     centre: list[int] = np.flatnonzero(degree == size - 1).tolist() if size > 3 else []

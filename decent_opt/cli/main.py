@@ -1,4 +1,4 @@
-"""The command `decent-opt`. Typer and rich are imported in this package only."""
+"""The entry point of the `decent-opt` command line."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from decent_opt.cli.tables import plain_console, table
 
 app = typer.Typer(
     name="decent-opt",
-    help="Decentralised, communication-efficient training for PyTorch.",
+    help="Decentralized, communication-efficient training for PyTorch.",
     add_completion=False,
     pretty_exceptions_show_locals=False,
 )
@@ -44,7 +44,7 @@ def main(
         typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit."),
     ] = False,
 ) -> None:
-    """Decentralised, communication-efficient training for PyTorch."""
+    """Decentralized, communication-efficient training for PyTorch."""
     if context.invoked_subcommand is None:
         typer.echo(context.get_help())
 
@@ -52,7 +52,7 @@ def main(
 @app.command()
 def doctor(
     gloo: Annotated[
-        bool, typer.Option("--gloo", help="Also let two real processes average a number over gloo (seconds).")
+        bool, typer.Option("--gloo", help="Also test gloo between two local processes (takes a few seconds).")
     ] = False,
     gpu: Annotated[
         bool,
@@ -61,9 +61,9 @@ def doctor(
         ),
     ] = False,
 ) -> None:
-    """Show what is installed, also for which integrations, which backends work here, and run a live check.
+    """Check the installed packages, integrations and backends, and test averaging between two workers.
 
-    Exits with 1, and says why, when something that is needed is missing.
+    Exits with status 1 if a requirement is missing or a check fails.
     """
     if gpu:
         from decent_opt.cli import doctor_gpu
@@ -72,7 +72,7 @@ def doctor(
             raise typer.BadParameter("--gloo cannot be combined with --gpu. Run one after the other.")
         raise typer.Exit(0 if doctor_gpu.run() else 1)
 
-    from decent_opt.cli import doctor as report  # imports torch, which `--version` and `--help` can do without
+    from decent_opt.cli import doctor as report  # imports torch, which `--version` and `--help` do not need
 
     checks = [report.live_check("loopback")]
     if gloo:
@@ -86,7 +86,7 @@ def doctor(
     }
     console = plain_console()
     for title, findings in sections.items():
-        rows = table(title, "what", "found")
+        rows = table(title, "check", "result")
         for finding in findings:
             rows.add_row(finding.name, finding.value, style="bold red" if finding.problem else "")
         console.print(rows)
@@ -105,16 +105,17 @@ def doctor(
 @app.command()
 def compressors(
     specs: Annotated[
-        list[str] | None, typer.Argument(help="Only these: sign, topk:share=0.1,block=256 ... Default: all.")
+        list[str] | None,
+        typer.Argument(help="The compressors to list, such as sign or topk:share=0.1,block=256. Default: all."),
     ] = None,
     elements: Annotated[
-        int, typer.Option("--elements", min=1024, max=2**28, help="Length of the vector that is timed.")
+        int, typer.Option("--elements", min=1024, max=2**28, help="The length of the vector used for timing.")
     ] = 4_194_304,
 ) -> None:
-    """List the compressors of CPD-SGDM and of the DDP hook: what they promise, and how fast they are here.
+    """List the compressors for CPD-SGDM and the DDP hook, with their error bounds and speed on this machine.
 
-    delta, omega and bits are those of a 1024 x 1024 matrix in float32. Speeds are measured on one thread, as a ratio to
-    copying the vector: 0.5 takes twice as long as a copy.
+    The error bounds (delta or omega) and the bits per element refer to a 1024 x 1024 float32 matrix.
+    Speeds are measured on one thread, relative to copying the vector: 0.5 means twice as long as a copy.
     """
     from decent_opt.cli import compressors as found
     from decent_opt.errors import ConfigError

@@ -1,4 +1,4 @@
-"""The picture of `decent-opt plan`: seconds per step and time to DDP's loss against the bandwidth between hosts."""
+"""The plot of `decent-opt plan`: step time and time to DDP's loss against the bandwidth between hosts."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ RATES = [10 ** (7 + step / 10) for step in range(47)]  # 10 Mbit/s to 400 Gbit/s
 
 
 def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path: Path) -> str:
-    """Save the picture, and return a line that says what it shows.
+    """Save the plot, and return a message that summarizes it.
 
     Args:
-        link_of: the link between hosts that are connected with so many bits per second.
+        link_of: Returns the link between hosts for a bandwidth in bits per second.
 
     Raises:
-        ConfigError: matplotlib is missing, or the file cannot be written.
+        ConfigError: If matplotlib is missing, or the file cannot be written.
     """
     try:
         from matplotlib.figure import Figure
@@ -76,7 +76,7 @@ def draw(job: Job, link_of: Callable[[float], Link], processor: Processor, path:
 
 
 def by_kind(plans: list[list[Row]]) -> dict[str, list[tuple[float, Row]]]:
-    """For each kind of method and rate the row that is soonest at DDP's loss, of those that a GPU can hold."""
+    """Return, for each kind of method and bandwidth, the row that fits in memory and reaches DDP's loss first."""
     found = defaultdict[str, list[tuple[float, Row]]](list)
     for rate, rows in zip(RATES, plans, strict=True):
         for key, kind in KINDS.items():

@@ -1,4 +1,4 @@
-"""`decent-opt recipes`: which there are, and a copy of one to change."""
+"""`decent-opt recipes`: list the example training scripts, or copy one to edit it."""
 
 from __future__ import annotations
 
@@ -7,32 +7,32 @@ from typing import Annotated
 
 import typer
 
-app = typer.Typer(help="Ready scripts to fine-tune transformers: list them, or copy one and change it.")
+app = typer.Typer(help="List the example scripts for fine-tuning transformers, or copy one to edit it.")
 
 
 @app.callback(invoke_without_command=True)
 def recipes(context: typer.Context) -> None:
-    """List the recipes and how each is started."""
+    """List the recipes and their launch commands."""
     if context.invoked_subcommand is not None:
         return
     from decent_opt.recipes.catalogue import RECIPES
 
-    for name, recipe in RECIPES.items():  # no table: its columns would cut the names and commands that one copies
+    for name, recipe in RECIPES.items():  # a table would wrap the names and commands that users copy
         typer.echo(f"{name}: {recipe.about}")
         for line in recipe.launches:
             typer.echo(f"    {line}")
         if recipe.needs:
-            typer.echo(f"  needs also {', '.join(recipe.needs)}")
+            typer.echo(f"  also requires {', '.join(recipe.needs)}")
         typer.echo()
-    typer.echo("decent-opt recipes copy NAME writes one with its configs into this folder.")
+    typer.echo("Run `decent-opt recipes copy NAME` to copy a recipe and its configs into the current folder.")
 
 
 @app.command()
 def copy(
-    name: Annotated[str, typer.Argument(help="A recipe's name.", show_default=False)],
-    folder: Annotated[Path, typer.Option("--to", help="Where it goes to.")] = Path(),
+    name: Annotated[str, typer.Argument(help="The name of the recipe.", show_default=False)],
+    folder: Annotated[Path, typer.Option("--to", help="The destination folder.")] = Path(),
 ) -> None:
-    """Write a recipe, with its configs, into this folder; nothing that is there is overwritten."""
+    """Copy a recipe and its configs into a folder. Existing files are never overwritten."""
     from decent_opt.errors import ConfigError
     from decent_opt.recipes import catalogue
 
@@ -44,7 +44,7 @@ def copy(
     for path in written:
         typer.echo(f"{path}")
     recipe = catalogue.RECIPES[name]
-    typer.echo("\nIt needs decent-opt[recipes]" + "".join(f", {need}" for need in recipe.needs) + ". Start it with\n")
+    typer.echo("\nIt requires decent-opt[recipes]" + "".join(f", {need}" for need in recipe.needs) + ". Run it with:\n")
     if folder != Path():
         typer.echo(f"    cd {folder}")
     for line in recipe.launches:

@@ -1,4 +1,4 @@
-"""`decent-opt reproduce`: the experiments of the two papers, each with a table, a CSV file and pictures."""
+"""`decent-opt reproduce`: run the experiments of the two papers, and report them as tables, a CSV file and plots."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from decent_opt.cli.tables import plain_console
 from decent_opt.errors import ConfigError
 
 app = typer.Typer(
-    help="Run the experiments of the papers: a table, a CSV file and pictures. Stopped, it goes on where it was.",
+    help="Reproduce the papers' experiments as tables, a CSV file and plots. Resumes if it was interrupted.",
     no_args_is_help=True,
 )
-Out = Annotated[Path, typer.Option("--out", help="Folder for the results; runs that are there are not made again.")]
-Full = Annotated[bool, typer.Option("--full", help="Three seeds instead of one, and all nets.")]
+Out = Annotated[Path, typer.Option("--out", help="The output folder. Runs that it already contains are skipped.")]
+Full = Annotated[bool, typer.Option("--full", help="Use three seeds instead of one, and all models.")]
 
 
 @app.command("pd-sgdm")
 def pd_sgdm(out: Out = Path("runs/papers"), full: Full = False) -> None:
-    """PD-SGDM and CPD-SGDM on a ring of 8 next to an all-reduce, and their linear speed-up (arXiv 2008.10435)."""
+    """Compare PD-SGDM and CPD-SGDM on a ring of 8 with all-reduce, and test linear speedup (arXiv 2008.10435)."""
     reproduce("pd-sgdm", "pd_sgdm", out, full)
 
 
 @app.command("99-percent")
 def ninety_nine_percent(out: Out = Path("runs/papers"), full: Full = False) -> None:
-    """Steps and traffic of the m/n block methods next to their classical ones (arXiv 1901.09437)."""
+    """Compare the steps and traffic of the m/n block methods with their dense counterparts (arXiv 1901.09437)."""
     reproduce("99-percent", "ninety_nine", out, full)
 
 
 def reproduce(name: str, module: str, out: Path, full: bool) -> None:
-    """Make the runs that `out` lacks, then table, CSV and pictures of all."""
+    """Run the experiments that are missing from `out`, then write the tables, CSV file and plots for all of them."""
     if absent := [package for package in ("matplotlib", "sklearn", "tqdm") if find_spec(package) is None]:
         typer.echo(
             f"decent-opt: reproduce needs {', '.join(absent)}; run `pip install 'decent-opt[recipes]'`", err=True
@@ -47,9 +47,7 @@ def reproduce(name: str, module: str, out: Path, full: bool) -> None:
         study.write_csv(rows, out / f"{name}.csv")
         pictures = picture.draw(rows, out / f"{name}.png")
     except OSError as error:
-        typer.echo(
-            f"decent-opt: out: allowed is a folder that can be written to, got {out} ({error.strerror})", err=True
-        )
+        typer.echo(f"decent-opt: --out must be a writable folder, got {out}: {error.strerror}", err=True)
         raise typer.Exit(2) from None
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
@@ -59,4 +57,4 @@ def reproduce(name: str, module: str, out: Path, full: bool) -> None:
         console.width = 120
     for table in claims.tables(rows):
         console.print(table)
-    typer.echo(f"{', '.join(map(str, [*pictures, out / f'{name}.csv']))} written")
+    typer.echo(f"Wrote {', '.join(map(str, [*pictures, out / f'{name}.csv']))}")

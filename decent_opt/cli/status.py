@@ -1,4 +1,4 @@
-"""`decent-opt status`: who belongs to a run of islands, and how each is doing."""
+"""`decent-opt status`: show the members of an elastic training run and their progress."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from decent_opt.cli.tables import plain_console, table
 
 
 def status(
-    address: Annotated[str, typer.Argument(help="host:port of any island of the run.", show_default=False)],
-    every: Annotated[float, typer.Option("--every", min=0.0, help="Ask again after so many seconds; 0: once.")] = 0.0,
+    address: Annotated[str, typer.Argument(help="The host:port of any island in the run.", show_default=False)],
+    every: Annotated[
+        float, typer.Option("--every", min=0.0, help="The refresh interval in seconds; 0 prints once.")
+    ] = 0.0,
 ) -> None:
-    """Show the islands of a run: their step, speed, distance to the average, and whom they wait for.
+    """Show each island of an elastic run: its step, speed, distance to the average model, and slowest peer.
 
-    The run's secret is read from DECENT_OPT_SECRET. Exits with 2, and says why, if nobody answers.
+    The run's secret is read from DECENT_OPT_SECRET. Exits with status 2 if the island does not respond.
     """
     from decent_opt.errors import ConfigError
     from decent_opt.islands.connections import ask_status
@@ -34,8 +36,8 @@ def status(
 
 
 def rows(address: str, members: list[dict[str, Any]]) -> Table:
-    """A line for each member, the oldest first."""
-    made = table(f"the run at {address}", "island", "step", "steps/s", "distance to the average", "waits longest for")
+    """Return a table with one row per island, oldest first."""
+    made = table(f"the run at {address}", "island", "step", "steps/s", "distance to the average", "slowest peer, wait")
     for member in members:
         waits: dict[str, float] = member.get("wait_seconds", {})
         longest = max(waits, key=lambda peer: waits[peer], default="")

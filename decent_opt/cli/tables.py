@@ -1,4 +1,4 @@
-"""One look for all tables of the command line."""
+"""Formatting shared by the command line's tables."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def plain_console() -> Console:
 
 
 def table(title: str, *columns: str) -> Table:
-    """An empty table with these columns; long cells fold."""
+    """Return an empty table with these columns, in which long cells wrap."""
     made = Table(title=title, title_justify="left", min_width=60)
     for column in columns:
         made.add_column(column, overflow="fold")
@@ -22,5 +22,5 @@ def table(title: str, *columns: str) -> Table:
 
 
 def rounded(number: float, digits: int = 2) -> str:
-    """With so many significant digits, and no exponent: 170, 0.17."""
+    """Format a number with `digits` significant digits and no exponent, such as 170 or 0.17."""
     return f"{Decimal(f'{number:.{digits}g}'):f}"

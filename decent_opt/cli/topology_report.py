@@ -1,6 +1,6 @@
-"""What there is to know about a topology before one trains on it: `Facts`, and the texts that show them.
+"""Compute and format the properties of a topology for `decent-opt topology show`.
 
-Bytes are models sent times the bytes of a model, per worker and round; the 40 bytes of a message's header are left out.
+Traffic is the number of models sent times the model size, per worker and round. It excludes the 40-byte message header.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ READABLE = 16  # with more workers neither the matrix nor the drawing fits on a 
 
 @dataclass(frozen=True)
 class Facts:
-    """Numbers of a topology.
+    """The properties of a topology.
 
     Attributes:
-        degree: messages that a worker sends in a round, the fewest and the most over workers and rounds.
-        messages: messages that a worker sends in a round, on average.
-        gap: spectral gap rho, per round.
+        degree: The minimum and maximum number of messages that a worker sends in a round.
+        messages: The mean number of messages that a worker sends in a round.
+        gap: The spectral gap rho, per round.
         beta: ||I - W||_2 in the worst round.
-        rounds: rounds until any disagreement has shrunk 100 times.
+        rounds: The number of rounds that reduce any disagreement between workers by a factor of 100.
     """
 
     name: str
@@ -39,7 +39,7 @@ class Facts:
 
 
 def facts(topology: Topology) -> Facts:
-    """Compute them; O(n^3) for each round of a period, and a few times more for a slow graph."""
+    """Compute a topology's properties in O(n^3) per round of its schedule, or a few times that if it mixes slowly."""
     degrees = [len(topology.peers(k, r).send) for r in range(topology.period) for k in range(topology.size)]
     return Facts(
         name=topology.name,
@@ -54,15 +54,15 @@ def facts(topology: Topology) -> Facts:
 
 
 def rows(found: Facts, model_bytes: int | None = None) -> list[tuple[str, str]]:
-    """The facts as (what, value), with the traffic in bytes if the size of the model is known."""
+    """Return the properties as (label, value) pairs, including the traffic in bytes if the model size is known."""
     low, high = found.degree
     table = [
         ("workers", f"{found.size}"),
-        ("the graph repeats after", f"{found.period} round{'s' * (found.period > 1)}"),
+        ("schedule length", f"{found.period} round{'s' * (found.period > 1)}"),
         ("degree (models sent per worker and round)", _range(f"{low}", f"{high}", f"{found.messages:.3g}")),
         ("spectral gap, per round", f"{found.gap:.5f}"),
         ("beta = ||I - W||", f"{found.beta:.3f}"),
-        ("rounds until 100 x less disagreement", f"{found.rounds}"),
+        ("rounds to reduce disagreement 100x", f"{found.rounds}"),
     ]
     if model_bytes is not None:
         sent = [in_bytes(count * model_bytes) for count in (low, high, found.messages)]
@@ -73,7 +73,7 @@ def rows(found: Facts, model_bytes: int | None = None) -> list[tuple[str, str]]:
 
 
 def weights_text(topology: Topology, round: int) -> str:
-    """W of a round, rounded to three digits, zeros as dots, with the ranks along both sides."""
+    """Format a round's mixing matrix with three decimals, dots for zeros, and ranks as row and column labels."""
     cells = [[f"{weight:.3f}".removeprefix("0") if weight else "." for weight in row] for row in topology.matrix(round)]
     width = max(map(len, chain([str(topology.size)], *cells)))
     head = " " * 4 + " ".join(f"{j:>{width}}" for j in range(topology.size))
@@ -82,7 +82,7 @@ def weights_text(topology: Topology, round: int) -> str:
 
 
 def links_text(topology: Topology, round: int) -> str:
-    """Who sends to whom in a round: "0-1" both ways, "0>1" one way."""
+    """Format a round's edges: "0-1" is bidirectional, and "0>1" is directed."""
     sent = {(k, i) for k in range(topology.size) for i in topology.peers(k, round).send}
     both = {(k, i): f"{k}-{i}" for k, i in sent if k < i and (i, k) in sent}
     one_way = {(k, i): f"{k}>{i}" for k, i in sent if (i, k) not in sent}
@@ -90,7 +90,7 @@ def links_text(topology: Topology, round: int) -> str:
 
 
 def in_bytes(count: float) -> str:
-    """Bytes in the unit that leaves one to three digits before the point: 12.3 MB; powers of 1000."""
+    """Format a byte count in decimal units with one to three digits before the point, such as 12.3 MB."""
     for unit in ("B", "kB", "MB", "GB"):
         if count < 999.5:
             return f"{count:.3g} {unit}"

@@ -100,7 +100,7 @@ def late_gamma(topology: Topology, late: float) -> float:
 
 def _rho_and_beta(mixing: Mixing, delta: float) -> tuple[float, float]:
     if not 0 < delta <= 1:
-        raise ConfigError(f"delta: allowed is a number > 0 and <= 1, got {delta!r}")
+        raise ConfigError(f"delta must be in (0, 1], got {delta!r}")
     topology = _fixed(mixing)
     return spectral_gap(topology), beta(topology)
 
@@ -110,14 +110,14 @@ def _fixed(mixing: Mixing) -> Topology:
     topology = make_topology(mixing, len(mixing)) if isinstance(mixing, np.ndarray) else mixing
     if topology.period > 1:
         raise ConfigError(
-            f"topology: the theory of public copies needs the same W in every round, but {topology.name} has "
-            f'{topology.period} different ones; use a graph that does not change, such as "ring"'
+            f"topology must have the same mixing matrix in every round for the Choco-Gossip analysis, got "
+            f'{topology.name} with {topology.period} different matrices. Use a static graph, such as "ring".'
         )
     W = topology.matrix(0)
     if not is_symmetric(W):
-        name = "this one" if topology.name == "custom" else topology.name
+        name = "a custom matrix" if topology.name == "custom" else topology.name
         raise ConfigError(
-            f"topology: the theory of public copies needs a symmetric W, but {name} is directed; use an "
-            'undirected graph, such as "ring", or set gamma yourself'
+            f"topology must have a symmetric mixing matrix for the Choco-Gossip analysis, got {name}, which is "
+            'directed. Use an undirected graph, such as "ring", or set gamma explicitly.'
         )
     return topology

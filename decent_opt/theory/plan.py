@@ -224,7 +224,7 @@ def what_would_fit(job: Job, limit: float, method: Method) -> str:
         gpus = math.ceil(_shards(job, method) * (needed - whole) / (room - whole))
         return f"{gpus} GPUs" if method.name == FSDP else f"{gpus} GPUs per host"
     if method.options or method.key == "ddp":
-        return f"the model in shards (FSDP2, ZeRO-3) on {math.ceil(needed / room)} GPUs per host"
+        return f"the model sharded (FSDP2, ZeRO-3) on {math.ceil(needed / room)} GPUs per host"
     return "a larger GPU, because this hook needs the whole model on each"
 
 

@@ -70,11 +70,11 @@ class SpeedUpConditions(ABC):
 
     def __post_init__(self) -> None:
         _check("workers", self.workers, "at least 2", self.workers >= 2)
-        _check("rho", self.rho, "above 0 and up to 1", 0 < self.rho <= 1)
-        _check("L", self.L, "above 0", self.L > 0)
-        _check("sigma", self.sigma, "above 0", self.sigma > 0)
-        _check("gap", self.gap, "above 0", self.gap > 0)
-        _check("momentum", self.momentum, "from 0 to below 1", 0 <= self.momentum < 1)
+        _check("rho", self.rho, "in (0, 1]", 0 < self.rho <= 1)
+        _check("L", self.L, "positive", self.L > 0)
+        _check("sigma", self.sigma, "positive", self.sigma > 0)
+        _check("gap", self.gap, "positive", self.gap > 0)
+        _check("momentum", self.momentum, "in [0, 1)", 0 <= self.momentum < 1)
 
     @abstractmethod
     def excess(self, lr: float, period: int) -> float:
@@ -119,9 +119,9 @@ class SpeedUp(SpeedUpConditions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        _check("zeta", self.zeta, "from 0 on", self.zeta >= 0)
-        _check("gamma", self.gamma, "above 0 and up to 1, or None", self.gamma is None or 0 < self.gamma <= 1)
-        _check("order", self.order, "paper or fresh", self.order in ("paper", "fresh"))
+        _check("zeta", self.zeta, "at least 0", self.zeta >= 0)
+        _check("gamma", self.gamma, "in (0, 1] or None", self.gamma is None or 0 < self.gamma <= 1)
+        _check("order", self.order, "'paper' or 'fresh'", self.order in ("paper", "fresh"))
 
     def lag(self, period: int) -> float:
         """tau: for how many steps a difference between workers lasts."""
@@ -155,7 +155,7 @@ class ProvedSpeedUp(SpeedUpConditions):
     def __post_init__(self) -> None:
         super().__post_init__()
         _check("G", self.G, "at least sigma", self.sigma <= self.G)
-        _check("delta", self.delta, "above 0 and up to 1, or None", self.delta is None or 0 < self.delta <= 1)
+        _check("delta", self.delta, "in (0, 1] or None", self.delta is None or 0 < self.delta <= 1)
 
     def excess(self, lr: float, period: int) -> float:
         """See `SpeedUpConditions`."""
@@ -174,4 +174,4 @@ class ProvedSpeedUp(SpeedUpConditions):
 
 def _check(name: str, value: object, allowed: str, holds: bool) -> None:
     if not holds:
-        raise ConfigError(f"{name}: must be {allowed}, got {value!r}")
+        raise ConfigError(f"{name} must be {allowed}, got {value!r}")

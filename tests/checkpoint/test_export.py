@@ -51,7 +51,7 @@ def test_what_is_shown(tmp_path: Path) -> None:
     assert answer.exit_code == 0 and "the workers' average" in answer.output
     shutil.rmtree(folder / "rank-1-of-3")
     answer = CliRunner().invoke(app, ["checkpoint", "show", str(folder)])
-    assert answer.exit_code == 1 and "the part of rank 1, written by" in answer.output
+    assert answer.exit_code == 1 and "the files of rank 1, written by" in answer.output
     answer = CliRunner().invoke(app, ["checkpoint", "show", str(tmp_path / "nowhere")])
     assert answer.exit_code == 2 and "folder: no checkpoint in" in answer.output
 

@@ -41,7 +41,7 @@ def test_doctor_reports_what_is_installed_and_that_averaging_works() -> None:
     for finding in doctor.packages():
         assert finding.name in result.output
         assert finding.value in result.output
-    for word in ("gloo", "nccl", "mpi", "deepspeed", "horovod", "accelerate", "transformers", "compiled rounds"):
+    for word in ("gloo", "nccl", "mpi", "deepspeed", "horovod", "accelerate", "transformers", "C kernels"):
         assert word in result.output
     assert "averaged 0 and 1 to 0.5" in result.output
 
@@ -54,7 +54,7 @@ def test_doctor_averages_between_two_processes_over_gloo() -> None:
 
 @pytest.mark.parametrize(
     ("found", "sentence"),
-    [(None, "networkx is not installed"), ("1.9.2", "networkx 1.9.2 is too old, at least 2.5 is needed")],
+    [(None, "networkx is not installed"), ("1.9.2", "networkx must be version 2.5 or newer, got 1.9.2")],
 )
 def test_doctor_fails_in_a_sentence_when_a_package_is_missing_or_old(
     monkeypatch: pytest.MonkeyPatch, found: str | None, sentence: str
@@ -114,24 +114,24 @@ def test_topology_list_shows_every_name_with_its_options() -> None:
     assert result.exit_code == 0
     for name in NAMES:
         assert f"│ {name} " in result.output
-    for option in ("k: a whole number from 1 on [1]", "group: a whole number from 1 on [needed]", "rows x columns"):
+    for option in ("k: a whole number from 1 on [1]", "group: a whole number from 1 on [required]", "rows x columns"):
         assert option in result.output
 
 
 def test_topology_show_prints_the_numbers_the_matrix_and_a_drawing() -> None:
     text = shown("ring", "--size", "8", "--bytes", "1.2GB")
-    for fact in ("worker and round) │ 2 │", "per round │ 0.19526 │", "│ 1.333 │", "disagreement │ 22 │"):
+    for fact in ("worker and round) │ 2 │", "per round │ 0.19526 │", "│ 1.333 │", "disagreement 100x │ 22 │"):
         assert fact in text
     assert "bytes sent per worker and round │ 2.4 GB │" in text
     assert "comparison │ 2.1 GB │" in text
-    assert "W (row = who receives) 0 1 2 3 4 5 6 7 0 .333 .333 . . . . . .333" in text
+    assert "W (rows are receivers) 0 1 2 3 4 5 6 7 0 .333 .333 . . . . . .333" in text
     assert text.endswith("5 . . 3 . . . . . . . . . 4 .")  # the lower end of the ring, in dots
 
 
 def test_topology_show_of_a_schedule_says_who_sends_to_whom_in_each_round() -> None:
     text = shown("one-peer-exponential", "-n", "3", "--round", "3")
-    assert "the graph repeats after │ 2 rounds │" in text
-    assert "W of round 1 (row = who receives) 0 1 2 0 .500 .500 . 1 . .500 .500 2 .500 . .500" in text
+    assert "schedule length │ 2 rounds │" in text
+    assert "W of round 1 (rows are receivers) 0 1 2 0 .500 .500 . 1 . .500 .500 2 .500 . .500" in text
     assert "round 0: 0>1 1>2 2>0 round 1: 0>2 1>0 2>1" in text
     assert "round 0: 0-1 2-3 round 1: 0-2 1-3" in shown("one-peer-hypercube", "-n", "4")
 
@@ -156,11 +156,11 @@ def test_topology_show_draws_a_png(tmp_path: Path, size: str) -> None:
     [
         (["rnig", "-n", "4"], "topology: unknown name 'rnig'; allowed are ring, complete"),
         (["torus", "-n", "7"], "topology: torus needs rows x columns workers with at least 2 of each, got the prime 7"),
-        (["ring", "-n", "4", "--bytes", "many"], "bytes: must be a positive number, with kB, MB, GB or TB if you like"),
-        (["ring", "-n", "4", "--bytes", "0"], "bytes: must be a positive number"),
+        (["ring", "-n", "4", "--bytes", "many"], "--bytes must be a positive number, optionally with kB, MB, GB or TB"),
+        (["ring", "-n", "4", "--bytes", "0"], "--bytes must be a positive number"),
         (
             ["ring", "-n", "4", "--png", "no/such/folder/graph.png"],
-            "png: cannot write 'no/such/folder/graph.png' (No such",
+            "--png must be a writable file in an existing folder, got 'no/such/folder/graph.png': No such",
         ),
     ],
 )
@@ -174,7 +174,7 @@ def test_topology_show_says_what_a_png_needs(monkeypatch: pytest.MonkeyPatch, tm
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)  # as if it were not installed
     result = runner.invoke(app, ["topology", "show", "ring", "-n", "3", "--png", str(tmp_path / "graph.png")])
     assert result.exit_code == 2
-    assert "decent-opt: png: needs matplotlib, which is not installed" in result.stderr
+    assert "decent-opt: --png needs matplotlib, which is not installed" in result.stderr
 
 
 @pytest.mark.parametrize(

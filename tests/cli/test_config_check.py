@@ -55,7 +55,7 @@ def test_what_no_run_would_take_is_refused(
         ({"topology": "hierarchical:group=2,outer=base:k=1"}, "--size N"),
         ({"topology": [[0.5, 0.5], [0.5, 0.5]]}, ""),
         ({"topology": ["complete", [[0.5, 0.5], [0.5, 0.5]]]}, ""),
-        (CPD | {"dense": ["*.bias"], "topology": [[0.5, 0.5], [0.5, 0.5]]}, "Patterns of names are compared"),
+        (CPD | {"dense": ["*.bias"], "topology": [[0.5, 0.5], [0.5, 0.5]]}, "Name patterns are matched"),
     ],
 )
 def test_what_a_run_takes_passes_and_what_is_left_open_is_told(

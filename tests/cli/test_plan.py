@@ -179,7 +179,7 @@ def test_a_cluster_gets_an_answer_that_fits(bandwidth: str, answer: str) -> None
     output = planned("--all", **HOSTS, bandwidth=bandwidth, workers=None).output
     assert output.startswith(f"Use {answer}")
     assert re.search(r"^1 .* host shards", output, re.MULTILINE)
-    assert "would fit with the model in shards (FSDP2, ZeRO-3) on 2 GPUs per host" in output
+    assert "would fit with the model sharded (FSDP2, ZeRO-3) on 2 GPUs per host" in output
 
 
 @pytest.mark.parametrize(("more", "parameters"), [([], "3B"), ([], "5B"), (["--trainer"], "3B")])

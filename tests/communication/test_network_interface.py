@@ -101,4 +101,6 @@ def test_doctor_names_path_and_interface(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(doctor, "own_address", lambda: IPv4Address("10.1.0.5"))
     assert "10.1.0.5" in doctor.messages()[1].value
     monkeypatch.setenv(network_interface.VARIABLE, "lo,eth77")
-    assert str(doctor.messages()[1].problem).startswith("GLOO_SOCKET_IFNAME: there is no interface 'eth77' here, only")
+    problem = str(doctor.messages()[1].problem)
+    assert problem.startswith("GLOO_SOCKET_IFNAME must name interfaces of this host (")
+    assert problem.endswith("), got 'eth77'.")

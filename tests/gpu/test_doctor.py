@@ -128,7 +128,7 @@ def test_a_kernel_with_wrong_values_fails_its_check_and_the_others_still_run(doc
         own.mul_(1.001)
 
     with mock.patch.object(hadamard_gpu, "mean_in_order_", slightly_off):
-        code, output = doctor("mean in a host, float32|random numbers")
+        code, output = doctor("intra-node mean, float32|random numbers")
     wrong, right = results_in(output).values()
     assert code == 1
     assert wrong[0] == "FAILED" and "other values" in wrong[1]

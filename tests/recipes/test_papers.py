@@ -124,4 +124,4 @@ def test_a_folder_that_is_none_is_refused_before_any_run(tmp_path: Path) -> None
     (tmp_path / "file").write_text("")
     result = runner.invoke(app, ["reproduce", "99-percent", "--out", str(tmp_path / "file")])
     assert result.exit_code == 2
-    assert "out: allowed is a folder that can be written to" in result.output
+    assert "--out must be a writable folder" in result.output

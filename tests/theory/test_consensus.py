@@ -42,13 +42,13 @@ def test_a_single_worker_and_a_compressor_that_loses_nothing_are_allowed() -> No
 def test_refusals() -> None:
     directed = np.roll(np.eye(3), 1, axis=1) / 2 + np.eye(3) / 2
     for W, delta, text in (
-        (directed, 0.5, "topology: .* symmetric"),
+        (directed, 0.5, "topology must have a symmetric"),
         (np.eye(3), 0.5, "topology: .* connected"),
         (np.full((2, 2), 0.4), 0.5, "topology: row 0 of W sums to 0.8"),
-        (make_topology("one-peer-exponential", 8), 0.5, "one-peer-exponential has 3 different ones"),
-        (make_topology("exponential", 8), 0.5, "exponential is directed"),
-        (RING, 0.0, "delta: .*got 0.0"),
-        (RING, float("nan"), "delta: .*got nan"),
+        (make_topology("one-peer-exponential", 8), 0.5, "one-peer-exponential with 3 different matrices"),
+        (make_topology("exponential", 8), 0.5, "exponential, which is directed"),
+        (RING, 0.0, "delta must be .*got 0.0"),
+        (RING, float("nan"), "delta must be .*got nan"),
     ):
         with pytest.raises(ConfigError, match=text):
             choco_gamma(W, delta)

@@ -261,12 +261,12 @@ def test_exact_averages_in_every_step_cost_nothing() -> None:
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"workers": 1}, "workers: must be at least 2, got 1"),
-        ({"rho": 0}, "rho: must be above 0 and up to 1, got 0"),
-        ({"momentum": 1}, "momentum: must be from 0 to below 1, got 1"),
-        ({"zeta": -1}, "zeta: must be from 0 on, got -1"),
-        ({"gamma": 2}, "gamma: must be above 0 and up to 1, or None, got 2"),
-        ({"order": "new"}, "order: must be paper or fresh, got 'new'"),
+        ({"workers": 1}, "workers must be at least 2, got 1"),
+        ({"rho": 0}, "rho must be in (0, 1], got 0"),
+        ({"momentum": 1}, "momentum must be in [0, 1), got 1"),
+        ({"zeta": -1}, "zeta must be at least 0, got -1"),
+        ({"gamma": 2}, "gamma must be in (0, 1] or None, got 2"),
+        ({"order": "new"}, "order must be 'paper' or 'fresh', got 'new'"),
     ],
 )
 def test_refusals(options: dict[str, Any], sentence: str) -> None:
