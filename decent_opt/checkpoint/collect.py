@@ -89,11 +89,11 @@ class Given(NamedTuple):
             rank, ranks = self.optimizer.place_among_survivors or (rank, ranks)
         path = part_of(Path(folder), rank, ranks)
         if is_complete(path):
-            raise ConfigError(f"folder: {os.fspath(path)!r} is there already; give every save a folder of its own")
+            raise ConfigError(f"folder must be new for every save, but {os.fspath(path)!r} already exists")
         if self.hook is not None and not hasattr(self.hook, "state_dict"):
             raise ConfigError(
-                f"hook: allowed is what has a state_dict(), got {type(self.hook).__name__}; "
-                "leave it out for a GossipState, whose state is the optimizer's"
+                f"hook must have a state_dict() method, got {type(self.hook).__name__}. Omit hook for a GossipState, "
+                "whose state is stored in the optimizer."
             )
         entries_of({"extra": self.extra})
         return path, rank, ranks

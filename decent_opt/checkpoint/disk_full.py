@@ -26,7 +26,7 @@ def is_full(error: BaseException, folder: Path) -> bool:
 def say_not_saved(folder: Path) -> None:
     """Log a warning that the checkpoint was not saved and that training continues."""
     logger.warning(
-        "%s is not saved, because the disk is full; training goes on, and the checkpoints before it stay", folder
+        "%s was not saved because the disk is full. Training continues, and earlier checkpoints are kept.", folder
     )
 
 

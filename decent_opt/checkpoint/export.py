@@ -78,7 +78,7 @@ def _average(folder: Path, target: Path) -> Path:
     first = saved[0]
     sizes = {name.removeprefix("/model/"): size for name, size in first.sizes().items() if name.startswith("/model/")}
     if not sizes:
-        raise ConfigError(f"folder: the checkpoint {os.fspath(folder)!r} has no model")
+        raise ConfigError(f"folder must be a checkpoint with a model, got {os.fspath(folder)!r}, which has none")
 
     def mean(name: str) -> Tensor:
         one = first.read([f"/model/{name}"])[f"/model/{name}"]
@@ -104,7 +104,9 @@ def write(file: Path, sizes: Mapping[str, Tensor], read: Callable[[str], Tensor]
     end = 0
     for name, size in sizes.items():
         if size.dtype not in _DTYPES:
-            raise ConfigError(f"model: allowed in safetensors are {', '.join(map(str, _DTYPES))}, got {size.dtype}")
+            raise ConfigError(
+                f"model must have dtypes that safetensors supports ({', '.join(map(str, _DTYPES))}), got {size.dtype}"
+            )
         start, end = end, end + size.nbytes
         header[name] = {"dtype": _DTYPES[size.dtype], "shape": list(size.shape), "data_offsets": [start, end]}
     text = json.dumps(header).encode()

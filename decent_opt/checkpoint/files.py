@@ -99,7 +99,7 @@ def saved_ranks(folder: str | os.PathLike[str]) -> int:
     ranks = the_one_number(folder, found)
     if missing := sorted(set(range(ranks)) - set(found[ranks])):
         raise ConfigError(
-            f"folder: the checkpoint {os.fspath(folder)!r} is not complete: ranks {missing} of {ranks} are missing"
+            f"The checkpoint {os.fspath(folder)!r} is not complete: ranks {missing} of {ranks} are missing"
         )
     return ranks
 
@@ -112,9 +112,12 @@ def the_one_number(folder: str | os.PathLike[str], sizes: Iterable[int]) -> int:
     """
     numbers = sorted(sizes)
     if not numbers:
-        raise ConfigError(f"folder: no checkpoint in {os.fspath(folder)!r}")
+        raise ConfigError(f"Found no checkpoint in {os.fspath(folder)!r}")
     if len(numbers) > 1:
-        raise ConfigError(f"folder: {os.fspath(folder)!r} has parts of {' and of '.join(map(str, numbers))} ranks")
+        raise ConfigError(
+            f"folder must hold a single checkpoint, but {os.fspath(folder)!r} has parts of "
+            f"{' and of '.join(map(str, numbers))} ranks"
+        )
     return numbers[0]
 
 
@@ -148,7 +151,7 @@ class Part:
             self.rest: dict[str, Any] = torch.load(io.BytesIO(data), weights_only=True)
             self.about = About.read(self.rest.pop("about", {}), rank)
         if "run_ids" in self.rest and not self.storage.has_manifest:  # both were introduced together
-            raise ConfigError(f"folder: {os.fspath(path / MANIFEST)!r} cannot be read: it is missing")
+            raise ConfigError(f"{os.fspath(path / MANIFEST)!r} cannot be read: it is missing")
         self.origin = Origin(step_of(self.rest), self.rest.pop("run_ids", {}))
         self._storages = {rank: self.storage}
 
@@ -243,8 +246,8 @@ def as_bytes(rest: dict[str, Any]) -> dict[str, Tensor]:
         torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
     except Exception as error:
         raise ConfigError(
-            "extra: allowed are numbers, strings, None, tensors, and lists and dicts of these; "
-            f"what was given cannot be loaded without running code: {str(error).splitlines()[0]}"
+            "extra must contain only numbers, strings, None, tensors, and lists and dicts of these, got a value that "
+            f"cannot be loaded without running code: {str(error).splitlines()[0]}"
         ) from error
     return {_REST: torch.frombuffer(bytearray(buffer.getvalue()), dtype=torch.uint8)}
 

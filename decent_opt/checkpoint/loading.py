@@ -65,7 +65,7 @@ def load(
         with agreement(transport):
             for name in keys:
                 if state[name] is None:
-                    raise ConfigError(f"{name}: there is none in the checkpoint {os.fspath(folder)!r}")
+                    raise ConfigError(f"Cannot load {name}, because the checkpoint {os.fspath(folder)!r} has none")
             if optimizer is not None:
                 _check_kind(optimizer, state)
         if isinstance(optimizer, Decentralized) and STEP in state["optimizer"]["param_groups"][0]:
@@ -97,14 +97,14 @@ def _read(
     own = goes_on(found, here) and all(transport.gather(_has_its_host(found, here, optimizer)))
     if not own and model is not None and ddp_ignored_tensors(model):
         raise ConfigError(
-            "model: one of which each worker has a part for itself, as DDP is told to ignore it, resumes on as many "
-            f"ranks as were saved, {found.ranks}, got {here.ranks}"
+            f"The number of ranks must be {found.ranks}, as in the checkpoint, got {here.ranks}. The model has "
+            "rank-local tensors that DDP is told to ignore."
         )
     with agreement(transport):
         if found.about.blocks != here.blocks and model is not None:
             raise ConfigError(
-                f"model: parts of tensors that are cut along several dimensions open where they are cut alike, got "
-                f"{here.blocks or 'none'}, and {found.about.blocks or 'none'} in the checkpoint"
+                "model must have the checkpoint's layout for tensors that are sharded along several dimensions, got "
+                f"{here.blocks or 'none'} in the model and {found.about.blocks or 'none'} in the checkpoint"
             )
     home, across, shares = first_there(found, here), transport, list[Source]()
     averages = found.about.exact and not found.about.identical and not own and bool(keys)
@@ -157,8 +157,9 @@ def _has_its_host(found: Found, here: Here, optimizer: torch.optim.Optimizer | N
 def _say_what_begins_anew(found: Found, here: Here) -> None:
     if here.rank == 0:
         logger.warning(
-            "resumed with %d workers what %d have saved: all start from the mean of the saved models and optimizer "
-            "states; public copies begin anew; residuals of error feedback are dealt out so that their mean is kept",
+            "Resumed with %d workers from a checkpoint of %d. All workers start from the mean of the saved models and "
+            "optimizer states. Public copies are reset, and error-feedback residuals are redistributed so that their "
+            "mean is preserved.",
             len(here.replicas),
             len(saved_replicas(found)),
         )
@@ -180,7 +181,7 @@ def _check_kind(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None
     named, own = ("base", base) if "base" in state else ("kind", kind)  # once the wrapper alone was named
     if state[named] not in {own, *earlier_names(own)} or (saved_mixes and not mixes):
         saved = _described(state["kind"], state.get("base", state["kind"]), saved_mixes)
-        raise ConfigError(f"optimizer: the checkpoint is of {saved}, this one is {_described(kind, base, mixes)}")
+        raise ConfigError(f"optimizer must be {saved}, as in the checkpoint, got {_described(kind, base, mixes)}")
 
 
 def _described(kind: str, base: str, mixes: bool) -> str:
@@ -200,8 +201,8 @@ def _load_model(model: nn.Module, saved: dict[str, Tensor]) -> None:
             continue
         if own.to_local().shape != saved[name].shape:
             raise ConfigError(
-                f"model: the checkpoint has another shard of {name}, of shape {tuple(saved[name].shape)}, than is "
-                f"here, {tuple(own.to_local().shape)}; shard over as many ranks as the saved run"
+                f"The shard of {name} must have shape {tuple(saved[name].shape)}, as in the checkpoint, got "
+                f"{tuple(own.to_local().shape)}. Shard the model over as many ranks as the saved run."
             )
         saved[name] = _shard(saved[name], own)
     model.load_state_dict(saved)

@@ -67,8 +67,8 @@ class _Reads:
             return
         self.optimizer = None
         logger.warning(
-            "state_dict() was called on one worker's own model, and the others' differ: use `with "
-            "optimizer.averaged():` on all ranks around what saves it, or decent_opt.checkpoint for a run to go on"
+            "state_dict() was called on one worker's own model, which differs from the other replicas. Save it inside "
+            "`with optimizer.averaged():` on all ranks, or use decent_opt.checkpoint to resume training later."
         )
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -127,8 +127,8 @@ class Replica:
                 found.add(name)
             elif name.startswith("/model"):
                 raise ConfigError(
-                    f"model: the checkpoint has a shard of {name.removeprefix('/model/')}, and does not say which, as "
-                    "those of earlier releases; shard over as many ranks as the saved run"
+                    f"The checkpoint has a shard of {name.removeprefix('/model/')} without its position, as saved by "
+                    "earlier releases. Shard the model over as many ranks as the saved run."
                 )
         return found
 

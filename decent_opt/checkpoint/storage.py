@@ -118,7 +118,7 @@ def readable(file: Path) -> Iterator[None]:
         raise
     except Exception as error:
         why = str(error) if isinstance(error, _Damaged) else reason(error)
-        raise ConfigError(f"folder: {os.fspath(file)!r} cannot be read: {why}") from error
+        raise ConfigError(f"{os.fspath(file)!r} cannot be read: {why}") from error
 
 
 def reason(error: BaseException) -> str:

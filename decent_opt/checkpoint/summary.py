@@ -61,7 +61,7 @@ def summary(folder: str | os.PathLike[str]) -> Summary:
     found = parts_in(path)
     ranks = the_one_number(folder, found)
     if not found[ranks]:
-        raise ConfigError(f"folder: no part of the checkpoint {os.fspath(folder)!r} is complete")
+        raise ConfigError(f"No part of the checkpoint {os.fspath(folder)!r} is complete")
     parts, damaged = _verified_parts(path, found[ranks], ranks)
     if not parts:
         raise ConfigError(damaged[0])

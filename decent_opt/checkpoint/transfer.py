@@ -64,10 +64,9 @@ def incomplete(folder: Path, ranks: int, missing: Iterable[int], machines: dict[
     hostnames = sorted({machines[rank] for rank in missing if rank in machines})
     advice = f", which {' and '.join(hostnames)} should have" if hostnames else ""
     if (folder.parent / "trainer_state.json").is_file():  # the Trainer's own files hold the average
-        advice += f"; if they are lost, remove {os.fspath(folder)!r} on all machines, and all start from the average"
+        advice += f". If they are lost, remove {os.fspath(folder)!r} on all machines to resume from the average."
     return (
-        f"folder: the checkpoint {os.fspath(folder)!r} is not complete: ranks {sorted(missing)} of {ranks} are missing"
-        f"{advice}"
+        f"The checkpoint {os.fspath(folder)!r} is not complete: ranks {sorted(missing)} of {ranks} are missing{advice}"
     )
 
 
@@ -136,7 +135,7 @@ def _copy(
             _receive(path, source, transport, failures, own)
     with agreement(transport):
         if failures:
-            raise ConfigError(f"folder: files that are missing here cannot be written: {failures[0]}")
+            raise ConfigError(f"Checkpoint files that are missing on this machine cannot be written: {failures[0]}")
 
 
 def _scan_folder(folder: Path) -> _Seen:
@@ -159,8 +158,8 @@ def _compare_identities(seen: list[_Seen]) -> None:
             other, wanted = first.setdefault(part, (rank, name))
             if name != wanted:
                 raise Disagreement(
-                    f"save: rank {other} has the one with the identity {wanted}, rank {rank} has the one with the "
-                    f"identity {name}; every rank needs the same"
+                    f"The checkpoint must be the same on all ranks, got identity {wanted} on rank {other} and identity "
+                    f"{name} on rank {rank}"
                 )
 
 

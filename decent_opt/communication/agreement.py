@@ -37,7 +37,7 @@ def agreement(transport: Transport, if_missing: str = "") -> Iterator[dict[str, 
         raise failure
     for rank, (other_report, other_claims) in enumerate(answers):
         if other_report is not None:
-            raise Disagreement(f"rank {rank} refused its configuration: {other_report}")
+            raise Disagreement(f"rank {rank} rejected its configuration: {other_report}")
         _compare(fingerprint, other_claims, transport.rank, rank, if_missing)
 
 
@@ -48,6 +48,6 @@ def _compare(
         if mine.get(name) != theirs.get(name):
             advice = "" if name in mine and name in theirs else if_missing
             raise Disagreement(
-                f"{name}: rank {my_rank} has {mine.get(name, 'nothing')}, "
-                f"rank {their_rank} has {theirs.get(name, 'nothing')}; every rank needs the same{advice}"
+                f"{name} must be the same on all ranks, got {mine.get(name, 'nothing')} on rank {my_rank} and "
+                f"{theirs.get(name, 'nothing')} on rank {their_rank}{advice}"
             )

@@ -25,7 +25,7 @@ def check_group(process_group: object) -> None:
     if process_group is None or isinstance(process_group, dist.ProcessGroup):
         return
     if process_group != dist.GroupMember.NON_GROUP_MEMBER:  # which the transport refuses in its own words
-        raise ConfigError(f"process_group: allowed is None or a group of torch.distributed, got {process_group!r}")
+        raise ConfigError(f"process_group must be None or a torch.distributed process group, got {process_group!r}")
 
 
 def connect(process_group: dist.ProcessGroup | None = None, timeout: object = None) -> Transport:
@@ -50,14 +50,14 @@ def connect(process_group: dist.ProcessGroup | None = None, timeout: object = No
     launched = os.environ.get("WORLD_SIZE", "1")
     if launched not in ("", "1"):
         raise ConfigError(
-            f"WORLD_SIZE: the launcher started {launched} processes, but torch.distributed is not initialised; "
-            "call torch.distributed.init_process_group() before the optimizer is made"
+            f"The launcher started {launched} processes (WORLD_SIZE), but torch.distributed is not initialized. Call "
+            "torch.distributed.init_process_group() before you construct the optimizer."
         )
     launched = os.environ.get("HOROVOD_SIZE", "1")
     if launched not in ("", "1"):
         raise ConfigError(
-            f"HOROVOD_SIZE: the launcher started {launched} processes; give the optimizer "
-            "transport=HorovodTransport() of decent_opt.integrations.horovod"
+            f"The launcher started {launched} processes (HOROVOD_SIZE). Pass transport=HorovodTransport() from "
+            "decent_opt.integrations.horovod to the optimizer."
         )
     return LoopbackTransport()
 

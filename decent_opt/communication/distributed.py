@@ -84,9 +84,11 @@ class DistributedTransport:
         members: Sequence[int] | None = None,
     ) -> None:
         if not dist.is_initialized():
-            raise DecentError("torch.distributed is not initialised: call init_process_group() first")
+            raise DecentError("torch.distributed is not initialized. Call init_process_group() first.")
         if process_group is not None and not isinstance(process_group, dist.ProcessGroup):
-            raise ConfigError("process_group: this rank is no member of it; make the optimizer on its members only")
+            raise ConfigError(
+                "process_group must include this rank. Construct the optimizer only on the members of the group."
+            )
         self.timeout, self.warn_after, self._failed = timeout, warn_after, False
         self.in_world = dist.get_process_group_ranks(process_group) if members is None else list(members)
         self.progress, self._board, self._group, self.message_thread = (0, 0), None, None, MessageThread()
@@ -105,7 +107,7 @@ class DistributedTransport:
     def group(self) -> dist.ProcessGroup:
         """The process group of ours."""
         if self._group is None:
-            raise DecentError("this optimizer was closed: nothing can be exchanged any more; make a new one")
+            raise DecentError("This optimizer was closed and can no longer communicate. Construct a new one.")
         return self._group
 
     @property
@@ -235,9 +237,7 @@ class DistributedTransport:
         for rank, status in known.items():
             if (status.steps, status.rounds) != self.progress:
                 theirs, mine = f"{status.steps} steps and {status.rounds} rounds", "{} and {}".format(*self.progress)
-                advice = (
-                    "where a worker leaves out a step, call skip_step(), and where it has fewer batches, use join()"
-                )
+                advice = "call skip_step() if a worker skips a step, and use join() if it has fewer batches"
                 return peer, round, f"; rank {self.in_world[rank]} has finished {theirs}, this one {mine}: {advice}"
         return peer, round, "" if peer is None or peer in known else f"; rank {self.in_world[peer]} is silent"
 

@@ -105,8 +105,8 @@ def _meet(members: Sequence[int], place: int, patience: float) -> tuple[str, dis
     except RuntimeError as error:
         missing = [place for place in range(len(members)) if not here.check([f"rank {place}"])]
         raise PeerLost(
-            f"rank {place}: rank {', '.join(map(str, missing))} did not come within {patience:g} s to where all make "
-            "their optimizer, or what else is collective",
+            f"rank {place}: rank {', '.join(map(str, missing))} did not arrive within {patience:g} s to construct the "
+            "optimizer or make another collective call",
             rank=missing[0] if len(missing) == 1 else None,
             round=-1,
         ) from error

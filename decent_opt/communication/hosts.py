@@ -74,7 +74,7 @@ def consecutive_ranks(host_size: int) -> list[list[int]]:
     """Return the ranks of each host. Raises `ConfigError` unless `host_size` divides the world size."""
     world = dist.get_world_size()
     if host_size < 1 or world % host_size:
-        raise ConfigError(f"host_size: allowed is a divisor of the {world} ranks, got {host_size}")
+        raise ConfigError(f"host_size must be a divisor of the {world} ranks, got {host_size}")
     return [list(range(first, first + host_size)) for first in range(0, world, host_size)]
 
 
@@ -101,7 +101,9 @@ def groups_of(hosts: list[list[int]], limit: float | None = None) -> Hosts:
     # each host rank 0 in one group and rank 1 in the other.
     if any(ranks != sorted(ranks) for ranks in counterparts):
         if "sort_ranks" not in signature(dist.new_group).parameters:
-            raise ConfigError(f"hosts: allowed with this torch are ranks dealt out in blocks or in turn, got {hosts}")
+            raise ConfigError(
+                f"hosts must have their ranks assigned in blocks or round-robin with this version of torch, got {hosts}"
+            )
         options["sort_ranks"] = False
     # torch requires every rank to create every group, in the same order. Each rank keeps the two that it belongs to.
     intra_node = [dist.new_group(ranks, **options) for ranks in hosts]
@@ -168,7 +170,7 @@ def _named_hosts(world: int) -> list[list[int]]:
     hosts = ranks_by_name(names)
     if len({len(ranks) for ranks in hosts.values()}) > 1:
         counts = ", ".join(f"{len(ranks)} on {name}" for name, ranks in hosts.items())
-        raise ConfigError(f"hosts: allowed are equally many ranks on each, got {counts}")
+        raise ConfigError(f"All hosts must have the same number of ranks, got {counts}")
     # torchrun sets LOCAL_WORLD_SIZE. If it equals the world size, the job is on one machine and needs no warning.
     if len(hosts) == 1 and world > 1 and dist.get_rank() == 0 and os.environ.get("LOCAL_WORLD_SIZE") != str(world):
         _warn_of_one_host(names[0], world)
@@ -178,9 +180,9 @@ def _named_hosts(world: int) -> list[list[int]]:
 @cache  # warn only once, however many groups a script creates
 def _warn_of_one_host(name: str, ranks: int) -> None:
     logger.warning(
-        "hosts: all %d ranks run under one host name, %r, and so count as one host: DDP averages gradients between all "
-        "of them at every step, and nothing is left to gossip. If they are on several hosts, say how many ranks each "
-        "has: host_groups(GPUS_A_HOST)",
+        "All %d ranks have the same host name, %r, and count as one host, so DDP averages gradients over all of them "
+        "at every step and no gossip takes place. If they are on several hosts, pass the number of ranks per host: "
+        "host_groups(GPUS_PER_HOST)",
         ranks,
         name,
     )

@@ -164,7 +164,7 @@ class LoopbackTransport:
             if call != what:
                 raise PeerLost(
                     f"rank {self.rank}: the ranks are out of step: this one wants to {what}, rank {rank} to {call}; "
-                    "where a worker leaves out a step, call skip_step()",
+                    "call skip_step() if a worker skips a step",
                     rank=rank,
                     round=-1,
                 )

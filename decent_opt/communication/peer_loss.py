@@ -78,12 +78,15 @@ class RollCall:
             except RuntimeError:  # the leader has died in the meantime
                 continue
             if self.rank not in listed:
-                raise PeerLost(f"rank {self.rank}: the others went on without this one", rank=None, round=error.round)
+                raise PeerLost(
+                    f"rank {self.rank}: the other ranks continued without this one", rank=None, round=error.round
+                )
             if 2 * len(listed) < len(self.members) or (
                 2 * len(listed) == len(self.members) and self.members[0] not in listed
             ):
                 raise PeerLost(
-                    f"rank {self.rank}: only {len(listed)} of {len(self.members)} are left here; the others may go on",
+                    f"rank {self.rank}: only {len(listed)} of {len(self.members)} ranks are reachable, which is not a "
+                    "majority. The others may continue.",
                     rank=error.rank,
                     round=error.round,
                 )

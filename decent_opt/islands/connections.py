@@ -107,7 +107,7 @@ class Connections:
         def connect() -> None:
             try:
                 if (link := open_link(address)) is None:
-                    raise ConfigError("nobody listens there")
+                    raise ConfigError("nothing is listening at its address")
                 self.introduce(link, hello)
             except ConfigError as error:
                 self._lose(name, str(error))
@@ -180,10 +180,10 @@ def link_to_member(address: str) -> Link:
     try:
         if (link := open_link(address)) is not None:
             return link
-        why = "nobody listens there"
+        why = "nothing is listening at its address"
     except ConfigError as error:
         why = str(error)
-    raise MembersChanging(f"{address}, which belongs to the run, cannot be reached from here: {why}")
+    raise MembersChanging(f"{address}, a member of the run, cannot be reached from this machine: {why}")
 
 
 def ask_status(address: str) -> list[Message]:
@@ -193,12 +193,12 @@ def ask_status(address: str) -> list[Message]:
         ConfigError: no island of a run with this secret answers there.
     """
     if (link := open_link(address)) is None:
-        raise ConfigError(f"address: nobody listens at {address}")
+        raise ConfigError(f"No island is listening at {address}")
     try:
         link.send(CONTROL, 0, encode_message({"kind": "status"}))
         members: list[Message] = decode_message(link.receive().body)["members"]
         return members
     except BROKEN as error:
-        raise ConfigError(f"address: {address} has closed the connection: {error}") from None
+        raise ConfigError(f"{address} closed the connection: {error}") from None
     finally:
         link.close()

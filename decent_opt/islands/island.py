@@ -87,7 +87,7 @@ class Island:
         """The view to change to after `steps` steps; None: go on. Waits while the members agree on one."""
         with self._changed:
             while not self._changed.wait_for(lambda: self._members.may_go_on(steps), 2 * self.timeout):
-                self._lose(self._members.leader, "has not said who belongs to the run")
+                self._lose(self._members.leader, "did not announce the members of the run")
             view = self._members.view
             return view if view.number > working.number and steps >= view.step else None
 
@@ -101,7 +101,7 @@ class Island:
             if lost is not None and self._members.view.number == working.number:
                 self._lose(lost, "did not answer")
             if not self._changed.wait_for(lambda: self._members.view.number > working.number, 2 * self.timeout):
-                raise PeerLost("the other islands do not agree on who is left", rank=None, round=-1)
+                raise PeerLost("The other islands did not agree on the remaining members", rank=None, round=-1)
             return self._members.view
 
     def has_entered(self, view: View) -> None:
@@ -176,9 +176,9 @@ class Island:
         with self._changed:
             there = self._changed.wait_for(lambda: self._members.belongs or not self.connections, 2 * self.timeout)
         if not there:
-            raise PeerLost("the run has not taken this island in: does it still take steps?", rank=None, round=-1)
+            raise PeerLost("The run did not admit this island. Check that it is still training.", rank=None, round=-1)
         if not self._members.belongs:
-            raise MembersChanging("the islands that knew this one are gone")
+            raise MembersChanging("all islands that this one was connected to are gone")
         return self.view
 
     def _hello(self, kind: str = "newcomer") -> Message:
@@ -196,7 +196,7 @@ class Island:
             if self._closed:
                 return {"kind": "changing", "why": f"{self.me.address} is about to leave"}
             if hello["kind"] != "member" and not self._members.belongs:
-                return {"kind": "changing", "why": f"{self.me.address} is a newcomer itself"}
+                return {"kind": "changing", "why": f"{self.me.address} is still joining the run itself"}
             if (why := self._difference(dict(hello["claims"]))) is not None:
                 return {"kind": "refused", "why": why}
             return {"kind": "welcome", "name": self.me.name, "view": self.view.as_message()}
@@ -205,7 +205,7 @@ class Island:
         for name in [*self._claims, *(name for name in theirs if name not in self._claims)]:
             if self._claims.get(name) != theirs.get(name):
                 mine, other = self._claims.get(name, "nothing"), theirs.get(name, "nothing")
-                return f"{name}: the run has {mine}, this island has {other}; all islands need the same"
+                return f"{name} must be the same on all islands, got {mine} in the run and {other} on this island"
         return None
 
     def status(self) -> Message:

@@ -63,9 +63,9 @@ def handshake(connection: socket.socket, secret: bytes, calls: bool) -> tuple[by
     connection.sendall(_MAGIC + mine)
     hello = _receive(connection, len(_MAGIC) + _NONCE)
     if hello[: len(_MAGIC) - 1] != _MAGIC[:-1]:
-        raise Refused("something answers there that is no island of decent-opt")
+        raise Refused("the peer is not a decent-opt island")
     if hello[len(_MAGIC) - 1] != _MAGIC[-1]:
-        raise Refused("another version of decent-opt answers there; all machines need the same one")
+        raise Refused("the peer runs another version of decent-opt. Install the same version on all machines.")
     theirs = hello[len(_MAGIC) :]
     nonces = mine + theirs if calls else theirs + mine
 
@@ -80,7 +80,7 @@ def handshake(connection: socket.socket, secret: bytes, calls: bool) -> tuple[by
         right = hmac.compare_digest(_receive(connection, _MAC), proof(b"caller"))
         connection.sendall(b"y" + proof(b"listener") if right else b"n" + bytes(_MAC))
     if not right:
-        raise Refused("the secret there is another one; DECENT_OPT_SECRET has to be the same on all machines")
+        raise Refused("the peer has a different secret. DECENT_OPT_SECRET must be the same on all machines.")
     to_listener, to_caller = proof(b"to listener"), proof(b"to caller")
     return (to_listener, to_caller) if calls else (to_caller, to_listener)
 
@@ -89,7 +89,7 @@ def _receive(connection: socket.socket, count: int) -> bytes:
     data = b""
     while len(data) < count:
         if not (more := connection.recv(count - len(data))):
-            raise Refused("something answers there that is no island of decent-opt")
+            raise Refused("the peer is not a decent-opt island")
         data += more
     return data
 
@@ -138,12 +138,12 @@ class Link:
         self._fill(memoryview(header))
         length, kind, view = _HEADER.unpack(header)
         if length > self.most:
-            raise Refused(f"a message of {length} bytes came; allowed are {self.most}")
+            raise Refused(f"a message must have at most {self.most} bytes, got {length}")
         body, code = bytearray(length), bytearray(_MAC)
         self._fill(memoryview(body))
         self._fill(memoryview(code))
         if not hmac.compare_digest(bytes(code), _code(self._in, self._received, header, body)):
-            raise Refused("a message was changed on its way")
+            raise Refused("a message was modified in transit")
         self._received += 1
         return Frame(kind, view, body)
 

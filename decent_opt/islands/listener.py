@@ -32,13 +32,13 @@ def read_address(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":") if isinstance(text, str) else ("", "", "")
     host = host.strip("[]")
     if not host or not port.isdecimal() or not 0 < int(port) < 65536:
-        raise ConfigError(f'meet: allowed is "host:port", where any island of the run listens, got {text!r}')
+        raise ConfigError(f'meet must be the "host:port" of any island of the run, got {text!r}')
     if host in ("0.0.0.0", "::"):
-        raise ConfigError(f"meet: allowed is an address by which the others reach this machine, got {text!r}")
+        raise ConfigError(f"meet must be an address at which the other machines can reach this one, got {text!r}")
     if not secret() and not _is_loopback(host):
         raise ConfigError(
-            f"meet: without a secret islands meet on one machine only, got {text!r}; set {SECRET} to the same long "
-            "random text on all machines"
+            f"meet must be a loopback address unless a secret is set, got {text!r}. Set {SECRET} to the same long "
+            "random string on all machines."
         )
     return host, int(port)
 
@@ -55,8 +55,8 @@ def check_own(address: str) -> None:
     with suppress(OSError):
         if not _is_loopback(host) and _is_loopback(found := socket.gethostbyname(host)):
             raise ConfigError(
-                f"meet: {host} stands for {found} on this machine, where no other one gets through; give the address "
-                "by which the others reach it"
+                f"meet must be an address at which the other machines can reach this one, got {host}, which resolves "
+                f"to the loopback address {found} here"
             )
 
 
@@ -72,14 +72,14 @@ def open_link(address: str, patience: float = PATIENCE) -> Link | None:
     except ConnectionRefusedError:
         return None
     except OSError as error:
-        raise ConfigError(f"meet: {address} cannot be reached: {error}") from None
+        raise ConfigError(f"{address} cannot be reached: {error}") from None
     connection.settimeout(patience)
     try:
         return Link(connection, handshake(connection, secret(), calls=True))
     except (Refused, OSError) as error:
         connection.close()
-        why = str(error) if isinstance(error, Refused) else "what listens there does not answer as an island does"
-        raise ConfigError(f"meet: {address}: {why}") from None
+        why = str(error) if isinstance(error, Refused) else "the peer did not complete the island handshake"
+        raise ConfigError(f"Cannot connect to {address}: {why}") from None
 
 
 def own_address(link: Link) -> str:

@@ -49,11 +49,11 @@ def decentralize(
     rounds = optimizer.rounds
     if not rounds.alone:
         kind = type(optimizer).__name__
-        raise ConfigError(f"optimizer: allowed with meet in an island of several ranks is one of torch, got {kind}")
+        raise ConfigError(f"optimizer must be a plain torch optimizer with meet in a multi-rank island, got {kind}")
     if _are_several() and not isinstance(model, DistributedDataParallel):
         raise ConfigError(
-            "model: allowed with meet in an island of several ranks is a DistributedDataParallel, which averages their "
-            f"gradients, got {type(model).__name__}; for FSDP2 use decent_opt.integrations.fsdp"
+            "model must be a DistributedDataParallel with meet in a multi-rank island, so that its ranks average "
+            f"their gradients, got {type(model).__name__}. For FSDP2, use decent_opt.integrations.fsdp."
         )
     return _meet(
         module, optimizer, address, model.process_group if isinstance(model, DistributedDataParallel) else None
@@ -123,7 +123,7 @@ def _begin_or_join(model: nn.Module, optimizer: Decentralized, address: str) -> 
         try:
             return _try_to_begin_or_join(model, optimizer, address)
         except MembersChanging as error:
-            logger.warning("the run cannot take this island in just now (%s); it tries again in %g s", error, pause)
+            logger.warning("The run cannot admit this island right now (%s). Retrying in %g s.", error, pause)
             time.sleep(pause)
     return _try_to_begin_or_join(model, optimizer, address)
 
@@ -151,13 +151,13 @@ def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: s
         check_own(address)
         try:
             training = IslandTraining(optimizer, model, make_island, address, None)
-            logger.warning("island %s begins the run; others join it with this address", address)
+            logger.warning("island %s started the run. Other islands can join it at this address.", address)
             return training
         except OSError:  # not an address of this machine, or another island has begun at the same time
             link = open_link(address)
     if link is None:
         raise ConfigError(
-            f"meet: nobody listens at {address}; the first island is started on the machine that has this address"
+            f"No island is listening at {address}. Start the first island on the machine that has this address."
         )
     return IslandTraining(optimizer, model, make_island, f"{own_address(link)}:{read_address(address)[1]}", link)
 
@@ -166,8 +166,8 @@ def refuse_to_meet(framework: str) -> None:
     """Raise `ConfigError` if islands are to meet under a framework with which they cannot yet."""
     if address := os.environ.get(VARIABLE):
         raise ConfigError(
-            f"{VARIABLE}: nothing is allowed with {framework} yet, got {address!r}; use decentralize() of "
-            "decent_opt.integrations.ddp, or initialize() of .deepspeed"
+            f"{VARIABLE} must be unset with {framework}, which does not support islands yet, got {address!r}. Use "
+            "decentralize() from decent_opt.integrations.ddp or initialize() from decent_opt.integrations.deepspeed."
         )
 
 
@@ -207,13 +207,11 @@ def check(address: str, config: DecentConfig, several: bool) -> None:
             "Remove algorithm and bits."
         )
     if not isinstance(config.topology, str):
-        raise ConfigError("topology: allowed with meet is a name, which can be made for any number of islands")
+        raise ConfigError("topology must be a name with meet, so that it can be built for any number of islands")
     if config.message_path == "device":
-        raise ConfigError('message_path: allowed with meet is "auto" or "host", got \'device\'')
+        raise ConfigError('message_path must be "auto" or "host" with meet, got "device"')
     if not config.sync_init:
-        raise ConfigError("sync_init: allowed with meet is True, got False")
+        raise ConfigError("sync_init must be True with meet, got False")
     if several and (config.warmup_steps or config.momentum_sync == "average"):
         name, allowed = ("warmup_steps", "0") if config.warmup_steps else ("momentum_sync", '"local"')
-        raise ConfigError(
-            f"{name}: allowed with meet is {allowed} in an island of several ranks, got {getattr(config, name)!r}"
-        )
+        raise ConfigError(f"{name} must be {allowed} with meet in a multi-rank island, got {getattr(config, name)!r}")

@@ -30,7 +30,7 @@ def decode_message(body: bytearray) -> Message:
     """
     message = json.loads(body)
     if not isinstance(message, dict):
-        raise ValueError("not a message of ours")
+        raise ValueError("a message must be a JSON object")
     return message
 
 
@@ -53,7 +53,7 @@ def deserialize(text: str, tensors: list[Tensor]) -> Any:
     try:
         return _full(json.loads(text), tensors)
     except (KeyError, IndexError, TypeError, AttributeError, RecursionError) as error:
-        raise ValueError(f"not a value of ours: {type(error).__name__} {error}") from None
+        raise ValueError(f"malformed serialized value: {type(error).__name__} {error}") from None
 
 
 def _simple(value: object, tensors: list[Tensor]) -> object:
@@ -71,8 +71,8 @@ def _simple(value: object, tensors: list[Tensor]) -> object:
         tensors.append(value.detach())
         return {"tensor": len(tensors) - 1}
     raise ConfigError(
-        f"state: between machines go numbers, text, None, tensors, and lists, tuples and dicts of these, "
-        f"got {type(value).__name__}"
+        "State that is sent between islands must contain only numbers, strings, None, tensors, and lists, tuples and "
+        f"dicts of these, got {type(value).__name__}"
     )
 
 
@@ -90,11 +90,11 @@ def _full(value: Any, tensors: list[Tensor]) -> Any:
         return _dtype(content)
     if kind == "tensor":
         return tensors[content]
-    raise ValueError(f"not a value of ours: {kind!r}")
+    raise ValueError(f"malformed serialized value: {kind!r}")
 
 
 def _dtype(name: str) -> torch.dtype:
     found = getattr(torch, name)
     if not isinstance(found, torch.dtype):
-        raise ValueError(f"torch.{name} is no dtype")
+        raise ValueError(f"torch.{name} is not a dtype")
     return found

@@ -138,7 +138,9 @@ class ShardedOptimizer(Decentralized):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Refused: the gathered model was made from the groups that there were."""
-        raise ConfigError("add_param_group: with meet and shards allowed before decentralize(), got a group after it")
+        raise ConfigError(
+            "add_param_group must be called before decentralize() for a sharded model with meet, got a group after it"
+        )
 
     def consensus_(self) -> None:
         """See `Decentralized`."""

@@ -78,7 +78,7 @@ def receive_state(island: Island, view: View, progress: Callable[[int], object])
         except (Gone, TooLate):
             givers = [name for name in givers if name != giver]
             if not givers:
-                raise MembersChanging("all islands that have sent the run's state are gone") from None
+                raise MembersChanging("all islands that were sending the run's state are gone") from None
             open_shares[share] = givers[share % len(givers)]
             island.connections.say(open_shares[share], {"kind": "ask", "share": share, "shares": shares})
             continue
@@ -137,7 +137,7 @@ class SmallState:
         for name, one in extra.items():
             if not hasattr(one, "state_dict") or not hasattr(one, "load_state_dict"):
                 raise ConfigError(
-                    f"{name}: allowed is what has state_dict() and load_state_dict(), got {type(one).__name__}"
+                    f"{name} must have state_dict() and load_state_dict() methods, got {type(one).__name__}"
                 )
             _packed({name: one.state_dict()})  # raises here, and not when a joiner asks
             self._extra[name] = one
@@ -186,7 +186,7 @@ def _packed(extra: Mapping[str, Any]) -> str:
         torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
     except Exception as error:
         raise ConfigError(
-            f"{next(iter(extra), 'extra')}: its state may have numbers, strings, None, tensors, and lists and dicts of "
-            f"these; it cannot be loaded without running code: {str(error).splitlines()[0]}"
+            f"The state of {next(iter(extra), 'extra')} must contain only numbers, strings, None, tensors, and lists "
+            f"and dicts of these, got a value that cannot be loaded without running code: {str(error).splitlines()[0]}"
         ) from None
     return base64.b64encode(buffer.getvalue()).decode()

@@ -116,9 +116,9 @@ class IslandTraining:
             if (link := open_link(address)) is None:
                 return False
         except ConfigError as error:
-            logger.warning("island %s: the other side of the run is out of reach again: %s", own, error)
+            logger.warning("island %s: the other partition of the run is unreachable again: %s", own, error)
             return False
-        logger.warning("island %s, step %d: joins the other side of the run, at %s", own, self._steps, address)
+        logger.warning("island %s, step %d: joining the other partition of the run at %s", own, self._steps, address)
         self.gather(True)  # if it fails this island goes on with what it has
         self.island.leave()
         self._change_over(self.island.view)
@@ -126,7 +126,7 @@ class IslandTraining:
         try:
             self._join(link)
         except (ConfigError, PeerLost) as error:
-            logger.warning("island %s: trains on alone: %s", own, error)
+            logger.warning("island %s: continuing alone: %s", own, error)
             self._begin_again(own, first=True)
         return True
 
@@ -151,7 +151,7 @@ class IslandTraining:
             rounds = self.optimizer.rounds
             rounds.non_optimized.begin(rounds.transport)  # it is what the others have
             logger.warning(
-                "island %s has the state of the run, %.3g MB from %d islands in %.1f s",
+                "island %s received the state of the run, %.3g MB from %d islands in %.1f s",
                 *(self.island.me.address, came / 1e6, len(view.members), time.perf_counter() - began),
             )
             self._change_over(self.island.belong(view))
@@ -180,8 +180,8 @@ class IslandTraining:
         logger.warning(
             "island %s, step %d: %d islands%s%s, after %.1f s",
             *(self.island.me.address, self._steps, len(now)),
-            "".join(f", {address} has come" for address in sorted(now - before)),
-            "".join(f", {address} has gone" for address in sorted(before - now)),
+            "".join(f", {address} joined" for address in sorted(now - before)),
+            "".join(f", {address} left" for address in sorted(before - now)),
             time.perf_counter() - began,
         )
 

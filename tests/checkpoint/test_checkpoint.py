@@ -221,8 +221,8 @@ def test_another_number_of_workers_starts_from_the_mean(
     before = run_ranks(saved, old, "loopback", (options, folder, 7))
     with caplog.at_level(logging.WARNING):
         after = run_ranks(loaded, new, "loopback", (options, folder))
-    (line,) = [record.getMessage() for record in caplog.records if record.getMessage().startswith("resumed with")]
-    assert line.startswith(f"resumed with {new} workers what {old} have saved: ")
+    (line,) = [record.getMessage() for record in caplog.records if record.getMessage().startswith("Resumed with")]
+    assert line.startswith(f"Resumed with {new} workers from a checkpoint of {old}. ")
     first = after[0][0]
     assert_same([first] * new, [at_once for at_once, _, _ in after])
     for name_, value in true_values(first).items():
@@ -289,7 +289,7 @@ def test_every_rank_says_what_is_wrong_with_a_checkpoint(tmp_path: Path) -> None
     def damaged(name: str) -> Path:
         return Path(shutil.copytree(whole, tmp_path / name))
 
-    assert all("folder: no checkpoint in" in text for text in texts(tmp_path / "nowhere"))
+    assert all("Found no checkpoint in" in text for text in texts(tmp_path / "nowhere"))
     incomplete = damaged("incomplete")
     (incomplete / "rank-1-of-2" / ".metadata").unlink()
     assert all("is not complete: ranks [1] of 2 are missing" in text for text in texts(incomplete))
@@ -301,7 +301,7 @@ def test_every_rank_says_what_is_wrong_with_a_checkpoint(tmp_path: Path) -> None
     data = next((short / "rank-1-of-2").glob("*.distcp"))
     data.write_bytes(data.read_bytes()[:100])
     one, other = texts(short)
-    assert "rank 1 refused" in one and "cannot be read" in one and "cannot be read" in other
+    assert "rank 1 rejected" in one and "cannot be read" in one and "cannot be read" in other
     torn = damaged("torn")  # ranks of two saves
     shutil.rmtree(torn / "rank-1-of-2")
     later = tmp_path / "later"
@@ -309,19 +309,20 @@ def test_every_rank_says_what_is_wrong_with_a_checkpoint(tmp_path: Path) -> None
     shutil.copytree(later / "rank-1-of-2", torn / "rank-1-of-2")
     assert all(Disagreement.__name__ in text and "step of the optimizer" in text for text in texts(torn))
     local = texts(whole, {"base": "local", "warmup_steps": 2})
-    assert all("the checkpoint is of Decentralized around SGD, this one is LocalAdamW around" in text for text in local)
+    expected = "optimizer must be Decentralized around SGD, as in the checkpoint, got LocalAdamW around"
+    assert all(expected in text for text in local)
 
 
 def test_what_cannot_be_saved_is_refused_before_anything_is_written(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"^extra: allowed are numbers, strings, None, tensors"):
+    with pytest.raises(ConfigError, match=r"^extra must contain only numbers, strings, None, tensors"):
         checkpoint.save(tmp_path / "a", extra={"logger": logging.Formatter()})
     assert not (tmp_path / "a").exists()
     checkpoint.save(tmp_path / "b", extra={"text": "tensor:0", "pair": (1, [torch.ones(2), None])})
     extra = checkpoint.load(tmp_path / "b")
     assert extra["text"] == "tensor:0" and extra["pair"][0] == 1 and extra["pair"][1][0].tolist() == [1, 1]
-    with pytest.raises(ConfigError, match="give every save a folder of its own"):
+    with pytest.raises(ConfigError, match="folder must be new for every save"):
         checkpoint.save(tmp_path / "b", extra={})
-    with pytest.raises(ConfigError, match="model: there is none in the checkpoint"):
+    with pytest.raises(ConfigError, match=r"Cannot load model, because the checkpoint .* has none"):
         checkpoint.load(tmp_path / "b", model=net())
 
 
@@ -337,14 +338,14 @@ def with_gossip_state(rank: int, folder: str) -> bool:
             checkpoint.load(folder, model=run.model, optimizer=run.optimizer)
         run.go(first, last)
         if not first:
-            with pytest.raises(ConfigError, match="leave it out for a GossipState"):
+            with pytest.raises(ConfigError, match="Omit hook for a GossipState"):
                 checkpoint.save(folder, hook=state)  # type: ignore[arg-type]
             checkpoint.save(folder, model=run.model, optimizer=run.optimizer)
             run.go(last, 7)
         return run
 
     whole, resumed = run(0, 4).everything(), run(4, 7).everything()
-    with pytest.raises(ConfigError, match="is of SGD with a GossipState, this one is SGD without rounds"):
+    with pytest.raises(ConfigError, match="SGD with a GossipState, as in the checkpoint, got SGD without rounds"):
         checkpoint.load(folder, optimizer=SGD(net().parameters()))
     return whole.keys() == resumed.keys() and all(torch.equal(whole[name], resumed[name]) for name in whole)
 

@@ -53,7 +53,7 @@ def test_what_is_shown(tmp_path: Path) -> None:
     answer = CliRunner().invoke(app, ["checkpoint", "show", str(folder)])
     assert answer.exit_code == 1 and "the files of rank 1, written by" in answer.output
     answer = CliRunner().invoke(app, ["checkpoint", "show", str(tmp_path / "nowhere")])
-    assert answer.exit_code == 2 and "folder: no checkpoint in" in answer.output
+    assert answer.exit_code == 2 and "Found no checkpoint in" in answer.output
 
 
 def test_the_files_of_a_framework_are_taken_as_they_are(tmp_path: Path) -> None:

@@ -55,4 +55,4 @@ def test_another_checkpoint_on_one_machine_is_refused_on_all(steps: int, tmp_pat
     with pytest.raises(RankFailed) as error:
         run_ranks(loaded, 2, "loopback", ([str(tmp_path / "one"), str(tmp_path / "other")],), timeout=20)
     reports = [error.value.reports[rank].strip().splitlines()[-1] for rank in range(2)]
-    assert all("save: rank " in report for report in reports)
+    assert all("The checkpoint must be the same on all ranks, got identity " in report for report in reports)

@@ -109,7 +109,7 @@ def test_who_does_not_come_is_named(own_ranks: RankPool, tmp_path: Any) -> None:
     found = own_ranks.run(in_world, 3, (3, "cpu:gloo", str(tmp_path / "store"), missed))
     for rank in (0, 2):
         assert found[rank][0] == 1
-        assert found[rank][1].startswith(f"rank {rank}: rank 1 did not come within 0.5 s")
+        assert found[rank][1].startswith(f"rank {rank}: rank 1 did not arrive within 0.5 s")
 
 
 def in_both_memories(rank: int) -> list[Tensor]:

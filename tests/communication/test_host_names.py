@@ -32,7 +32,7 @@ def refused(rank: int) -> str:
 
 
 def test_hosts_need_equally_many_ranks(ranks: RankPool) -> None:
-    assert set(ranks.run(refused, 3)) == {"hosts: allowed are equally many ranks on each, got 2 on a, 1 on b"}
+    assert set(ranks.run(refused, 3)) == {"All hosts must have the same number of ranks, got 2 on a, 1 on b"}
 
 
 def warnings_of(rank: int, names: str, size: int | None, launched: str | None) -> list[str]:
@@ -52,7 +52,7 @@ def warnings_of(rank: int, names: str, size: int | None, launched: str | None) -
 def test_rank_0_says_once_that_one_name_makes_one_host(ranks: RankPool, launched: str | None) -> None:
     first, second = ranks.run(warnings_of, 2, ("aa", None, launched))
     assert len(first) == 1 and not second
-    assert "all 2 ranks run under one host name, 'a'," in first[0] and "host_groups(GPUS_A_HOST)" in first[0]
+    assert "All 2 ranks have the same host name, 'a'," in first[0] and "host_groups(GPUS_PER_HOST)" in first[0]
 
 
 @pytest.mark.parametrize(

@@ -111,7 +111,7 @@ def test_a_thread_that_waits_for_something_else_holds_nobody_up() -> None:
 
 def test_several_processes_without_a_process_group_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WORLD_SIZE", "4")
-    with pytest.raises(ConfigError, match="WORLD_SIZE: the launcher started 4 processes"):
+    with pytest.raises(ConfigError, match=r"The launcher started 4 processes \(WORLD_SIZE\)"):
         connect()
 
 

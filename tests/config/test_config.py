@@ -602,11 +602,11 @@ def test_a_file_that_one_rank_cannot_use_stops_all_of_them(ranks: RankPool, tmp_
                 lambda: ranks.run(refused_on_one_rank, 2, (str(tmp_path),))):  # fmt: skip
         (kind, message), (own_kind, own_message) = run()
         assert kind == Disagreement.__name__ and own_kind == ConfigError.__name__
-        assert message == f"rank 1 refused its configuration: ConfigError: {own_message}"
+        assert message == f"rank 1 rejected its configuration: ConfigError: {own_message}"
         assert "1.json" in own_message and "No such file" in own_message
     write(tmp_path, "1.json", '{"timeout": 50, "period": 2}')
     (_, message), _ = ranks.run(refused_on_one_rank, 2, (str(tmp_path),))
-    assert message == "period: rank 0 has 8, rank 1 has 2; every rank needs the same"
+    assert message == "period must be the same on all ranks, got 8 on rank 0 and 2 on rank 1"
 
 
 # -- the command line -------------------------------------------------------------------------------------------------

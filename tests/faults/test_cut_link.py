@@ -40,6 +40,6 @@ def test_all_notice_it_and_those_who_reach_each_other_go_on(tmp_path: Path) -> N
     assert all(one["longest"] < 3 * TIMEOUT for one in rest), rest  # a timeout, and what it takes to regroup
     assert [one["size"] for one in rest] == [3, 3, 3]
     assert len({one["loss"] for one in rest}) == 1
-    assert "only 1 of 4 are left here" in alone["error"]
+    assert "only 1 of 4 ranks are reachable" in alone["error"]
     assert alone["longest"] < 3 * TIMEOUT  # it waits for a list of those who are left, in vain
     assert rest[0]["loss"] < alone["loss"]

@@ -122,7 +122,10 @@ def test_losses_wherever_the_others_are(tmp_path: Path) -> None:
 def test_a_minority_does_not_go_on(tmp_path: Path) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(train, 2, args=(str(tmp_path), {0: 11}, {"on_peer_loss": "continue"}), timeout=60)
-    assert "rank 1: only 1 of 2 are left here; the others may go on" in error.value.reports[1]
+    assert (
+        "rank 1: only 1 of 2 ranks are reachable, which is not a majority. The others may continue."
+        in error.value.reports[1]
+    )
 
 
 def refused(rank: int, options: dict[str, Any]) -> str:

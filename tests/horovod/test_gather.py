@@ -238,7 +238,8 @@ def refusals(rank: int) -> list[str]:
 
 
 def test_refusals_on_every_rank(worlds: Worlds) -> None:
-    fields = ["op", "op", "groups", "sparse_as_dense", "gradient_predivide_factor", "compressor", "compressor"]
+    fields = ["op", "op", "groups", "sparse_as_dense", "gradient_predivide_factor", "compressor"]
+    begins = [*(f"{field}: " for field in fields), "compressor must be the same on all ranks", "optimizer: "]
     for messages in worlds[2].run(refusals):
-        for message, field in zip(messages, [*fields, "optimizer"], strict=True):
-            assert message.startswith(f"{field}: "), message
+        for message, begin in zip(messages, begins, strict=True):
+            assert message.startswith(begin), message

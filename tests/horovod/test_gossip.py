@@ -319,9 +319,9 @@ def test_refusals_on_every_rank(worlds: Worlds) -> None:
         for message, begins in zip(
             messages,
             (
-                "HOROVOD_SIZE: the launcher started 2 processes",
+                "The launcher started 2 processes (HOROVOD_SIZE)",
                 "optimizer: got one of hvd.DistributedOptimizer",
-                "period: rank",
+                "period must be the same on all ranks",
                 "on_peer_loss: ",
                 "transport: ",
             ),

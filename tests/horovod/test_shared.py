@@ -401,7 +401,7 @@ def resumed(rank: int) -> tuple[bool, str]:
 def test_saved_and_resumed(worlds: Worlds) -> None:
     for equal, message in worlds[2].run(resumed):
         assert equal
-        assert message.startswith("step of first.weight: rank")
+        assert message.startswith("step of first.weight must be the same on all ranks")
 
 
 def refusals(rank: int) -> list[str]:
@@ -426,7 +426,14 @@ def refusals(rank: int) -> list[str]:
 
 
 def test_refusals_on_every_rank(worlds: Worlds) -> None:
-    begins = ["compressor: an all-reduce", "share", "value_dtype: ", "seed: ", "compression: it is for", "op: Adasum"]
+    begins = [
+        "compressor: an all-reduce",
+        "share",
+        "value_dtype: ",
+        "seed must be the same on all ranks",
+        "compression: it is for",
+        "op: Adasum",
+    ]
     for messages in worlds[2].run(refusals):
         for message, begin in zip(messages, begins, strict=True):
             assert begin in message[: len(begin) + 20], message

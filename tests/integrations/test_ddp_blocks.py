@@ -492,7 +492,8 @@ def test_refusals(ranks: RankPool) -> None:
             "value_dtype: allowed are None and torch.bfloat16, got torch.float16",
             "warmup_steps: must be a whole number from 0, got -1",
         ]
-        assert texts[9].startswith("tau: rank ") and texts[10].startswith("aggregation: rank ")
+        assert texts[9].startswith("tau must be the same on all ranks")
+        assert texts[10].startswith("aggregation must be the same on all ranks")
         assert texts[11].startswith("model: residuals are saved by parameter name")
         assert "pass the DDP model that the hook is registered on" in texts[12]
         assert "build embeddings with sparse=False" in texts[13]

@@ -400,9 +400,9 @@ def refusals(rank: int) -> list[str]:
 def test_refusals(ranks: RankPool) -> None:
     for unknown, seed, compressor, dtype, other, sparse in ranks.run(refusals, 2):
         assert unknown.startswith("compressor: allowed are argmax, identity") and "did you mean 'sign'" in unknown
-        assert seed.startswith("seed: rank ") and "every rank needs the same" in seed
-        assert compressor.startswith("compressor: rank ")
-        assert dtype.startswith("parameter first.weight: rank ")
+        assert seed.startswith("seed must be the same on all ranks, got ")
+        assert compressor.startswith("compressor must be the same on all ranks")
+        assert dtype.startswith("parameter first.weight must be the same on all ranks")
         assert "pass the DDP model that the hook is registered on" in other
         assert "build embeddings with sparse=False" in sparse
 

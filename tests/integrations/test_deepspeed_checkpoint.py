@@ -158,7 +158,10 @@ def from_plain(rank: int, cell: Cell, folder: str) -> tuple[bool, int, str]:
 def test_a_checkpoint_of_plain_deepspeed_and_one_that_lacks_a_part(pool: RankPool, tmp_path: Path) -> None:
     found = pool.run(from_plain, 4, (Cell(0), str(tmp_path)))
     assert [(taken, begun) for taken, begun, _ in found] == [(True, 0)] * 4
-    assert all(message.startswith("Disagreement: part of a checkpoint: ") for _, _, message in found)
+    assert all(
+        message.startswith("Disagreement: part of a checkpoint must be the same on all ranks")
+        for _, _, message in found
+    )
 
 
 def from_copies(rank: int, cell: Cell, base: str) -> tuple[bool, list[str]]:
@@ -185,5 +188,9 @@ def from_copies(rank: int, cell: Cell, base: str) -> tuple[bool, list[str]]:
 def test_machines_load_copies_at_different_paths(pool: RankPool, tmp_path: Path) -> None:
     for same, (elsewhere, gone) in pool.run(from_copies, 2, (Cell(0), str(tmp_path))):
         assert same
-        assert elsewhere.startswith("tag of the checkpoint: ") and "has 'global_step2'" in elsewhere
-        assert gone.startswith("tag of the checkpoint: ") and "has none, without a file 'latest'" in gone
+        assert (
+            elsewhere.startswith("tag of the checkpoint must be the same on all ranks")
+            and "'global_step2' on rank" in elsewhere
+        )
+        assert gone.startswith("tag of the checkpoint must be the same on all ranks")
+        assert "none, without a file 'latest' on rank" in gone

@@ -305,8 +305,8 @@ def refused_by_all(rank: int, case: str) -> str:
     ("case", "expected"),
     [
         ("world", "ConfigError: shard_group_size: allowed is a divisor of the 2 ranks, got 3"),
-        ("one rank", "Disagreement: rank 1 refused its configuration: ConfigError: period: allowed is"),
-        ("alike", "Disagreement: period: rank 0 has 2, rank 1 has 3; every rank needs the same"),
+        ("one rank", "Disagreement: rank 1 rejected its configuration: ConfigError: period: allowed is"),
+        ("alike", "Disagreement: period must be the same on all ranks, got 2 on rank 0 and 3 on rank 1"),
         ("attach", "ConfigError: attach: allowed is ZeRO stage 0, got stage 1; make the engine with"),
     ],
 )

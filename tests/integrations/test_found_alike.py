@@ -46,7 +46,8 @@ def with_trainer(rank: int, base: str) -> list[str]:
 def test_a_trainer_resumes_from_the_same_step_everywhere(tmp_path: Path) -> None:
     for alike, later, nothing in run_ranks(with_trainer, 2, "loopback", (str(tmp_path),)):
         assert alike == ""
-        assert later.startswith("resume_from_checkpoint: ") and "of step 3 with" in later and "of step 4 with" in later
+        assert later.startswith("resume_from_checkpoint must be the same on all ranks")
+        assert "of step 3 with" in later and "of step 4 with" in later
         assert "no checkpoint" in nothing
 
 
@@ -111,7 +112,7 @@ def test_a_machine_gets_the_weights_that_another_has(tmp_path: Path) -> None:
 def test_accelerate_loads_where_all_have_the_folder(tmp_path: Path) -> None:
     for rank, (loaded, gone) in enumerate(run_ranks(with_accelerate, 2, "loopback", (str(tmp_path),))):
         assert loaded == [(f"{tmp_path}/machine-{rank}/", {"strict": False})]
-        assert gone.startswith("input_dir: ") and "no folder" in gone
+        assert gone.startswith("input_dir must be the same on all ranks") and "no folder" in gone
 
 
 def with_deepspeed(rank: int, base: str) -> tuple[list[Any], list[str]]:
@@ -164,7 +165,11 @@ def test_deepspeed_loads_the_same_checkpoint_everywhere(tmp_path: Path) -> None:
     for rank, (loaded, heard) in enumerate(run_ranks(with_deepspeed, 2, args=(str(tmp_path),))):
         assert loaded == [(f"{tmp_path}/machine-{rank}/run{'/replica-1' if rank else ''}", "global_step3")]
         another, earlier, gone, without_states = heard
-        assert another.startswith("run of the checkpoint: ")
-        assert earlier.startswith("tag of the checkpoint: ") and "has 'global_step2'" in earlier
-        assert gone.startswith("tag of the checkpoint: ") and "has none, without a file 'latest'" in gone
-        assert without_states.startswith("folder of the checkpoint: ")
+        assert another.startswith("run of the checkpoint must be the same on all ranks")
+        assert (
+            earlier.startswith("tag of the checkpoint must be the same on all ranks")
+            and "'global_step2' on rank" in earlier
+        )
+        assert gone.startswith("tag of the checkpoint must be the same on all ranks")
+        assert "none, without a file 'latest' on rank" in gone
+        assert without_states.startswith("folder of the checkpoint must be the same on all ranks")

@@ -429,9 +429,9 @@ def refused(rank: int, case: str) -> str:
         ("no replicas", "init_device_mesh"),
         ("not sharded", "fully_shard"),
         ("meta", "Load or initialize"),
-        ("other bits", "bits: rank"),
+        ("other bits", "bits must be the same on all ranks"),
         ("invalid bits", "2, 3 or 4"),
-        ("rounds", "algorithm: rank"),
+        ("rounds", "algorithm must be the same on all ranks"),
     ],
 )
 def test_mistakes_raise_on_every_rank(ranks: RankPool, case: str, message: str) -> None:

@@ -147,7 +147,7 @@ def test_parts_that_are_cut_twice_open_where_they_are_cut_alike(ranks: RankPool,
     folder = str(tmp_path / "saved")
     ranks.run(tensor_parallel, 8, (False, folder))
     for message in ranks.run(cut_otherwise, 8, (folder,)):
-        assert message.startswith("model: parts of tensors that are cut along several dimensions open where")
+        assert message.startswith("model must have the checkpoint's layout for tensors that are sharded along several")
 
 
 def refused(rank: int, case: str) -> str:

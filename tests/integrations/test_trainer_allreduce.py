@@ -311,7 +311,7 @@ def test_a_run_of_the_1_bit_sync_resumes_with_it_whatever_the_default(ranks: Ran
 
 
 def disagreeing(rank: int, folder: str) -> None:
-    with pytest.raises(Disagreement, match=r"algorithm: .* 'allreduce'"):
+    with pytest.raises(Disagreement, match=r"algorithm must be the same on all ranks, .* 'allreduce'"):
         run(Path(folder), BITS_4 if rank else None)
 
 

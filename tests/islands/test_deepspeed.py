@@ -81,7 +81,7 @@ REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [
     ({"optimizer": {"type": "AdamW"}}, {"optimizer": None}, "optimizer: allowed with meet is a torch optimizer"),
     ({}, {"training_data": [1]}, "training_data: allowed with meet is None"),
     ({"decent_opt_blocks": {"tau": 0.5}}, {}, "decent_opt_blocks: allowed with meet is nothing"),
-    ({"decent_opt": {"topology": [[1.0]]}}, {}, "topology: allowed with meet is a name"),
+    ({"decent_opt": {"topology": [[1.0]]}}, {}, "topology must be a name with meet"),
 ]
 
 

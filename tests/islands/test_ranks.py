@@ -95,7 +95,8 @@ def test_a_refusal_reaches_every_rank(ranks: RankPool) -> None:
     worker = Worker(address, 0, {"period": 2})
     wait_until(lambda: worker.steps > 3, [worker])
     one, other = ranks.run(refused, 2, (address,))
-    assert "the run has" in one and other.startswith("rank 0 refused its configuration") and one in other
+    assert "must be the same on all islands" in one
+    assert other.startswith("rank 0 rejected its configuration") and one in other
     worker.last_step = 0
     worker.join(60)
 

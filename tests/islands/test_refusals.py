@@ -61,10 +61,10 @@ open_connections: list[socket.socket] = []
 @pytest.mark.parametrize(
     ("how", "pattern"),
     [
-        (lambda connection: connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n" * 9), "is no island of decent-opt"),
+        (lambda connection: connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n" * 9), "not a decent-opt island"),
         (lambda connection: connection.close(), "island"),
-        (open_connections.append, "does not answer as an island does"),
-        (another_secret, f"the secret there is another one; {SECRET} has to be the same"),
+        (open_connections.append, "did not complete the island handshake"),
+        (another_secret, rf"the peer has a different secret\. {SECRET} must be the same"),
     ],
     ids=["http", "closes", "silent", "another secret"],
 )
@@ -78,17 +78,17 @@ def test_nobody_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
         raise OSError("Cannot assign requested address")  # it belongs to another machine
 
     monkeypatch.setattr(meeting, "Island", elsewhere)
-    refuse(free_address(), "nobody listens at 127.0.0.1:")
+    refuse(free_address(), "No island is listening at 127.0.0.1:")
 
 
 @pytest.mark.parametrize(
     ("address", "pattern"),
     [
-        ("29700", 'meet: allowed is "host:port"'),
-        ("127.0.0.1:port", 'meet: allowed is "host:port"'),
-        ("127.0.0.1:70000", 'meet: allowed is "host:port"'),
-        ("0.0.0.0:29700", "meet: allowed is an address by which the others reach"),
-        ("10.0.0.5:29700", f"without a secret islands meet on one machine only.*{SECRET}"),
+        ("29700", 'meet must be the "host:port"'),
+        ("127.0.0.1:port", 'meet must be the "host:port"'),
+        ("127.0.0.1:70000", 'meet must be the "host:port"'),
+        ("0.0.0.0:29700", "meet must be an address at which the other machines can reach"),
+        ("10.0.0.5:29700", f"meet must be a loopback address unless a secret is set.*{SECRET}"),
     ],
 )
 def test_addresses(address: str, pattern: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,12 +100,12 @@ def test_a_machine_that_knows_itself_as_the_loopback(monkeypatch: pytest.MonkeyP
     monkeypatch.setenv(SECRET, "of this test")
     monkeypatch.setattr(socket, "gethostbyname", lambda _: "127.0.1.1")
     monkeypatch.setattr(meeting, "open_link", lambda _: None)  # nobody is there
-    refuse("this-machine:29700", "meet: this-machine stands for 127.0.1.1 on this machine, where no other one")
+    refuse("this-machine:29700", "meet must be .*, got this-machine, which resolves to the loopback address 127.0.1.1")
 
 
 def test_options_that_islands_cannot_have() -> None:
     for name, value in {"topology": [[1.0]], "message_path": "device", "sync_init": False}.items():
-        refuse(free_address(), f"{name}: allowed with meet is", **{name: value})
+        refuse(free_address(), f"{name} must be .* with meet", **{name: value})
 
 
 def test_a_run_takes_in_only_what_is_like_it() -> None:
@@ -114,13 +114,13 @@ def test_a_run_takes_in_only_what_is_like_it() -> None:
     wait_until(lambda: workers[0].steps > 5, workers)
     refuse(
         address,
-        "parameter 0.weight: the run has shape \\(16, 8\\).*this island has shape \\(4, 8\\)",
+        "parameter 0.weight must be .*, got shape \\(16, 8\\).* in the run and shape \\(4, 8\\).* on this island",
         width=4,
         period=4,
     )
-    refuse(address, "period: the run has 4, this island has 2", period=2)
+    refuse(address, "period must be the same on all islands, got 4 in the run and 2 on this island", period=2)
     model = nn.Linear(8, 1)
-    with pytest.raises(ConfigError, match="base optimizer: the run has AdamW, this island has SGD"):
+    with pytest.raises(ConfigError, match=r"base optimizer must be .*, got AdamW in the run and SGD on this island"):
         decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), period=4, meet=address)
     steps = workers[0].steps
     wait_until(lambda: workers[0].steps > steps + 5, workers)
@@ -156,7 +156,7 @@ def test_the_secret_opens_a_connection_and_never_travels() -> None:
 
 
 def test_frames_that_are_too_long_or_were_changed_are_not_taken() -> None:
-    for change, pattern in (("length", "allowed are 16777216"), ("body", "changed on its way")):
+    for change, pattern in (("length", "at most 16777216 bytes"), ("body", "modified in transit")):
         with socket.create_server(("127.0.0.1", 0)) as server:
             caller = socket.create_connection(server.getsockname())
             listener, _ = server.accept()
@@ -174,10 +174,10 @@ def test_values_that_travel() -> None:
     value = {"a": (1, None, [2.5, True]), 3: torch.bfloat16, "t": tensor, ("x", 1): float("inf")}
     text, tensors = serialize(value)
     assert deserialize(text, tensors) == value and tensors[0].data_ptr() == tensor.data_ptr()
-    with pytest.raises(ConfigError, match="between machines go numbers, text"):
+    with pytest.raises(ConfigError, match="sent between islands must contain only numbers, strings"):
         serialize(object())
     for text in ('{"dtype": "ones"}', '{"call": 1}', '{"tensor": 5}', '{"tuple": 1}', "{}"):
-        with pytest.raises(ValueError, match=r"is no dtype|not a value of ours|unpack"):
+        with pytest.raises(ValueError, match=r"is not a dtype|malformed serialized value|unpack"):
             deserialize(text, [])
 
 
@@ -189,9 +189,9 @@ def test_what_is_handed_over() -> None:
         def load_state_dict(self, _: dict[str, Any]) -> None: ...
 
     rest = SmallState(torch.optim.SGD([torch.zeros(1)], lr=0.1))
-    with pytest.raises(ConfigError, match=r"sampler: allowed is what has state_dict\(\)"):
+    with pytest.raises(ConfigError, match=r"sampler must have state_dict\(\)"):
         rest.hand_over({"sampler": 3})  # type: ignore[dict-item]
-    with pytest.raises(ConfigError, match="sampler: its state may have numbers"):
+    with pytest.raises(ConfigError, match="The state of sampler must contain only numbers"):
         rest.hand_over({"sampler": Odd()})
     alone = decentralize(nn.Linear(1, 1), torch.optim.SGD([torch.zeros(1)], lr=0.1))
     hand_over(alone, sampler=3)  # type: ignore[arg-type]  # nobody comes

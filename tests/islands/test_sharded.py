@@ -149,8 +149,9 @@ def test_refusals_reach_every_rank(ranks: RankPool) -> None:
     wait_until(lambda: worker.steps > 3, [worker])
     for said in ranks.run(refused, 2, (address,)):
         assert "model: allowed is one that torch.distributed.fsdp.fully_shard has sharded" in said[0]
-        assert said[1].startswith("topology: allowed with meet is") and said[2].startswith("warmup_steps: allowed")
-        assert "period: the run has 2, this island has 7" in said[3]
+        assert said[1].startswith("topology must be a name with meet")
+        assert said[2].startswith("warmup_steps must be 0 with meet")
+        assert "period must be the same on all islands, got 2 in the run and 7 on this island" in said[3]
     worker.last_step = 0
     worker.join(60)
     assert worker.failure is None

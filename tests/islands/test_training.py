@@ -222,7 +222,7 @@ def test_status() -> None:
     assert workers[0].optimizer.monitor.records[-1].workers == 2
     end(workers)
     nobody = CliRunner().invoke(app, ["status", address])
-    assert nobody.exit_code == 2 and f"nobody listens at {address}" in nobody.output
+    assert nobody.exit_code == 2 and f"No island is listening at {address}" in nobody.output
 
 
 def cut(one: Worker) -> None:
@@ -311,7 +311,8 @@ def test_a_joiner_tries_again_while_the_members_change(
     dead.dies_at = 0
     dead.join(60)
     workers.append(Worker(address, 2, {"period": 2}))
-    wait_until(lambda: "cannot be reached from here: nobody listens there); it tries again" in caplog.text, workers)
+    warning = "cannot be reached from this machine: nothing is listening at its address). Retrying"
+    wait_until(lambda: warning in caplog.text, workers)
     may_notice.set()
     wait_until(lambda: all(members(worker) == 2 for worker in workers), workers)
     end(workers)

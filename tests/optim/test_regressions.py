@@ -275,7 +275,7 @@ def not_a_member(rank: int) -> str:
 def test_a_rank_outside_of_the_group_is_refused(ranks: RankPool) -> None:
     results = ranks.run(not_a_member, 3, timeout=40)
     assert results[:2] == ["member"] * 2
-    assert results[2].startswith("process_group: this rank is no member of it")
+    assert results[2].startswith("process_group must include this rank")
 
 
 def hook_loads(rank: int) -> tuple[int, torch.dtype]:

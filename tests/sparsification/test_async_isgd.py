@@ -237,7 +237,7 @@ def make(rank: int, on_rank_1: dict[str, Any]) -> None:
 def test_refusals_reach_every_rank(options: dict[str, Any], sentence: str) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(make, 2, "loopback", (options,), timeout=20)
-    assert sentence in error.value.reports[1] and "rank 1 refused its configuration" in error.value.reports[0]
+    assert sentence in error.value.reports[1] and "rank 1 rejected its configuration" in error.value.reports[0]
 
 
 @pytest.mark.parametrize(
@@ -246,7 +246,7 @@ def test_refusals_reach_every_rank(options: dict[str, Any], sentence: str) -> No
 def test_ranks_agree(options: dict[str, Any], field: str) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(make, 2, "loopback", (options,), timeout=20)
-    assert all(f"{field}: rank" in report for report in error.value.reports.values())
+    assert all(f"{field} must be the same on all ranks" in report for report in error.value.reports.values())
 
 
 def test_no_parameters_come_later() -> None:

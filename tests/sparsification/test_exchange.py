@@ -164,8 +164,8 @@ def test_a_saved_state_goes_on_exactly_and_steps_are_compared(estimator: str) ->
     results = run_ranks(_resume, 2, "loopback", (estimator,), timeout=30)
     assert all(same for same, _ in results)
     assert [sentence for _, sentence in results] == [
-        "step: rank 0 has 8, rank 1 has 4; every rank needs the same",
-        "step: rank 1 has 4, rank 0 has 8; every rank needs the same",
+        "step must be the same on all ranks, got 8 on rank 0 and 4 on rank 1",
+        "step must be the same on all ranks, got 4 on rank 1 and 8 on rank 0",
     ]
 
 
@@ -215,7 +215,7 @@ def _make(rank: int, on_rank_1: dict[str, Any], on_all: dict[str, Any]) -> None:
     ],
 )
 def test_refusals_reach_every_rank(options: dict[str, Any], sentence: str) -> None:
-    for on_rank_1, on_all, at_rank_0 in (({}, options, sentence), (options, {}, "rank 1 refused its configuration")):
+    for on_rank_1, on_all, at_rank_0 in (({}, options, sentence), (options, {}, "rank 1 rejected its configuration")):
         with pytest.raises(RankFailed) as error:
             run_ranks(_make, 2, "loopback", (on_rank_1, on_all), timeout=20)
         assert sentence in error.value.reports[1] and at_rank_0 in error.value.reports[0]
@@ -233,9 +233,7 @@ def test_ranks_agree(field: str) -> None:
     }[field]
     with pytest.raises(RankFailed) as error:
         run_ranks(_make, 2, "loopback", ({field: other}, {}), timeout=20)
-    assert all(
-        f"{field}: rank" in report and "every rank needs the same" in report for report in error.value.reports.values()
-    )
+    assert all(f"{field} must be the same on all ranks" in report for report in error.value.reports.values())
 
 
 def test_what_cannot_be_summed_is_refused() -> None:

@@ -199,7 +199,7 @@ def _resume(rank: int, data: Any) -> tuple[bool, str, str]:
 def test_a_saved_state_goes_on_exactly(data: str) -> None:
     for same, other_seed, other_step in run_ranks(_resume, 2, "loopback", (data,)):
         assert same and other_seed == "state_dict: seed is 0, but here it is 1"
-        assert other_step.startswith("step: rank") and other_step.endswith("every rank needs the same")
+        assert other_step.startswith("step must be the same on all ranks, got ")
 
 
 def _make(rank: int, on_rank_1: dict[str, Any]) -> None:
@@ -229,7 +229,7 @@ def _make(rank: int, on_rank_1: dict[str, Any]) -> None:
 def test_refusals_reach_every_rank(options: dict[str, Any], sentence: str) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(_make, 2, "loopback", (options,), timeout=20)
-    assert sentence in error.value.reports[1] and "rank 1 refused its configuration" in error.value.reports[0]
+    assert sentence in error.value.reports[1] and "rank 1 rejected its configuration" in error.value.reports[0]
 
 
 @pytest.mark.parametrize(
@@ -239,7 +239,7 @@ def test_refusals_reach_every_rank(options: dict[str, Any], sentence: str) -> No
 def test_ranks_agree(options: dict[str, Any], field: str) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(_make, 2, "loopback", (options,), timeout=20)
-    assert all(f"{field}: rank" in report for report in error.value.reports.values())
+    assert all(f"{field} must be the same on all ranks" in report for report in error.value.reports.values())
 
 
 def test_nothing_to_learn_from_has_no_default_step() -> None:

@@ -337,5 +337,5 @@ def with_parameters_of_their_own(rank: int) -> str:
 
 def test_a_parameter_may_not_and_is_named() -> None:
     for error in run_ranks(with_parameters_of_their_own, 2, "loopback", timeout=30):
-        assert "parameter users.weight: rank" in error
+        assert "parameter users.weight must be the same on all ranks" in error
         assert "(3, 4)" in error and "(4, 4)" in error

@@ -27,5 +27,6 @@ def make(rank: int, same: bool) -> str:
 
 def test_compressors_that_differ_in_a_field_of_their_own() -> None:
     assert run_ranks(make, 2, "loopback", (True,), timeout=30) == [Sign().spec] * 2
-    with pytest.raises(RankFailed, match=r"compressor: rank 0 has sign:\S+ strength=1\.0, rank 1 .* strength=2\.0"):
+    expected = r"compressor must be .*, got sign:\S+ strength=1\.0 on rank 0 and .* strength=2\.0 on rank 1"
+    with pytest.raises(RankFailed, match=expected):
         run_ranks(make, 2, "loopback", (False,), timeout=30)

@@ -98,7 +98,7 @@ def saved(rank: int, folder: str) -> None:
 
 def test_experts_are_not_averaged_for_another_number_of_workers(tmp_path: Path) -> None:
     run_ranks(saved, 2, "loopback", (str(tmp_path / "run"),))
-    with pytest.raises(ConfigError, match="resumes on as many ranks as were saved, 2, got 1"):
+    with pytest.raises(ConfigError, match="number of ranks must be 2, as in the checkpoint, got 1"):
         checkpoint.load(tmp_path / "run", model=Mixture(0))
 
 

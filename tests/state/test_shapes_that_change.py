@@ -110,8 +110,8 @@ def unlike(rank: int, rows: list[int], options: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("rows", "said"),
     [
-        ([30, 40, 30], "every rank needs the same"),
-        ([20, 30, 20], "(every rank needs the same|the same step on all ranks)"),
+        ([30, 40, 30], "must be the same on all ranks"),
+        ([20, 30, 20], "(must be the same on all ranks|the same step on all ranks)"),
     ],
 )
 def test_shapes_that_differ_are_refused_in_a_sentence(options: dict[str, Any], rows: list[int], said: str) -> None:

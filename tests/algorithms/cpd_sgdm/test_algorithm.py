@@ -180,7 +180,8 @@ def different_compressors(rank: int) -> str:
 
 
 def test_a_difference_of_compressors_is_not_called_one_of_gamma() -> None:
-    assert all(m.startswith("compressor: rank ") for m in run_ranks(different_compressors, 2, "loopback"))
+    messages = run_ranks(different_compressors, 2, "loopback")
+    assert all(m.startswith("compressor must be the same on all ranks") for m in messages)
 
 
 def any_base(rank: int, kind: str, dtype: torch.dtype) -> tuple[float, float]:

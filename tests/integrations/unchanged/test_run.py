@@ -306,7 +306,7 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
         ("several", "onebit", "got a second one", "first, second = decentralize(model, [first, second])"),
         ("hook", "onebit", "must not have a communication hook", "got fp16_compress_hook. Remove"),
         ("custom_hook", "", "must not have a communication hook", "got noop_hook. Remove"),
-        ("meets", "", "DECENT_OPT_MEET: nothing is allowed with an unmodified loop", "use decentralize() of"),
+        ("meets", "", "DECENT_OPT_MEET must be unset with an unmodified loop", "Use decentralize() from"),
     ],
 )
 def test_a_script_that_cannot_be_served_is_told_what_to_add(
