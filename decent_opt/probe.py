@@ -170,7 +170,7 @@ def _joined() -> torch.device:
     by_torchrun = {"RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys()
     if size == "1" or not by_torchrun:
         raise ConfigError(
-            f"workers: allowed are 2 or more, started by torchrun, got {size}; "
+            f"the probe must be started by torchrun with at least 2 workers, got {size}; "
             "run `torchrun --nproc-per-node N -m decent_opt.probe`"
         )
     place, on_this_machine = int(os.environ["LOCAL_RANK"]), int(os.environ["LOCAL_WORLD_SIZE"])
@@ -191,7 +191,7 @@ def ranks_of_a_host() -> int:
 
 def _give_up() -> None:
     # Some waits of nccl end for no time limit, so the process ends instead of the wait.
-    _complain(f"the measurement took more than {ALL_IN_ALL:g} s; is a worker missing, or the link very slow?")
+    _complain(f"the measurement timed out after {ALL_IN_ALL:g} s; a worker may be missing, or the link very slow")
     os._exit(1)
 
 
@@ -201,13 +201,13 @@ def _complain(sentence: str) -> None:
 
 
 def main(
-    parameters: Annotated[str, typer.Option(help="Of the model: 2.5e8, 250M, 7B.", show_default=False)],
-    step: Annotated[str, typer.Option(help="Time of a step of one host alone: 0.25, 250ms.", show_default=False)],
-    optimizer: Annotated[Optimizer, typer.Option(help="AdamW and its like, or SGD with momentum.")] = Optimizer.adamw,
-    steps: Annotated[str, typer.Option(help="Of the whole run.")] = "10000",
-    pretrained: Annotated[bool, typer.Option("--pretrained", help="The model is fine-tuned.")] = False,
+    parameters: Annotated[str, typer.Option(help="Number of parameters: 2.5e8, 250M, 7B.", show_default=False)],
+    step: Annotated[str, typer.Option(help="Step time on a single host: 0.25, 250ms.", show_default=False)],
+    optimizer: Annotated[Optimizer, typer.Option(help="AdamW (or similar), or SGD with momentum.")] = Optimizer.adamw,
+    steps: Annotated[str, typer.Option(help="Total number of training steps.")] = "10000",
+    pretrained: Annotated[bool, typer.Option("--pretrained", help="The run fine-tunes a pretrained model.")] = False,
 ) -> None:
-    """Measure bandwidth and latency between the hosts and the cost of signs, and rank what you could take.
+    """Measure bandwidth, latency and the cost of compression on your cluster, and recommend a method.
 
     Example: torchrun --nproc-per-node 4 -m decent_opt.probe --parameters 250M --step 0.5
     """
@@ -228,7 +228,7 @@ def main(
             _complain(str(error))
         raise typer.Exit(2) from None
     except RuntimeError as error:  # what torch.distributed and our transport raise when a peer is missing
-        _complain(f"the workers did not all answer: {str(error).strip().partition(chr(10))[0]}")
+        _complain(f"not all workers responded: {str(error).strip().partition(chr(10))[0]}")
         os._exit(1)  # an ordinary end would have nccl wait for the others once more
     deadline.cancel()
     if first:
@@ -242,16 +242,18 @@ def report(found: Measurement, job: Job, device: torch.device) -> None:
     """Print what was measured, and the plan that follows from it."""
     link, nbytes, several = found.link, 4 * MATRIX[0] * MATRIX[1], job.gpus_per_host > 1
     hosts = f", {job.hosts} hosts of {job.gpus_per_host}" if several else ""
-    typer.echo(f"{job.workers} workers{hosts}, {device.type}; of the slowest one:")
+    typer.echo(f"{job.workers} workers{hosts}, {device.type}; measured on the slowest worker:")
     typer.echo(
-        f"  to its neighbours, while they send    {in_bytes(link.rate)}/s, {rounded(8e-6 * link.rate, 4)} Mbit/s"
+        f"  bandwidth to neighbors (full duplex)  {in_bytes(link.rate)}/s, {rounded(8e-6 * link.rate, 4)} Mbit/s"
     )
-    typer.echo(f"  in an all-reduce                      {in_bytes(link.all_reduce_rate or link.rate)}/s")
+    typer.echo(f"  all-reduce bandwidth                  {in_bytes(link.all_reduce_rate or link.rate)}/s")
     if several:
-        typer.echo(f"  in an all-reduce inside a host        {in_bytes(link.inside)}/s")
-    typer.echo(f"  a short message                       {rounded(1e3 * link.latency, 3)} ms")
-    typer.echo(f"  a round of signs                      {rounded(found.codec / found.copy, 3)} copies of the model,")
-    typer.echo(f"                                        {rounded(found.codec * job.nbytes / nbytes, 3)} s for yours\n")
+        typer.echo(f"  all-reduce bandwidth inside a host    {in_bytes(link.inside)}/s")
+    typer.echo(f"  latency                               {rounded(1e3 * link.latency, 3)} ms")
+    typer.echo(f"  1-bit compression per round           {rounded(found.codec / found.copy, 3)} model copies,")
+    typer.echo(
+        f"                                        {rounded(found.codec * job.nbytes / nbytes, 3)} s for your model\n"
+    )
     crowd, memory = 1.0, math.inf
     if device.type == "cpu":
         crowd = max(1.0, int(os.environ.get("LOCAL_WORLD_SIZE", "1")) / (os.cpu_count() or 1))

@@ -84,7 +84,7 @@ def run_ranks(
     if backend == "loopback":
         return _run_threads(function, n, args, timeout)
     if backend != "gloo":
-        raise ValueError(f'backend: allowed are "gloo" and "loopback", got {backend!r}')
+        raise ValueError(f'backend must be "gloo" or "loopback", got {backend!r}')
     with RankPool(timeout, patience=patience) as pool:
         return pool.run(function, n, args)
 

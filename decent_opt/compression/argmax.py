@@ -89,7 +89,7 @@ def _cut(message: Tensor, x: Tensor) -> tuple[Tensor, Tensor]:
     """Scales and bytes. Compiled code would go on behind the end of a short message."""
     sections = _sections(len(x), x.dtype)
     if len(message) < (needed := wire.length(*sections)):
-        raise DecentError(f"message: argmax needs {needed} bytes for {len(x)} elements, got {len(message)}")
+        raise DecentError(f"an argmax message must have {needed} bytes for {len(x)} elements, got {len(message)}")
     scales, packed = wire.cut(message, *sections)
     return scales, packed
 

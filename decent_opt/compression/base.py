@@ -54,7 +54,7 @@ class Key:
     def __post_init__(self) -> None:
         if self.draws not in (MT19937, PHILOX):
             raise ConfigError(
-                f"draws: allowed are {MT19937!r} and {PHILOX!r}, got {self.draws!r}; was this saved by a later release?"
+                f"draws must be {MT19937!r} or {PHILOX!r}, got {self.draws!r}; a newer release may have saved it"
             )
 
     def generator(self, device: torch.device | str = "cpu") -> torch.Generator:

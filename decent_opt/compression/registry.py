@@ -37,7 +37,9 @@ def register(compressor: _Class) -> _Class:
         compressor.__module__,
         compressor.__qualname__,
     ):
-        raise ConfigError(f"compressor: the name {compressor.name!r} is taken by {known.__qualname__}; choose another")
+        raise ConfigError(
+            f"compressor name must be unique, got {compressor.name!r}, which {known.__qualname__} already uses"
+        )
     _registry[compressor.name] = compressor
     return compressor
 
@@ -59,7 +61,7 @@ def make_compressor(spec: CompressorSpec) -> Compressor:
     if name not in _registry:
         close = difflib.get_close_matches(name, _registry, n=1)
         hint = f"; did you mean {close[0]!r}?" if close else ""
-        raise ConfigError(f"compressor: allowed are {', '.join(_registry)}, or a Compressor, got {spec!r}{hint}")
+        raise ConfigError(f"compressor must be one of {', '.join(_registry)}, or a Compressor, got {spec!r}{hint}")
     known = _registry[name]
     values: dict[str, Any] = read_options("compressor", name, text, known.options)
     return known(**values)

@@ -37,7 +37,7 @@ class TopK(Compressor):
 
     def __post_init__(self) -> None:
         if self.block > 1 << 16:
-            raise ConfigError(f"compressor: block of topk must be a whole number up to 65536, got {self.block}")
+            raise ConfigError(f"compressor option block of topk must be an integer <= 65536, got {self.block}")
 
     def nbytes(self, layout: Layout, dtype: torch.dtype) -> int:
         return wire.length(*self._sections(layout, dtype))

@@ -76,9 +76,9 @@ _COUNT = "from {} to 10**15"
 
 # The accepted values of each option, as worded in error messages.
 ALLOWED = {
-    "period": f"an integer {_COUNT.format(1)}, or a list of pairs of them, (from_step, period), whose from_step "
-    'begins at 0 and rises, or "auto"',
-    "topology": "a name, a matrix (n, n) of weights, a networkx.Graph, a list of these (one a round), or a Topology",
+    "period": f"an integer {_COUNT.format(1)}, a list of (from_step, period) pairs whose from_step starts at 0 and "
+    'increases, or "auto"',
+    "topology": "a name, an (n, n) weight matrix, a networkx.Graph, a list of these (one per round), or a Topology",
     "warmup_steps": f"an integer {_COUNT.format(0)}",
     "global_every": f"None or an integer {_COUNT.format(1)}",
     "outer_momentum": "a number >= 0 and < 1",
@@ -90,13 +90,13 @@ ALLOWED = {
     "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
     "algorithm": '"allreduce", "onebit", "pd" or "cpd"',
     "bits": "2, 3 or 4",
-    "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor, and algorithm="cpd"',
+    "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor (for algorithm="cpd")',
     "order": '"paper" or "fresh"',
     "gamma": 'None, a number > 0 and <= 1, "theory" or "auto"',
-    "dense": "a list of patterns of parameter names",
+    "dense": "a list of parameter name patterns",
     "seed": "an integer from -2**63 to 2**63 - 1",
-    "buffers": '"average", "broadcast" or "local", or one of these for each of some patterns of names',
-    "overlap_steps": "an integer from 0 to the steps between two rounds",
+    "buffers": '"average", "broadcast" or "local", or a dict that maps name patterns to one of these',
+    "overlap_steps": "an integer from 0 to the number of steps between two rounds",
     "parts": "an integer >= 1 that divides the period",
     "message_dtype": 'None, "bfloat16" or "float16"',
     "message_path": '"auto", "host" or "device"',
@@ -339,7 +339,7 @@ class DecentConfig(BaseModel):
             super().__init__(**options)
         except ValidationError as error:
             name = str(error.errors(include_url=False)[0]["loc"][0])
-            raise ConfigError(f"{name}: allowed is {ALLOWED[name]}, got {short_repr(options[name])}") from None
+            raise ConfigError(f"{name} must be {ALLOWED[name]}, got {short_repr(options[name])}") from None
         if self.algorithm == "allreduce":
             self._check_allreduce_options()
             return
@@ -352,10 +352,10 @@ class DecentConfig(BaseModel):
         period = 1 if self.algorithm == "onebit" and "period" not in options else self.period
         periods = periods_of(period)
         if any(p % self.parts for p in periods):
-            raise ConfigError(f"parts: allowed is {ALLOWED['parts']}, {short_repr(period)}, got {self.parts}")
+            raise ConfigError(f"parts must be {ALLOWED['parts']} ({short_repr(period)}), got {self.parts}")
         if self.overlap_steps > (between := min(periods) // self.parts):
-            allowed = f"{ALLOWED['overlap_steps']}, which is {between}"
-            raise ConfigError(f"overlap_steps: allowed is {allowed}, got {self.overlap_steps}")
+            allowed = f"{ALLOWED['overlap_steps']} ({between})"
+            raise ConfigError(f"overlap_steps must be {allowed}, got {self.overlap_steps}")
         if self.momentum_sync == "average" and (self.overlap_steps or self.parts > 1 or isinstance(self.period, str)):
             if self.overlap_steps:
                 conflict = "overlap_steps"
@@ -363,9 +363,9 @@ class DecentConfig(BaseModel):
                 conflict = "parts"
             else:
                 conflict = 'period="auto"'
-            raise ConfigError(f"momentum_sync: allowed is \"local\" with {conflict}, got 'average'")
+            raise ConfigError(f"momentum_sync must be \"local\" with {conflict}, got 'average'")
         if self.shard_state and not self.exact_checkpoints:
-            raise ConfigError("exact_checkpoints: allowed is True with shard_state, got False")
+            raise ConfigError("exact_checkpoints must be True with shard_state, got False")
         self._check_reducer_options()
         self._check_algorithm()
 
@@ -389,31 +389,31 @@ class DecentConfig(BaseModel):
         has_global_model = (self.algorithm, str(self.topology).strip()) == ("cpd", "common")
         for name, plain, words in (("outer_rate", 1, "an outer_rate above 1"), ("owner_momentum", 0, "owner_momentum")):
             if (value := getattr(self, name)) != plain and not has_global_model:
-                raise ConfigError(f'{name}: allowed is {plain} without algorithm="cpd", topology="common", got {value}')
+                raise ConfigError(f'{name} must be {plain} unless algorithm="cpd" and topology="common", got {value}')
             if value > plain:
                 for other in ("momentum_pull", "outer_momentum"):
                     if getattr(self, other):
-                        raise ConfigError(f"{other}: allowed is 0 with {words}, got {getattr(self, other)}")
+                        raise ConfigError(f"{other} must be 0 with {words}, got {getattr(self, other)}")
 
     def _check_algorithm(self) -> None:
         """Reject options that the selected algorithm does not support."""
         if self.sync_init and not replaces_default(self.model_fields_set, self.period):
             return  # the preset selects the algorithm once the optimizer is known
         if self.algorithm == "pd" and self.overlap_steps and isinstance(self.gamma, str):
-            raise ConfigError(f"gamma: allowed with overlap_steps is None or a number > 0 and <= 1, got {self.gamma!r}")
+            raise ConfigError(f"gamma must be None or a number > 0 and <= 1 with overlap_steps, got {self.gamma!r}")
         cpd_options = ["compressor", "order", "dense", "seed"]
         if not self.overlap_steps:
             cpd_options.append("gamma")
         unsupported: dict[str, dict[str, tuple[object, str]]] = {
-            "pd": dict.fromkeys(cpd_options, (None, "nothing")),
+            "pd": dict.fromkeys(cpd_options, (None, "unset")),
             "cpd": {"overlap_steps": (0, "0"), "message_dtype": (None, "None"), "momentum_sync": ("local", '"local"')},
         }
         for name, (value, allowed) in unsupported["pd" if self.algorithm == "pd" else "cpd"].items():
             if name in self.model_fields_set and getattr(self, name) != value:
                 got = short_repr(getattr(self, name))
                 if self.algorithm == "pd":
-                    got += '; it needs algorithm="cpd"' + (" or overlap_steps" if name == "gamma" else "")
-                raise ConfigError(f'{name}: allowed is {allowed} with algorithm="{self.algorithm}", got {got}')
+                    got += '; it requires algorithm="cpd"' + (" or overlap_steps" if name == "gamma" else "")
+                raise ConfigError(f'{name} must be {allowed} with algorithm="{self.algorithm}", got {got}')
 
     @classmethod
     def load(cls, source: Source = None, /, **overrides: Any) -> DecentConfig:

@@ -47,7 +47,7 @@ def whole(key: str, least: int, default: Any = REQUIRED) -> Option:
             raise ValueError
         return int(text)
 
-    return Option(key, read, f"a whole number from {least} on", default, example=f"{max(least, 4)}")
+    return Option(key, read, f"an integer >= {least}", default, example=f"{max(least, 4)}")
 
 
 def share(key: str, default: Any = REQUIRED) -> Option:
@@ -94,7 +94,7 @@ def shape(key: str) -> Option:
             raise ValueError
         return int(match[1]), int(match[2])
 
-    return Option(key, read, "rows x columns, as in 4x8", None, bare=True)
+    return Option(key, read, "rows x columns, such as 4x8", None, bare=True)
 
 
 def read_options(field: str, name: str, text: str, options: Sequence[Option]) -> dict[str, Any]:
@@ -107,23 +107,25 @@ def read_options(field: str, name: str, text: str, options: Sequence[Option]) ->
         if not equals and bare is not None:
             key, value = bare, key
         elif not equals:
-            raise ConfigError(f"{field}: cannot read {part.strip()!r} of {name}; {_allowed(name, options)}")
+            raise ConfigError(
+                f"{field} options must have the form key=value, got {part.strip()!r}; {_allowed(name, options)}"
+            )
         if key not in by_key:
-            raise ConfigError(f"{field}: {name} has no option {key!r}; {_allowed(name, options)}")
+            raise ConfigError(f"{field} {name} has no option {key!r}; {_allowed(name, options)}")
         if key in values:
-            raise ConfigError(f"{field}: {name} has {key!r} twice; give it once")
+            raise ConfigError(f"{field} option {key} of {name} must be given only once, got it twice")
         try:
             values[key] = by_key[key].read(value)
         except ValueError:
-            raise ConfigError(f"{field}: {key} of {name} must be {by_key[key].allowed}, got {value!r}") from None
+            raise ConfigError(f"{field} option {key} of {name} must be {by_key[key].allowed}, got {value!r}") from None
     for option in options:
         if values.setdefault(option.key, option.default) is REQUIRED:
-            hint = f"; write {name}:{option.key}={option.example} for example" if option.example else ""
-            raise ConfigError(f"{field}: {name} needs {option.key}=..., {option.allowed}{hint}")
+            hint = f"; for example, use {name}:{option.key}={option.example}" if option.example else ""
+            raise ConfigError(f"{field} {name} requires the option {option.key}, which must be {option.allowed}{hint}")
     return values
 
 
 def _allowed(name: str, options: Sequence[Option]) -> str:
     if not options:
         return f"{name} takes no options"
-    return f"allowed are {', '.join(f'{option.key}= ({option.allowed})' for option in options)}"
+    return f"{name} takes {', '.join(f'{option.key}= ({option.allowed})' for option in options)}"

@@ -49,8 +49,8 @@ def tell_if_unheard(config: Source) -> None:
 @cache  # once, however many optimizers a script makes
 def _tell(config: str, variable: str) -> None:
     logger.warning(
-        "config: %s counts, which was given to the run itself; the environment variable %s has %s, which is read only "
-        "where no config is given",
+        "Using the config %s that was passed explicitly and ignoring the environment variable %s=%s, which applies "
+        "only when no config is passed",
         *(config, VARIABLE, variable),
     )
 

@@ -42,7 +42,7 @@ def read(source: object, fields: Iterable[str]) -> tuple[dict[str, Any], str]:
         values, origin = _read_file(field, Path(source)), str(source)
     else:
         raise ConfigError(
-            f"{field}: allowed is the path of a JSON or YAML file, JSON text that begins with {{, a dict or a "
+            f"{field} must be the path of a JSON or YAML file, JSON text that starts with {{, a dict or a "
             f"DecentConfig, got {short_repr(source)}"
         )
     for key in values:
@@ -61,13 +61,11 @@ def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
         too_large = path.stat().st_size > LARGEST
         text = "" if too_large else decode(path.read_bytes())
     except OSError as error:
-        raise ConfigError(
-            f"{field}: allowed is a file that can be read, got {short_repr(str(path))}, {error.strerror}"
-        ) from None
+        raise ConfigError(f"{field} must be a readable file, got {short_repr(str(path))}: {error.strerror}") from None
     except ValueError as error:  # bytes that are no text; a path with a null in it
-        raise ConfigError(f"{field}: allowed is a file of Unicode text, got {short_repr(str(path))}: {error}") from None
+        raise ConfigError(f"{field} must be a Unicode text file, got {short_repr(str(path))}: {error}") from None
     if too_large:
-        raise ConfigError(f"{field}: allowed are files of up to {LARGEST >> 20} MB, got {short_repr(str(path))}")
+        raise ConfigError(f"{field} must be a file of at most {LARGEST >> 20} MB, got {short_repr(str(path))}")
     return _parse_json(field, str(path), text) if kind == ".json" else _parse_yaml(field, str(path), text)
 
 
@@ -83,10 +81,10 @@ def _parse_json(field: str, name: str, text: str) -> Mapping[Any, Any]:
     except json.JSONDecodeError as error:
         reason = f"{error.msg[:1].lower()}{error.msg[1:]} in line {error.lineno}, column {error.colno}"
     except (ValueError, RecursionError):  # an integer of thousands of digits; brackets without end
-        reason = "a number too long or brackets too deep"
+        reason = "a number is too long or the nesting is too deep"
     else:
         return _as_mapping(field, name, value, keys)
-    raise ConfigError(f"{field}: allowed is valid JSON, got {name}: {reason}")
+    raise ConfigError(f"{field} must be valid JSON, got {name}: {reason}")
 
 
 def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
@@ -94,8 +92,8 @@ def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
         import yaml
     except ImportError:
         raise ConfigError(
-            f"{field}: allowed is JSON as long as PyYAML is missing, got {name}; "
-            "run `pip install pyyaml` or write it as .json"
+            f"{field} must be JSON because PyYAML is not installed, got {name}; "
+            "run `pip install pyyaml` or convert the file to JSON"
         ) from None
 
     class Loader(yaml.SafeLoader):
@@ -115,27 +113,27 @@ def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
         place = f" in line {mark.line + 1}, column {mark.column + 1}" if mark else ""
         reason = f"{' '.join(str(error.problem or error.context).split())}{place}"
     except yaml.YAMLError:
-        reason = "a character that YAML does not allow"
+        reason = "it contains a character that YAML does not allow"
     except (
         ValueError,
         TypeError,
         OverflowError,
         RecursionError,
     ):  # impossible dates, too long numbers, endless nesting
-        reason = "a number or date that cannot be, or brackets too deep"
+        reason = "a number or date is invalid or the nesting is too deep"
     else:
         return _as_mapping(field, name, value, keys)
-    raise ConfigError(f"{field}: allowed is valid YAML, got {name}: {reason}")
+    raise ConfigError(f"{field} must be valid YAML, got {name}: {reason}")
 
 
 def _as_mapping(field: str, name: str, value: object, keys: Iterable[str]) -> Mapping[Any, Any]:
     """The value, if it is a mapping in which every key stands once: Python's readers take the last of several."""
     if not isinstance(value, Mapping):
         got = as_written(short_repr(value))
-        raise ConfigError(f"{field}: allowed is a mapping of options at the top level, got {got} in {name}")
+        raise ConfigError(f"{field} must contain a mapping of options at the top level, got {got} in {name}")
     for key, count in Counter(keys).items():
         if count > 1:
-            raise ConfigError(f"{field}: allowed is every option once, got {short_repr(key)} {count} times in {name}")
+            raise ConfigError(f"{field} must set each option only once, got {short_repr(key)} {count} times in {name}")
     return value
 
 
@@ -152,9 +150,9 @@ def unknown(name: object, value: object, fields: Iterable[str]) -> str:
     """The sentence about an option that does not exist."""
     fields = list(fields)
     close = difflib.get_close_matches(name, fields, 1) if isinstance(name, str) else []
-    hint = f" (perhaps {close[0]} is meant)" if close else ""
+    hint = f" (did you mean {close[0]}?)" if close else ""
     label = name if isinstance(name, str) and name.isidentifier() and len(name) <= 60 else short_repr(name)
-    return f"{label}: no such option{hint}; allowed are {', '.join(fields)}, got {label} = {short_repr(value)}"
+    return f"unknown option {label}{hint}; it must be one of {', '.join(fields)}, got {label} = {short_repr(value)}"
 
 
 _repr = reprlib.Repr()

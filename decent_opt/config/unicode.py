@@ -53,5 +53,5 @@ def _checked(data: bytes, encoding: str) -> str:
         raise ValueError(f"{place}, which is not {encoding.upper()}") from None
     if "\0" in text:
         line = text[: text.index("\0")].count("\n") + 1
-        raise ValueError(f"line {line} has a zero byte, as files have that are no text")
+        raise ValueError(f"line {line} has a zero byte, which suggests a binary file")
     return text

@@ -43,7 +43,7 @@ class Prometheus:
             import prometheus_client
         except ImportError:
             raise ConfigError(
-                f"sinks: Prometheus for rank {rank} needs the package prometheus-client, got none; "
+                f"the Prometheus sink of rank {rank} requires the package prometheus-client, which is not installed; "
                 'run `pip install "decent-opt[monitoring]"`'
             ) from None
         self.rank = str(rank)

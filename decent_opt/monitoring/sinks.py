@@ -30,5 +30,5 @@ class JsonLines:
 def checked_every(every: int) -> int:
     """Return it if a sink can write every so many records."""
     if isinstance(every, bool) or not isinstance(every, int) or every < 1:
-        raise ConfigError(f"every: allowed is an integer >= 1, got {every!r}")
+        raise ConfigError(f"every must be an integer >= 1, got {every!r}")
     return every

@@ -30,7 +30,7 @@ class TensorBoard:
                 from torch.utils.tensorboard import SummaryWriter
             except ImportError as error:
                 raise ConfigError(
-                    f"writer: a folder needs the package tensorboard, got {str(writer)!r} ({error}); "
+                    f"writing to the folder {str(writer)!r} requires the package tensorboard ({error}); "
                     'run `pip install "decent-opt[monitoring]"`'
                 ) from None
             writer = SummaryWriter(str(writer))

@@ -83,7 +83,7 @@ class CyclicTopology:
 
     def _read_peers(self, rank: int, round: int) -> Peers:
         if not 0 <= rank < self.size:
-            raise ConfigError(f"rank: {rank} is no worker of {self}; allowed are 0 to {self.size - 1}")
+            raise ConfigError(f"rank must be from 0 to {self.size - 1} in {self}, got {rank}")
         W = self._matrices[round]
         receive = {int(j): float(W[rank, j]) for j in np.flatnonzero(W[rank]) if j != rank}
         send = tuple(int(i) for i in np.flatnonzero(W[:, rank]) if i != rank)

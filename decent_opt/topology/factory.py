@@ -62,8 +62,8 @@ def _hierarchical(size: int, group: int, inner: str, outer: str, links: int) -> 
             try:
                 return _named(spec, members)
             except ConfigError as error:
-                reason = str(error).removeprefix("topology: ")
-                raise ConfigError(f"topology: {role}={spec} of hierarchical: {reason}") from None
+                reason = str(error).removeprefix("topology ")
+                raise ConfigError(f"topology hierarchical cannot use {role}={spec}: {role} {reason}") from None
 
         return matrices
 
@@ -73,37 +73,37 @@ def _hierarchical(size: int, group: int, inner: str, outer: str, links: int) -> 
 COMMON = "common"  # not a graph: it selects 1-bit sync (algorithms/onebit/)
 
 NAMED: dict[str, Named] = {
-    "ring": _graph(graphs.ring, "everyone between two neighbours"),
-    "complete": Named(lambda size: [np.full((size, size), 1 / size)], "everyone with everyone: the exact average"),
+    "ring": _graph(graphs.ring, "each worker has two neighbors"),
+    "complete": Named(lambda size: [np.full((size, size), 1 / size)], "all pairs are connected: the exact average"),
     COMMON: Named(
         lambda size: [np.full((size, size), 1 / size)],
-        "everyone keeps a copy of one common model, by way of owners; cpd only",
+        "each worker keeps a copy of a global model that reducers update; cpd only",
     ),
-    "star": _graph(graphs.star, "everyone with worker 0, which is the bottleneck"),
-    "hypercube": _graph(graphs.hypercube, "neighbours differ in one binary digit; powers of two"),
+    "star": _graph(graphs.star, "all workers connect to worker 0, which is the bottleneck"),
+    "hypercube": _graph(graphs.hypercube, "neighbors' ranks differ in one bit; powers of two"),
     "exponential": Named(
-        lambda size: [exponential.static_exponential(size)], "everyone sends 1, 2, 4, ... places ahead; directed"
+        lambda size: [exponential.static_exponential(size)], "each worker sends 1, 2, 4, ... ranks ahead; directed"
     ),
     "one-peer-exponential": Named(
-        exponential.one_peer_exponential, "one of these places a round, in turn; exact for powers of two"
+        exponential.one_peer_exponential, "one exponential hop per round, in turn; exact for powers of two"
     ),
-    "path": _graph(graphs.path, "a ring that is cut open"),
+    "path": _graph(graphs.path, "a ring with one edge removed"),
     "torus": _graph(graphs.torus, "rows and columns are rings; any size but primes", shape("shape")),
     "one-peer-hypercube": Named(
-        finite_time.one_peer_hypercube, "one binary digit a round, in turn; exact; powers of two"
+        finite_time.one_peer_hypercube, "one hypercube dimension per round; exact; powers of two"
     ),
     "random-regular": _graph(
         graphs.random_regular,
-        "everyone has as many neighbours, drawn at random; connected",
+        "a connected random graph in which all workers have the same degree",
         whole("degree", 1, default=None),
         whole("seed", 0, default=0),
     ),
     "base": Named(
-        finite_time.base, "Base-(k+1): at most k neighbours a round, exact for any size", (whole("k", 1, default=1),)
+        finite_time.base, "Base-(k+1): at most k neighbors per round, exact for any size", (whole("k", 1, default=1),)
     ),
     "hierarchical": Named(
         _hierarchical,
-        "hosts of `group` workers: dense inside, a graph between their speakers",
+        "hosts of `group` workers: dense inside, a graph between their gateway workers",
         (
             whole("group", 1),
             Option("inner", str, "the name of a topology", "complete"),
@@ -111,7 +111,7 @@ NAMED: dict[str, Named] = {
             whole("links", 1, default=1),
         ),
     ),
-    "auto": _graph(graphs.chords, "up to 4 neighbours, 1 and sqrt(n) places away; any size; everyone up to 5 workers"),
+    "auto": _graph(graphs.chords, "up to 4 neighbors, 1 and sqrt(n) ranks away; any size; complete up to 5 workers"),
 }
 NAMES = tuple(NAMED)
 
@@ -128,7 +128,7 @@ def make_topology(spec: TopologySpec, size: int) -> CyclicTopology:
         size: how many workers there are, at most `MAX_WORKERS`.
     """
     if isinstance(size, bool) or not isinstance(size, int) or size < 1:
-        raise ConfigError(f"size: the number of workers must be a whole number from 1 on, got {size!r}")
+        raise ConfigError(f"size (the number of workers) must be a positive integer, got {size!r}")
     if size > MAX_WORKERS:
         raise ConfigError(
             f"size must be at most {MAX_WORKERS} workers for a topology, got {size}. "
@@ -137,8 +137,8 @@ def make_topology(spec: TopologySpec, size: int) -> CyclicTopology:
     topology = spec if isinstance(spec, CyclicTopology) else CyclicTopology(_matrices(spec, size), _name(spec))
     if topology.size != size:
         raise ConfigError(
-            f"topology: {topology.name!r} is for {topology.size} workers, but there are {size}; "
-            "W must have one row and one column for each"
+            f"topology must be for {size} workers, got {topology.name!r} for {topology.size} workers; "
+            "W needs one row and one column per worker"
         )
     return topology
 
@@ -155,7 +155,7 @@ def _matrices(spec: Any, size: int) -> list[np.ndarray]:
         return _named(spec, size)
     if hasattr(spec, "matrix"):
         if not isinstance(spec.period, int) or spec.period < 1:
-            raise ConfigError(f"topology: the period must be a whole number from 1 on, got {spec.period!r}")
+            raise ConfigError(f"topology period must be a positive integer, got {spec.period!r}")
         return [spec.matrix(round) for round in range(spec.period)]
     if _is_graph(spec):
         return [graph_weights(spec)]
@@ -175,7 +175,7 @@ def check_names(spec: Any) -> None:
 def _read(spec: str) -> tuple[Named, dict[str, Any]]:
     name, _, text = (piece.strip() for piece in spec.partition(":"))
     if name not in NAMED:
-        raise ConfigError(f"topology: unknown name {name!r}; {_allowed()}")
+        raise ConfigError(f"topology must be a known name, got {name!r}; use {_allowed()}")
     return NAMED[name], read_options("topology", name, text, NAMED[name].options)
 
 
@@ -204,9 +204,9 @@ def _as_matrices(spec: Any) -> list[np.ndarray]:
     except (TypeError, ValueError):
         array = np.empty(())
     if array.ndim == 0:
-        raise ConfigError(f"topology: cannot read {spec!r} as a matrix; {_allowed()}")
+        raise ConfigError(f"topology must be a name, a matrix or a graph, got {spec!r}; use {_allowed()}")
     return list(array) if array.ndim == 3 else [array]
 
 
 def _allowed() -> str:
-    return f"allowed are {', '.join(NAMES)}, a matrix (n, n) of weights, a networkx.Graph, or a Topology"
+    return f"one of {', '.join(NAMES)}, an (n, n) weight matrix, a networkx.Graph, or a Topology"

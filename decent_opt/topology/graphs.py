@@ -49,14 +49,14 @@ def torus(size: int, shape: tuple[int, int] | None = None) -> np.ndarray:
         rows = next(rows for rows in range(isqrt(size), 0, -1) if size % rows == 0)
         if rows == 1 and size > 3:
             raise ConfigError(
-                f"topology: torus needs rows x columns workers with at least 2 of each, got the prime {size}; use "
+                f"topology torus must have at least 2 rows and 2 columns, got a prime number of workers ({size}); use "
                 f'{size - 1} or {size + 1} workers, or "ring" or "base", which work with any number'
             )
         shape = rows, size // rows
     if shape[0] * shape[1] != size:
         raise ConfigError(
-            f"topology: torus of {shape[0]}x{shape[1]} has {shape[0] * shape[1]} places, but there are {size} workers; "
-            'rows x columns must be their number, or use "torus" for the squarest'
+            f"topology torus must have rows x columns = {size} workers, got {shape[0]}x{shape[1]} = "
+            f'{shape[0] * shape[1]}; use "torus" without a shape to get the most nearly square one'
         )
     places = np.arange(size).reshape(shape)
     pairs = [np.stack([places, np.roll(places, -1, axis)], axis=-1).reshape(-1, 2) for axis in (0, 1)]
@@ -74,7 +74,7 @@ def check_power_of_two(name: str, size: int) -> int:
     dimensions = size.bit_length() - 1
     if size != 2**dimensions:
         raise ConfigError(
-            f"topology: {name} needs a power of two workers, got {size}; use {2**dimensions} or "
+            f"topology {name} must have a power-of-two number of workers, got {size}; use {2**dimensions} or "
             f'{2 ** (dimensions + 1)} workers, or "exponential" or "base", which work with any number'
         )
     return dimensions
@@ -91,13 +91,13 @@ def random_regular(size: int, degree: int | None = None, seed: int = 0) -> np.nd
     if degree is None:
         degree = min(4, size - 1)
     if degree >= size or (degree < 2 and size > 2):
-        allowed = f"2 to {size - 1}" if size > 2 else str(size - 1)
+        allowed = f"from 2 to {size - 1}" if size > 2 else str(size - 1)
         raise ConfigError(
-            f"topology: random-regular with degree={degree} cannot connect {size} workers; allowed are {allowed}"
+            f"topology option degree of random-regular must be {allowed} to connect {size} workers, got {degree}"
         )
     if size * degree % 2:
         raise ConfigError(
-            f"topology: random-regular needs size x degree to be even, got {size} x {degree}; "
+            f"topology random-regular must have an even size x degree, got {size} x {degree}; "
             f"use degree={degree - 1 if degree > 2 else degree + 1}"
         )
     generator = random.Random(seed)

@@ -38,12 +38,12 @@ def hierarchical(
     """
     if size % group:
         raise ConfigError(
-            f"topology: hierarchical needs hosts of equal size, but group={group} does not divide {size} workers; "
-            f"allowed are {', '.join(str(g) for g in range(1, size + 1) if size % g == 0)}"
+            f"topology option group of hierarchical must divide the {size} workers into equal hosts, got {group}; "
+            f"use one of {', '.join(str(g) for g in range(1, size + 1) if size % g == 0)}"
         )
     if links > group:
         raise ConfigError(
-            f"topology: hierarchical has {group} workers in a group, got links={links}; at most all speak"
+            f"topology option links of hierarchical must be at most the group size ({group}), got {links}"
         )
     hosts = size // group
     within, between = inner(group), outer(hosts)

@@ -23,7 +23,7 @@ def permute(topology: Topology, order: Sequence[int]) -> CyclicTopology:
     places = [int(rank) for rank in order]
     if sorted(places) != list(range(topology.size)):
         raise ConfigError(
-            f"order: must name each of the ranks 0 to {topology.size - 1} once, got {len(places)} ranks: {places[:8]}"
+            f"order must list each rank from 0 to {topology.size - 1} once, got {len(places)} ranks: {places[:8]}"
         )
     place_of = np.argsort(places)
     matrices = [topology.matrix(r)[np.ix_(place_of, place_of)] for r in range(topology.period)]

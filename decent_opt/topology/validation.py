@@ -24,26 +24,26 @@ SUM_TOLERANCE = 1e-8
 def check_doubly_stochastic(matrices: Sequence[np.ndarray]) -> None:
     """Raise a ConfigError that names the first matrix, row, column or entry that is not allowed."""
     if not matrices:
-        raise ConfigError("topology: got no matrices; a schedule needs at least one round")
+        raise ConfigError("topology must have at least one round, got no matrices")
     for round, W in enumerate(matrices):
         name = "W" if len(matrices) == 1 else f"W of round {round}"
         if W.ndim != 2 or W.shape[0] != W.shape[1] or W.size == 0:
-            raise ConfigError(f"topology: {name} must be a square matrix (n, n), got shape {W.shape}")
+            raise ConfigError(f"topology matrix {name} must be square, got shape {W.shape}")
         if W.shape != matrices[0].shape:
             raise ConfigError(
-                f"topology: {name} is for {len(W)} workers and W of round 0 for {len(matrices[0])}; "
-                "all rounds must have the same workers"
+                f"topology must have the same number of workers in every round, got {len(W)} in {name} and "
+                f"{len(matrices[0])} in W of round 0"
             )
         for wrong, allowed in ((~np.isfinite(W), "finite"), (W < 0, "at least 0")):
             if wrong.any():
                 k, j = np.argwhere(wrong)[0]
-                raise ConfigError(f"topology: {name}[{k}, {j}] is {W[k, j]}; every weight must be {allowed}")
+                raise ConfigError(f"topology weights must be {allowed}, got {W[k, j]} at [{k}, {j}] of {name}")
         for line, sums in (("row", W.sum(axis=1)), ("column", W.sum(axis=0))):
             k = np.abs(sums - 1).argmax()
             if abs(sums[k] - 1) > SUM_TOLERANCE:
                 raise ConfigError(
-                    f"topology: {line} {k} of {name} sums to {sums[k]:.10g}; every row and every column must "
-                    f"sum to 1 within {SUM_TOLERANCE:g} (compute the weights in float64)"
+                    f"topology weights must sum to 1 within {SUM_TOLERANCE:g} in every row and column, got "
+                    f"{sums[k]:.10g} in {line} {k} of {name}; compute the weights in float64"
                 )
 
 
@@ -58,14 +58,14 @@ def check_consensus(matrices: Sequence[np.ndarray]) -> None:
     unreached = np.flatnonzero(~_reached_from_worker_0(linked))
     if len(unreached):
         raise ConfigError(
-            f"topology: nothing ever passes between worker 0 and worker {unreached[0]} "
-            f"({len(unreached)} of {len(linked)} workers are cut off); the graph must be connected"
+            f"topology must be connected, got no path between worker 0 and worker {unreached[0]} "
+            f"({len(unreached)} of {len(linked)} workers are unreachable)"
         )
     everyone_keeps_a_share = all(W.diagonal().all() for W in matrices)  # then connected is enough
     if not everyone_keeps_a_share and not _fills_up(matrices):
         raise ConfigError(
-            "topology: the workers pass their parameters around without ever blending all of them; "
-            "give every worker a positive weight for itself (the diagonal of W)"
+            "topology must converge to consensus, got one that circulates parameters without ever mixing all of them; "
+            "give every worker a positive self-weight (the diagonal of W)"
         )
 
 

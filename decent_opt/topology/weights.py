@@ -52,8 +52,8 @@ def graph_weights(graph: nx.Graph) -> np.ndarray:
     size = graph.number_of_nodes()
     if set(graph) != set(range(size)):
         raise ConfigError(
-            f"topology: the nodes of a graph must be the ranks 0 to {size - 1}, got {_few(list(graph))}; "
-            "relabel them, e.g. with networkx.convert_node_labels_to_integers"
+            f"topology graph nodes must be the ranks 0 to {size - 1}, got {_few(list(graph))}; "
+            "relabel them, for example with networkx.convert_node_labels_to_integers"
         )
     weights = [weight for k, j, weight in graph.edges(data="weight") if k != j]
     missing = sum(weight is None for weight in weights)
@@ -61,12 +61,12 @@ def graph_weights(graph: nx.Graph) -> np.ndarray:
         return metropolis_hastings(graph)
     if missing:
         raise ConfigError(
-            f"topology: {missing} of the graph's {len(weights)} edges have no weight; give all of them one, or none"
+            f"topology graph must have weights on all edges or on none, got {missing} of {len(weights)} without one"
         )
     try:
         edges = nx.to_numpy_array(graph, nodelist=range(size), dtype=np.float64)
     except (TypeError, ValueError):
-        raise ConfigError(f"topology: the weights of a graph's edges must be numbers, got {_few(weights)}") from None
+        raise ConfigError(f"topology edge weights must be numbers, got {_few(weights)}") from None
     np.fill_diagonal(edges, 0.0)
     return _with_self_weights(edges)
 
@@ -80,8 +80,8 @@ def fastest_mixing(graph: nx.Graph) -> np.ndarray:
         import cvxpy as cp
     except ImportError:
         raise ConfigError(
-            "topology: fastest_mixing needs cvxpy, which is not installed (pip install cvxpy); "
-            "metropolis_hastings(graph) and uniform_weights(graph) need nothing"
+            "fastest_mixing requires cvxpy, which is not installed (pip install cvxpy); "
+            "metropolis_hastings(graph) and uniform_weights(graph) work without it"
         ) from None
     edges = _edges(graph)
     size, pairs = len(edges), np.argwhere(np.triu(edges))
@@ -94,7 +94,7 @@ def fastest_mixing(graph: nx.Graph) -> np.ndarray:
     problem = cp.Problem(cp.Minimize(cp.norm(W - np.full((size, size), 1 / size), 2)), [cp.diag(W) >= 0])
     problem.solve()
     if w.value is None:
-        raise ConfigError(f"topology: the solver found no weights for this graph (it ended as {problem.status!r})")
+        raise ConfigError(f"fastest_mixing found no weights for this graph (solver status {problem.status!r})")
     weights = np.zeros((size, size))
     weights[pairs[:, 0], pairs[:, 1]] = np.maximum(w.value, 0.0)
     weights += weights.T
@@ -109,7 +109,7 @@ def _edges(graph: nx.Graph | np.ndarray) -> np.ndarray:
 
     _refuse_directed(graph)
     if not len(graph):
-        raise ConfigError("topology: the graph has no nodes; it needs one for each worker")
+        raise ConfigError("topology graph must have one node per worker, got no nodes")
     edges: np.ndarray = nx.to_numpy_array(graph, nodelist=sorted(graph), weight=None) > 0
     np.fill_diagonal(edges, False)
     return edges
@@ -126,8 +126,8 @@ def _with_self_weights(weights: np.ndarray) -> np.ndarray:
 def _refuse_directed(graph: nx.Graph) -> None:
     if graph.is_directed():
         raise ConfigError(
-            f"topology: the weights need an undirected graph, got a {type(graph).__name__}; "
-            "use graph.to_undirected(), or pass a matrix of your own"
+            f"topology graph must be undirected, got a {type(graph).__name__}; "
+            "use graph.to_undirected(), or pass a weight matrix"
         )
 
 

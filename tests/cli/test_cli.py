@@ -114,7 +114,7 @@ def test_topology_list_shows_every_name_with_its_options() -> None:
     assert result.exit_code == 0
     for name in NAMES:
         assert f"│ {name} " in result.output
-    for option in ("k: a whole number from 1 on [1]", "group: a whole number from 1 on [required]", "rows x columns"):
+    for option in ("k: an integer >= 1 [1]", "group: an integer >= 1 [required]", "rows x columns"):
         assert option in result.output
 
 
@@ -154,8 +154,11 @@ def test_topology_show_draws_a_png(tmp_path: Path, size: str) -> None:
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
-        (["rnig", "-n", "4"], "topology: unknown name 'rnig'; allowed are ring, complete"),
-        (["torus", "-n", "7"], "topology: torus needs rows x columns workers with at least 2 of each, got the prime 7"),
+        (["rnig", "-n", "4"], "topology must be a known name, got 'rnig'; use one of ring, complete"),
+        (
+            ["torus", "-n", "7"],
+            "topology torus must have at least 2 rows and 2 columns, got a prime number of workers (7)",
+        ),
         (["ring", "-n", "4", "--bytes", "many"], "--bytes must be a positive number, optionally with kB, MB, GB or TB"),
         (["ring", "-n", "4", "--bytes", "0"], "--bytes must be a positive number"),
         (
@@ -210,4 +213,4 @@ def test_compressors_are_listed_with_their_laws_and_speeds() -> None:
 def test_an_unknown_compressor_is_named_with_those_that_exist() -> None:
     result = runner.invoke(app, ["compressors", "sing"])
     assert result.exit_code == 2
-    assert "compressor: allowed are argmax, identity, " in result.output and "did you mean 'sign'?" in result.output
+    assert "compressor must be one of argmax, identity, " in result.output and "did you mean 'sign'?" in result.output

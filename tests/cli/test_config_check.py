@@ -26,17 +26,25 @@ def checked(folder: Path, options: dict[str, Any], *more: str) -> Result:
 @pytest.mark.parametrize(
     ("options", "more", "sentence"),
     [
-        (CPD | {"compressor": "sing"}, [], "compressor: allowed are argmax, identity, "),
-        (CPD | {"compressor": "topk:shar=3"}, [], "compressor: topk has no option 'shar'"),
-        (CPD | {"compressor": "topk:block=70000"}, [], "compressor: block of topk must be "),
-        ({"topology": "nosuch"}, [], "topology: unknown name 'nosuch'"),
-        ({"topology": ["ring", "torus:4y"]}, [], "topology: shape of torus must be "),
-        ({"topology": "hierarchical:group=2,outer=nosuch"}, [], "topology: unknown name 'nosuch'"),
-        ({"topology": [[0.5, 0.4], [0.5, 0.5]]}, [], "topology: row 0 of W sums to 0.9"),
-        ({"topology": ["ring", [[1, 0], [0, 0.5]]]}, [], "topology: row 1 of W of round 1 sums to 0.5"),
+        (CPD | {"compressor": "sing"}, [], "compressor must be one of argmax, identity, "),
+        (CPD | {"compressor": "topk:shar=3"}, [], "compressor topk has no option 'shar'"),
+        (CPD | {"compressor": "topk:block=70000"}, [], "compressor option block of topk must be "),
+        ({"topology": "nosuch"}, [], "topology must be a known name, got 'nosuch'"),
+        ({"topology": ["ring", "torus:4y"]}, [], "topology option shape of torus must be "),
+        ({"topology": "hierarchical:group=2,outer=nosuch"}, [], "topology must be a known name, got 'nosuch'"),
+        (
+            {"topology": [[0.5, 0.4], [0.5, 0.5]]},
+            [],
+            "topology weights must sum to 1 within 1e-08 in every row and column, got 0.9 in row 0 of W",
+        ),
+        (
+            {"topology": ["ring", [[1, 0], [0, 0.5]]]},
+            [],
+            "topology weights must sum to 1 within 1e-08 in every row and column, got 0.5 in row 1 of W of round 1",
+        ),
         (CPD | {"topology": "one-peer-exponential"}, ["--size=4"], 'topology: algorithm="cpd" needs one symmetric W'),
         (CPD | {"topology": "common", "gamma": 0.5}, [], 'gamma: allowed with topology="common" is None or 1'),
-        ({"sinks": ["print"]}, [], "sinks: no such option"),
+        ({"sinks": ["print"]}, [], "unknown option sinks"),
     ],
 )
 def test_what_no_run_would_take_is_refused(

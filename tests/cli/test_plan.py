@@ -366,7 +366,7 @@ def probe(*launcher: str, **environment: str) -> subprocess.CompletedProcess[str
 def test_the_probe_measures_between_two_processes_and_plans() -> None:
     done = probe("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
     assert done.returncode == 0, done.stderr
-    assert "2 workers, " in done.stdout and "copies of the model" in done.stdout
+    assert "2 workers, " in done.stdout and "model copies" in done.stdout
     assert done.stdout.count("Use plain DDP") == 1  # the first rank prints
 
 
@@ -379,13 +379,13 @@ def test_the_probe_ends_when_another_machine_dies() -> None:
     with subprocess.Popen([sys.executable, "-c", DIES, *QUESTION], env=environment | {"RANK": "1"}) as dies:
         done = probe(**place, RANK="0")
     assert (dies.returncode, done.returncode) == (9, 1)
-    assert "decent-opt: the workers did not all answer: " in done.stderr
+    assert "decent-opt: not all workers responded: " in done.stderr
 
 
 def test_the_probe_says_how_it_is_started() -> None:
     done = probe()
     assert done.returncode == 2
-    assert "decent-opt: workers: allowed are 2 or more, started by torchrun, got 1" in done.stderr
+    assert "decent-opt: the probe must be started by torchrun with at least 2 workers, got 1" in done.stderr
 
 
 @pytest.mark.long
@@ -403,7 +403,7 @@ def test_the_probe_sees_hosts_and_the_link_between_them(tmp_path: Path) -> None:
         assert wait_for(started, 250) == [0] * 4
     said = (tmp_path / "0").read_text("utf-8")
     assert "4 workers, 2 hosts of 2, cpu" in said and "inside a host" in said
-    found = re.search(r"while they send .* ([0-9.]+) Mbit/s", said)
+    found = re.search(r"bandwidth to neighbors .* ([0-9.]+) Mbit/s", said)
     assert found is not None and 30 < float(found[1]) < 55  # of the host, whose two ranks share the 50
 
 

@@ -167,7 +167,7 @@ def test_a_bad_value_is_named_with_its_field_and_what_is_allowed(field: str, val
         lambda: Decentralized(torch.optim.SGD(nn.Linear(2, 1).parameters()), **{field: value}),
     ):
         message = sentence_of(make)
-        assert message.startswith(f"{field}: allowed is {ALLOWED[field]}, got ")
+        assert message.startswith(f"{field} must be {ALLOWED[field]}, got ")
         assert shown in message.partition(", got ")[2]
 
 
@@ -177,9 +177,9 @@ def test_the_table_of_what_is_allowed_has_every_field() -> None:
 
 
 ELSEWHERE: list[tuple[str, dict[str, Any], str]] = [  # algorithm, option, what is allowed
-    ("pd", {"compressor": "topk"}, "nothing"),
-    ("pd", {"gamma": 0.4}, "nothing"),
-    ("pd", {"order": "paper"}, "nothing"),
+    ("pd", {"compressor": "topk"}, "unset"),
+    ("pd", {"gamma": 0.4}, "unset"),
+    ("pd", {"order": "paper"}, "unset"),
     ("cpd", {"overlap_steps": 2}, "0"),
     ("cpd", {"message_dtype": "bfloat16"}, "None"),
     ("cpd", {"momentum_sync": "average"}, '"local"'),
@@ -190,13 +190,13 @@ ELSEWHERE: list[tuple[str, dict[str, Any], str]] = [  # algorithm, option, what 
 def test_an_option_of_the_other_algorithm_is_refused(algorithm: str, option: dict[str, Any], allowed: str) -> None:
     (field,) = option
     message = sentence_of(lambda: DecentConfig(algorithm=algorithm, **option))
-    assert message.startswith(f'{field}: allowed is {allowed} with algorithm="{algorithm}", got ')
-    assert ('; it needs algorithm="cpd"' in message) == (algorithm == "pd")
+    assert message.startswith(f'{field} must be {allowed} with algorithm="{algorithm}", got ')
+    assert ('; it requires algorithm="cpd"' in message) == (algorithm == "pd")
 
 
 COMPRESSED: list[tuple[dict[str, Any], str]] = [
-    ({"compressor": "sing"}, "compressor: allowed are argmax, identity, "),
-    ({"compressor": "sign:chunk=0"}, "compressor: chunk of sign must be a whole number from 1 on, got '0'"),
+    ({"compressor": "sing"}, "compressor must be one of argmax, identity, "),
+    ({"compressor": "sign:chunk=0"}, "compressor option chunk of sign must be an integer >= 1, got '0'"),
     ({"topology": "one-peer-exponential"}, 'topology: algorithm="cpd" needs one symmetric W for all rounds'),
     ({"topology": "exponential"}, 'topology: algorithm="cpd" needs one symmetric W for all rounds'),
     ({"dense": ["*.bias"]}, "dense: '*.bias' is the name of no parameter; there is '0 of group 0', for example"),
@@ -218,48 +218,52 @@ def test_what_cpd_cannot_do_is_refused_on_every_rank(options: dict[str, Any], se
 
 
 UNKNOWN: list[tuple[dict[Any, Any], str, str]] = [  # options, start and end of the sentence
-    ({"perid": 4}, "perid: no such option (perhaps period is meant); ", "got perid = 4"),
-    ({"topolgy": "ring"}, "topolgy: no such option (perhaps topology is meant); ", "got topolgy = 'ring'"),
-    ({"lr": 0.1}, "lr: no such option; ", "got lr = 0.1"),
-    ({"self": 1}, "self: no such option; ", "got self = 1"),
-    ({"two words\n": 1}, r"'two words\n': no such option; ", r"got 'two words\n' = 1"),
-    ({1: 2}, "1: no such option; ", "got 1 = 2"),
-    ({None: 2}, "None: no such option; ", "got None = 2"),
-    ({"": 2}, "'': no such option; ", "got '' = 2"),
+    ({"perid": 4}, "unknown option perid (did you mean period?); ", "got perid = 4"),
+    ({"topolgy": "ring"}, "unknown option topolgy (did you mean topology?); ", "got topolgy = 'ring'"),
+    ({"lr": 0.1}, "unknown option lr; ", "got lr = 0.1"),
+    ({"self": 1}, "unknown option self; ", "got self = 1"),
+    ({"two words\n": 1}, r"unknown option 'two words\n'; ", r"got 'two words\n' = 1"),
+    ({1: 2}, "unknown option 1; ", "got 1 = 2"),
+    ({None: 2}, "unknown option None; ", "got None = 2"),
+    ({"": 2}, "unknown option ''; ", "got '' = 2"),
 ]
 
 
 @pytest.mark.parametrize(("options", "start", "end"), UNKNOWN)
 def test_an_unknown_option_is_named_with_those_that_exist(options: dict[Any, Any], start: str, end: str) -> None:
     message = sentence_of(lambda: DecentConfig.load(options))
-    assert message.startswith(f"{start}allowed are period, topology, ") and message.endswith(end)
+    assert message.startswith(f"{start}it must be one of period, topology, ") and message.endswith(end)
 
 
 FILES: list[tuple[str, str | bytes | None, str]] = [  # name, content, end of the sentence; None: no such file
-    ("gone.json", None, "config: allowed is a file that can be read, got {path}, No such file or directory"),
-    ("gone.yaml", None, "config: allowed is a file that can be read, got {path}, No such file or directory"),
+    ("gone.json", None, "config must be a readable file, got {path}: No such file or directory"),
+    ("gone.yaml", None, "config must be a readable file, got {path}: No such file or directory"),
     ("run.toml", "period = 4", "config must be a .json, .yaml or .yml file, got {path}"),
     ("run", "period: 4", "config must be a .json, .yaml or .yml file, got {path}"),
-    ("a.json", "", "config: allowed is valid JSON, got {name}: expecting value in line 1, column 1"),
-    ("a.json", '{"period": 4,}', "config: allowed is valid JSON, got {name}: "),
-    ("a.json", "[" * 100_000, "config: allowed is valid JSON, got {name}: a number too long or brackets too deep"),
-    ("a.json", '{"period": 1' + "0" * 5000 + "}", "a number too long or brackets too deep"),
-    ("a.json", "[1, 2]", "config: allowed is a mapping of options at the top level, got [1, 2] in {name}"),
+    ("a.json", "", "config must be valid JSON, got {name}: expecting value in line 1, column 1"),
+    ("a.json", '{"period": 4,}', "config must be valid JSON, got {name}: "),
+    ("a.json", "[" * 100_000, "config must be valid JSON, got {name}: a number is too long or the nesting is too deep"),
+    ("a.json", '{"period": 1' + "0" * 5000 + "}", "a number is too long or the nesting is too deep"),
+    ("a.json", "[1, 2]", "config must contain a mapping of options at the top level, got [1, 2] in {name}"),
     ("a.json", "{}\n# café".encode("cp1252"), "{path}: line 2 has the byte 0xE9 after '# caf', which is not UTF-8"),
-    ("a.yaml", b"period: 4\n\0", "config: allowed is a file of Unicode text, got {path}: line 2 has a zero byte"),
-    ("a.json", '{"timeout": 5, "timeout": 9}', "allowed is every option once, got 'timeout' 2 times in {name}"),
-    ("a.yaml", "order: fresh\nseed: 1\n'order': paper", "allowed is every option once, got 'order' 2 times in {name}"),
+    ("a.yaml", b"period: 4\n\0", "config must be a Unicode text file, got {path}: line 2 has a zero byte"),
+    ("a.json", '{"timeout": 5, "timeout": 9}', "must set each option only once, got 'timeout' 2 times in {name}"),
+    (
+        "a.yaml",
+        "order: fresh\nseed: 1\n'order': paper",
+        "must set each option only once, got 'order' 2 times in {name}",
+    ),
     ("a.json", '{"period": 0}', "got 0 (in {name})"),
     ("a.json", '{"perid": 3}', "got perid = 3 (in {name})"),
-    ("a.yaml", "~", "config: allowed is a mapping of options at the top level, got null in {name}"),
-    ("a.yaml", "timeout: null", "timeout: allowed is a number of seconds > 0 and < 10**9, got null (in {name})"),
+    ("a.yaml", "~", "config must contain a mapping of options at the top level, got null in {name}"),
+    ("a.yaml", "timeout: null", "timeout must be a number of seconds > 0 and < 10**9, got null (in {name})"),
     ("a.json", '{"seed": false}', "got false (in {name})"),
-    ("a.yml", "gamma: [None, ~, yes]", "gamma: allowed is null, a number > 0 and <= 1, "),
+    ("a.yml", "gamma: [None, ~, yes]", "gamma must be null, a number > 0 and <= 1, "),
     ("a.yml", "gamma: [None, ~, yes]", "got ['None', null, true] (in {name})"),  # what is text stays text
-    ("a.yaml", "period: [0, 4", "config: allowed is valid YAML, got {name}: expected ',' or ']', but got"),
+    ("a.yaml", "period: [0, 4", "config must be valid YAML, got {name}: expected ',' or ']', but got"),
     ("a.yaml", "a: b: c", "mapping values are not allowed here in line 1, column 5"),
-    ("a.yaml", "\x07", "config: allowed is valid YAML, got {name}: a character that YAML does not allow"),
-    ("a.yaml", "period: 2020-99-99", "a number or date that cannot be, or brackets too deep"),
+    ("a.yaml", "\x07", "config must be valid YAML, got {name}: it contains a character that YAML does not allow"),
+    ("a.yaml", "period: 2020-99-99", "a number or date is invalid or the nesting is too deep"),
     ("a.yaml", "? [1]\n: 2", "found unhashable key in line 1, column 3"),
     ("a.yaml", "period: !!python/name:os.system x", "could not determine a constructor for the tag"),
     ("a.yaml", "just text", "got 'just text' in {name}"),
@@ -285,17 +289,17 @@ def test_a_file_that_cannot_be_read_is_named(
 def test_a_folder_a_null_byte_and_other_sources(tmp_path: Path) -> None:
     (tmp_path / "folder.json").mkdir()
     assert "Is a directory" in sentence_of(lambda: DecentConfig.load(tmp_path / "folder.json"))
-    assert sentence_of(lambda: DecentConfig.load("a\0.json")).startswith("config: allowed is ")
+    assert sentence_of(lambda: DecentConfig.load("a\0.json")).startswith("config must be ")
     for source in (3, ["period"], b"a.json", "", True, object):
         message = sentence_of(lambda source=source: DecentConfig.load(source))  # type: ignore[arg-type, misc]
-        assert message.startswith("config: allowed is the path of a JSON or YAML file, JSON text that begins with {, ")
+        assert message.startswith("config must be the path of a JSON or YAML file, JSON text that starts with {, ")
 
 
 def test_yaml_without_pyyaml(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "yaml", None)
     path = write(tmp_path, "a.yaml", "period: 4")
     message = sentence_of(lambda: DecentConfig.load(path))
-    assert message.startswith("config: allowed is JSON as long as PyYAML is missing, got ") and "a.yaml" in message
+    assert message.startswith("config must be JSON because PyYAML is not installed, got ") and "a.yaml" in message
     assert DecentConfig.load(write(tmp_path, "a.json", '{"period": 4}')).period == 4
 
 
@@ -303,11 +307,11 @@ def test_an_environment_variable_that_is_wrong_is_named(monkeypatch: pytest.Monk
     for value, start, end in [
         (
             "gone.json",
-            f"{VARIABLE}: allowed is a file that can be read, got 'gone.json', ",
+            f"{VARIABLE} must be a readable file, got 'gone.json': ",
             "No such file or directory",
         ),
-        ("{", f"{VARIABLE}: allowed is valid JSON, got JSON text: ", "in line 1, column 2"),
-        ('{"period": 0}', "period: ", f"got 0 (in {VARIABLE})"),
+        ("{", f"{VARIABLE} must be valid JSON, got JSON text: ", "in line 1, column 2"),
+        ('{"period": 0}', "period must be ", f"got 0 (in {VARIABLE})"),
         ("ring", f"{VARIABLE} must be a .json, .yaml or .yml file, got 'ring'", ""),
     ]:
         monkeypatch.setenv(VARIABLE, value)
@@ -327,7 +331,7 @@ def test_an_environment_variable_that_is_wrong_is_named(monkeypatch: pytest.Monk
 )
 def test_what_a_topology_means_is_checked_when_the_workers_are_known(topology: Any, shown: str) -> None:
     message = sentence_of(lambda: PDSGDM(nn.Linear(2, 1).parameters(), config={"topology": topology}))
-    assert message.startswith("topology: ") and shown in message
+    assert message.startswith("topology ") and shown in message
 
 
 def test_an_adam_without_a_warmup_in_any_source() -> None:
@@ -359,7 +363,7 @@ def test_any_mapping_is_a_configuration_or_one_sentence(options: dict[Any, Any])
     else:
         refused = None
     if refused is not None:
-        assert "\n" not in refused and ": " in refused
+        assert "\n" not in refused and " must " in refused
         with pytest.raises(ConfigError):
             PDSGDM(parameters, config=options)
         return
@@ -369,7 +373,7 @@ def test_any_mapping_is_a_configuration_or_one_sentence(options: dict[Any, Any])
     except ConfigError as error:
         refused = str(error)
     # The only field that depends on the number of workers.
-    assert refused is None or refused.startswith("topology: ")
+    assert refused is None or refused.startswith("topology ")
 
 
 contents = (
@@ -446,7 +450,7 @@ def test_a_file_may_be_in_any_unicode_encoding(encoding: str, tmp_path: Path) ->
 def test_yaml_has_numbers_as_json_has_them(tmp_path: Path) -> None:
     for text in ("4e1", "4.e1", "+.4e2", "400E-1", "40"):
         assert DecentConfig.load(write(tmp_path, "a.yaml", f"timeout: {text}")).timeout == 40
-    with pytest.raises(ConfigError, match=r"timeout: .* got '4e1'"):
+    with pytest.raises(ConfigError, match=r"timeout must be .* got '4e1'"):
         DecentConfig.load(write(tmp_path, "a.yaml", "timeout: '4e1'"))
 
 
@@ -460,7 +464,7 @@ def test_a_yaml_file_of_comments_is_empty_and_a_merge_is_no_repetition(tmp_path:
 def test_a_file_past_the_limit_is_refused_unread(tmp_path: Path) -> None:
     with (tmp_path / "a.json").open("wb") as file:
         file.truncate(2**40)  # takes no room on the disk
-    assert "allowed are files of up to 64 MB, got " in sentence_of(lambda: DecentConfig.load(tmp_path / "a.json"))
+    assert "must be a file of at most 64 MB, got " in sentence_of(lambda: DecentConfig.load(tmp_path / "a.json"))
 
 
 def test_numbers_of_numpy_and_matrices_of_any_library() -> None:
@@ -623,10 +627,10 @@ def test_the_command_checks_a_file(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout) == DecentConfig(period=4, topology="hypercube").model_dump(exclude={"bits"})
     result = runner.invoke(app, ["check", str(path), "--size", "6"])
-    assert result.exit_code == 2 and result.stderr.startswith("decent-opt: topology: ")
+    assert result.exit_code == 2 and result.stderr.startswith("decent-opt: topology hypercube must ")
     result = runner.invoke(app, ["check", str(path)])
     assert result.exit_code == 0 and "--size N" in result.stderr and json.loads(result.stdout)["period"] == 4
     write(tmp_path, "a.yaml", "period: 0")
     result = runner.invoke(app, ["check", str(path)])
-    assert result.exit_code == 2 and result.stderr.startswith("decent-opt: period: allowed is ")
+    assert result.exit_code == 2 and result.stderr.startswith("decent-opt: period must be ")
     assert str(path) in result.stderr and not result.stdout

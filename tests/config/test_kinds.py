@@ -36,5 +36,5 @@ def test_they_change_nothing_else(kind, options):
     ],
 )
 def test_they_are_refused_where_parameters_are_sent(make):
-    with pytest.raises(ConfigError, match='order: allowed is nothing with algorithm="pd"'):
+    with pytest.raises(ConfigError, match='order must be unset with algorithm="pd"'):
         make([torch.nn.Parameter(torch.zeros(3))])

@@ -48,8 +48,8 @@ def test_a_name_is_a_configuration(name: str, monkeypatch: pytest.MonkeyPatch) -
     [
         ({"bits": 2}, 'algorithm must be "allreduce" when bits is set'),
         ({"sync_init": False}, "sync_init must be True"),
-        ({"overlap_steps": 1}, "overlap_steps: allowed is 0"),
-        ({"parts": 2}, "divides the period, 1, got 2"),
+        ({"overlap_steps": 1}, "overlap_steps must be 0"),
+        ({"parts": 2}, r"divides the period \(1\), got 2"),
     ],
 )
 def test_options_that_onebit_lacks_are_rejected(options: dict[str, Any], message: str) -> None:

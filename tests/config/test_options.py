@@ -14,7 +14,7 @@ from decent_opt.errors import ConfigError
 def test_the_example_for_a_missing_option_can_be_read(option: Option) -> None:
     with pytest.raises(ConfigError) as error:
         read_options("compressor", "top8", "", [option])
-    example = re.search(r"; write top8:(\S+) for example$", str(error.value))
+    example = re.search(r"; for example, use top8:(\S+)$", str(error.value))
     assert example is not None
     assert option.key in read_options("compressor", "top8", example[1], [option])
 
@@ -22,4 +22,4 @@ def test_the_example_for_a_missing_option_can_be_read(option: Option) -> None:
 def test_an_option_of_ones_own_gets_no_example_that_it_may_forbid() -> None:
     with pytest.raises(ConfigError) as error:
         read_options("compressor", "mine", "", [Option("kind", {"a": 1}.__getitem__, "a")])
-    assert str(error.value) == "compressor: mine needs kind=..., a"
+    assert str(error.value) == "compressor mine requires the option kind, which must be a"

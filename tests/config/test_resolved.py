@@ -33,7 +33,7 @@ def test_the_config_counts_and_one_line_says_so(
     monkeypatch.setenv(VARIABLE, '{"period": 2}')
     assert period_of(path) == period_of(path) == 3
     (line,) = caplog.messages
-    assert "run.yaml' counts" in line and f"{VARIABLE} has '{{\"period\": 2}}'" in line
+    assert "run.yaml' that was passed explicitly and ignoring" in line and f"{VARIABLE}='{{\"period\": 2}}'" in line
 
 
 @pytest.mark.parametrize("config", [None, {"period": 2}, '{"period": 2}', DecentConfig(period=2)])

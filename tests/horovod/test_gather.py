@@ -238,8 +238,13 @@ def refusals(rank: int) -> list[str]:
 
 
 def test_refusals_on_every_rank(worlds: Worlds) -> None:
-    fields = ["op", "op", "groups", "sparse_as_dense", "gradient_predivide_factor", "compressor"]
-    begins = [*(f"{field}: " for field in fields), "compressor must be the same on all ranks", "optimizer: "]
+    fields = ["op", "op", "groups", "sparse_as_dense", "gradient_predivide_factor"]
+    begins = [
+        *(f"{field}: " for field in fields),
+        "compressor must be one of ",
+        "compressor must be the same on all ranks",
+        "optimizer: ",
+    ]
     for messages in worlds[2].run(refusals):
         for message, begin in zip(messages, begins, strict=True):
             assert message.startswith(begin), message

@@ -229,7 +229,7 @@ def test_refusals(ranks: RankPool) -> None:
     assert "decentralised already" in twice
     assert unused.startswith("find_unused_parameters: got True") and "decentralize()" in unused
     assert options == "options: ['period'] belong to the optimizer, which is decentralised already"
-    assert typo.startswith("periods: no such option (perhaps period is meant); allowed are period, topology")
+    assert typo.startswith("unknown option periods (did you mean period?); it must be one of period, topology")
 
 
 def accumulate(rank: int) -> Tensor:

@@ -399,7 +399,7 @@ def refusals(rank: int) -> list[str]:
 
 def test_refusals(ranks: RankPool) -> None:
     for unknown, seed, compressor, dtype, other, sparse in ranks.run(refusals, 2):
-        assert unknown.startswith("compressor: allowed are argmax, identity") and "did you mean 'sign'" in unknown
+        assert unknown.startswith("compressor must be one of argmax, identity") and "did you mean 'sign'" in unknown
         assert seed.startswith("seed must be the same on all ranks, got ")
         assert compressor.startswith("compressor must be the same on all ranks")
         assert dtype.startswith("parameter first.weight must be the same on all ranks")

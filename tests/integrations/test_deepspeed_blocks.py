@@ -100,7 +100,7 @@ def test_bfloat16_workers_stay_equal(pool: RankPool) -> None:
 @pytest.mark.parametrize(
     ("stage", "options", "beginning"),
     [
-        (0, {"tua": 0.25}, "tua: no such option (perhaps tau is meant); allowed are warmup_steps, tau, "),
+        (0, {"tua": 0.25}, "unknown option tua (did you mean tau?); it must be one of warmup_steps, tau, "),
         (0, {"warmup_steps": -1}, "warmup_steps: allowed is a whole number from 0, got -1"),
         (0, 0.25, "decent_opt_blocks: allowed is a mapping of options, got 0.25"),
         (1, {}, "decent_opt_blocks: allowed is ZeRO stage 0, got stage 1"),

@@ -215,8 +215,8 @@ def zero(stage: int, **more: Any) -> dict[str, Any]:
 
 
 REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [  # block, settings, beginning of the sentence
-    ({"perid": 4}, {}, "perid: no such option (perhaps period is meant); allowed are period, "),
-    ({"period": 0}, {}, "period: allowed is an integer from 1 to 10**15"),
+    ({"perid": 4}, {}, "unknown option perid (did you mean period?); it must be one of period, "),
+    ({"period": 0}, {}, "period must be an integer from 1 to 10**15"),
     ({"shard_group_size": 2, "host_size": 4}, zero(2), "host_size must be unset or equal to shard_group_size"),
     ({"shard_group_size": 2}, zero(0), "shard_group_size: allowed is None with ZeRO stage 0, got 2"),
     (
@@ -305,7 +305,7 @@ def refused_by_all(rank: int, case: str) -> str:
     ("case", "expected"),
     [
         ("world", "ConfigError: shard_group_size: allowed is a divisor of the 2 ranks, got 3"),
-        ("one rank", "Disagreement: rank 1 rejected its configuration: ConfigError: period: allowed is"),
+        ("one rank", "Disagreement: rank 1 rejected its configuration: ConfigError: period must be"),
         ("alike", "Disagreement: period must be the same on all ranks, got 2 on rank 0 and 3 on rank 1"),
         ("attach", "ConfigError: attach: allowed is ZeRO stage 0, got stage 1; make the engine with"),
     ],

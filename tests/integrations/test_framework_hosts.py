@@ -193,7 +193,7 @@ def test_without_the_option_hosts_change_nothing(ranks: RankPool, does: str) -> 
     [
         ({"host_size": 3}, "", "host_size must be a divisor of the 4 ranks, got 3"),
         ({"host_size": 4}, "", "host_size: allowed is None or 1 where all ranks would be one worker, got 4"),
-        ([{"host_size": 0}, AUTO, AUTO, AUTO], "", 'allowed is None, "auto" or an integer from 1 to 10**15, got 0'),
+        ([{"host_size": 0}, AUTO, AUTO, AUTO], "", 'must be None, "auto" or an integer from 1 to 10**15, got 0'),
         ([{"host_size": 2}, {}, {}, {}], "", "must be the same on all ranks"),
         ({**AUTO, "overlap_steps": 1}, "", "overlap_steps: allowed is 0 with hosts, got 1"),
         ({**AUTO, "on_peer_loss": "continue"}, "", 'on_peer_loss: "continue" works on processes without hosts'),

@@ -466,7 +466,7 @@ REFUSED = {
     "meta": "model: first.weight is on meta, its mesh on cpu",
     "names": "mesh: allowed is one of two named dimensions or more",
     "one dimension": "mesh: allowed is one of two named dimensions or more",
-    "option": "period: ",
+    "option": "period must be ",
     "differs": "period",
     "on_peer_loss": "on_peer_loss: ",
     "adafactor": "optimizer: Adafactor looks at whole parameters",

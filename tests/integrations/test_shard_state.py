@@ -377,7 +377,7 @@ def test_refusals(ranks: RankPool) -> None:
     wanted = [
         "shard_state: allowed is False without hosts= or host_size",
         "shard_state: allowed is False with LBFGS",
-        "exact_checkpoints: allowed is True with shard_state",
+        "exact_checkpoints must be True with shard_state",
         "shard_state: allowed is False in a loop without decentralize()",
         "shard_state: allowed for plain_state_dict() is False",
         "state_dict: allowed is a whole one, got part 1 of 2",

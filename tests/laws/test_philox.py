@@ -51,5 +51,5 @@ def test_messages_are_the_same_without_compiled_code(spec: str) -> None:
 
 
 def test_a_name_that_is_not_known_is_refused() -> None:
-    with pytest.raises(ConfigError, match="draws: allowed are 'mt19937' and 'philox', got 'dice'"):
+    with pytest.raises(ConfigError, match="draws must be 'mt19937' or 'philox', got 'dice'"):
         Key(draws="dice")

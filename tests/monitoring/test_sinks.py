@@ -112,7 +112,7 @@ def print_nothing(record: RoundRecord) -> None:
 @pytest.mark.parametrize("every", [0, -1, True, 2.5])
 def test_every_is_a_count(every: Any) -> None:
     for sink in (lambda: LogSummary(every), lambda: TensorBoard(object(), every)):
-        with pytest.raises(ConfigError, match=f"^every: allowed is an integer >= 1, got {every!r}$"):
+        with pytest.raises(ConfigError, match=f"^every must be an integer >= 1, got {every!r}$"):
             sink()
 
 
@@ -150,7 +150,7 @@ def test_scalars_of_a_writer_at_every_so_many_records_of_a_kind() -> None:
 
 
 def test_a_folder_that_tensorboard_reads(tmp_path: Path) -> None:
-    pytest.importorskip("tensorboard", reason="needs the package tensorboard")
+    pytest.importorskip("tensorboard", reason="requires the package tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     sinks: dict[int, TensorBoard] = {}
@@ -178,7 +178,7 @@ def test_a_folder_that_tensorboard_reads(tmp_path: Path) -> None:
 def test_a_folder_without_tensorboard(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", None)
     with pytest.raises(
-        ConfigError, match=r"^writer: a folder needs the package tensorboard, got 'runs' \(.*monitoring"
+        ConfigError, match=r"^writing to the folder 'runs' requires the package tensorboard \(.*monitoring"
     ):
         TensorBoard("runs")
 
@@ -187,7 +187,7 @@ def test_a_folder_without_tensorboard(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_ranks_share_a_registry() -> None:
-    prometheus_client = pytest.importorskip("prometheus_client", reason="needs the package prometheus-client")
+    prometheus_client = pytest.importorskip("prometheus_client", reason="requires the package prometheus-client")
     registry = prometheus_client.CollectorRegistry()
     records = run_ranks(train, WORKERS, "loopback", (lambda rank: Prometheus(rank, registry),))
     for rank, own in enumerate(records):
@@ -211,7 +211,7 @@ def test_ranks_share_a_registry() -> None:
 
 
 def test_a_new_sink_of_the_same_rank_counts_on() -> None:
-    prometheus_client = pytest.importorskip("prometheus_client", reason="needs the package prometheus-client")
+    prometheus_client = pytest.importorskip("prometheus_client", reason="requires the package prometheus-client")
     registry = prometheus_client.CollectorRegistry()
     for _ in range(2):
         sink = Prometheus(0, registry)
@@ -223,5 +223,5 @@ def test_a_new_sink_of_the_same_rank_counts_on() -> None:
 
 def test_without_prometheus_client(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
-    with pytest.raises(ConfigError, match=r"^sinks: Prometheus for rank 1 needs the package prometheus-client"):
+    with pytest.raises(ConfigError, match=r"^the Prometheus sink of rank 1 requires the package prometheus-client"):
         Prometheus(1)

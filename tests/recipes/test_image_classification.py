@@ -134,7 +134,7 @@ def test_images_take_the_size_of_the_model_and_a_pipeline_answers_as_the_recipe_
         ({"model": "no/such"}, "model: a folder in the Hugging Face format or a hub name is needed, got 'no/such'"),
         ({"data": "nowhere"}, "data: nowhere is no file or folder"),
         ({"shards": 1}, "shards: 0, or at least the number of workers, 2, is needed, got 1"),
-        ({"topology": "rnig"}, "topology: unknown name 'rnig'"),
+        ({"topology": "rnig"}, "topology must be a known name, got 'rnig'"),
     ],
 )
 def test_what_is_wrong_is_said_in_a_sentence(

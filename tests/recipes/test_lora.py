@@ -110,7 +110,7 @@ def test_a_copy_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
         (GOSSIP, {"model": "no/such"}, "lora: model: a folder in the Hugging Face format or a hub name is needed"),
         (GOSSIP, {"data": "no.csv"}, "lora: data: no.csv cannot be read"),
         ({"perod": 4}, {}, "lora: "),
-        ({"period": 0}, {}, "lora: period: "),
+        ({"period": 0}, {}, "lora: period must be "),
         (GOSSIP, {"no_such_flag": 1}, "2"),  # argparse's status; it has printed the sentence itself
     ],
 )

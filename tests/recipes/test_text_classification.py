@@ -101,8 +101,8 @@ def test_a_copy_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
         ({"data": "no.csv"}, "text_classification: data: no.csv cannot be read"),
         ({"test": ""}, "text_classification: data: give a file to train on and one for the test"),
         ({"shards": 1}, "text_classification: shards: 0, or at least the number of workers, 2, is needed, got 1"),
-        ({"topology": "rnig"}, "text_classification: topology: unknown name 'rnig'"),
-        ({"method": "cpd", "compressor": "sing"}, "text_classification: compressor: allowed are "),
+        ({"topology": "rnig"}, "text_classification: topology must be a known name, got 'rnig'"),
+        ({"method": "cpd", "compressor": "sing"}, "text_classification: compressor must be one of "),
     ],
 )  # fmt: skip
 def test_what_is_wrong_is_said_in_a_sentence(

@@ -43,8 +43,8 @@ def test_refusals() -> None:
     directed = np.roll(np.eye(3), 1, axis=1) / 2 + np.eye(3) / 2
     for W, delta, text in (
         (directed, 0.5, "topology must have a symmetric"),
-        (np.eye(3), 0.5, "topology: .* connected"),
-        (np.full((2, 2), 0.4), 0.5, "topology: row 0 of W sums to 0.8"),
+        (np.eye(3), 0.5, "topology must be connected"),
+        (np.full((2, 2), 0.4), 0.5, "topology weights must sum to 1 .* got 0.8 in row 0 of W"),
         (make_topology("one-peer-exponential", 8), 0.5, "one-peer-exponential with 3 different matrices"),
         (make_topology("exponential", 8), 0.5, "exponential, which is directed"),
         (RING, 0.0, "delta must be .*got 0.0"),

@@ -85,7 +85,9 @@ def test_one_peer_hypercube_is_exact_and_symmetric(size):
 
 
 def test_one_peer_hypercube_says_which_sizes_are_allowed():
-    with pytest.raises(ConfigError, match="one-peer-hypercube needs a power of two workers, got 12; use 8 or 16"):
+    with pytest.raises(
+        ConfigError, match="one-peer-hypercube must have a power-of-two number of workers, got 12; use 8 or 16"
+    ):
         make_topology("one-peer-hypercube", 12)
 
 

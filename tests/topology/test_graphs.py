@@ -50,7 +50,9 @@ def test_a_torus_of_one_row_is_a_ring_and_is_made_only_on_demand():
 
 @pytest.mark.parametrize("size", [5, 7, 97])
 def test_torus_says_what_to_use_for_prime_sizes(size):
-    with pytest.raises(ConfigError, match=rf'prime {size}; use {size - 1} or {size + 1} workers, or "ring" or "base"'):
+    with pytest.raises(
+        ConfigError, match=rf'prime .* \({size}\); use {size - 1} or {size + 1} workers, or "ring" or "base"'
+    ):
         make_topology("torus", size)
 
 

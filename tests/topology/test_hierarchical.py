@@ -63,7 +63,9 @@ def test_schedules_inside_and_outside_run_side_by_side():
 
 
 def test_the_reason_names_the_level_that_does_not_fit():
-    with pytest.raises(ConfigError, match="outer=hypercube of hierarchical: hypercube needs a power of two"):
+    with pytest.raises(
+        ConfigError, match="hierarchical cannot use outer=hypercube: outer hypercube must have a power-of-two"
+    ):
         make_topology("hierarchical:group=4,outer=hypercube", 12)
 
 
@@ -89,5 +91,5 @@ def test_permute_keeps_the_gap_and_the_direction_of_every_round():
 
 @pytest.mark.parametrize("order", [[0, 1], [0, 1, 1], [1, 2, 3], []])
 def test_permute_wants_every_rank_once(order):
-    with pytest.raises(ConfigError, match="order: must name each of the ranks 0 to 2 once"):
+    with pytest.raises(ConfigError, match="order must list each rank from 0 to 2 once"):
         permute(make_topology("ring", 3), order)

@@ -165,7 +165,7 @@ def test_any_text_is_a_topology_or_a_sentence(text, size):
         topology = make_topology(text, size)
     except ConfigError as error:
         sentence = str(error)
-    assert topology.size == size if topology else sentence.startswith("topology: ")
+    assert topology.size == size if topology else sentence.startswith("topology ")
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "hierarchical"] + ["hierarchical:group=4"])

@@ -60,12 +60,12 @@ def test_a_schedule_may_mix_graphs_names_and_matrices():
 @pytest.mark.parametrize(
     "schedule, sentence",
     [
-        ([np.eye(4), nx.path_graph(3)], "W of round 1 is for 3 workers and W of round 0 for 4"),
-        ([nx.Graph([(0, 1), (2, 3)]), np.eye(4)], "nothing ever passes between worker 0 and worker 2"),
-        (["ring", "rnig"], "unknown name 'rnig'"),
-        (["ring", 7], "cannot read 7 as a matrix"),
-        ([["ring"]], "cannot read [['ring']] as a matrix"),
-        ([], "must be a square matrix (n, n), got shape (0,)"),
+        ([np.eye(4), nx.path_graph(3)], "got 3 in W of round 1 and 4 in W of round 0"),
+        ([nx.Graph([(0, 1), (2, 3)]), np.eye(4)], "no path between worker 0 and worker 2"),
+        (["ring", "rnig"], "must be a known name, got 'rnig'"),
+        (["ring", 7], "a matrix or a graph, got 7"),
+        ([["ring"]], "a matrix or a graph, got [['ring']]"),
+        ([], "must be square, got shape (0,)"),
     ],
 )
 def test_a_schedule_that_cannot_work_is_refused_in_words(schedule, sentence):
@@ -103,31 +103,31 @@ NAN, SWAP = float("nan"), np.array([[0.0, 1.0], [1.0, 0.0]])
 @pytest.mark.parametrize(
     "spec, size, sentence",
     [
-        ("rnig", 4, "unknown name 'rnig'; allowed are ring, complete, common, star"),
-        (None, 4, "cannot read None as a matrix; allowed are ring"),
-        ([[1.0], [0.5, 0.5]], 2, "cannot read [[1.0], [0.5, 0.5]] as a matrix"),
-        ([0.5, 0.5], 2, "W must be a square matrix (n, n), got shape (2,)"),
-        (np.ones((2, 3)) / 3, 2, "W must be a square matrix (n, n), got shape (2, 3)"),
+        ("rnig", 4, "must be a known name, got 'rnig'; use one of ring, complete, common, star"),
+        (None, 4, "a matrix or a graph, got None; use one of ring"),
+        ([[1.0], [0.5, 0.5]], 2, "a matrix or a graph, got [[1.0], [0.5, 0.5]]"),
+        ([0.5, 0.5], 2, "W must be square, got shape (2,)"),
+        (np.ones((2, 3)) / 3, 2, "W must be square, got shape (2, 3)"),
         (np.empty((0, 2, 2)), 2, "got no matrices"),
-        (PAIR, 3, "'custom' is for 2 workers, but there are 3"),
-        (make_topology("ring", 4), 8, "'ring' is for 4 workers, but there are 8"),
-        ([[1.0, NAN], [0.0, 1.0]], 2, "W[0, 1] is nan; every weight must be finite"),
-        ([[1.5, -0.5], [-0.5, 1.5]], 2, "W[0, 1] is -0.5; every weight must be at least 0"),
-        ([[0.5, 0.5], [0.5, 0.4]], 2, "row 1 of W sums to 0.9; every row and every column must sum to 1"),
-        ([[0.5, 0.5], [0.3, 0.7]], 2, "column 0 of W sums to 0.8"),
+        (PAIR, 3, "must be for 3 workers, got 'custom' for 2 workers"),
+        (make_topology("ring", 4), 8, "must be for 8 workers, got 'ring' for 4 workers"),
+        ([[1.0, NAN], [0.0, 1.0]], 2, "weights must be finite, got nan at [0, 1] of W"),
+        ([[1.5, -0.5], [-0.5, 1.5]], 2, "weights must be at least 0, got -0.5 at [0, 1] of W"),
+        ([[0.5, 0.5], [0.5, 0.4]], 2, "must sum to 1 within 1e-08 in every row and column, got 0.9 in row 1 of W"),
+        ([[0.5, 0.5], [0.3, 0.7]], 2, "got 0.8 in column 0 of W"),
         (
             torch.full((3, 3), 1 / 3),
             3,
-            "sums to 1.00000003; every row and every column must sum to 1 within 1e-08",
+            "must sum to 1 within 1e-08 in every row and column, got 1.00000003",
         ),
-        ([PAIR, [[0.5, 0.5], [0.3, 0.7]]], 2, "column 0 of W of round 1 sums to 0.8"),
-        (np.eye(2), 2, "nothing ever passes between worker 0 and worker 1 (1 of 2 workers are cut off)"),
-        (np.kron(PAIR, np.eye(2)), 4, "between worker 0 and worker 1 (2 of 4 workers are cut off)"),
-        (SWAP, 2, "without ever blending all of them; give every worker a positive weight for itself"),
-        (np.roll(np.eye(5), 1, axis=0), 5, "without ever blending all of them"),
+        ([PAIR, [[0.5, 0.5], [0.3, 0.7]]], 2, "got 0.8 in column 0 of W of round 1"),
+        (np.eye(2), 2, "no path between worker 0 and worker 1 (1 of 2 workers are unreachable)"),
+        (np.kron(PAIR, np.eye(2)), 4, "between worker 0 and worker 1 (2 of 4 workers are unreachable)"),
+        (SWAP, 2, "without ever mixing all of them; give every worker a positive self-weight"),
+        (np.roll(np.eye(5), 1, axis=0), 5, "without ever mixing all of them"),
         # connected over the period, but half of the workers always hold what the other half held before
-        (np.kron(SWAP, PAIR), 4, "without ever blending all of them"),
-        (SimpleNamespace(name="mine", size=2, period=0, matrix=None), 2, "the period must be a whole number"),
+        (np.kron(SWAP, PAIR), 4, "without ever mixing all of them"),
+        (SimpleNamespace(name="mine", size=2, period=0, matrix=None), 2, "period must be a positive integer"),
     ],
 )
 def test_what_cannot_work_is_refused_in_words(spec, size, sentence):
@@ -142,17 +142,17 @@ def test_workers_without_self_weight_are_fine_where_they_blend():
 
 
 def test_rounds_of_different_sizes_are_refused():
-    with pytest.raises(ConfigError, match="W of round 1 is for 1 workers and W of round 0 for 2"):
+    with pytest.raises(ConfigError, match="got 1 in W of round 1 and 2 in W of round 0"):
         CyclicTopology([PAIR, np.eye(1)], "mixed")
 
 
 @pytest.mark.parametrize("size", [0, -1, 2.0, True, "4"])
 def test_size_must_be_a_positive_whole_number(size):
-    with pytest.raises(ConfigError, match="size: the number of workers must be a whole number from 1 on"):
+    with pytest.raises(ConfigError, match=r"size \(the number of workers\) must be a positive integer"):
         make_topology("ring", size)
 
 
 @pytest.mark.parametrize("rank", [-1, 4])
 def test_rank_must_be_a_worker(rank):
-    with pytest.raises(ConfigError, match=rf"rank: {rank} is no worker .* allowed are 0 to 3"):
+    with pytest.raises(ConfigError, match=rf"rank must be from 0 to 3 in .*, got {rank}"):
         make_topology("ring", 4).peers(rank, 0)

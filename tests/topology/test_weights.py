@@ -36,7 +36,7 @@ def test_metropolis_hastings_ignores_self_loops_edge_weights_and_the_order_of_in
 
 
 def test_metropolis_hastings_refuses_a_directed_graph():
-    with pytest.raises(ConfigError, match=r"undirected graph, got a DiGraph.*to_undirected"):
+    with pytest.raises(ConfigError, match=r"must be undirected, got a DiGraph.*to_undirected"):
         metropolis_hastings(nx.DiGraph([(0, 1)]))
 
 
@@ -91,18 +91,18 @@ def weighted(*edges: tuple[int, int, object]) -> nx.Graph:
 @pytest.mark.parametrize(
     "graph, sentence",
     [
-        (nx.DiGraph([(0, 1), (1, 0)]), "undirected graph, got a DiGraph; use graph.to_undirected()"),
-        (nx.Graph(), "the graph has no nodes"),
-        (nx.Graph([(1, 2)]), "the nodes of a graph must be the ranks 0 to 1, got 1, 2; relabel them"),
+        (nx.DiGraph([(0, 1), (1, 0)]), "must be undirected, got a DiGraph; use graph.to_undirected()"),
+        (nx.Graph(), "one node per worker, got no nodes"),
+        (nx.Graph([(1, 2)]), "graph nodes must be the ranks 0 to 1, got 1, 2; relabel them"),
         (nx.Graph([("a", "b")]), "must be the ranks 0 to 1, got 'a', 'b'"),
         (nx.grid_2d_graph(2, 2), "must be the ranks 0 to 3, got (0, 0), (0, 1), (1, 0), ...; relabel"),
-        (nx.Graph([(0, 1, {"weight": 0.5}), (1, 2)]), "1 of the graph's 2 edges have no weight"),
-        (weighted((0, 1, "heavy")), "the weights of a graph's edges must be numbers, got 'heavy'"),
-        (weighted((0, 1, -0.5)), "W[0, 1] is -0.5; every weight must be at least 0"),
-        (weighted((0, 1, 0.75), (1, 2, 0.75)), "W[1, 1] is -0.5; every weight must be at least 0"),
-        (weighted((0, 1, float("nan"))), "is nan; every weight must be finite"),
-        (weighted((0, 1, 1.0)), "without ever blending all of them"),
-        (nx.Graph([(0, 1), (2, 3)]), "nothing ever passes between worker 0 and worker 2"),
+        (nx.Graph([(0, 1, {"weight": 0.5}), (1, 2)]), "weights on all edges or on none, got 1 of 2 without one"),
+        (weighted((0, 1, "heavy")), "edge weights must be numbers, got 'heavy'"),
+        (weighted((0, 1, -0.5)), "weights must be at least 0, got -0.5 at [0, 1] of W"),
+        (weighted((0, 1, 0.75), (1, 2, 0.75)), "weights must be at least 0, got -0.5 at [1, 1] of W"),
+        (weighted((0, 1, float("nan"))), "weights must be finite, got nan"),
+        (weighted((0, 1, 1.0)), "without ever mixing all of them"),
+        (nx.Graph([(0, 1), (2, 3)]), "no path between worker 0 and worker 2"),
     ],
 )
 def test_a_graph_that_cannot_work_is_refused_in_words(graph, sentence):
@@ -111,13 +111,13 @@ def test_a_graph_that_cannot_work_is_refused_in_words(graph, sentence):
 
 
 def test_a_graph_of_another_size_is_refused():
-    with pytest.raises(ConfigError, match="'custom' is for 10 workers, but there are 8"):
+    with pytest.raises(ConfigError, match="must be for 8 workers, got 'custom' for 10 workers"):
         make_topology(nx.petersen_graph(), 8)
 
 
 def test_fastest_mixing_says_what_it_needs(monkeypatch):
     monkeypatch.setitem(sys.modules, "cvxpy", None)  # as if it were not installed
-    with pytest.raises(ConfigError, match=r"fastest_mixing needs cvxpy.*metropolis_hastings"):
+    with pytest.raises(ConfigError, match=r"fastest_mixing requires cvxpy.*metropolis_hastings"):
         fastest_mixing(CLAW)
 
 

@@ -93,7 +93,7 @@ def test_a_run_sends_as_often_as_messages_hide(ranks: RankPool) -> None:
 
 @pytest.mark.parametrize("period", ["often", "auto:share=2", "auto:speed=1", "auto:share=x", ""])
 def test_other_texts_are_refused(period: str) -> None:
-    with pytest.raises(ConfigError, match=r'period: allowed is an integer .* or "auto", got'):
+    with pytest.raises(ConfigError, match=r'period must be an integer .* or "auto", got'):
         DecentConfig(period=period)
 
 

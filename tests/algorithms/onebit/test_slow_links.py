@@ -271,11 +271,11 @@ def test_owners_that_lead_bear_rows_that_are_set_by_hand():
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"outer_rate": 2}, 'outer_rate: allowed is 1 without algorithm="cpd", topology="common", got 2'),
-        ({**SPARSE_EXCHANGE, "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with an outer_rate above 1, got 0.4"),
-        ({**SPARSE_EXCHANGE, "outer_momentum": 0.5}, "outer_momentum: allowed is 0 with an outer_rate above 1"),
-        ({"owner_momentum": 0.5}, 'owner_momentum: allowed is 0 without algorithm="cpd", topology="common", got 0.5'),
-        ({**slow_exchange(4, 8), "momentum_pull": 0.4}, "momentum_pull: allowed is 0 with owner_momentum, got 0.4"),
+        ({"outer_rate": 2}, 'outer_rate must be 1 unless algorithm="cpd" and topology="common", got 2'),
+        ({**SPARSE_EXCHANGE, "momentum_pull": 0.4}, "momentum_pull must be 0 with an outer_rate above 1, got 0.4"),
+        ({**SPARSE_EXCHANGE, "outer_momentum": 0.5}, "outer_momentum must be 0 with an outer_rate above 1"),
+        ({"owner_momentum": 0.5}, 'owner_momentum must be 0 unless algorithm="cpd" and topology="common", got 0.5'),
+        ({**slow_exchange(4, 8), "momentum_pull": 0.4}, "momentum_pull must be 0 with owner_momentum, got 0.4"),
     ],
 )
 def test_the_owners_step_is_refused_where_it_cannot_work(options, sentence):

@@ -118,11 +118,11 @@ def test_refusals() -> None:
     for options, text in (
         (
             {"period": 4, "overlap_steps": 5},
-            "overlap_steps: allowed is an integer from 0 to the steps between two rounds, which is 4, got 5",
+            r"overlap_steps must be an integer from 0 to the number of steps between two rounds \(4\), got 5",
         ),
-        ({"overlap_steps": -1}, "overlap_steps: .*got -1"),
-        ({"overlap_steps": 2, "momentum_sync": "average"}, 'momentum_sync: allowed is "local" with overlap_steps'),
-        ({"message_dtype": "int8"}, "message_dtype: .*got 'int8'"),
+        ({"overlap_steps": -1}, "overlap_steps must be .*got -1"),
+        ({"overlap_steps": 2, "momentum_sync": "average"}, 'momentum_sync must be "local" with overlap_steps'),
+        ({"message_dtype": "int8"}, "message_dtype must be .*got 'int8'"),
     ):
         with pytest.raises(ConfigError, match=text):
             PDSGDM(model_of().parameters(), **options)

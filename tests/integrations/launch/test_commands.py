@@ -162,9 +162,9 @@ def test_deepspeed_is_not_turned_into_ddp_on_cpus(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["--config", '{"perod": 8}', "--", "true"], "perod: no such option (perhaps period is meant)"),
-        (["--config", '{"bits": 5}', "--", "true"], "bits: allowed is 2, 3 or 4, got 5"),
-        (["--config", '{"topology": "rign"}', "--", "true"], "topology: unknown name 'rign'"),
+        (["--config", '{"perod": 8}', "--", "true"], "unknown option perod (did you mean period?)"),
+        (["--config", '{"bits": 5}', "--", "true"], "bits must be 2, 3 or 4, got 5"),
+        (["--config", '{"topology": "rign"}', "--", "true"], "topology must be a known name, got 'rign'"),
         (["--config", '{"algorithm": "cpd", "compressor": "sign:x=1"}', "--", "true"], "sign has no option 'x'"),
         (["--config", "1bit", "--", "true"], "the algorithms are allreduce, onebit"),
         (["--config", "missing.yaml", "true"], "missing.yaml"),
