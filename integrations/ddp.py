@@ -112,19 +112,18 @@ def decentralize(
     """
     DDP.check()
     if hosts is not None and not isinstance(hosts, Hosts):
-        raise ConfigError(f"hosts: allowed is None or what host_groups() returns, got {hosts!r}")
+        raise ConfigError(f"hosts must be None or the result of host_groups(), got {hosts!r}.")
     inner = getattr(model, "_orig_mod", model)
     module = inner
     if (meet := meet or os.environ.get(islands.VARIABLE)) is not None:
         if hosts is not None or not isinstance(optimizer, torch.optim.Optimizer):
-            raise ConfigError("meet: allowed is one optimizer, without hosts")
+            raise ConfigError("meet must be used with a single optimizer and without hosts.")
         return islands.decentralize(inner, optimizer, meet, config, options)
     if hosts is not None:
         if not isinstance(inner, DistributedDataParallel) or inner.process_group is not hosts.intra_node:
             raise ConfigError(
-                "hosts: the model has to be DistributedDataParallel(model, process_group=hosts.intra_node), "
-                "which averages "
-                f"the gradients inside a host; got {type(inner).__name__}"
+                "model must be DistributedDataParallel(model, process_group=hosts.intra_node) with hosts, so that "
+                f"gradients are averaged within each host, got {type(inner).__name__}."
             )
         module, options["process_group"] = inner.module, hosts
     elif isinstance(inner, DistributedDataParallel):
@@ -136,7 +135,9 @@ def decentralize(
     elif isinstance(optimizer, Decentralized):
         if config is not None or options.keys() - {"process_group"}:
             given = sorted([*options, *(["config"] if config is not None else [])])
-            raise ConfigError(f"options: {given} belong to the optimizer, which is decentralised already")
+            raise ConfigError(
+                f"Options must be passed to the optimizer's constructor if it is already decentralized, got {given}."
+            )
         wrappers = [optimizer]
     else:
         wrappers = [Decentralized(optimizer, model=module, config=config, choose_method=choose_method, **options)]
@@ -191,19 +192,22 @@ class GossipState:
     ) -> None:
         DDP.check()
         if isinstance(optimizer, Decentralized):
-            raise ConfigError("optimizer: it is decentralised already; register no gossip_hook, or pass its `.base`")
+            raise ConfigError(
+                "optimizer must be a plain torch optimizer, got one that is already decentralized. Pass its `.base`, "
+                "or do not register gossip_hook."
+            )
         if isinstance(optimizer, LearnsFromAverages):
             raise ConfigError(
-                f"optimizer: {type(optimizer).__name__} has to see gradients before and after they are averaged, "
-                "which a hook cannot show it; use LocalAdamW with decentralize()"
+                f"{type(optimizer).__name__} is not supported with a communication hook, because it needs the "
+                "gradients both before and after averaging. Use LocalAdamW with decentralize()."
             )
         if ddp is not None:
             if not isinstance(getattr(ddp, "_orig_mod", ddp), DistributedDataParallel):
-                raise ConfigError(f"ddp: allowed is None or a DistributedDataParallel, got {type(ddp).__name__}")
+                raise ConfigError(f"ddp must be None or a DistributedDataParallel, got {type(ddp).__name__}.")
             if ddp.find_unused_parameters and not ddp.static_graph:
                 raise ConfigError(
-                    "find_unused_parameters: got True, with which DDP all-reduces at every step under any hook; "
-                    "build DDP with find_unused_parameters=False, or use decentralize()"
+                    "find_unused_parameters must be False, got True, which makes DDP all-reduce at every step with any "
+                    "hook. Build DDP with find_unused_parameters=False, or use decentralize()."
                 )
             ddp.broadcast_buffers = False
         self.optimizer, self.monitor = optimizer, Monitor(sinks)
@@ -211,7 +215,7 @@ class GossipState:
         buffers = [] if module is None else list(module.buffers())
         resolved = resolve(config, options)
         if getattr(resolved, "shard_state", False):  # a script that knows nothing of it would save one rank's part
-            resolved = ConfigError("shard_state: allowed is False in a loop without decentralize(), got True")
+            resolved = ConfigError("shard_state must be False in a training loop without decentralize(), got True.")
         timeout, intra_node = getattr(resolved, "timeout", None), None
         if self._hosts is not None:
             intra_node, process_group = connect(self._hosts.intra_node, timeout), self._hosts.inter_node
@@ -312,8 +316,8 @@ class GossipState:
         self._backwards += 1
         if self._backwards == _SUSPICIOUS_BACKWARDS:
             logger.warning(
-                "gossip_hook has seen %d backward passes and no step of the optimizer that GossipState was given; "
-                "no round runs unless the training loop steps this very object",
+                "gossip_hook has seen %d backward passes but no step of the optimizer that was passed to GossipState. "
+                "Replicas are synchronized only if the training loop steps that same optimizer object.",
                 self._backwards,
             )
 

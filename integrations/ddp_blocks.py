@@ -107,14 +107,14 @@ class BlockSparseState(GradientHookState):
         check_masks(self.masks)
         if self.aggregation not in get_args(Aggregation):
             allowed = ", ".join(get_args(Aggregation))
-            raise ConfigError(f"aggregation: allowed are {allowed}, got {self.aggregation!r}")
+            raise ConfigError(f"aggregation must be one of {allowed}, got {self.aggregation!r}.")
         if self.value_dtype not in (None, torch.bfloat16):
-            raise ConfigError(f"value_dtype: allowed are None and torch.bfloat16, got {self.value_dtype!r}")
+            raise ConfigError(f"value_dtype must be None or torch.bfloat16, got {self.value_dtype!r}.")
         steps = self.warmup_steps
         if isinstance(steps, bool) or not isinstance(steps, int) or steps < 0:
-            raise ConfigError(f"warmup_steps: must be a whole number from 0, got {steps!r}")
+            raise ConfigError(f"warmup_steps must be a non-negative integer, got {steps!r}.")
         if isinstance(self.block, str) and self.block != "tensor":
-            raise ConfigError(f'block: a name can only be "tensor", got {self.block!r}')
+            raise ConfigError(f'block must be an integer, "tensor" or a function, got {self.block!r}.')
         if isinstance(self.block, int):
             check_block(self.block)
 
@@ -263,10 +263,10 @@ class _Exchange(Exchange):
     def check_steps(self, steps: Tensor) -> None:
         """All messages belong to this step; on an accelerator the host does not look."""
         if steps.device.type == "cpu" and (wrong := {s for s in steps.view(-1).tolist() if s != self.step}):
-            others = "the server found others at other steps" if OUT_OF_STEP in wrong else f"others at {sorted(wrong)}"
+            others = "the server found other steps" if OUT_OF_STEP in wrong else f"others are at {sorted(wrong)}"
             raise Disagreement(
-                f"step: rank {self.state.rank} is at {self.step}, {others}; "
-                "every rank has to load the state that it saved, of the same step"
+                f"All ranks must be at the same step, but rank {self.state.rank} is at {self.step} and {others}. "
+                "Every rank must load its own saved state, from the same step."
             )
 
     def _chosen(self, rank: int) -> Tensor:

@@ -92,14 +92,14 @@ class CompressedState(GradientHookState):
             fingerprint.update({field: repr(value) for field, value in self.identity().items()})
         if error_feedback and model is None and self.size > 1 and self.rank == 0:
             logger.warning(
-                "model: got None, so the residuals have no names, and state_dict() will refuse to save them; use "
-                "CompressedState(..., model=ddp_model) if this run is to be saved"
+                "CompressedState has no model, so state_dict() cannot name the residuals and will raise an error. To "
+                "save this run, use CompressedState(..., model=ddp_model).",
             )
         delta = self.compressor.delta(_TYPICAL_LAYOUT)
         if not error_feedback and delta is not None and delta < _MIN_DELTA and self.rank == 0:
             logger.warning(
-                "error_feedback: got False with %r, so what it leaves out of each gradient is lost for good and the "
-                "training may stall away from the optimum; use error_feedback=True or an unbiased compressor",
+                "With error_feedback=False, the compression error of %r is discarded, so training may stall before it "
+                "reaches the optimum. Use error_feedback=True or an unbiased compressor.",
                 self.compressor,
             )
 

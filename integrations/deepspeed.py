@@ -96,7 +96,7 @@ def initialize(
     with told_to_all():
         ready = _ready(resolved)
         if address and BLOCKS in settings:
-            raise ConfigError(f"{BLOCKS}: allowed with meet is nothing, got {settings[BLOCKS]!r}")
+            raise ConfigError(f"{BLOCKS} must be unset with meet, got {settings[BLOCKS]!r}.")
     if address:
         return island.initialize(given, settings, ready, address)
     with told_to_all():
@@ -104,9 +104,11 @@ def initialize(
             check_blocks(settings, settings[BLOCKS], stage_of(settings))
         check(settings, model, optimizer, ready)
         if mesh_param is not None:
-            raise ConfigError(f"mesh_param: allowed is None with decent_opt, got {mesh_param!r}")
+            raise ConfigError(f"mesh_param must be None with decent_opt, got {mesh_param!r}.")
         if mpu is not None and not (stage_of(settings) and isinstance(mpu, ShardGroups)):
-            raise ConfigError(f"mpu: allowed is what shard_groups() answers, in stages 1 to 3, got {mpu!r}")
+            raise ConfigError(
+                f"mpu must be None or, with ZeRO stages 1 to 3, the result of shard_groups(), got {mpu!r}."
+            )
     init_distributed(distributed_port=distributed_port, dist_init_required=dist_init_required)
     stage = stage_of(settings)
     with told_to_all() as fingerprint:  # ranks that differ in these would wait in different collectives
@@ -146,7 +148,7 @@ def attach(engine: Any, config: Source = None) -> Any:
     present: AllReduceEngine | DecentEngine | BlockGradients | None = engine.__dict__.get("decent")
     if present is not None:
         if resolved != present.config:
-            raise ConfigError(f"config: the engine has been given {present.config!r} already, got {resolved!r}")
+            raise ConfigError(f"config must match the engine's existing options, {present.config!r}, got {resolved!r}.")
         return engine
     with told_to_all() as fingerprint:
         refuse_to_meet("DeepSpeed")
@@ -157,12 +159,14 @@ def attach(engine: Any, config: Source = None) -> Any:
         shards = stage_of(settings) > 0
         if shards and not isinstance(engine.mpu, ShardGroups):
             raise ConfigError(
-                f"attach: allowed is ZeRO stage 0, got stage {stage_of(settings)}; make the engine with "
-                "decent_opt.integrations.deepspeed.initialize, which forms the shard groups first"
+                f"The ZeRO stage must be 0 for attach() without shard groups, got stage {stage_of(settings)}. Build "
+                "the engine with decent_opt.integrations.deepspeed.initialize, which forms the shard groups first."
             )
         if shards and group_size(ready) not in (None, engine.mpu.get_data_parallel_world_size()):
             size = engine.mpu.get_data_parallel_world_size()
-            raise ConfigError(f"shard_group_size: the engine's groups have {size} ranks, got {group_size(ready)}")
+            raise ConfigError(
+                f"shard_group_size must match the {size} ranks of the engine's groups, got {group_size(ready)}."
+            )
         masters = masters_of(engine)
     if shards:
         check_same_slices(engine)
@@ -214,7 +218,7 @@ def _method(config: DecentConfig) -> dict[str, str]:
 def _resolved(block: Any) -> DecentConfig | ConfigError:
     """The block as options; an error is the caller's to raise, when all ranks can be told."""
     if not isinstance(block, (dict, str)):
-        return ConfigError(f'{BLOCK}: allowed is a mapping of options such as {{"period": 8}}, got {block!r}')
+        return ConfigError(f'{BLOCK} must be a mapping of options such as {{"period": 8}}, got {block!r}.')
     return resolve(block, {})
 
 

@@ -110,9 +110,9 @@ def decentralize(
     model = getattr(model, "_orig_mod", model)
     if (meet := meet or os.environ.get(VARIABLE)) is not None:
         if mesh is not None:
-            raise ConfigError(f"mesh: allowed with meet is None, for a model sharded over all ranks, got {mesh}")
+            raise ConfigError(f"mesh must be None with meet, which needs a model sharded over all ranks, got {mesh}.")
         if not isinstance(optimizer, torch.optim.Optimizer) or isinstance(optimizer, Decentralized):
-            raise ConfigError(f"optimizer: allowed with meet is one of torch, got {type(optimizer).__name__}")
+            raise ConfigError(f"optimizer must be a plain torch optimizer with meet, got {type(optimizer).__name__}.")
         decentral = decentralize_shards(optimizer, WholeModel(model, optimizer), meet, config, options)
         decentral.register_step_pre_hook(_refuse_scaling)
         return decentral
@@ -162,19 +162,21 @@ def check_optimizer(optimizer: Any) -> None:
     name = type(optimizer).__name__
     if isinstance(optimizer, Decentralized):
         raise ConfigError(
-            "optimizer: it mixes already, and was made of whole parameters; give what makes it: "
-            f"functools.partial({name}, lr=...)"
+            "optimizer must not be decentralized already, because it then holds unsharded parameters. Pass a factory "
+            f"instead: functools.partial({name}, lr=...)."
         )
     if not isinstance(optimizer, torch.optim.Optimizer):
         if not callable(optimizer):
-            raise ConfigError(f"optimizer: a torch optimizer, or a function that makes one of ours, got {name}")
+            raise ConfigError(
+                f"optimizer must be a torch optimizer or a factory for a decent-opt optimizer, got {name}."
+            )
     elif name in _BY_MATRIX:
         raise ConfigError(
-            f"optimizer: {name} looks at whole parameters, and a rank holds shards; allowed are torch.optim.Muon and "
-            f"optimizers that take every element for itself: {', '.join(sorted(_BY_ELEMENT))}"
+            f"optimizer must be torch.optim.Muon or elementwise ({', '.join(sorted(_BY_ELEMENT))}), got {name}, which "
+            "needs whole parameters while each rank holds only shards."
         )
     elif name not in _BY_ELEMENT:
-        logger.warning("%s steps this rank's shards: right if it takes every element for itself, as Adam does", name)
+        logger.warning("%s will step this rank's shards, which is correct only if it is elementwise, like Adam.", name)
 
 
 def _replaces_all_reduce(optimizer: Any, config: Source, options: dict[str, Any], choose_method: bool) -> bool:
@@ -223,7 +225,9 @@ def _checked_bases(optimizer: Any) -> list[torch.optim.Optimizer]:
     bases = [one for one in given if isinstance(one, torch.optim.Optimizer) and not isinstance(one, Decentralized)]
     if several and (not bases or bases != given):
         kinds = ", ".join(type(one).__name__ for one in given)
-        raise ConfigError(f"optimizer: allowed in a list are plain torch ones, at least one, got [{kinds}]")
+        raise ConfigError(
+            f"optimizer must be a nonempty list of plain torch optimizers if it is a list, got [{kinds}]."
+        )
     for one in given:
         check_optimizer(one)
     return bases
@@ -233,5 +237,5 @@ def _refuse_scaling(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) ->
     """An overflow would be found on one shard, and the replica's other shards would step without it."""
     if getattr(optimizer, "found_inf", None) is not None:
         raise ConfigError(
-            "GradScaler: allowed is none with shards; use MixedPrecisionPolicy(param_dtype=torch.bfloat16)"
+            "GradScaler is not supported with sharded parameters. Use MixedPrecisionPolicy(param_dtype=torch.bfloat16)."
         )

@@ -81,12 +81,11 @@ class ShardedBlocks:
                 groups = shard_groups(model, mesh)
                 if own := [name for name, p in model.named_parameters() if is_ddp_ignored(p)]:
                     raise ConfigError(
-                        f"model: allowed with m/n blocks is one of which every replica has a copy, "
-                        f"got {short_repr(own)}, "
-                        "which has none"
+                        "model must have a copy of every parameter in each replica with m/n blocks, got "
+                        f"{short_repr(own)} without copies."
                     )
                 if isinstance(warmup_steps, bool) or not isinstance(warmup_steps, int) or warmup_steps < 0:
-                    raise ConfigError(f"warmup_steps: must be a whole number from 0, got {warmup_steps!r}")
+                    raise ConfigError(f"warmup_steps must be a non-negative integer, got {warmup_steps!r}.")
                 fingerprint["warmup_steps"], fingerprint["seed"] = repr(warmup_steps), repr(seed)
                 fingerprint["options"] = repr((tau, estimator, masks, block, aggregation))
             check_same_slices(model, groups.inter_node, world)

@@ -71,8 +71,8 @@ def decentralize(
     refuse_to_meet("Horovod")
     if hasattr(optimizer, "_allreduce_grad_async"):
         raise ConfigError(
-            "optimizer: got one of hvd.DistributedOptimizer, which averages gradients at every step; pass the "
-            "optimizer that it was made from"
+            "optimizer must be a plain torch optimizer, got an hvd.DistributedOptimizer, which averages gradients at "
+            "every step. Pass the optimizer that it was created from."
         )
     timeout = getattr(resolve(config, options), "timeout", 300.0)
     transport = HorovodTransport(process_set, timeout)

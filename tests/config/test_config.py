@@ -577,7 +577,7 @@ def test_a_default_of_a_class_is_weaker_than_the_config_and_an_argument_stronger
 
 def test_an_optimizer_that_is_decentralised_already_takes_no_config() -> None:
     model = nn.Linear(2, 1)
-    with pytest.raises(ConfigError, match=r"options: \['config', 'period'\] belong to the optimizer"):
+    with pytest.raises(ConfigError, match=r"optimizer's constructor .*, got \['config', 'period'\]"):
         decentralize(model, PDSGDM(model.parameters()), config={}, period=3)
 
 

@@ -201,7 +201,7 @@ def resumed(rank: int) -> tuple[bool, str]:
 
 
 def test_saved_and_resumed(worlds: Worlds) -> None:
-    assert worlds[2].run(resumed) == [(True, f"rank: the saved state has 5, this one {rank}") for rank in range(2)]
+    assert worlds[2].run(resumed) == [(True, f"rank must be {rank} in the saved state, got 5.") for rank in range(2)]
 
 
 def alone(rank: int) -> tuple[bool, int]:
@@ -240,10 +240,10 @@ def refusals(rank: int) -> list[str]:
 def test_refusals_on_every_rank(worlds: Worlds) -> None:
     fields = ["op", "op", "groups", "sparse_as_dense", "gradient_predivide_factor"]
     begins = [
-        *(f"{field}: " for field in fields),
+        *(f"{field} must be " for field in fields),
         "compressor must be one of ",
         "compressor must be the same on all ranks",
-        "optimizer: ",
+        "optimizer must come from",
     ]
     for messages in worlds[2].run(refusals):
         for message, begin in zip(messages, begins, strict=True):

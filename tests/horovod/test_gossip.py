@@ -222,7 +222,7 @@ def in_process_sets(rank: int) -> tuple[torch.Tensor, str]:
 
 def test_a_process_set_mixes_by_itself(worlds: Worlds) -> None:
     results = worlds[4].run(in_process_sets)
-    assert results[1][1].startswith("process_set: this rank is no member")
+    assert results[1][1].startswith("process_set must include this rank")
     assert torch.equal(results[1][0], flat(net()))
     for rank in (2, 3):
         assert torch.equal(results[rank][0], results[0][0])
@@ -320,7 +320,7 @@ def test_refusals_on_every_rank(worlds: Worlds) -> None:
             messages,
             (
                 "The launcher started 2 processes (HOROVOD_SIZE)",
-                "optimizer: got one of hvd.DistributedOptimizer",
+                "optimizer must be a plain torch optimizer, got an hvd.DistributedOptimizer",
                 "period must be the same on all ranks",
                 "on_peer_loss: ",
                 "transport: ",

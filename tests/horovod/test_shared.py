@@ -276,9 +276,11 @@ def test_sparse_gradients_are_averaged_whole_or_refused(worlds: Worlds) -> None:
     try:
         for found, expected, dense, grouped in pool.run(sparse_gradients):
             assert torch.allclose(found, expected, atol=1e-7)
-            assert dense.startswith("compression: it is for the gradients of named_parameters only")
+            assert dense.startswith("compression must be applied only to the gradients of named_parameters")
             assert "sparse_as_dense=False" in dense
-            assert grouped.startswith("groups: groups.table.weight has sparse gradients")
+            assert grouped.startswith(
+                "groups must not contain groups.table.weight, because Horovod cannot group sparse"
+            )
     finally:
         pool.close()
 
@@ -427,12 +429,12 @@ def refusals(rank: int) -> list[str]:
 
 def test_refusals_on_every_rank(worlds: Worlds) -> None:
     begins = [
-        "compressor: an all-reduce",
+        "compressor must be random-blocks or randk",
         "share",
-        "value_dtype: ",
+        "value_dtype must be ",
         "seed must be the same on all ranks",
-        "compression: it is for",
-        "op: Adasum",
+        "compression must be applied only",
+        "op must be hvd.Average or hvd.Sum, got Adasum",
     ]
     for messages in worlds[2].run(refusals):
         for message, begin in zip(messages, begins, strict=True):

@@ -226,9 +226,11 @@ def refusals(rank: int) -> list[str]:
 
 def test_refusals(ranks: RankPool) -> None:
     twice, unused, options, typo = ranks.run(refusals, 2)[0]
-    assert "decentralised already" in twice
-    assert unused.startswith("find_unused_parameters: got True") and "decentralize()" in unused
-    assert options == "options: ['period'] belong to the optimizer, which is decentralised already"
+    assert "already decentralized" in twice
+    assert unused.startswith("find_unused_parameters must be False, got True") and "decentralize()" in unused
+    assert options == (
+        "Options must be passed to the optimizer's constructor if it is already decentralized, got ['period']."
+    )
     assert typo.startswith("unknown option periods (did you mean period?); it must be one of period, topology")
 
 

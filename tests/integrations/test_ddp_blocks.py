@@ -358,7 +358,7 @@ def copied(rank: int, how: str, options: dict[str, Any]) -> tuple[bool, str]:
 )
 def test_a_copy_goes_on_where_the_original_was(ranks: RankPool, how: str, options: dict[str, Any]) -> None:
     for same, complaint in ranks.run(copied, 2, (how, options)):
-        assert same and complaint == "BlockSparseState: this is a copy; call bind(ddp_model) before it is used"
+        assert same and complaint == "A copied BlockSparseState must be bound before use. Call bind(ddp_model) first."
 
 
 def overflow(rank: int, bad: float, options: dict[str, Any]) -> tuple[list[Tensor], list[float]]:
@@ -487,16 +487,16 @@ def test_refusals(ranks: RankPool) -> None:
             "estimator: allowed are unbiased, error_feedback, control_variate, got 'biased'",
             "masks: allowed are independent, permutation, shared, got 'mine'",
             "block: must be a positive whole number of elements, or a sequence of such, got 0",
-            "block: a name can only be \"tensor\", got 'row'",
-            "aggregation: allowed are gather, server, got 'ring'",
-            "value_dtype: allowed are None and torch.bfloat16, got torch.float16",
-            "warmup_steps: must be a whole number from 0, got -1",
+            "block must be an integer, \"tensor\" or a function, got 'row'.",
+            "aggregation must be one of gather, server, got 'ring'.",
+            "value_dtype must be None or torch.bfloat16, got torch.float16.",
+            "warmup_steps must be a non-negative integer, got -1.",
         ]
         assert texts[9].startswith("tau must be the same on all ranks")
         assert texts[10].startswith("aggregation must be the same on all ranks")
-        assert texts[11].startswith("model: residuals are saved by parameter name")
-        assert "pass the DDP model that the hook is registered on" in texts[12]
-        assert "build embeddings with sparse=False" in texts[13]
+        assert texts[11].startswith("model must be given to save the residuals, which are stored by parameter name")
+        assert "Pass the DDP model that the hook is registered on" in texts[12]
+        assert "Build embeddings with sparse=False" in texts[13]
 
 
 def out_of_step(rank: int, aggregation: str) -> None:
@@ -511,7 +511,8 @@ def test_ranks_out_of_step_are_named(ranks: RankPool, aggregation: str) -> None:
         ranks.run(out_of_step, 3, (aggregation,), timeout=20)
     assert sorted(error.value.reports) == [0, 1, 2]
     for rank, text in error.value.reports.items():
-        assert f"{Disagreement.__name__}: step: rank {rank} is at {6 if rank == 2 else 1}, " in text
+        found = f"rank {rank} is at {6 if rank == 2 else 1} and "
+        assert f"{Disagreement.__name__}: All ranks must be at the same step, but {found}" in text
 
 
 def deserted(rank: int, aggregation: str) -> None:
@@ -548,7 +549,7 @@ def warnings(rank: int) -> list[str]:
 def test_warns_of_what_does_not_pay(ranks: RankPool) -> None:
     (dear,), *others = ranks.run(warnings, 3)
     assert dear.startswith("block_sparse_hook sends ")
-    assert dear.endswith("tau = 0.9 with aggregation 'gather' does not pay with 3 workers")
+    assert dear.endswith("tau = 0.9 with aggregation 'gather' does not reduce traffic with 3 workers")
     assert others == [[], []]
 
 

@@ -214,12 +214,14 @@ def test_a_state_that_does_not_fit_is_refused(ranks: RankPool) -> None:
     texts = ranks.run(refused_states, 2)[0]
     fields = ("compressor", "rank", "workers", "error_feedback", "seed")
     for field, text in zip(fields, texts, strict=False):
-        assert text.startswith(f"{field}: the saved state has ") and "begin with memories of zero" in text
+        assert text.startswith(f"{field} must be ") and " in the saved state, got " in text
+        assert "start from a zero state" in text
     assert texts[5:] == [
-        "residuals of other: the saved state has (2,), the model nothing",
-        "residuals of first.weight: the saved state has nothing, the model (64, 6)",
-        "residuals of first.weight: the saved state has (3,), the model (64, 6)",
-        "model: residuals are saved by parameter name; use CompressedState(..., model=ddp_model)",
+        "residuals of other must match the model, which has nothing, got (2,) in the saved state.",
+        "residuals of first.weight must match the model, which has (64, 6), got nothing in the saved state.",
+        "residuals of first.weight must match the model, which has (64, 6), got (3,) in the saved state.",
+        "model must be given to save the residuals, which are stored by parameter name. "
+        "Use CompressedState(..., model=ddp_model).",
     ]
 
 
@@ -403,8 +405,8 @@ def test_refusals(ranks: RankPool) -> None:
         assert seed.startswith("seed must be the same on all ranks, got ")
         assert compressor.startswith("compressor must be the same on all ranks")
         assert dtype.startswith("parameter first.weight must be the same on all ranks")
-        assert "pass the DDP model that the hook is registered on" in other
-        assert "build embeddings with sparse=False" in sparse
+        assert "Pass the DDP model that the hook is registered on" in other
+        assert "Build embeddings with sparse=False" in sparse
 
 
 def out_of_step(rank: int) -> None:
@@ -438,8 +440,9 @@ def warnings(rank: int) -> list[str]:
 def test_warns_of_what_is_lost_and_of_what_does_not_pay(ranks: RankPool) -> None:
     first, *others = ranks.run(warnings, 3)
     lost, dear = first
-    assert lost.startswith("error_feedback: got False with Sign(") and "use error_feedback=True" in lost
-    assert dear.startswith("compressed_hook sends ") and "Identity() does not pay with 3 workers" in dear
+    assert lost.startswith("With error_feedback=False, the compression error of Sign(")
+    assert "Use error_feedback=True" in lost
+    assert dear.startswith("compressed_hook sends ") and "Identity() does not reduce traffic with 3 workers" in dear
     assert others == [[], []]
 
 

@@ -101,9 +101,9 @@ def test_bfloat16_workers_stay_equal(pool: RankPool) -> None:
     ("stage", "options", "beginning"),
     [
         (0, {"tua": 0.25}, "unknown option tua (did you mean tau?); it must be one of warmup_steps, tau, "),
-        (0, {"warmup_steps": -1}, "warmup_steps: allowed is a whole number from 0, got -1"),
-        (0, 0.25, "decent_opt_blocks: allowed is a mapping of options, got 0.25"),
-        (1, {}, "decent_opt_blocks: allowed is ZeRO stage 0, got stage 1"),
+        (0, {"warmup_steps": -1}, "warmup_steps must be a non-negative integer, got -1"),
+        (0, 0.25, "decent_opt_blocks must be a mapping of options, got 0.25"),
+        (1, {}, "The ZeRO stage must be 0 with decent_opt_blocks, got stage 1"),
     ],
 )
 def test_what_is_refused(stage: int, options: Any, beginning: str) -> None:
@@ -115,5 +115,5 @@ def test_what_is_refused(stage: int, options: Any, beginning: str) -> None:
 
 def test_both_blocks_are_refused() -> None:
     config = {**small.settings(Cell(), {}), "decent_opt_blocks": {}}
-    with pytest.raises(ConfigError, match="decent_opt_blocks: allowed without the block decent_opt, got both"):
+    with pytest.raises(ConfigError, match="must have either decent_opt_blocks or decent_opt, got both"):
         small.engine_of(Cell(), config)

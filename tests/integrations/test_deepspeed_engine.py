@@ -218,25 +218,29 @@ REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [  # block, settings
     ({"perid": 4}, {}, "unknown option perid (did you mean period?); it must be one of period, "),
     ({"period": 0}, {}, "period must be an integer from 1 to 10**15"),
     ({"shard_group_size": 2, "host_size": 4}, zero(2), "host_size must be unset or equal to shard_group_size"),
-    ({"shard_group_size": 2}, zero(0), "shard_group_size: allowed is None with ZeRO stage 0, got 2"),
+    (
+        {"shard_group_size": 2},
+        zero(0),
+        "shard_group_size must be None with ZeRO stage 0, where every rank holds a replica, got 2",
+    ),
     (
         {"shard_group_size": 2},
         zero(2, offload_optimizer={"device": "nvme"}),
-        "zero_optimization.offload_optimizer.device: allowed is nothing or 'none' or 'cpu' with decent_opt",
+        "zero_optimization.offload_optimizer.device must be unset or 'none' or 'cpu' with decent_opt",
     ),
     (
         {"shard_group_size": 2},
         zero(3, zero_hpz_partition_size=2),
-        "zero_optimization.zero_hpz_partition_size: allowed is nothing or 1 with decent_opt",
+        "zero_optimization.zero_hpz_partition_size must be unset or 1 with decent_opt",
     ),
-    ({}, {"tensor_parallel": {"autotp_size": 2}}, "tensor_parallel.autotp_size: allowed is nothing or 0 or 1"),
-    ({}, {"sequence_parallel_size": 2, "data_parallel_size": 2}, "sequence_parallel_size: allowed is nothing or 1"),
-    ({}, {"fp16": {"enabled": True}}, "fp16: allowed is false with ZeRO stage 0, "),
-    ({"on_peer_loss": "continue"}, {}, 'on_peer_loss: allowed is "raise" with DeepSpeed'),
+    ({}, {"tensor_parallel": {"autotp_size": 2}}, "tensor_parallel.autotp_size must be unset or 0 or 1"),
+    ({}, {"sequence_parallel_size": 2, "data_parallel_size": 2}, "sequence_parallel_size must be unset or 1"),
+    ({}, {"fp16": {"enabled": True}}, "fp16 must be disabled with ZeRO stage 0, "),
+    ({"on_peer_loss": "continue"}, {}, 'on_peer_loss must be "raise" with DeepSpeed'),
     (
         {"algorithm": "cpd", "dense": ["*bias"], "shard_group_size": 2},
         zero(1),
-        "dense: allowed is nothing with ZeRO stage 1",
+        "dense must be unset with ZeRO stage 1",
     ),
 ]
 
@@ -260,7 +264,7 @@ def test_fp16_is_refused_where_the_device_cannot(monkeypatch: pytest.MonkeyPatch
     cell = Cell(1)
     config = {**small.settings(cell, small.block_of(cell)), "fp16": {"enabled": True}}
     message = refused(lambda: small.engine_of(cell, config))
-    assert message == 'fp16: allowed is false on this device, got true; set "bf16": {"enabled": true} instead'
+    assert message == 'fp16 must be disabled on this device, which does not support it. Set "bf16": {"enabled": true}.'
 
 
 def test_models_and_optimizers_that_cannot_work_are_refused(tmp_path: Path) -> None:
@@ -272,13 +276,14 @@ def test_models_and_optimizers_that_cannot_work_are_refused(tmp_path: Path) -> N
     file.write_text(json.dumps(small.settings(Cell(), {})))
     model = small.net()
     message = refused(lambda: initialize(model=model, optimizer=PDSGDM(model.parameters()), config=str(file)))
-    assert message.startswith("optimizer: allowed is a bare one, such as torch.optim.AdamW, got PDSGDM")
+    assert message.startswith("optimizer must be a plain optimizer such as torch.optim.AdamW, got PDSGDM")
     pipeline = PipelineModule.__new__(PipelineModule)
     nn.Module.__init__(pipeline)
-    assert refused(lambda: initialize(model=pipeline, config=str(file))).startswith("model: allowed is a module that ")
+    assert refused(lambda: initialize(model=pipeline, config=str(file))).startswith("model must be unsharded or ")
     bad = {"optimizer": small.sgd(model), "config": str(file)}
-    assert refused(lambda: initialize(model=model, mpu=object(), **bad)).startswith("mpu: allowed is what shard_groups")
-    assert refused(lambda: initialize(model=model, mesh_param=(1, 1), **bad)).startswith("mesh_param: allowed is None")
+    message = refused(lambda: initialize(model=model, mpu=object(), **bad))
+    assert message.startswith("mpu must be None or, with ZeRO stages 1 to 3, the result of shard_groups")
+    assert refused(lambda: initialize(model=model, mesh_param=(1, 1), **bad)).startswith("mesh_param must be None")
 
 
 def refused_by_all(rank: int, case: str) -> str:
@@ -304,10 +309,13 @@ def refused_by_all(rank: int, case: str) -> str:
 @pytest.mark.parametrize(
     ("case", "expected"),
     [
-        ("world", "ConfigError: shard_group_size: allowed is a divisor of the 2 ranks, got 3"),
+        ("world", "ConfigError: shard_group_size must be a divisor of the 2 ranks, got 3"),
         ("one rank", "Disagreement: rank 1 rejected its configuration: ConfigError: period must be"),
         ("alike", "Disagreement: period must be the same on all ranks, got 2 on rank 0 and 3 on rank 1"),
-        ("attach", "ConfigError: attach: allowed is ZeRO stage 0, got stage 1; make the engine with"),
+        (
+            "attach",
+            "ConfigError: The ZeRO stage must be 0 for attach() without shard groups, got stage 1. Build the engine",
+        ),
     ],
 )
 def test_every_rank_hears_of_it(pool: RankPool, case: str, expected: str) -> None:
@@ -344,7 +352,7 @@ def test_attach_is_idempotent_and_rounds_reach_the_monitor(pool: RankPool, tmp_p
     for again, rounds, message in pool.run(attached, 2, (str(tmp_path),)):
         assert again
         assert rounds == 2
-        assert message.startswith("config: the engine has been given ")
+        assert message.startswith("config must match the engine's existing options, ")
     lines = (tmp_path / "run" / "decent_opt_gossip_sent_MB.csv").read_text().splitlines()
     assert [float(line.split(",")[0]) for line in lines[1:]] == [2 * 2 * 5, 4 * 2 * 5]  # samples
     assert all(4 * 119 / 1e6 < float(line.split(",")[1]) < 6 * 119 / 1e6 for line in lines[1:])

@@ -78,7 +78,7 @@ def test_other_versions_are_told_which_were_tested(
     for _ in range(2):
         deepspeed_private.check_engine(engine)
     tested = ", ".join(deepspeed_private.TESTED["deepspeed"])
-    assert caplog.messages == [f"deepspeed 9.8.7: tested are {tested}"]
+    assert caplog.messages == [f"deepspeed 9.8.7 is untested. The tested versions are {tested}."]
     del engine.param_names
     with pytest.raises(ConfigError) as error:
         deepspeed_private.check_engine(engine)
@@ -91,9 +91,9 @@ def test_other_versions_are_told_which_were_tested(
 # -- bad blocks ----------------------------------------------------------------------------------------------------
 
 BAD: list[tuple[object, str]] = [
-    (5, 'decent_opt: allowed is a mapping of options such as {"period": 8}, got 5'),
-    (None, "decent_opt: allowed is a mapping"),
-    ([], "decent_opt: allowed is a mapping"),
+    (5, 'decent_opt must be a mapping of options such as {"period": 8}, got 5'),
+    (None, "decent_opt must be a mapping"),
+    ([], "decent_opt must be a mapping"),
     ("nowhere.json", "config must be a readable file, got 'nowhere.json'"),
     ({"period": "often"}, "period must be an integer from 1"),
     ({"topology": "rings"}, "topology must be a known name, got 'rings'"),
@@ -103,10 +103,10 @@ BAD: list[tuple[object, str]] = [
     ({1: 2}, "unknown option 1"),
 ]
 BAD_STAGES: list[tuple[object, str]] = [
-    (True, "zero_optimization: allowed is "),
-    (3, "zero_optimization: allowed is "),
-    ({"stage": "2"}, "zero_optimization.stage: allowed are 0, 1, 2 and 3, got '2'"),
-    ({"stage": 4}, "zero_optimization.stage: allowed are 0, 1, 2 and 3, got 4"),
+    (True, "zero_optimization must be "),
+    (3, "zero_optimization must be "),
+    ({"stage": "2"}, "zero_optimization.stage must be 0, 1, 2 or 3, got '2'"),
+    ({"stage": 4}, "zero_optimization.stage must be 0, 1, 2 or 3, got 4"),
 ]
 
 

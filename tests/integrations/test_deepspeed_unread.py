@@ -49,7 +49,7 @@ def test_the_dotted_call_does_not_train_past_a_block(deepspeed_ranks: RankPool) 
     pytest.importorskip("deepspeed", reason="deepspeed is not installed")
     (dotted,) = deepspeed_ranks.run(stepped, 1, ("dotted",))
     for name in ("a block, with ZeRO", "blocks of gradients"):
-        assert "call decent_opt.integrations.deepspeed.initialize" in dotted[name]
+        assert "Call decent_opt.integrations.deepspeed.initialize" in dotted[name]
     assert "'decent-opt'" in dotted["a slip of the pen"]
     assert dotted["none"] == ""
     (ours,) = deepspeed_ranks.run(stepped, 1, ("ours",))

@@ -175,7 +175,7 @@ def test_accelerate_equals_the_loop_by_hand(ranks: RankPool, names: str, config:
 def test_who_the_workers_are(ranks: RankPool, names: str, config: Any, workers: int, lines: int) -> None:
     first, *others = run(ranks, names, accelerated, config=config)
     assert first["workers"] == workers and not any(one["told"] for one in others)
-    assert ['"auto" sends 2 times fewer bytes' in line for line in first["told"]] == [True] * lines
+    assert ['"auto" would send 2 times fewer bytes' in line for line in first["told"]] == [True] * lines
 
 
 def test_the_average_has_one_value_of_buffers(ranks: RankPool) -> None:
@@ -192,20 +192,20 @@ def test_without_the_option_hosts_change_nothing(ranks: RankPool, does: str) -> 
     ("config", "does", "sentence"),
     [
         ({"host_size": 3}, "", "host_size must be a divisor of the 4 ranks, got 3"),
-        ({"host_size": 4}, "", "host_size: allowed is None or 1 where all ranks would be one worker, got 4"),
+        ({"host_size": 4}, "", "host_size must be None or 1 when all ranks would form a single worker, got 4"),
         ([{"host_size": 0}, AUTO, AUTO, AUTO], "", 'must be None, "auto" or an integer from 1 to 10**15, got 0'),
         ([{"host_size": 2}, {}, {}, {}], "", "must be the same on all ranks"),
         ({**AUTO, "overlap_steps": 1}, "", "overlap_steps: allowed is 0 with hosts, got 1"),
         ({**AUTO, "on_peer_loss": "continue"}, "", 'on_peer_loss: "continue" works on processes without hosts'),
         ({**AUTO, "message_path": "device"}, "", "message_path: allowed is"),
-        (AUTO, "joins", "where join() lets ranks take different numbers of steps, got 'auto'"),
-        (AUTO, "LBFGS", "where LBFGS steps by each rank's own loss"),
+        (AUTO, "joins", "when join() lets ranks take different numbers of steps, got 'auto'"),
+        (AUTO, "LBFGS", "when LBFGS uses each rank's local loss in its step"),
         (AUTO, "ours", "host_size: allowed is None or 1 here, got 'auto'; it is for a torch optimizer"),
-        (AUTO, "sparse", "where the model has sparse gradients"),
-        (AUTO, "expert", "where each rank has a part of the model for itself"),
-        (AUTO, "unfreezes", "where the ranks of a host differ in the gradient of 0.weight"),
-        (AUTO, "bypasses", "where the ranks of a host differ in the gradient of 0.weight"),
-        (AUTO, "changes", "where the ranks of a host differ in 0."),
+        (AUTO, "sparse", "when the model has sparse gradients"),
+        (AUTO, "expert", "when each rank has parameters or buffers that DDP ignores"),
+        (AUTO, "unfreezes", "when the ranks of a host differ in the gradient of 0.weight"),
+        (AUTO, "bypasses", "when the ranks of a host differ in the gradient of 0.weight"),
+        (AUTO, "changes", "when the ranks of a host differ in 0."),
     ],
 )
 def test_every_rank_refuses(ranks: RankPool, config: Any, does: str, sentence: str) -> None:
@@ -215,7 +215,7 @@ def test_every_rank_refuses(ranks: RankPool, config: Any, does: str, sentence: s
 
 def test_uneven_hosts_are_refused(ranks: RankPool) -> None:
     for one in run(ranks, "aaab", accelerated, config=AUTO):
-        assert "where the hosts have different numbers of ranks, [3, 1], got 'auto'" in one["error"]
+        assert "when the hosts have different numbers of ranks, [3, 1], got 'auto'" in one["error"]
 
 
 def with_other_ddp(rank: int, has: str) -> Result:

@@ -456,24 +456,24 @@ def refused(rank: int, case: str) -> str:
 
 
 REFUSED = {
-    "plain": "model: first.weight is not sharded; call fully_shard",
-    "layers only": "model: second.weight is not sharded; call fully_shard on the whole model",
-    "ddp": "use decent_opt.integrations.ddp",
-    "fsdp1": "use torch.distributed.fsdp.fully_shard",
-    "world": "mesh: the model is sharded over ranks [0, 1, 2, 3], so none of its dimensions goes across replicas",
-    "no mesh": "mesh: allowed is None with a model that fully_shard was given a mesh of replicas and shards for",
+    "plain": "model must be fully sharded, but first.weight is not sharded. Call fully_shard",
+    "layers only": "model must be fully sharded, but second.weight is not sharded. Call fully_shard on the root module",
+    "ddp": "Use decent_opt.integrations.ddp",
+    "fsdp1": "Use torch.distributed.fsdp.fully_shard",
+    "world": "mesh must have a dimension across replicas, but the model is sharded over ranks [0, 1, 2, 3]",
+    "no mesh": "mesh must be given unless the model is sharded over a mesh with replicate and shard dimensions",
     "one rank": "is not sharded",
-    "meta": "model: first.weight is on meta, its mesh on cpu",
-    "names": "mesh: allowed is one of two named dimensions or more",
-    "one dimension": "mesh: allowed is one of two named dimensions or more",
+    "meta": "on the mesh's device (cpu), without an offload policy, got first.weight on meta",
+    "names": "mesh must have at least two named dimensions",
+    "one dimension": "mesh must have at least two named dimensions",
     "option": "period must be ",
     "differs": "period",
     "on_peer_loss": "on_peer_loss: ",
-    "adafactor": "optimizer: Adafactor looks at whole parameters",
+    "adafactor": "got Adafactor, which needs whole parameters",
     "mixes already": "functools.partial(LocalAdamW, lr=...)",
-    "no optimizer": "optimizer: a torch optimizer, or a function that makes one of ours, got str",
-    "not the model's": "optimizer: parameter 0 of group 1 is none of the model's",
-    "scaler": "GradScaler: allowed is none with shards",
+    "no optimizer": "optimizer must be a torch optimizer or a factory for a decent-opt optimizer, got str",
+    "not the model's": "only the model's parameters, but parameter 0 of group 1 is not one of them",
+    "scaler": "GradScaler is not supported with sharded parameters",
     "copy": "cannot be copied",
     "pickle": "cannot be pickled",
 }
@@ -516,8 +516,8 @@ def test_an_optimizer_of_another_kind_is_warned_of(caplog: pytest.LogCaptureFixt
         pass
 
     check_optimizer(Lion([nn.Parameter(torch.zeros(1))], lr=0.1))
-    assert "Lion steps this rank's shards" in caplog.text
-    with pytest.raises(ConfigError, match=r"allowed are torch\.optim\.Muon"):
+    assert "Lion will step this rank's shards" in caplog.text
+    with pytest.raises(ConfigError, match=r"optimizer must be torch\.optim\.Muon"):
         check_optimizer(type("Muon", (Lion,), {})([nn.Parameter(torch.zeros(2, 2))], lr=0.1))
 
 

@@ -102,7 +102,7 @@ def over_both_dimensions(rank: int, named: bool, blocks: bool) -> str:
 
 def test_who_has_copies_is_not_guessed(ranks: RankPool) -> None:
     for answer in ranks.run(over_both_dimensions, 4, (False, False)):
-        assert 'got 1.weight over "shard" and 0.weight over "replicate"' in answer
+        assert 'got 1.weight sharded over "shard" and 0.weight over "replicate"' in answer
         assert '_set_params_and_buffers_to_ignore_for_model(model, ["0.weight"])' in answer
     assert ranks.run(over_both_dimensions, 4, (True, False)) == ["untouched"] * 4
     for answer in ranks.run(over_both_dimensions, 4, (True, True)):

@@ -166,11 +166,11 @@ def refused(rank: int, case: str) -> str:
 @pytest.mark.parametrize(
     ("case", "expected"),
     [
-        ("pipeline", "got ['stage', 'replicate'] over which it is not; stages of a pipeline are mixed by decent_opt."),
-        ("world", "so none of its dimensions goes across replicas"),
+        ("pipeline", "is not sharded over, got ['stage', 'replicate']. For pipeline stages, use decent_opt."),
+        ("world", "mesh must have a dimension across replicas"),
         (
             "no mesh",
-            'use fully_shard(..., mesh=init_device_mesh(device, (2, 4), mesh_dim_names=("replicate", "shard")))',
+            'Use fully_shard(..., mesh=init_device_mesh(device, (2, 4), mesh_dim_names=("replicate", "shard")))',
         ),
     ],
 )

@@ -126,7 +126,7 @@ def test_nobody_waits_for_a_rank_that_takes_no_step(ranks: RankPool) -> None:
 def refused(rank: int) -> None:
     for wrong in ([], ["adamw"]):
         model, _ = sharded(hybrid=True)
-        with pytest.raises(ConfigError, match="optimizer: allowed in a list are plain torch ones, at least one, got"):
+        with pytest.raises(ConfigError, match=r"optimizer must be a nonempty list of plain torch optimizers .*, got"):
             decentralize(model, wrong if rank == 1 else both(model))
 
 

@@ -378,7 +378,7 @@ def test_refusals(ranks: RankPool) -> None:
         "shard_state: allowed is False without hosts= or host_size",
         "shard_state: allowed is False with LBFGS",
         "exact_checkpoints must be True with shard_state",
-        "shard_state: allowed is False in a loop without decentralize()",
+        "shard_state must be False in a training loop without decentralize()",
         "shard_state: allowed for plain_state_dict() is False",
         "state_dict: allowed is a whole one, got part 1 of 2",
         *["state_dict: allowed is a whole one or part 2 of 2, got part 1 of 2"] * 2,

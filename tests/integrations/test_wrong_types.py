@@ -10,11 +10,20 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations import ddp, fsdp
 
 
-@pytest.mark.parametrize("name", ["hosts", "process_group", "mesh", "ddp", "meet"])
-def test_it_is_refused_in_a_sentence(name: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "begins"),
+    [
+        ("hosts", "hosts must be"),
+        ("process_group", "process_group must be"),
+        ("mesh", "mesh must be"),
+        ("ddp", "ddp must be"),
+        ("meet", "meet must be"),
+    ],
+)
+def test_it_is_refused_in_a_sentence(name: str, begins: str) -> None:
     model = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     make = {"mesh": fsdp.decentralize, "ddp": ddp.GossipState}.get(name, ddp.decentralize)
     arguments = [optimizer] if name == "ddp" else [model, optimizer]
-    with pytest.raises(ConfigError, match=f"{name}: allowed is .*, got (2|int)"):
+    with pytest.raises(ConfigError, match=f"{begins} .*, got (2|int)"):
         make(*arguments, **{name: 2})

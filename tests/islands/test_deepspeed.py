@@ -76,11 +76,11 @@ def test_its_ranks_are_one_island(deepspeed_ranks: RankPool, tmp_path: Path) -> 
 
 
 REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [
-    ({"zero_optimization": {"stage": 1}}, {}, "zero_optimization.stage: allowed with meet is 0, got 1"),
-    ({"bf16": {"enabled": True}}, {}, "bf16: allowed with meet is false, got true; use torch_autocast"),
-    ({"optimizer": {"type": "AdamW"}}, {"optimizer": None}, "optimizer: allowed with meet is a torch optimizer"),
-    ({}, {"training_data": [1]}, "training_data: allowed with meet is None"),
-    ({"decent_opt_blocks": {"tau": 0.5}}, {}, "decent_opt_blocks: allowed with meet is nothing"),
+    ({"zero_optimization": {"stage": 1}}, {}, "zero_optimization.stage must be 0 with meet, got 1"),
+    ({"bf16": {"enabled": True}}, {}, "bf16 must be disabled with meet. Use torch_autocast"),
+    ({"optimizer": {"type": "AdamW"}}, {"optimizer": None}, "optimizer must be a torch optimizer passed as"),
+    ({}, {"training_data": [1]}, "training_data must be None with meet"),
+    ({"decent_opt_blocks": {"tau": 0.5}}, {}, "decent_opt_blocks must be unset with meet"),
     ({"decent_opt": {"topology": [[1.0]]}}, {}, "topology must be a name with meet"),
 ]
 

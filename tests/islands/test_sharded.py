@@ -148,7 +148,7 @@ def test_refusals_reach_every_rank(ranks: RankPool) -> None:
     worker = Worker(address, 0, {"period": 2})
     wait_until(lambda: worker.steps > 3, [worker])
     for said in ranks.run(refused, 2, (address,)):
-        assert "model: allowed is one that torch.distributed.fsdp.fully_shard has sharded" in said[0]
+        assert "model must be sharded by torch.distributed.fsdp.fully_shard" in said[0]
         assert said[1].startswith("topology must be a name with meet")
         assert said[2].startswith("warmup_steps must be 0 with meet")
         assert "period must be the same on all islands, got 2 in the run and 7 on this island" in said[3]

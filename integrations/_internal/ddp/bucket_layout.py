@@ -105,7 +105,7 @@ class BucketLayout:
             parts = bucket.buffer().split([p.numel() for p in parameters])
             slices.update(zip(numbers, zip(parameters, parts, strict=True), strict=True))
         if sorted(slices) != sorted(number for numbers in saved[first:] for number in numbers):
-            raise ConfigError("model: the saved state has other parameters in its buckets than this model")
+            raise ConfigError("model must have the same parameters in its DDP buckets as the saved state.")
         filled: list[tuple[list[Tensor], Tensor]] = []
         futures: list[Gradient] = []
         for index in range(first, len(saved)):

@@ -63,7 +63,9 @@ class GradientHookState:
         check_group(process_group)
         name = type(self).__name__
         if not dist.is_initialized():
-            raise ConfigError(f"{name}: torch.distributed is not initialised; call init_process_group() first")
+            raise ConfigError(
+                f"torch.distributed must be initialized before {name} is created. Call init_process_group() first."
+            )
         self.monitor = Monitor(sinks)
         self.step = 0
         self._adopt(model, process_group)
@@ -108,8 +110,8 @@ class GradientHookState:
         """
         if self._named is not None and parameter not in self._index:
             raise ConfigError(
-                f"model: it has no such parameter as the hook was called with, of shape {tuple(parameter.shape)}; "
-                "pass the DDP model that the hook is registered on"
+                "model must contain every parameter that the hook receives, got an unknown one of shape "
+                f"{tuple(parameter.shape)}. Pass the DDP model that the hook is registered on."
             )
         return self._index.setdefault(parameter, len(self._index))
 
@@ -139,8 +141,8 @@ class GradientHookState:
         )
         if self._sent >= reference and self.rank == self._judge and self.step == self.warmup_steps + 1:
             logger.warning(
-                "%s sends %d bytes per backward pass where an all-reduce would send %d: %s does not pay with %d "
-                "workers",
+                "%s sends %d bytes per backward pass, while an all-reduce would send %d: %s does not reduce traffic "
+                "with %d workers.",
                 *(self.hook, self._sent, reference, self.describe(), self.size),
             )
         self._sent = 0
@@ -173,8 +175,8 @@ class GradientHookState:
         for field, value in self._full_identity().items():
             if state_dict.get(field) != value:
                 raise ConfigError(
-                    f"{field}: the saved state has {state_dict.get(field)!r}, this one {value!r}; load a state of the "
-                    "same configuration and rank, or load none and begin with memories of zero"
+                    f"{field} must be {value!r} in the saved state, got {state_dict.get(field)!r}. Load a state with "
+                    "the same configuration and rank, or load none to start from a zero state."
                 )
         memories = self._by_name()
         for kind, current in memories.items():
@@ -183,7 +185,10 @@ class GradientHookState:
                 saved_shape = tuple(saved[name].shape) if name in saved else "nothing"
                 model_shape = tuple(current[name].shape) if name in current else "nothing"
                 if saved_shape != model_shape:
-                    raise ConfigError(f"{kind} of {name}: the saved state has {saved_shape}, the model {model_shape}")
+                    raise ConfigError(
+                        f"{kind} of {name} must match the model, which has {model_shape}, got {saved_shape} in the "
+                        "saved state."
+                    )
         for kind, current in memories.items():
             for name, memory in current.items():
                 memory.copy_(state_dict[kind][name])
@@ -198,8 +203,8 @@ class GradientHookState:
             return {kind: {} for kind in self.memories}
         if self._named is None:
             raise ConfigError(
-                f"model: {self.memories[0]} are saved by parameter name; "
-                f"use {type(self).__name__}(..., model=ddp_model)"
+                f"model must be given to save the {self.memories[0]}, which are stored by parameter name. Use "
+                f"{type(self).__name__}(..., model=ddp_model)."
             )
         return {kind: {name: self.memory_of(p)[kind] for name, p in self._named.items()} for kind in self.memories}
 
@@ -232,7 +237,7 @@ class GradientHookState:
     def check_bound(self) -> None:
         """Raise a `ConfigError` if this state is a copy that has not been bound to a model."""
         if "_unbound" in self.__dict__:
-            raise ConfigError(f"{type(self).__name__}: this is a copy; call bind(ddp_model) before it is used")
+            raise ConfigError(f"A copied {type(self).__name__} must be bound before use. Call bind(ddp_model) first.")
 
 
 def all_reduced(buffer: Tensor, group: dist.ProcessGroup | None, size: int) -> torch.futures.Future[Tensor]:
@@ -251,6 +256,6 @@ def check_bucket(hook: str, buffer: Tensor) -> None:
     """Raise a `ConfigError` unless the bucket's gradients are dense and floating-point."""
     if buffer.layout != torch.strided or not buffer.is_floating_point():
         raise ConfigError(
-            f"gradients: {hook} sends dense floating-point ones, got {buffer.layout} of {buffer.dtype}; "
-            "build embeddings with sparse=False"
+            f"Gradients must be dense and floating-point with {hook}, got {buffer.layout} of {buffer.dtype}. Build "
+            "embeddings with sparse=False."
         )

@@ -83,7 +83,7 @@ def suggest_hosts(model: nn.Module, rounds: Worker) -> None:
 
 def refuse(size: object, obstacle: str) -> NoReturn:
     """Raise a `ConfigError` that explains why hosts cannot act as workers."""
-    raise ConfigError(f"host_size: allowed is None or 1 where {obstacle}, got {size!r}")
+    raise ConfigError(f"host_size must be None or 1 when {obstacle}, got {size!r}.")
 
 
 def average_inside(ddp: DistributedDataParallel, intra_node: dist.ProcessGroup) -> None:
@@ -150,7 +150,7 @@ class DriftGuard:
         first, *others = cast("list[dict[str, int]]", intra_node.gather(local_checksums))
         mismatches = (name for other in others for name in first | other if first.get(name) != other.get(name))
         for name in filter(None, inter_node.gather(next(mismatches, None))):
-            causes = "unfrozen after DDP was made, computed without DDP, or changed or loaded by each rank"
+            causes = "unfrozen after DDP was created, computed outside DDP, or modified or loaded per rank"
             refuse(self._rounds.config.host_size, f"the ranks of a host differ in {name} ({causes})")
 
 
@@ -160,7 +160,10 @@ def _refuse_join(size: object, **_: object) -> None:
 
 @cache  # Log only once, even if a script creates many optimizers.
 def _suggest(ranks: int) -> None:
-    logger.warning('host_size: "auto" sends %d times fewer bytes over each host\'s link; 1 silences this line', ranks)
+    logger.warning(
+        'host_size="auto" would send %d times fewer bytes over each host\'s link. Set host_size=1 to silence this.',
+        ranks,
+    )
 
 
 def _survey(world: Transport, model: nn.Module, base: Optimizer, size: object) -> tuple[list[list[int]], str | None]:
@@ -169,7 +172,7 @@ def _survey(world: Transport, model: nn.Module, base: Optimizer, size: object) -
     names, obstacles = zip(*cast("list[Any]", world.gather((name, _obstacle(model, base)))), strict=True)
     hosts = consecutive_ranks(size) if isinstance(size, int) else list(ranks_by_name(names).values())
     if len(hosts) == 1:
-        return hosts, "all ranks would be one worker"
+        return hosts, "all ranks would form a single worker"
     counts = [len(ranks) for ranks in hosts]
     if len(set(counts)) > 1:
         return hosts, f"the hosts have different numbers of ranks, {counts}"
@@ -184,9 +187,9 @@ def _obstacle(model: nn.Module, optimizer: Optimizer) -> str | None:
         if ddp._join_config.enable:
             return JOIN
     if ddp_ignored_tensors(bare(model)):
-        return "each rank has a part of the model for itself"
+        return "each rank has parameters or buffers that DDP ignores"
     if needs_closure(optimizer):
-        return f"{type(optimizer).__name__} steps by each rank's own loss"
+        return f"{type(optimizer).__name__} uses each rank's local loss in its step"
     if any(isinstance(part, (nn.Embedding, nn.EmbeddingBag)) and part.sparse for part in model.modules()):
         return "the model has sparse gradients"
     return None

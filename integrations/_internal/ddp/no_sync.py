@@ -46,4 +46,4 @@ class NoReducer:
 
 def _no_join(**_: Any) -> Any:
     """Raise a `ConfigError` in place of DDP's `join_hook`, whose collectives no other rank would match."""
-    raise ConfigError("join: allowed after decentralize() is the optimizer's: `with optimizer.join(): ...`, got DDP's")
+    raise ConfigError("DDP's join() is not supported after decentralize(). Use `with optimizer.join(): ...` instead.")

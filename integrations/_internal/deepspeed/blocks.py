@@ -122,18 +122,18 @@ class BlockGradients:
 def check_blocks(settings: dict[str, Any], options: Any, stage: int) -> None:
     """Raise `ConfigError` for errors in `decent_opt_blocks` that one rank can detect without communication."""
     if not isinstance(options, dict):
-        raise ConfigError(f"decent_opt_blocks: allowed is a mapping of options, got {options!r}")
+        raise ConfigError(f"decent_opt_blocks must be a mapping of options, got {options!r}.")
     for name, value in options.items():
         if name not in OPTIONS:
             raise ConfigError(unknown(name, value, OPTIONS))
     if stage:
         raise ConfigError(
-            f"decent_opt_blocks: allowed is ZeRO stage 0, got stage {stage}, which reduces gradients itself"
+            f"The ZeRO stage must be 0 with decent_opt_blocks, got stage {stage}, which reduces gradients itself."
         )
     if "decent_opt" in settings:
         raise ConfigError(
-            "decent_opt_blocks: allowed without the block decent_opt, got both; workers mix one of the two"
+            "The DeepSpeed config must have either decent_opt_blocks or decent_opt, got both. Remove one of them."
         )
     steps = options.get("warmup_steps", 0)
     if isinstance(steps, bool) or not isinstance(steps, int) or steps < 0:
-        raise ConfigError(f"warmup_steps: allowed is a whole number from 0, got {steps!r}")
+        raise ConfigError(f"warmup_steps must be a non-negative integer, got {steps!r}.")

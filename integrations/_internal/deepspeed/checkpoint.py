@@ -162,9 +162,9 @@ class Checkpoints:
             return None
         if any(saved[name] != layout[name] for name in ("shards", "stage")):
             raise ConfigError(
-                f"load_checkpoint: {os.fspath(folder)!r} was saved by {saved['replicas']} replicas of "
-                f"{saved['shards']} ranks in ZeRO stage {saved['stage']}, got {layout}; with load_module_only=True all "
-                "start from its first replica"
+                f"The checkpoint in {os.fspath(folder)!r} must match this run's sharding, {layout}, but was saved by "
+                f"{saved['replicas']} replicas of {saved['shards']} ranks in ZeRO stage {saved['stage']}. Pass "
+                "load_module_only=True to start from its first replica."
             )
         if not saved.get("exact", True):
             return saved
@@ -173,7 +173,10 @@ class Checkpoints:
         for replica in range(transport.rank, saved["replicas"], transport.size):
             part = _part_path(_folder(folder, replica), tag, replica * saved["shards"] + self._shard)
             if not part.exists():
-                raise ConfigError(f"load_checkpoint: {os.fspath(part)!r} is missing; the mean is of all replicas")
+                raise ConfigError(
+                    f"The checkpoint file {os.fspath(part)!r} is missing. All saved replicas are needed to compute "
+                    "their mean."
+                )
         return {**saved, "carrier": {**saved["carrier"], "state": []}}
 
     def _layout(self) -> dict[str, int]:

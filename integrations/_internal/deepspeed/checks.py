@@ -23,18 +23,18 @@ from decent_opt.topology import make_topology
 
 # Each entry is a key path in the DeepSpeed config, its supported values, and the reason for the restriction.
 _SETTINGS: list[tuple[str, tuple[object, ...], str]] = [
-    ("zero_optimization.offload_optimizer.device", (None, "none", "cpu"), "what is mixed has to be in memory"),
-    ("zero_optimization.offload_optimizer.ratio", (None, 1), "a part of the masters would stay on the device"),
-    ("zero_optimization.offload_param.device", (None, "none", "cpu"), "what is mixed has to be in memory"),
-    ("zero_optimization.zero_hpz_partition_size", (None, 1), "shard_group_size does what it does, and more"),
+    ("zero_optimization.offload_optimizer.device", (None, "none", "cpu"), "synchronized tensors must be in memory"),
+    ("zero_optimization.offload_optimizer.ratio", (None, 1), "some master weights would stay on the device"),
+    ("zero_optimization.offload_param.device", (None, "none", "cpu"), "synchronized tensors must be in memory"),
+    ("zero_optimization.zero_hpz_partition_size", (None, 1), "shard_group_size supersedes it"),
     ("zero_optimization.zero_quantized_gradients", (None, False), "a shard group is inside a host"),
     ("zero_optimization.zenflow", (None,), "it delays updates past the round"),
     ("tensor_parallel.autotp_size", (None, 0, 1), "ranks hold whole replicas or ZeRO shards of one"),
     ("sequence_parallel_size", (None, 1), "ranks hold whole replicas or ZeRO shards of one"),
-    ("expert_parallel.enabled", (None, False), "experts differ between ranks and would be mixed"),
-    ("hybrid_engine.enabled", (None, False), "it generates from weights that are not mixed"),
-    ("checkpoint.load_universal", (None, False), "every worker loads what it has saved itself"),
-    ("compile.deepcompile", (None, False), "it moves the exchange of gradients into the compiled graph"),
+    ("expert_parallel.enabled", (None, False), "experts differ between ranks and would be averaged"),
+    ("hybrid_engine.enabled", (None, False), "it generates from weights that are not synchronized"),
+    ("checkpoint.load_universal", (None, False), "every worker loads its own checkpoint"),
+    ("compile.deepcompile", (None, False), "it moves the gradient exchange into the compiled graph"),
 ]
 
 # These restrictions exist only because replicas differ, so they do not apply to the quantized all-reduce.
@@ -49,10 +49,10 @@ def stage_of(settings: dict[str, Any]) -> int:
     """
     zero = settings.get("zero_optimization", {})
     if not isinstance(zero, dict):
-        raise ConfigError(f'zero_optimization: allowed is {{"stage": 0}} to {{"stage": 3}} and more, got {zero!r}')
+        raise ConfigError(f'zero_optimization must be a mapping such as {{"stage": 2}}, got {zero!r}.')
     stage = zero.get("stage", 0)
     if isinstance(stage, bool) or stage not in (0, 1, 2, 3):
-        raise ConfigError(f"zero_optimization.stage: allowed are 0, 1, 2 and 3, got {stage!r}")
+        raise ConfigError(f"zero_optimization.stage must be 0, 1, 2 or 3, got {stage!r}.")
     return int(stage)
 
 
@@ -117,8 +117,8 @@ def check_world(config: DecentConfig, world: int) -> None:
     size = group_size(config) or 1
     if world % size:
         raise ConfigError(
-            f"shard_group_size: allowed is a divisor of the {world} ranks, got {size}; so many consecutive ranks "
-            "hold one replica together, for example the GPUs of a host"
+            f"shard_group_size must be a divisor of the {world} ranks, got {size}. It is the number of consecutive "
+            "ranks that hold one replica together, for example the GPUs of a host."
         )
     if world > size and config.algorithm != "allreduce":
         make_topology(config.topology, world // size)
@@ -138,38 +138,38 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
     if stage and config.host_size not in (None, "auto", group_size(config)):
         yield f"host_size must be unset or equal to shard_group_size with ZeRO, got {config.host_size} and {size}."
     if not stage and size is not None:
-        yield f"shard_group_size: allowed is None with ZeRO stage 0, got {size}; every rank holds a replica there"
+        yield f"shard_group_size must be None with ZeRO stage 0, where every rank holds a replica, got {size}."
     if isinstance(model, PipelineModule):
         yield (
-            "model: allowed is a module that is whole on each rank or sharded by ZeRO, got a PipelineModule; use ZeRO "
-            "stage 3 with shard_group_size for a model that one rank cannot hold"
+            "model must be unsharded or sharded by ZeRO, got a PipelineModule. For a model that does not fit on one "
+            "rank, use ZeRO stage 3 with shard_group_size."
         )
     for path, allowed, reason in _SETTINGS:
         value = _lookup(settings, path)
         if value not in allowed and (has_rounds or path not in _ONLY_WITH_ROUNDS):
-            choices = " or ".join("nothing" if v is None else repr(v) for v in allowed)
-            yield f"{path}: allowed is {choices} with decent_opt, because {reason}; got {value!r}"
+            choices = " or ".join("unset" if v is None else repr(v) for v in allowed)
+            yield f"{path} must be {choices} with decent_opt, because {reason}, got {value!r}."
     if _lookup(settings, "fp16.enabled") is True:
         if not stage:
             yield (
-                "fp16: allowed is false with ZeRO stage 0, where DeepSpeed divides gradients by a loss scale that the "
-                'loss never had, got true; set "bf16": {"enabled": true}, or stage 1 with "shard_group_size": 1'
+                "fp16 must be disabled with ZeRO stage 0, where DeepSpeed unscales gradients without having scaled the "
+                'loss. Set "bf16": {"enabled": true}, or use stage 1 with "shard_group_size": 1.'
             )
         if not get_accelerator().is_fp16_supported():
-            yield 'fp16: allowed is false on this device, got true; set "bf16": {"enabled": true} instead'
+            yield 'fp16 must be disabled on this device, which does not support it. Set "bf16": {"enabled": true}.'
     if isinstance(model, torch.nn.Module) and any(isinstance(module, MoE) for module in model.modules()):
-        yield "model: allowed are dense models, got one with MoE layers, whose experts differ between ranks"
+        yield "model must be dense, got one with MoE layers, whose experts differ between ranks."
     if isinstance(optimizer, (Decentralized, LearnsFromAverages)):
         yield (
-            f"optimizer: allowed is a bare one, such as torch.optim.AdamW, got {type(optimizer).__name__}; the block "
-            "decent_opt does the rest"
+            f"optimizer must be a plain optimizer such as torch.optim.AdamW, got {type(optimizer).__name__}. The "
+            "decent_opt block adds the communication."
         )
     if not has_optimizer(settings, optimizer):
-        yield "optimizer: allowed is one in DeepSpeed's settings or the argument, got none, and nothing would be mixed"
+        yield "optimizer must be set in the DeepSpeed config or passed as an argument, got none to synchronize."
     if config.on_peer_loss != "raise":
-        yield f'on_peer_loss: allowed is "raise" with DeepSpeed, got {config.on_peer_loss!r}'
+        yield f'on_peer_loss must be "raise" with DeepSpeed, got {config.on_peer_loss!r}.'
     if stage and config.dense:
-        yield f"dense: allowed is nothing with ZeRO stage {stage}, whose shards have no names; got {config.dense!r}"
+        yield f"dense must be unset with ZeRO stage {stage}, whose shards have no names, got {config.dense!r}."
 
 
 def _allreduce_problems(settings: dict[str, Any], optimizer: Any, config: DecentConfig) -> Iterator[str]:

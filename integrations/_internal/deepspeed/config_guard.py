@@ -44,7 +44,9 @@ def has_block(settings: Mapping[str, Any]) -> bool:
         return True
     for key in settings:
         if difflib.get_close_matches(str(key).lower(), [BLOCK, BLOCKS], 1, cutoff=_TYPO_SIMILARITY):
-            raise ConfigError(f'{key}: allowed are the keys "{BLOCK}" and "{BLOCKS}", got {key!r}, which nobody reads')
+            raise ConfigError(
+                f'The DeepSpeed config key must be "{BLOCK}" or "{BLOCKS}", got {key!r}, which would be ignored.'
+            )
     return False
 
 
@@ -86,9 +88,10 @@ def _guard_step(module: ModuleType) -> None:
     def checked(self: Any, *args: Any, **kwargs: Any) -> Any:
         if "decent" not in self.__dict__ and isinstance(self.config, dict) and has_block(self.config):
             raise ConfigError(
-                f"{BLOCK}: DeepSpeed's settings have this block, and deepspeed.initialize does not read it; call "
-                "decent_opt.integrations.deepspeed.initialize in its place (with Accelerate prepare of .accelerate, "
-                "with a Trainer the one of .transformers), or leave the block out"
+                f"The DeepSpeed config has a {BLOCK} block, which deepspeed.initialize does not read. Call "
+                "decent_opt.integrations.deepspeed.initialize instead (with Accelerate, use prepare from "
+                "decent_opt.integrations.accelerate; with a Trainer, the one from "
+                "decent_opt.integrations.transformers), or remove the block."
             )
         return step(self, *args, **kwargs)
 

@@ -44,21 +44,19 @@ def initialize(given: dict[str, Any], settings: dict[str, Any], config: DecentCo
 def _check(given: dict[str, Any], settings: dict[str, Any]) -> None:
     if stage := stage_of(settings):
         raise ConfigError(
-            f"zero_optimization.stage: allowed with meet is 0, got {stage}; for a model in shards use FSDP2 and "
-            "decent_opt.integrations.fsdp"
+            f"zero_optimization.stage must be 0 with meet, got {stage}. For a sharded model, use FSDP2 with "
+            "decent_opt.integrations.fsdp."
         )
     for name in ("fp16", "bf16"):
         if settings.get(name, {}).get("enabled"):
-            raise ConfigError(
-                f"{name}: allowed with meet is false, got true; use torch_autocast for 16-bit computation"
-            )
+            raise ConfigError(f"{name} must be disabled with meet. Use torch_autocast for 16-bit computation.")
     if not isinstance(given["optimizer"], torch.optim.Optimizer):
         raise ConfigError(
-            "optimizer: allowed with meet is a torch optimizer as the argument, got "
-            f"{type(given['optimizer']).__name__}"
+            "optimizer must be a torch optimizer passed as an argument with meet, got "
+            f"{type(given['optimizer']).__name__}."
         )
     if given["training_data"] is not None:
         raise ConfigError(
-            "training_data: allowed with meet is None, because each island has samples of its own; make a loader with "
-            "shard(engine.decent) of decent_opt.islands"
+            "training_data must be None with meet, because each island has its own samples. Build a data loader with "
+            "decent_opt.islands.shard(engine.decent)."
         )

@@ -64,8 +64,8 @@ def masters_of(engine: Any) -> Masters:
     # DeepSpeed 0.18 takes an unsharded optimizer for the same settings.
     if kind not in _MASTERS_BY_OPTIMIZER or (engine.zero_optimization() and kind.startswith("FP16_")):
         raise ConfigError(
-            f"decent_opt: allowed is DeepSpeed with one of its optimizers {', '.join(_MASTERS_BY_OPTIMIZER)}, "
-            f"got {kind}, which is what data_types.grad_accum_dtype makes of bf16 in stage 1; leave that out"
+            f"DeepSpeed's optimizer must be one of {', '.join(_MASTERS_BY_OPTIMIZER)} with decent_opt, got {kind}. "
+            "Remove data_types.grad_accum_dtype, which selects this optimizer for bf16 in stage 1."
         )
     return _MASTERS_BY_OPTIMIZER[kind](engine)
 
@@ -79,7 +79,9 @@ def check_engine(engine: Any) -> None:
     tested = TESTED["deepspeed"]
     if deepspeed.__version__ not in tested and deepspeed.__version__ not in _warned:
         _warned.add(deepspeed.__version__)
-        logger.warning("deepspeed %s: tested are %s", deepspeed.__version__, ", ".join(tested))
+        logger.warning(
+            "deepspeed %s is untested. The tested versions are %s.", deepspeed.__version__, ", ".join(tested)
+        )
 
 
 def settings_of(config: Any, args: Any = None) -> dict[str, Any] | None:

@@ -110,24 +110,27 @@ def free_gathered(model: nn.Module) -> None:
 def _check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     if not isinstance(model, FSDPModule):
         raise ConfigError(
-            "model: allowed is one that torch.distributed.fsdp.fully_shard has sharded, as a whole, got "
-            f"{type(model).__name__}"
+            "model must be sharded by torch.distributed.fsdp.fully_shard, including its root module, got "
+            f"{type(model).__name__}."
         )
     for name, parameter in model.named_parameters():
         ranks = parameter.device_mesh.size() if isinstance(parameter, DTensor) else 0
         if not isinstance(parameter, DTensor) or ranks != dist.get_world_size():
             raise ConfigError(
-                f"model: allowed with meet is one sharded over all {dist.get_world_size()} ranks of the island, got "
-                f"{name} sharded over {ranks}"
+                f"model must be sharded over all {dist.get_world_size()} ranks of the island with meet, got {name} "
+                f"sharded over {ranks}."
             )
         if parameter.device.type != parameter.device_mesh.device_type:
             raise ConfigError(
-                f"model: allowed are parameters with values on the mesh's device, without an offload policy, got "
-                f"{name} on {parameter.device.type}"
+                "model must have its parameters materialized on the mesh's device, without an offload policy, got "
+                f"{name} on {parameter.device.type}."
             )
     known = set(map(id, model.parameters()))
     if any(id(parameter) not in known for group in optimizer.param_groups for parameter in group["params"]):
-        raise ConfigError("optimizer: allowed is one of model.parameters(), made after fully_shard; got others")
+        raise ConfigError(
+            "optimizer must hold only the model's parameters, got others. Create it from model.parameters() after "
+            "fully_shard."
+        )
 
 
 def _host_copy(module: nn.Module, whole: dict[Tensor, nn.Parameter]) -> nn.Module:

@@ -50,8 +50,8 @@ def mesh_of(model: nn.Module) -> DeviceMesh:
     ]
     if not meshes:
         raise ConfigError(
-            "mesh: allowed is None with a model that fully_shard was given a mesh of replicas and shards for, got "
-            f"another one; use fully_shard(..., mesh={advised_mesh()})"
+            "mesh must be given unless the model is sharded over a mesh with replicate and shard dimensions, got None. "
+            f"Use fully_shard(..., mesh={advised_mesh()})."
         )
     return max(meshes, key=lambda mesh: mesh.ndim)  # tensor-parallel parameters have extra dimensions
 
@@ -70,7 +70,7 @@ def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:
     for name, parameter in model.named_parameters():
         _check_shard(name, parameter, mesh)
     if not list(model.parameters()) or not isinstance(model, FSDPModule):
-        raise ConfigError("model: allowed is one that torch.distributed.fsdp.fully_shard has sharded, as a whole")
+        raise ConfigError("model must be sharded by torch.distributed.fsdp.fully_shard, including its root module.")
     inter_node = replicate_dimension(model, mesh)
     intra_node = [name for name in names if name != inter_node]
     _disable_hsdp_all_reduce(model)
@@ -99,8 +99,8 @@ def replicate_dimension(model: nn.Module, mesh: DeviceMesh) -> str:
         leave_alone(model.get_parameter(name))
     if unreplicated and dist.get_rank() == 0:
         logger.warning(
-            "%s: sharded over other ranks than those of one replica, so FSDP2 averages gradients there at every step, "
-            'without compression; to replicate them, use fully_shard(..., mesh=mesh["%s"])',
+            "The parameters %s are sharded across replicas, so FSDP2 averages their gradients at every step, without "
+            'compression. To replicate them, use fully_shard(..., mesh=mesh["%s"]).',
             short_repr(unreplicated),
             next(name for name in names if name != dimension),
         )
@@ -110,9 +110,11 @@ def replicate_dimension(model: nn.Module, mesh: DeviceMesh) -> str:
 def refuse_other_wrappers(model: nn.Module) -> None:
     """Raise `ConfigError` for a model that is wrapped in FSDP1 or DDP."""
     if isinstance(model, FullyShardedDataParallel):
-        raise ConfigError("model: sharded by FSDP1; use torch.distributed.fsdp.fully_shard, which is FSDP2")
+        raise ConfigError("model must be sharded by FSDP2, got FSDP1. Use torch.distributed.fsdp.fully_shard.")
     if isinstance(model, DistributedDataParallel):
-        raise ConfigError("model: DistributedDataParallel holds whole replicas; use decent_opt.integrations.ddp")
+        raise ConfigError(
+            "model must be sharded by FSDP2, got DistributedDataParallel. Use decent_opt.integrations.ddp."
+        )
 
 
 def fsdp_states(model: nn.Module) -> list[FSDPState]:
@@ -132,15 +134,15 @@ def fsdp_groups(model: nn.Module) -> list[FSDPParamGroup]:
 def _names_of(mesh: DeviceMesh) -> tuple[str, ...]:
     """Validate a mesh and return its dimension names."""
     if not isinstance(mesh, DeviceMesh):
-        raise ConfigError(f"mesh: allowed is a DeviceMesh, as init_device_mesh() returns it, got {mesh!r}")
+        raise ConfigError(f"mesh must be a DeviceMesh from init_device_mesh(), got {mesh!r}.")
     names = mesh.mesh_dim_names
     if mesh.ndim < 2 or names is None:
         raise ConfigError(
-            f"mesh: allowed is one of two named dimensions or more, across replicas and inside, got {mesh.ndim} named "
-            f"{names}; use {advised_mesh()}"
+            f"mesh must have at least two named dimensions, across and within replicas, got {mesh.ndim} named {names}. "
+            f"Use {advised_mesh()}."
         )
     if mesh.size() != dist.get_world_size():
-        raise ConfigError(f"mesh: allowed is one of all {dist.get_world_size()} ranks, got {mesh.size()}")
+        raise ConfigError(f"mesh must contain all {dist.get_world_size()} ranks, got {mesh.size()}.")
     return names
 
 
@@ -153,16 +155,18 @@ def _ranks_at_same_coordinate(mesh: DeviceMesh, name: str) -> set[int]:
 def _check_shard(name: str, parameter: Tensor, mesh: DeviceMesh) -> None:
     """Raise `ConfigError` unless rounds can mix this rank's shard of `parameter`."""
     if not isinstance(parameter, DTensor):
-        raise ConfigError(f"model: {name} is not sharded; call fully_shard on the whole model, too")
+        raise ConfigError(
+            f"model must be fully sharded, but {name} is not sharded. Call fully_shard on the root module too."
+        )
     if all(placement.is_replicate() for placement in parameter.placements):
         raise ConfigError(
-            f"model: {name} is placed as {parameter.placements}, so every rank holds all of it; use fully_shard, or "
-            "DistributedDataParallel with decent_opt.integrations.ddp"
+            f"model must be sharded, got {name} placed as {parameter.placements}, so every rank holds all of it. Use "
+            "fully_shard, or DistributedDataParallel with decent_opt.integrations.ddp."
         )
     if parameter.device.type != mesh.device_type:
         raise ConfigError(
-            f"model: {name} is on {parameter.device.type}, its mesh on {mesh.device_type}; allowed are parameters "
-            "with values on the mesh's device, without an offload policy"
+            f"model must have its parameters materialized on the mesh's device ({mesh.device_type}), without an "
+            f"offload policy, got {name} on {parameter.device.type}."
         )
 
 
@@ -181,15 +185,15 @@ def _dimension_of_replicas(mesh: DeviceMesh, shared: dict[str, set[int]]) -> str
     """
     names: tuple[str, ...] = mesh.mesh_dim_names or ()
     if not shared:
-        raise ConfigError("model: allowed is one of which replicas have copies, got one that DDP is to ignore")
+        raise ConfigError("model must have parameters that are replicated, got only parameters that DDP ignores.")
     without = {dimension: _ranks_at_same_coordinate(mesh, dimension) for dimension in names}
     over = {name: {d for d in names if ranks <= without[d]} for name, ranks in shared.items()}
     copies_over = {name: dimensions for name, dimensions in over.items() if dimensions}
     if not copies_over:
         ranks = sorted(next(iter(shared.values())))
         raise ConfigError(
-            f"mesh: the model is sharded over ranks {ranks}, so none of its dimensions goes across replicas; use "
-            f'fully_shard(..., mesh=mesh["{names[-1]}"])'
+            f"mesh must have a dimension across replicas, but the model is sharded over ranks {ranks}. Use "
+            f'fully_shard(..., mesh=mesh["{names[-1]}"]).'
         )
     possible = set(names).intersection(*copies_over.values())
     if not possible:
@@ -197,8 +201,8 @@ def _dimension_of_replicas(mesh: DeviceMesh, shared: dict[str, set[int]]) -> str
     nontrivial = [name for name in names if name in possible and mesh.size(names.index(name)) > 1]
     if len(nontrivial) > 1:
         raise ConfigError(
-            f"mesh: allowed is one over all of whose dimensions but one the model is sharded, got {nontrivial} over "
-            "which it is not; stages of a pipeline are mixed by decent_opt.integrations.ddp"
+            f"mesh must have exactly one dimension that the model is not sharded over, got {nontrivial}. For pipeline "
+            "stages, use decent_opt.integrations.ddp."
         )
     return nontrivial[0] if nontrivial else next(name for name in names if name in possible)
 
@@ -209,8 +213,8 @@ def _no_common_dimension_error(names: tuple[str, ...], copies_over: dict[str, se
     one = next(name for name, dimensions in copies_over.items() if dimensions != copies_over[other])
     over = {name: " and ".join(f'"{d}"' for d in names if d not in copies_over[name]) for name in (one, other)}
     return ConfigError(
-        f"mesh: allowed is one with one dimension across replicas, got {one} over {over[one]} and {other} over "
-        f"{over[other]}; if the latter has no copies, as an expert may have none, name all that is like it: "
+        f"mesh must have one dimension across replicas, got {one} sharded over {over[one]} and {other} over "
+        f"{over[other]}. If the latter is not replicated, as with expert parallelism, list all such parameters: "
         f'DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["{other}"])'
     )
 

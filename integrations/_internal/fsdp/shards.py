@@ -51,10 +51,10 @@ class Shard(nn.Parameter):
         )
 
     def __deepcopy__(self, memo: Any) -> NoReturn:
-        raise TypeError("an optimizer of shards cannot be copied: it belongs to its model; save it with state_dict()")
+        raise TypeError("An optimizer of shards cannot be copied, because it is tied to its model. Use state_dict().")
 
     def __reduce_ex__(self, protocol: Any) -> NoReturn:
-        raise TypeError("an optimizer of shards cannot be pickled: it belongs to its model; save its state_dict()")
+        raise TypeError("An optimizer of shards cannot be pickled, because it is tied to its model. Use state_dict().")
 
 
 # On GPUs, torch's optimizers use their foreach implementation only if every parameter's class is in this list.
@@ -102,6 +102,6 @@ def check_parameters(optimizer: torch.optim.Optimizer, parameters: Iterable[Tens
         for position, parameter in enumerate(group["params"]):
             if id(parameter) not in known:
                 raise ConfigError(
-                    f"optimizer: parameter {position} of group {index} is none of the model's; make the optimizer "
-                    "after fully_shard, from model.parameters()"
+                    f"optimizer must hold only the model's parameters, but parameter {position} of group {index} is "
+                    "not one of them. Create the optimizer from model.parameters() after fully_shard."
                 )

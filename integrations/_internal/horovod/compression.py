@@ -127,8 +127,8 @@ class GradientCompression:
         deltas = [self.compressor.delta(slot.layout) for slot in self.slots]
         if self.rank == 0 and not error_feedback and any(delta is not None and delta < 1 for delta in deltas):
             logger.warning(
-                "error_feedback: got False with %r, so what it leaves out of a gradient is lost for good; use "
-                "error_feedback=True or an unbiased compressor",
+                "With error_feedback=False, the compression error of %r is discarded. Use error_feedback=True or an "
+                "unbiased compressor.",
                 self.compressor,
             )
 
@@ -147,16 +147,18 @@ class GradientCompression:
             if gradient is not None and slot.parameter.grad is gradient:
                 if gradient.is_sparse:
                     raise ConfigError(
-                        f"groups: {slot.name} has sparse gradients, which Horovod cannot group; leave it out"
+                        f"groups must not contain {slot.name}, because Horovod cannot group sparse gradients."
                     )
                 self._last = slot.index - 1
                 return slot
         if any(slot.parameter is gradient for slot in self.slots):
-            raise ConfigError("op: Adasum combines steps, not gradients; allowed are hvd.Average and hvd.Sum")
+            raise ConfigError(
+                "op must be hvd.Average or hvd.Sum, got Adasum, which combines updates instead of gradients."
+            )
         raise ConfigError(
-            "compression: it is for the gradients of named_parameters only, got another tensor of shape "
-            f"{None if gradient is None else tuple(gradient.shape)}; for sparse gradients allowed is "
-            "sparse_as_dense=False, which leaves them as they are"
+            "compression must be applied only to the gradients of named_parameters, got another tensor of shape "
+            f"{None if gradient is None else tuple(gradient.shape)}. For sparse gradients, use sparse_as_dense=False, "
+            "which leaves them uncompressed."
         )
 
     # -- saving --------------------------------------------------------------------------------------------------------
@@ -179,12 +181,10 @@ class GradientCompression:
         with agreement(self._transport) as fingerprint:
             for field, value in {**self._identity(), "rank": self.rank, "workers": self.size}.items():
                 if state_dict.get(field) != value:
-                    raise ConfigError(f"{field}: the saved state has {state_dict.get(field)!r}, this one {value!r}")
+                    raise ConfigError(f"{field} must be {value!r} in the saved state, got {state_dict.get(field)!r}.")
             names = [slot.name for slot in self.slots]
             if list(state_dict["steps"]) != names:
-                raise ConfigError(
-                    f"steps: the saved state has parameters {list(state_dict['steps'])}, this one {names}"
-                )
+                raise ConfigError(f"The saved state must have the parameters {names}, got {list(state_dict['steps'])}.")
             fingerprint.update({f"step of {name}": str(step) for name, step in state_dict["steps"].items()})
         for slot in self.slots:
             slot.step = state_dict["steps"][slot.name]
@@ -222,11 +222,11 @@ class SharedCompression(GradientCompression):
     def _check(self) -> None:
         if not isinstance(self.compressor, (RandomBlocks, RandK)):
             raise ConfigError(
-                "compressor: an all-reduce can add up messages of random-blocks and randk only, got "
-                f"{self.compressor.spec!r}; use gather_compressed() for others"
+                "compressor must be random-blocks or randk, whose messages an all-reduce can sum, got "
+                f"{self.compressor.spec!r}. Use gather_compressed() for other compressors."
             )
         if self.value_dtype not in (None, torch.float16):
-            raise ConfigError(f"value_dtype: allowed are None and torch.float16, got {self.value_dtype!r}")
+            raise ConfigError(f"value_dtype must be None or torch.float16, got {self.value_dtype!r}.")
 
     def _identity(self) -> dict[str, Any]:
         return {**super()._identity(), "value_dtype": None if self.value_dtype is None else str(self.value_dtype)}

@@ -57,17 +57,17 @@ def gather_compressed(
     """
     HOROVOD.check()
     if not hasattr(optimizer, "_allreduce_grad_async"):
-        raise ConfigError(f"optimizer: has to come from hvd.DistributedOptimizer, got {type(optimizer).__name__}")
+        raise ConfigError(f"optimizer must come from hvd.DistributedOptimizer, got {type(optimizer).__name__}.")
     horovod: Any = optimizer
     requirements = {
-        "op": (getattr(horovod, "op", hvd.Adasum) in (hvd.Average, hvd.Sum), "hvd.Average and hvd.Sum"),
-        "groups": (not getattr(horovod, "_groups", None), "None, since Horovod groups all-reduces only"),
+        "op": (getattr(horovod, "op", hvd.Adasum) in (hvd.Average, hvd.Sum), "hvd.Average or hvd.Sum"),
+        "groups": (not getattr(horovod, "_groups", None), "None (Horovod groups only all-reduces)"),
         "sparse_as_dense": (not getattr(horovod, "sparse_as_dense", False), "False"),
-        "gradient_predivide_factor": (getattr(horovod, "gradient_predivide_factor", 1.0) == 1.0, "1, without a sum"),
+        "gradient_predivide_factor": (getattr(horovod, "gradient_predivide_factor", 1.0) == 1.0, "1 (no sum is sent)"),
     }
     for field, (is_met, allowed) in requirements.items():
         if not is_met:
-            raise ConfigError(f"{field}: allowed with gather_compressed is {allowed}")
+            raise ConfigError(f"{field} must be {allowed} with gather_compressed.")
     state = GatheredCompression(horovod, compressor, error_feedback=error_feedback, seed=seed)
     horovod._compression = state
     horovod._allreduce_grad_async = state.start

@@ -79,10 +79,10 @@ class HorovodTransport:
         name: str | None = None,
     ) -> None:
         if not hvd.is_initialized():
-            raise ConfigError("horovod: not initialised; call hvd.init() first")
+            raise ConfigError("Horovod must be initialized. Call hvd.init() first.")
         self.process_set = hvd.global_process_set if process_set is None else process_set
         if not self.process_set.included():
-            raise ConfigError("process_set: this rank is no member of it; make the optimizer on its members only")
+            raise ConfigError("process_set must include this rank. Create the optimizer only on the set's members.")
         self.timeout = timeout
         self.warn_after = warn_after
         self.rank = self.process_set.rank()

@@ -274,9 +274,9 @@ def test_an_accelerate_script_on_hosts_resumes_with_onebit(ranks: RankPool, tmp_
 
 def test_late_unfreezing_is_refused_with_hosts_only(ranks: RankPool, tmp_path: Path) -> None:
     script = "loop.py", [str(tmp_path), "unfreeze"], str(tmp_path)
-    assert "allowed is" not in "".join(ranks.run(run_on_nodes, 4, (ONEBIT_CONFIG, *script)))
+    assert " must be " not in "".join(ranks.run(run_on_nodes, 4, (ONEBIT_CONFIG, *script)))
     for told in ranks.run(run_on_nodes, 4, (AUTO, *script)):
-        assert "host_size: allowed is None or 1 where the ranks of a host differ in the gradient of 0.weight" in told
+        assert "host_size must be None or 1 when the ranks of a host differ in the gradient of 0.weight" in told
 
 
 @pytest.mark.parametrize(
@@ -286,7 +286,7 @@ def test_a_plain_loop_resumes_with_any_workers(ranks: RankPool, tmp_path: Path, 
     for given, more in ((before, []), (after, ["resume"])):
         flags = [str(tmp_path), "accumulate", "unused", "views", *more]
         told = ranks.run(run_on_nodes, 4, (given, "loop.py", flags, str(tmp_path)))[0]
-        assert f"4 {ONEBIT}" in told and "allowed is" not in told
+        assert f"4 {ONEBIT}" in told and " must be " not in told
         first, *others = (torch.load(tmp_path / f"{rank}.pt") for rank in range(4))
         torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
 
