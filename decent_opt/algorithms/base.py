@@ -385,7 +385,7 @@ class Algorithm(ABC):
         all_used = all(share == 1 for share in shares)
         self.recovery.handle([names[i] for i in nonfinite], stats, self.transport, round, all_used)
         if 0 in shares:
-            raise nothing_left("on no worker", stats, self.transport, round)
+            raise nothing_left("on any worker", stats, self.transport, round)
         return stats
 
     def initialize_unfrozen(self, tensors: dict[str, Tensor], round: int) -> None:
@@ -430,10 +430,10 @@ class Algorithm(ABC):
             self._identical = None
         if answer is not None and bool(answer.read()):
             logger.warning(
-                "rank %d: after the first local steps this worker and its neighbours hold exactly the same parameters. "
-                "Do all ranks train on the same data? Then give each its own shard (DistributedSampler, or another "
-                "seed per rank). Was a DistributedDataParallel made after the optimizer? It averages the gradients; "
-                "make it before, and call decentralize(ddp_model, optimizer)",
+                "rank %d: after the first local steps, this worker and its neighbors have exactly the same "
+                "parameters. If all ranks train on the same data, give each its own shard (DistributedSampler, or a "
+                "different seed per rank). If DistributedDataParallel was constructed after the optimizer, it still "
+                "averages the gradients: construct it first, and call decentralize(ddp_model, optimizer).",
                 global_rank(self.transport, self.transport.rank),
             )
 

@@ -114,8 +114,8 @@ class ReferenceCopies:
             self._valid = equal if self._shard_owners is None else all(self._shard_owners.gather(equal))
             if not self._valid and transport.rank == 0:
                 logger.warning(
-                    "the workers began with different parameters, which are averaged now: were weights loaded or drawn "
-                    "after the optimizer was made, and not the same on all ranks?"
+                    "The workers started with different parameters, which are now averaged. Check whether weights "
+                    "were loaded or initialized differently on each rank after the optimizer was constructed."
                 )
         return self._valid
 
@@ -275,8 +275,8 @@ class ErrorMonitor:
             return
         self._quiet_until = round + ROUNDS_BETWEEN_WARNINGS
         logger.warning(
-            "rank %d, round %d: the public copies do not follow, and training may explode: %s; make %s smaller "
-            "(it is %g, try %g), or compress less than %s",
+            "rank %d, round %d: the public copies do not track the parameters, and training may diverge: %s. Reduce "
+            "%s (it is %g, try %g), or compress less than %s.",
             *(global_rank(transport, transport.rank), round, reason, *self._advice(), self._compressor.spec),
         )
 
@@ -311,8 +311,8 @@ def compressor_for(config: DecentConfig, parameters: dict[str, Tensor]) -> Compr
     for pattern in config.dense:
         if not any(fnmatchcase(name, pattern) for name in parameters):
             raise ConfigError(
-                f"dense: {pattern!r} is the name of no parameter; there is {next(iter(parameters))!r}, for example. "
-                "Names are the model's if it is given: model=, or connect(model=...) of a copy"
+                f"dense must match a parameter name, such as {next(iter(parameters))!r}, got {pattern!r}. To use the "
+                "model's names, pass model=, or call connect(model=...) on a copied optimizer."
             )
     return compressor
 
@@ -332,7 +332,7 @@ def compile_kernels(compressor: Compressor, device: torch.device) -> None:
 def check_message_path(config: DecentConfig, transports: Transports) -> None:
     """Raise `ConfigError` if the ranks of a host must share messages that would stay in device memory."""
     if transports.each_holds_all and config.message_path == "device":
-        raise ConfigError('message_path: allowed is "host" with hosts and algorithm="cpd", got "device"')
+        raise ConfigError('message_path must be "host" with hosts and algorithm="cpd", got "device"')
 
 
 def transport_for_deltas(transports: Transports) -> Transport:

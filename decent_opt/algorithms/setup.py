@@ -60,11 +60,11 @@ def _check_weight_like_state(replica: Replica, config: DecentConfig) -> None:
     if not replica.weight_like:
         return
     if isinstance(config.period, str):
-        raise ConfigError(f"period: allowed is a number with {replica.kind}, got {config.period!r}")
+        raise ConfigError(f"period must be a number with {replica.kind}, got {config.period!r}")
     supported = {"algorithm": "pd", "overlap_steps": 0, "outer_momentum": 0.0, "parts": 1}
     for name, allowed in supported.items():
         if (value := getattr(config, name)) != allowed:
             raise ConfigError(
-                f"{name}: allowed is {allowed!r} with {replica.kind}, whose state holds places that "
-                f"are mixed with the parameters ({', '.join(replica.weight_like)}), got {value!r}"
+                f"{name} must be {allowed!r} with {replica.kind}, whose state holds weight-like tensors that are "
+                f"averaged with the parameters ({', '.join(replica.weight_like)}), got {value!r}"
             )

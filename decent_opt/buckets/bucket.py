@@ -219,9 +219,11 @@ def check_mixable(tensor: Tensor, name: str = "tensor") -> None:
     """Raise `ConfigError` if the tensor cannot be averaged in place."""
     if tensor.dtype not in MIXABLE:
         allowed = ", ".join(str(dtype).removeprefix("torch.") for dtype in MIXABLE)
-        raise ConfigError(f"{name}: dtype {tensor.dtype} cannot be averaged; allowed are {allowed}")
+        raise ConfigError(f"{name} must have a dtype that can be averaged ({allowed}), got {tensor.dtype}")
     if any(stride == 0 and size > 1 for size, stride in zip(tensor.shape, tensor.stride(), strict=True)):
-        raise ConfigError(f"{name}: an expanded tensor shares memory between its elements; pass a contiguous copy")
+        raise ConfigError(
+            f"{name} must not share memory between its elements, got an expanded tensor. Pass a contiguous copy."
+        )
 
 
 def flatten(tensor: Tensor) -> tuple[Tensor, bool]:

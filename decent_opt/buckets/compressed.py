@@ -153,7 +153,10 @@ def _check(mixable: Mixable) -> None:
         if t is not None and (t.shape, t.dtype, t.device) != needed:
             actual = (t.shape, t.dtype, t.device)
             wanted, got = (f"{tuple(shape)}, {dtype}, {device}" for shape, dtype, device in (needed, actual))
-            raise ConfigError(f"{name}: a parameter of shape {tuple(x.shape)} needs one of {wanted}, got {got}")
+            raise ConfigError(
+                f"{name} of a parameter of shape {tuple(x.shape)} must have the shape, dtype and device {wanted}, got "
+                f"{got}"
+            )
 
 
 def _row(start: int, stop: int, row: int) -> int:

@@ -109,7 +109,7 @@ class CpuSignOps:
             ||x - xhat||^2 and ||x||^2, or None if x is not finite. In that case the public copies are unchanged up to
             rounding, and the message must not be used.
         """
-        assert not gamma, "call `mix` before"
+        assert not gamma, "call `mix` first"
         norms = cpu.signs_encode(self._stretches, x, copies, *self._cut(message), self._sign.gain, update_copies)
         if norms[0] <= _LARGEST:
             return norms
@@ -194,7 +194,7 @@ class TritonSignOps:
         update_copies: bool = True,
     ) -> Tensor:
         """Encode x - xhat into the message, as `TritonOps.encode` does."""
-        assert not gamma, "call `mix` before"
+        assert not gamma, "call `mix` first"
         scales, codes = self._cut(message)
         norms = self._kernels.signs(x, scales, codes, copies, self._remainders).sum(0)
         _empty_unless_finite_(message, scales, norms[0])

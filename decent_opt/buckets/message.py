@@ -48,7 +48,7 @@ def _header(message: Tensor) -> ctypes.Array[ctypes.c_int64]:
     This uses ctypes, because torch would need four calls to read or write one field.
     """
     if message.numel() < HEADER_BYTES or not message.is_cpu:
-        raise ValueError(f"message: needed are {HEADER_BYTES} bytes in host memory, got {message.numel()}")
+        raise ValueError(f"message must have at least {HEADER_BYTES} bytes in host memory, got {message.numel()}")
     return _Header.from_address(message.data_ptr())
 
 
@@ -157,22 +157,22 @@ def check(message: Tensor, round: int, sender: int, transport: Transport) -> Non
     peer = global_rank(transport, sender)
     if magic == _COMPARES:
         raise Disagreement(
-            f"parameters: rank {peer} trains others than before round {got_round}, or some of another shape, "
-            f"and rank {me} does not; change them before the same step on all ranks"
+            f"The trainable parameters or their shapes changed before round {got_round} on rank {peer} but not on "
+            f"rank {me}. Change them before the same step on all ranks."
         )
     if magic & ~_FLAGS not in (_MAGIC, _EMPTY):
         problem = "is not a decent-opt message of this version"
     elif got_round != round:
         problem = f"belongs to round {got_round}: the ranks are out of step"
     elif got_bytes != expected:
-        problem = f"carries {got_bytes} bytes, expected {expected}: the ranks mix different parameters"
+        problem = f"carries {got_bytes} bytes, expected {expected}: the ranks exchange different parameters"
     elif got_sender != sender:
         problem = f"was sent by rank {global_rank(transport, got_sender)}"
     elif checksum != _checksum(message):
-        problem = "was damaged on its way: its checksum does not fit"
+        problem = "was corrupted in transit: its checksum does not match"
     else:
         return
-    raise PeerLost(f"rank {me}: what came from rank {peer} in round {round} {problem}", rank=sender, round=round)
+    raise PeerLost(f"rank {me}: the message from rank {peer} in round {round} {problem}", rank=sender, round=round)
 
 
 def all_compare(transport: Transport, peers: Peers, round: int, longest: int) -> None:
@@ -197,6 +197,6 @@ def all_compare(transport: Transport, peers: Peers, round: int, longest: int) ->
             me = global_rank(transport, transport.rank)
             other = global_rank(transport, peer)
             raise Disagreement(
-                f"parameters: rank {me} trains others than before round {round}, or some of another shape, "
-                f"and rank {other} does not; change them before the same step on all ranks"
+                f"The trainable parameters or their shapes changed before round {round} on rank {me} but not on rank "
+                f"{other}. Change them before the same step on all ranks."
             )

@@ -42,7 +42,7 @@ def library() -> ctypes.CDLL | None:
     try:
         return load()
     except Unavailable as reason:
-        logger.info("rounds run in torch, which takes more processor time than compiled code: %s", reason)
+        logger.info("Falling back to torch operations, which take more CPU time than the C kernels: %s", reason)
         return None
 
 
@@ -67,7 +67,7 @@ def load() -> ctypes.CDLL:
             return _make(options, cache_folder(), name)
         return _make(options, Path(tempfile.gettempdir()))
     except OSError as error:
-        raise Unavailable(f"compiled code cannot be made or loaded: {error}") from error
+        raise Unavailable(f"the kernels cannot be compiled or loaded: {error}") from error
 
 
 def cache_folder() -> Path:
@@ -94,7 +94,7 @@ def _instructions() -> tuple[str, ...]:
     if machine in ("aarch64", "arm64"):
         return ()
     if capability not in INSTRUCTIONS:
-        raise Unavailable(f"it is not written for processors like this one ({machine}, {capability})")
+        raise Unavailable(f"the kernels do not support this CPU ({machine}, {capability})")
     return INSTRUCTIONS[capability]
 
 

@@ -232,7 +232,7 @@ def check_lengths(x: Sequence[Tensor], *others: Sequence[Tensor]) -> None:
     lengths = list(map(Tensor.numel, x))
     for other in others:
         if (found := list(map(Tensor.numel, other))) != lengths:
-            raise DecentError(f"a round needs state of its parameters' lengths, {lengths}, got {found}")
+            raise DecentError(f"The state of a round must have the lengths of its parameters, {lengths}, got {found}")
 
 
 class _Moments(ctypes.Structure):
@@ -244,13 +244,16 @@ class _Moments(ctypes.Structure):
 
 def _head_and_codes(message: Tensor, values: Tensor) -> tuple[ctypes.Array[c_float], c_void_p]:
     if message.numel() != _LOGS_HEADER_BYTES + values.numel():
-        raise DecentError(f"a message about {values.numel()} second moments has 8 bytes more, got {message.numel()}")
+        raise DecentError(
+            f"A message with {values.numel()} second moments must have one byte for each and an 8-byte header, got "
+            f"{message.numel()} bytes"
+        )
     return (c_float * 2).from_address(message.data_ptr()), c_void_p(message.data_ptr() + _LOGS_HEADER_BYTES)
 
 
 def kernel(name: str, returns: type[ctypes._SimpleCData[Any]] | None) -> Callable[..., Any]:
     lib = library()
-    assert lib is not None, "asked for without available()"
+    assert lib is not None, "check available() first"
     function: Any = getattr(lib, name)  # ctypes caches this object; each kernel has only one return type
     function.restype = returns
     return cast("Callable[..., Any]", function)
@@ -299,7 +302,9 @@ def _address(place: Memory) -> int:
     if isinstance(place, int):
         return place
     if not (address := place.data_ptr()) and place.numel():
-        raise DecentError("a round needs its parameters in memory, and that of one was freed before the round was over")
+        raise DecentError(
+            "Parameters must stay in memory during a round, but the storage of one was freed before it finished"
+        )
     return address
 
 

@@ -68,10 +68,12 @@ def usable(device: torch.device, alike: Callable[[torch.device], bool]) -> bool:
     try:
         if alike(device):
             return True
-        reason = "they give other values here"
+        reason = "their results differ from torch's on this device"
     except Exception as error:  # Triton, its compiler and the driver raise many exception types
         reason = f"{type(error).__name__}: {error}"
-    logger.warning("Triton's kernels are not used on %s, and torch's, which are more and smaller: %s", device, reason)
+    logger.warning(
+        "The Triton kernels are not used on %s, so torch launches more and smaller kernels: %s", device, reason
+    )
     return False
 
 

@@ -111,11 +111,14 @@ class Decentralized(torch.optim.Optimizer):
         **options: Any,
     ) -> None:
         if isinstance(base, Decentralized) or not isinstance(base, torch.optim.Optimizer):
-            raise ConfigError(f"base: a torch optimizer that is not decentralised already, got {type(base).__name__}")
+            raise ConfigError(
+                f"base must be a torch optimizer that is not already decentralized, got {type(base).__name__}"
+            )
         if communicating := _COMMUNICATING.intersection(kind.__name__ for kind in type(base).__mro__):
             raise ConfigError(
-                f"base: allowed is an optimizer that steps by itself, got {communicating.pop()}, which needs the same "
-                "gradients on all ranks; pass the one that it was made of (inside hosts shard_state divides its state)"
+                f"base must be an optimizer that steps without communication, got {communicating.pop()}, which needs "
+                "the same gradients on all ranks. Pass the optimizer that it wraps, and use shard_state to shard its "
+                "state inside each host."
             )
         if allreduce is not None:
             options["bits"] = allreduce.bits
@@ -151,11 +154,14 @@ class Decentralized(torch.optim.Optimizer):
             self._adopt(allreduce)
             return self.rounds
         if process_group is not None and transport is not None:
-            raise ConfigError("transport: it says by itself who takes part; allowed is this or process_group, got both")
+            raise ConfigError(
+                "Only one of transport and process_group may be given, got both. A transport already defines its "
+                "workers."
+            )
         if self._subset and process_group is None and transport is None:
             raise ConfigError(
-                "process_group: made for one, or for a transport, so after copying or unpickling call "
-                "connect(process_group) or connect(transport=...)"
+                "This optimizer was constructed with a process_group or a transport. After copying or unpickling it, "
+                "call connect(process_group) or connect(transport=...)."
             )
         timeout = getattr(self._config, "timeout", None)
         intra_node = None
@@ -351,7 +357,8 @@ class Decentralized(torch.optim.Optimizer):
         """
         if self._rounds is not None and self._rounds.sharded_state is not None:
             raise ConfigError(
-                "shard_state: allowed for plain_state_dict() is False, got True; resume from a checkpoint without it"
+                "shard_state must be False for plain_state_dict(), got True. Resume from a checkpoint without "
+                "shard_state first."
             )
         return without_own_entries(self.state_dict())
 

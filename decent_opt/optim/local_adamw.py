@@ -103,16 +103,16 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         every = group["refresh_every"]
         memory = group["refresh_memory"]
         if self._rule not in RULES:
-            raise ConfigError(f"second_moment: allowed are {', '.join(RULES)}, got {group['second_moment']!r}")
+            raise ConfigError(f"second_moment must be one of {', '.join(RULES)}, got {group['second_moment']!r}")
         if self._rule != "local" and not config.warmup_steps:
             raise ConfigError(
-                f"warmup_steps: got {config.warmup_steps}, but the second moment is learned in the warm-up; give it "
-                '20 to 30 % of all steps, or choose second_moment="local"'
+                "warmup_steps must be positive because the second moment is learned in the warm-up, got "
+                f'{config.warmup_steps}. Set it to 20 to 30 % of all steps, or use second_moment="local".'
             )
         if type(every) is not int or every < 1:
-            raise ConfigError(f"refresh_every: allowed is an integer >= 1, got {every!r}")
+            raise ConfigError(f"refresh_every must be a positive integer, got {every!r}")
         if isinstance(memory, bool) or not isinstance(memory, (int, float)) or not 0 <= memory < 1:
-            raise ConfigError(f"refresh_memory: allowed is a number >= 0 and < 1, got {memory!r}")
+            raise ConfigError(f"refresh_memory must be a number in [0, 1), got {memory!r}")
         return {name: repr(group[name]) for name in ("second_moment", "refresh_every", "refresh_memory")}
 
     def wants_average(self, round: int) -> bool:
@@ -153,7 +153,7 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         """
         if workers == 1 and self._rule != "local":
             logger.warning(
-                'second_moment: "local" from here on, since no other worker was there when the warm-up ended'
+                'Switching to second_moment="local", because there was no other worker when the warm-up ended'
             )
             for group in self.param_groups:
                 group["second_moment"] = "local"

@@ -22,8 +22,8 @@ from decent_opt.errors import ConfigError
 from decent_opt.optim.decentralized import Decentralized
 
 _COPIED = (
-    "optimizer: a copy of one that was wrapped with others has no rounds; wrap the copies of all of them, "
-    "decentralize(model, [first.base, second.base])"
+    "A copy of an optimizer that was wrapped together with others cannot communicate. Wrap the copies of all of them: "
+    "decentralize(model, [first.base, second.base])."
 )
 
 
@@ -37,10 +37,12 @@ def together(optimizers: Sequence[torch.optim.Optimizer], **options: Any) -> lis
         ConfigError, Disagreement: In the same cases as `Decentralized`.
     """
     if not optimizers:
-        raise ConfigError("optimizer: allowed is one or a list of them, got an empty list")
+        raise ConfigError("optimizer must be an optimizer or a list of optimizers, got an empty list")
     for optimizer in optimizers:
         if isinstance(optimizer, Decentralized):
-            raise ConfigError(f"optimizer: allowed in a list are plain torch ones, got {type(optimizer).__name__}")
+            raise ConfigError(
+                f"Each optimizer in a list must be a plain torch optimizer, got {type(optimizer).__name__}"
+            )
     last = Last(optimizers, **options)
     last.earlier = [Earlier(optimizer, last) for optimizer in optimizers[:-1]]
     return [*last.earlier, last]

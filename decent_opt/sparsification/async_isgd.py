@@ -101,11 +101,11 @@ class AsynchronousISGD(torch.optim.Optimizer):
         with agreement(self._transport) as fingerprint:
             super().__init__(params, {"lr": lr, "messages": 0})
             if estimator not in ("unbiased", "error_feedback"):
-                raise ConfigError(f"estimator: allowed are unbiased, error_feedback, got {estimator!r}")
+                raise ConfigError(f"estimator must be one of unbiased, error_feedback, got {estimator!r}")
             if not isinstance(block, int):
-                raise ConfigError(f"block: must be a positive whole number of elements, got {block!r}")
+                raise ConfigError(f"block must be a positive integer, got {block!r}")
             if not _is_number(timeout) or timeout <= 0:
-                raise ConfigError(f"timeout: must be a number of seconds above 0, got {timeout!r}")
+                raise ConfigError(f"timeout must be a positive number of seconds, got {timeout!r}")
             share = 1 / self._transport.size if tau is None else tau
             self._numel = sum(parameter.numel() for parameter in self._params)
             self._sampler = BlockSampler.over(self._numel, share, block=block, seed=seed)
@@ -133,14 +133,17 @@ class AsynchronousISGD(torch.optim.Optimizer):
             ConfigError: If the lr or a parameter is invalid, or if the optimizer is already constructed.
         """
         if self._agreed:
-            raise ConfigError("params: all workers agreed on them when the optimizer was made; make a new one")
+            raise ConfigError(
+                "Parameter groups cannot be added after construction, when all workers agree on them. Construct a new "
+                "optimizer."
+            )
         lr = param_group.get("lr", self.defaults["lr"])
         if not _is_number(lr) or lr < 0:
-            raise ConfigError(f"lr: must be a finite number from 0 on, got {lr!r}")
+            raise ConfigError(f"lr must be a finite non-negative number, got {lr!r}")
         super().add_param_group(param_group)
         for parameter in self.param_groups[-1]["params"]:
             if not parameter.is_floating_point():
-                raise ConfigError(f"params: must be of floating-point dtypes, got {parameter.dtype}")
+                raise ConfigError(f"params must have floating-point dtypes, got {parameter.dtype}")
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
@@ -216,7 +219,7 @@ class AsynchronousISGD(torch.optim.Optimizer):
         ]
         v = _flatten(steps, self._dtype)
         if not v.isfinite().all():
-            logger.warning("rank %d: its gradient is not finite; nothing of it is sent", self._transport.rank)
+            logger.warning("rank %d: the gradient is not finite and is not sent", self._transport.rank)
             v.zero_()
         if feedback:
             v += _flatten([self.state[p].get("residual", torch.zeros_like(p)) for p in self._params], self._dtype)
@@ -245,8 +248,8 @@ class AsynchronousISGD(torch.optim.Optimizer):
         for index, (parameter, known) in enumerate(self._unflatten(self._x)):
             if not torch.equal(parameter.cpu(), known.to(parameter.dtype)):
                 raise ConfigError(
-                    f"params: number {index} was changed since the last step, but parameters come from rank 0; "
-                    "call consensus_() on all workers first, and change it on all of them"
+                    f"Parameter {index} was modified since the last step, but each step overwrites it with rank 0's "
+                    "value. Call consensus_() on all workers first, then modify it on all of them."
                 )
 
     def _unflatten(self, vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:

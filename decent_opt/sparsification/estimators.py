@@ -127,7 +127,7 @@ def make_estimator(name: EstimatorName) -> Estimator:
         ConfigError: there is none.
     """
     if name not in _ESTIMATORS:
-        raise ConfigError(f"estimator: allowed are {', '.join(get_args(EstimatorName))}, got {name!r}")
+        raise ConfigError(f"estimator must be one of {', '.join(get_args(EstimatorName))}, got {name!r}")
     return _ESTIMATORS[name]
 
 

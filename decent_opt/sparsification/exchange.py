@@ -132,14 +132,14 @@ class BlockExchange:
 def check_aggregation(aggregation: str) -> None:
     """Raise a ConfigError for a way that does not exist."""
     if aggregation not in get_args(Aggregation):
-        raise ConfigError(f"aggregation: allowed are {', '.join(get_args(Aggregation))}, got {aggregation!r}")
+        raise ConfigError(f"aggregation must be one of {', '.join(get_args(Aggregation))}, got {aggregation!r}")
 
 
 def _check(v: Tensor, along: Tensor) -> None:
     if v.dim() != 1 or not v.is_contiguous() or v.dtype not in (torch.float32, torch.float64):
         raise ConfigError(
-            "v: has to be flat, contiguous, and float32 or float64, "
-            f"got shape {tuple(v.shape)}, strides {v.stride()} and {v.dtype}"
+            f"v must be flat, contiguous, and float32 or float64, got shape {tuple(v.shape)}, strides {v.stride()} "
+            f"and {v.dtype}"
         )
     if along.dtype != v.dtype or along.dim() != 1:
-        raise ConfigError(f"along: has to be flat and {v.dtype}, got shape {tuple(along.shape)} and {along.dtype}")
+        raise ConfigError(f"along must be flat and {v.dtype}, got shape {tuple(along.shape)} and {along.dtype}")

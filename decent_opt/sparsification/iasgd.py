@@ -69,7 +69,7 @@ class IASGD(torch.optim.Optimizer):
     def for_smoothness(cls, params: ParamsT, *, L: float, mu: float, growth: float = 1.0) -> IASGD:
         """Create the optimizer with the largest lr that the theory allows, 1 / (growth L)."""
         if not isfinite(L) or mu > L:
-            raise ConfigError(f"L: must be finite and at least mu = {mu!r}, got {L!r}")
+            raise ConfigError(f"L must be finite and at least mu = {mu!r}, got {L!r}")
         return cls(params, 1 / (growth * L), mu=mu, growth=growth)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
@@ -92,7 +92,7 @@ class IASGD(torch.optim.Optimizer):
             z = [parameter for parameter in group["params"] if parameter.grad is not None]
             g = [parameter.grad for parameter in z]
             if any(gradient.is_sparse for gradient in g):
-                raise ConfigError("params: IASGD does not take sparse gradients; make the embedding with sparse=False")
+                raise ConfigError("IASGD does not support sparse gradients. Construct the embedding with sparse=False.")
             for parameter in z:
                 if "v" not in self.state[parameter]:
                     self.state[parameter]["v"] = parameter.clone(memory_format=torch.preserve_format)
@@ -115,13 +115,13 @@ def _step(z: list[Tensor], g: list[Tensor], v: list[Tensor], c: NesterovConstant
 
 
 def _check(group: dict[str, Any]) -> None:
-    for name, minimum, allowed in (("lr", 0.0, "from 0 on"), ("mu", 0.0, "above 0"), ("growth", 1.0, "from 1 on")):
+    for name, minimum, allowed in (("lr", 0.0, ">= 0"), ("mu", 0.0, "> 0"), ("growth", 1.0, ">= 1")):
         value = group[name]
         is_number = isinstance(value, (int, float, Tensor)) and not isinstance(value, bool) and isfinite(value)
         if not is_number or value < minimum or (name == "mu" and value == 0):
-            raise ConfigError(f"{name}: must be a finite number {allowed}, got {value!r}")
+            raise ConfigError(f"{name} must be a finite number {allowed}, got {value!r}")
     if group["mu"] * group["lr"] > group["growth"]:
         raise ConfigError(
-            f"lr: must be at most growth / mu = {group['growth'] / group['mu']:g}, got {group['lr']!r}; "
-            "1 / (growth L) is never more than that"
+            f"lr must be at most growth / mu = {group['growth'] / group['mu']:g}, got {group['lr']!r}. The step size "
+            "1 / (growth L) is always within this bound."
         )

@@ -183,7 +183,7 @@ class ISAGA:
         local_smoothness = curvature * float(self.features.square().sum(dim=1).max()) + self.l2
         smoothness = max(cast(list[float], self._transport.gather(local_smoothness)))
         if not smoothness:
-            raise ConfigError("lr: features are zero on all workers, so there is no default; give a number")
+            raise ConfigError("lr must be a number if the features are zero on all workers, got None")
         return isaga_step(smoothness, self._transport.size, self.sampler.kept / self.sampler.blocks.count)
 
     def _compare_steps(self) -> None:
@@ -224,7 +224,7 @@ class ISAGA:
         """
         for name, value in self._identity().items():
             if state_dict.get(name) != value:
-                raise ConfigError(f"state_dict: {name} is {state_dict.get(name)}, but here it is {value}")
+                raise ConfigError(f"state_dict must have {name}={value}, got {state_dict.get(name)}")
         self.x, self.table, self._mean = (state_dict[name].to(self.x, copy=True) for name in ("x", "table", "mean"))
         self.steps = state_dict["steps"]
         self._compared = False
@@ -233,25 +233,27 @@ class ISAGA:
 def _check(features: Tensor, labels: Tensor, loss: str, l2: float, lr: float | None, data: str, x0: object) -> None:
     """Raise a `ConfigError` for invalid arguments that can be detected without communication."""
     if loss not in get_args(Loss):
-        raise ConfigError(f"loss: allowed are {', '.join(get_args(Loss))}, got {loss!r}")
+        raise ConfigError(f"loss must be one of {', '.join(get_args(Loss))}, got {loss!r}")
     if data not in get_args(Data):
-        raise ConfigError(f"data: allowed are {', '.join(get_args(Data))}, got {data!r}")
+        raise ConfigError(f"data must be one of {', '.join(get_args(Data))}, got {data!r}")
     if not _is_number(l2) or l2 < 0:
-        raise ConfigError(f"l2: must be a finite number from 0 on, got {l2!r}")
+        raise ConfigError(f"l2 must be a finite non-negative number, got {l2!r}")
     if lr is not None and not (_is_number(lr) and lr > 0):
-        raise ConfigError(f"lr: must be a finite number above 0, or None, got {lr!r}")
+        raise ConfigError(f"lr must be a finite positive number or None, got {lr!r}")
     if features.dim() != 2 or not features.numel() or features.dtype not in (torch.float32, torch.float64):
         got = f"shape {tuple(features.shape)} and {features.dtype}"
-        raise ConfigError(f"features: must be rows of one length, float32 or float64, at least one, got {got}")
+        raise ConfigError(f"features must be a non-empty float32 or float64 matrix, got {got}")
     if labels.shape != features.shape[:1]:
-        raise ConfigError(f"labels: must be one per row, {len(features)}, got shape {tuple(labels.shape)}")
+        raise ConfigError(
+            f"labels must have one entry for each of the {len(features)} rows, got shape {tuple(labels.shape)}"
+        )
     for name, numbers in (("features", features), ("labels", labels)):
         if wrong := int(numbers.isfinite().logical_not().sum()):
-            raise ConfigError(f"{name}: must be finite, got {wrong} numbers that are not")
+            raise ConfigError(f"{name} must be finite, got {wrong} non-finite values")
     if loss == "logistic" and not bool((labels.abs() == 1).all()):
-        raise ConfigError("labels: must be -1 or 1 for the logistic loss")
+        raise ConfigError("labels must be -1 or 1 for the logistic loss")
     if x0 is not None and not (isinstance(x0, Tensor) and x0.shape == features.shape[1:]):
-        raise ConfigError(f"x0: must be a tensor of shape ({features.shape[1]},), got {getattr(x0, 'shape', x0)}")
+        raise ConfigError(f"x0 must be a tensor of shape ({features.shape[1]},), got {getattr(x0, 'shape', x0)}")
 
 
 def _is_number(value: object) -> bool:

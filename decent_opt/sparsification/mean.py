@@ -65,7 +65,7 @@ class BlockMean:
             self._exchange = BlockExchange(self._transport, aggregation)
             self._estimator = make_estimator(estimator)
             if isinstance(numel, bool) or not isinstance(numel, int) or numel < 1:
-                raise ConfigError(f"numel: must be a positive whole number of elements, got {numel!r}")
+                raise ConfigError(f"numel must be a positive integer, got {numel!r}")
             share = 1 / size if tau is None else tau
             self.sampler = BlockSampler.over(numel, share, block=block, masks=masks, seed=seed)
             own: dict[str, object] = {"numel": numel, "tau": share, "estimator": estimator, "masks": masks}
@@ -122,9 +122,9 @@ class BlockMean:
 
     def _check(self, gradient: Tensor) -> None:
         if gradient.shape != (self.numel,):
-            raise ConfigError(f"gradient: has to be flat with {self.numel} elements, got {tuple(gradient.shape)}")
+            raise ConfigError(f"gradient must be flat with {self.numel} elements, got {tuple(gradient.shape)}")
         if not gradient.is_floating_point():
-            raise ConfigError(f"gradient: has to be of a floating-point dtype, got {gradient.dtype}")
+            raise ConfigError(f"gradient must have a floating-point dtype, got {gradient.dtype}")
 
     # -- saving ------------------------------------------------------------------------------------------------------
 
@@ -150,9 +150,9 @@ class BlockMean:
         """
         for name, value in self._identity().items():
             if state_dict.get(name) != value:
-                raise ConfigError(f"state_dict: {name} is {state_dict.get(name)}, but here it is {value}")
+                raise ConfigError(f"state_dict must have {name}={value}, got {state_dict.get(name)}")
         memory = {name: m.clone() for name, m in state_dict.items() if isinstance(m, Tensor)}
         if state_dict["steps"] and set(memory) != set(self._estimator.memories):
             found, needed = ", ".join(memory) or "nothing", ", ".join(self._estimator.memories) or "nothing"
-            raise ConfigError(f"state_dict: it remembers {found}, but the estimator here needs {needed}")
+            raise ConfigError(f"state_dict must hold the estimator's state ({needed}), got {found}")
         self.steps, self._memory, self._compared = state_dict["steps"], memory, False

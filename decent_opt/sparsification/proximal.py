@@ -95,7 +95,7 @@ class Box:
 
     def __post_init__(self) -> None:
         if not self.low <= self.high:
-            raise ConfigError(f"Box: low has to be at most high, got {self.low!r} and {self.high!r}")
+            raise ConfigError(f"Box must have low <= high, got {self.low!r} and {self.high!r}")
 
     def prox_(self, tensors: list[Tensor], lr: float) -> None:
         """Clamp the tensors to [low, high] in place."""
@@ -130,7 +130,7 @@ def proximal(
     """
     param_ids = None if params is None else {id(parameter) for parameter in params}
     if param_ids is not None and not param_ids <= {id(p) for group in optimizer.param_groups for p in group["params"]}:
-        raise ConfigError("params: a tensor among them is no parameter of the optimizer")
+        raise ConfigError("params must be parameters of the optimizer, got another tensor")
 
     @torch.no_grad()
     def after_step(stepped: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
@@ -144,4 +144,4 @@ def proximal(
 
 def _check_weight(name: str, weight: float) -> None:
     if isinstance(weight, bool) or not isinstance(weight, (int, float)) or not 0 <= weight < float("inf"):
-        raise ConfigError(f"{name}: the weight must be a finite number from 0 on, got {weight!r}")
+        raise ConfigError(f"{name} weight must be a finite non-negative number, got {weight!r}")

@@ -78,7 +78,7 @@ class BlockSampler:
             blocks = EvenBlocks.at_least(math.ceil(4 / tau), numel, block)
         else:
             if sum(block) != numel:
-                raise ConfigError(f"block: the lengths have to add up to {numel} elements, got a sum of {sum(block)}")
+                raise ConfigError(f"block lengths must add up to {numel} elements, got a sum of {sum(block)}")
             blocks = UnevenBlocks(tuple(block))
         return cls(blocks, kept_of(blocks.count, tau), masks, seed, tensor)
 
@@ -108,17 +108,17 @@ class BlockSampler:
 def check_tau(tau: float) -> None:
     """Raise a ConfigError unless 0 < tau <= 1."""
     if isinstance(tau, bool) or not isinstance(tau, (int, float)) or not 0 < tau <= 1:
-        raise ConfigError(f"tau: must be a number above 0 and up to 1, got {tau!r}")
+        raise ConfigError(f"tau must be a number in (0, 1], got {tau!r}")
 
 
 def check_masks(masks: str) -> None:
     """Raise a ConfigError for a way of drawing that does not exist."""
     if masks not in get_args(Masks):
-        raise ConfigError(f"masks: allowed are {', '.join(get_args(Masks))}, got {masks!r}")
+        raise ConfigError(f"masks must be one of {', '.join(get_args(Masks))}, got {masks!r}")
 
 
 def check_block(block: int | Sequence[int]) -> None:
     """Raise a ConfigError unless it is a positive number, or lengths that are."""
     lengths = block if isinstance(block, Sequence) else [block]
     if any(isinstance(length, bool) or not isinstance(length, int) or length < 1 for length in lengths):
-        raise ConfigError(f"block: must be a positive whole number of elements, or a sequence of such, got {block!r}")
+        raise ConfigError(f"block must be a positive integer or a sequence of positive integers, got {block!r}")

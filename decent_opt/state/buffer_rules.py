@@ -32,8 +32,12 @@ def check_patterns(option: BufferRule | Mapping[str, BufferRule], names: Collect
         return
     for pattern in option:
         if not any(fnmatchcase(name, pattern) for name in names):
-            hint = f"there is {next(iter(names))!r}, for example" if names else "there is none without model="
-            raise ConfigError(f"buffers: {pattern!r} is the name of no buffer; {hint}")
+            hint = (
+                f"The model has {next(iter(names))!r}, for example."
+                if names
+                else "No buffers are known without model=."
+            )
+            raise ConfigError(f"buffers must match a buffer name, got {pattern!r}. {hint}")
 
 
 def rule_by_values(name: str, averageable: bool, names: Collection[str]) -> BufferRule:

@@ -174,8 +174,8 @@ class NonOptimizedTensors:
             self.agree(transport, looked)
         if hides and (others := [name for name, stepped in self.trained.items() if stepped]):
             raise ConfigError(
-                f"optimizer: allowed with these rounds is one that holds all that is trained, got none for "
-                f"{short_repr(others)}; pass both: decentralize(model, [first, second])"
+                "optimizer must hold all trained parameters when rounds overlap with compute, got one without "
+                f"{short_repr(others)}. Pass both optimizers: decentralize(model, [first, second])."
             )
 
     def agree(self, transport: Transport, looked: Checksums | None = None) -> None:
@@ -227,14 +227,15 @@ class NonOptimizedTensors:
     def _log_rules(self, names: list[str]) -> None:
         for rule, what in (("average", "the workers' average"), ("broadcast", "rank 0's value")):
             if found := [n.removeprefix(_BUFFER) for n in names if n in self._moving and self._rules[n] == rule]:
-                logger.info("buffers that training changes: %s is taken of %s", what, ", ".join(found))
+                logger.info("Buffers that change in training are set to %s: %s", what, ", ".join(found))
 
     def _warn_unsynchronized(self, names: list[str]) -> None:
         new = [name for name in names if name not in self._warned]
         self._warned.update(new)
         if new:
             logger.warning(
-                "the workers differ in %s, and each keeps its own: these have no average, or differed from the start",
+                "The workers differ in %s, and each keeps its own values: these tensors cannot be averaged, or "
+                "differed from the start",
                 _abbreviate(new),
             )
 

@@ -58,7 +58,7 @@ class NonFiniteRecovery:
         lost = bool(stats.reported) and any(bool(flag) for flag in stats.lost)
         self.lost_for = self.lost_for + 1 if lost else 0
         if self.lost_for >= transport.size:
-            whose = f"neither here nor on the neighbours, for {self.lost_for} rounds"
+            whose = f"on this worker or any neighbor for {self.lost_for} rounds"
             raise nothing_left(whose, stats, transport, round)
 
     def handle(
@@ -82,10 +82,14 @@ class NonFiniteRecovery:
         my_rank = global_rank(transport, transport.rank)
         parameters = self._replica.parameters()
         # `repr` without its quotes keeps the message on one line if the name contains a line break.
-        found = f"{len(bad)} tensors that are not finite, the first is {repr(bad[0])[1:-1]}" if bad else ""
+        found = f"{len(bad)} tensors that are not finite (the first is {repr(bad[0])[1:-1]})" if bad else ""
         if self._raises:
             others = [global_rank(transport, rank) for rank in stats.empty_from]
-            whose = f"rank {my_rank} has {found}" if bad else f"ranks {others or 'other than this one'} have some"
+            whose = (
+                f"rank {my_rank} has {found}"
+                if bad
+                else f"ranks {others or 'other than this one'} have non-finite tensors"
+            )
             raise NotFinite(f"rank {my_rank}, round {round}: parameters are not finite: {whose}", bad, round)
         for name in bad:
             if name in parameters:
@@ -93,8 +97,8 @@ class NonFiniteRecovery:
         if bad:
             self._was_not_finite = True
             logger.warning(
-                "rank %d, round %d: %s; they stay here, the other workers' values replace them, and their moments "
-                "begin anew",
+                "rank %d, round %d: found %s. They are not sent, the other workers' values replace them, and their "
+                "moments are reset.",
                 *(my_rank, round, found),
             )
 
@@ -103,7 +107,7 @@ def nothing_left(whose: str, stats: RoundStats, transport: Transport, round: int
     """Return the error to raise when no worker has finite values."""
     my_rank = global_rank(transport, transport.rank)
     return NotFinite(
-        f"rank {my_rank}, round {round}: parameters are finite {whose}; nothing is left to go on from but a checkpoint",
+        f"rank {my_rank}, round {round}: parameters are not finite {whose}. Resume from a checkpoint.",
         stats.reported,
         round,
     )

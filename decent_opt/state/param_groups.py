@@ -175,8 +175,8 @@ def check_alike(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> None
         given = group.get(entry)
         if entry in group and (value := edited.get(option, first.get(entry, given))) != given:
             raise ConfigError(
-                f"{option}: a parameter group has {given!r}, the first group has {value!r}; "
-                "it is one value for all groups"
+                f"{option} must be the same in all parameter groups, got {value!r} in the first and {given!r} in "
+                "another"
             )
 
 
@@ -220,7 +220,7 @@ def round_is_due(step: int, entry: int | str, warmup_steps: int, parts: int = 1)
     else:
         raise _invalid_period_error(entry)
     if p % parts:
-        raise ConfigError(f"period: allowed with parts={parts} are its multiples, got {p}")
+        raise ConfigError(f"period must be a multiple of parts={parts}, got {p}")
     return (step - start) % (p // parts) == 0
 
 
@@ -290,5 +290,6 @@ def _parse_schedule(entry: str) -> tuple[tuple[int, int], ...]:
 
 def _invalid_period_error(entry: object) -> ConfigError:
     return ConfigError(
-        f'period: param_groups hold an integer >= 1 or text like "0:4,100:8" (from step 0 every 4th), got {entry!r}'
+        'period in param_groups must be a positive integer or a schedule such as "0:4,100:8" (period 4 from step 0, 8 '
+        f"from step 100), got {entry!r}"
     )

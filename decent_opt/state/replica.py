@@ -37,7 +37,7 @@ wrapping the optimizer: `WEIGHT_LIKE_STATE["MyOptimizer"] = ("z",)`.
 """
 
 PIPELINE_HINT = (
-    ". Ranks that train another part of a model, as pipeline stages do, mix with those that train the same part: "
+    ". If ranks train different parts of a model, as pipeline stages do, group those that train the same part: "
     "process_group=dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0], for two stages on two ranks each"
 )
 """The advice for ranks whose parameters, or whose `place_in_model`, differ."""
@@ -165,14 +165,14 @@ class Replica(Mixer):
             for parameter in group["params"]:
                 device: torch.device = parameter.device
                 return device
-        raise ConfigError("optimizer: allowed is one with parameters, on every rank, got none in any group")
+        raise ConfigError("optimizer must have parameters on every rank, got none in any group")
 
     def check_not_empty(self) -> None:
         """Raise `ConfigError` if there are no parameters to mix."""
         if not self.parameters():
             raise ConfigError(
-                f"optimizer: allowed is one of parameters that the workers have in common, got those on {self.device} "
-                "that DDP leaves to each worker; step it without decent_opt"
+                "optimizer must have parameters that are replicated across workers, got only parameters on "
+                f"{self.device} that DDP ignores. Use this optimizer without decent_opt."
             )
 
     def note_gradients(self) -> None:
@@ -292,8 +292,9 @@ class Replica(Mixer):
         self._probe_failed = not entries
         if names := tuple(key for key, found in entries.items() if near(found)):
             logger.warning(
-                "%s keeps %s in its state, close to the parameters' values. If steps go on from there, workers part "
-                "unless it is mixed: before the optimizer is wrapped say decent_opt.optim.WEIGHT_LIKE_STATE[%r] = %r",
+                "%s keeps %s in its state, with values close to the parameters. If its steps continue from those "
+                "values, the replicas diverge unless they are averaged too. Before wrapping the optimizer, set "
+                "decent_opt.optim.WEIGHT_LIKE_STATE[%r] = %r",
                 *(self.kind, " and ".join(names), type(self.stepping[0]).__name__, names),
             )
 

@@ -66,24 +66,26 @@ class Transports(NamedTuple):
 def check_layout(config: DecentConfig, replica: Replica, transports: Transports) -> None:
     """Raise `ConfigError` if an option about the ranks of a host is not supported in this setup."""
     if config.shard_group_size is not None:
-        raise ConfigError(f"shard_group_size: allowed is None without ZeRO, got {config.shard_group_size}")
+        raise ConfigError(f"shard_group_size must be None without ZeRO, got {config.shard_group_size}")
     copies = transports.intra_node.size if transports.intra_node and transports.have_copies else 1
     auto_detected = config.host_size == "auto" and (copies > 1 or transports.inter_node.size == 1)
     if config.host_size not in (None, copies) and not auto_detected:
         raise ConfigError(
-            f"host_size: allowed is None or {copies} here, got {config.host_size!r}; it is for a torch optimizer "
-            "under the DDP of the Trainer, Accelerate or decent_opt.run, and decentralize() takes hosts="
+            f"host_size must be None or {copies} here, got {config.host_size!r}. It applies to a torch optimizer "
+            "under the DDP of the Trainer, Accelerate or decent_opt.run. With decentralize(), pass hosts=."
         )
     check_part(replica.optimizer.state, replica.optimizer.param_groups, transports)
     if not config.shard_state:
         return
     # `host_size` may have detected hosts with a single rank each.
     if not transports.have_copies and config.host_size is None:
-        raise ConfigError("shard_state: allowed is False without hosts= or host_size, under DDP, got True")
+        raise ConfigError("shard_state must be False without hosts= or host_size under DDP, got True")
     if any(map(needs_closure, replica.stepping)):
-        raise ConfigError(f"shard_state: allowed is False with {replica.kind}, which steps all together, got True")
+        raise ConfigError(
+            f"shard_state must be False with {replica.kind}, which updates all parameters jointly, got True"
+        )
     if replica.weight_like:
-        raise ConfigError(f"shard_state: allowed is False with {replica.kind}, whose state is mixed, too, got True")
+        raise ConfigError(f"shard_state must be False with {replica.kind}, whose state is also averaged, got True")
 
 
 def name_of_part(intra_node: Transport) -> str:
@@ -96,8 +98,9 @@ def check_part(state: Sized, groups: Sequence[dict[str, Any]], transports: Trans
     own = name_of_part(transports.intra_node) if transports.intra_node and transports.shard_state else None
     if len(state) and (saved := groups[0].get(SHARD)) not in (None, own):
         raise ConfigError(
-            f"state_dict: allowed is a whole one{f' or part {own}' if own else ''}, got part {saved} of a run with "
-            "shard_state; every rank has to save its own, as decent_opt.checkpoint does, which opens them anywhere"
+            f"state_dict must be a full state{f' or shard {own}' if own else ''}, got shard {saved} of a run with "
+            "shard_state. Every rank must save its own shard. decent_opt.checkpoint does that, and loads the shards "
+            "in any layout."
         )
 
 

@@ -89,7 +89,7 @@ class SmallCopy:
         """Copy an optimizer and any optimizers that it wraps."""
         kind = type(optimizer)
         if hasattr(kind, "__del__"):
-            raise TypeError("what it holds outside is released with the copy")
+            raise TypeError("deleting a copy would release the optimizer's external resources")
         copy: torch.optim.Optimizer = object.__new__(kind)
         groups = optimizer.param_groups
         state = optimizer.state
@@ -164,7 +164,7 @@ class SmallCopy:
             return {self._copied(key): self._copied(one) for key, one in value.items()}
         if type(value) in (list, tuple, set):
             return type(value)(map(self._copied, value))
-        raise TypeError(f"{type(value).__name__} may do more than compute")
+        raise TypeError(f"{type(value).__name__} may have side effects")
 
 
 def fits(value: Any, parameter: Tensor) -> bool:

@@ -222,8 +222,8 @@ class AutoPeriod:
             chosen = json.dumps(slow_exchange(algorithm.transport.size, period))
         algorithm.group[PRESET] = chosen
         if global_rank(algorithm.transport, algorithm.transport.rank) == 0:
-            how = ", with a momentum of the common model" if slow and not was_slow else ""
-            how += ", and wait for it" if "order" in json.loads(chosen or "{}") else ""
+            how = ", with momentum on the global model" if slow and not was_slow else ""
+            how += ", without overlap" if "order" in json.loads(chosen or "{}") else ""
             logger.log(
                 logging.INFO if slow == was_slow else logging.WARNING,
                 'period="auto": after step %d workers exchange %s of the model at every step%s',
@@ -293,7 +293,7 @@ class AutoPeriod:
         if advice is not None and advice[0] != self._advised:
             self._advised = advice[0]
             logger.info(
-                "on this link %s would be at DDP's loss %.2g times sooner; `decent-opt plan` says more about it",
+                "On this link, %s would reach DDP's loss %.2g times sooner. Run `decent-opt plan` for details.",
                 *advice,
             )
 

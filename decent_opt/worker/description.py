@@ -29,7 +29,7 @@ def method_of(algorithm: Algorithm, requested: DecentConfig, is_resumed: bool) -
     elif not is_named and (algorithm.group[PRESET] is not None or algorithm.replica.weight_like):
         reason = f"it is the default for {algorithm.replica.kind}"
     elif requested.algorithm == "onebit" and name != "onebit":
-        reason = f'algorithm="onebit" stands for it with {algorithm.replica.kind}'
+        reason = f'algorithm="onebit" selects it for {algorithm.replica.kind}'
     else:
         reason = REQUESTED
     return Method(name, bits, reason, is_tunable=not algorithm.replica.weight_like)

@@ -67,7 +67,7 @@ def agree(
         check_layout(config, replica, transports)
         if config.averaged_moment and not any(map(is_adam, replica.stepping)):
             kinds = " and ".join(type(stepping_optimizer(one)).__name__ for one in replica.stepping)
-            raise ConfigError(f"averaged_moment: allowed is False with {kinds}, True with Adam and AdamW")
+            raise ConfigError(f"averaged_moment must be False with {kinds}, got True. It requires Adam or AdamW.")
         for group in optimizer.param_groups[1:]:
             param_groups.check_alike(optimizer, group)
         setup = make_setup(replica, config, transports)
@@ -136,29 +136,34 @@ def warn_about_options(replica: Replica, config: DecentConfig, gamma: float | No
     """Warn about options that have no effect, and about optimizers that may undo or distort the rounds."""
     if config.overlap_steps and gamma is not None and gamma < 1 and config.gamma is None:
         logger.warning(
-            "overlap_steps: corrections that come %d steps late are damped by gamma=%.2g, or workers would part",
+            "overlap_steps delays corrections by %d steps, so they are damped by gamma=%.2g to keep the replicas from "
+            "diverging",
             *(config.overlap_steps, gamma),
         )
     is_onebit = isinstance(config.topology, str) and config.topology == COMMON
     has_momentum = (config.averaged_moment and corrected_groups(replica)) or groups_with_momentum(replica)
     if config.momentum_pull and not (is_onebit and has_momentum):
         logger.warning(
-            'momentum_pull: %g does nothing here; it is for topology="common", with SGD that has a momentum, or with '
-            "Adam and AdamW of torch or DeepSpeed and averaged_moment=True",
+            'momentum_pull=%g has no effect here. It requires topology="common", and either SGD with momentum, or '
+            "Adam or AdamW from torch or DeepSpeed with averaged_moment=True.",
             config.momentum_pull,
         )
     if config.waiting_rounds is not None and (not is_onebit or (config.order == "fresh" and config.waiting_rounds)):
         logger.warning(
-            "waiting_rounds: %d does nothing here; it is for hidden rounds about a common model, which SGD with a "
-            "momentum, Adam and AdamW have without an option of the exchange",
+            "waiting_rounds=%d has no effect here. It applies to the overlapped 1-bit sync, which SGD with momentum, "
+            "Adam and AdamW use by default.",
             config.waiting_rounds,
         )
     packages = {type(stepping_optimizer(one)).__module__.partition(".")[0] for one in replica.stepping}
     if config.shard_state and packages - {"torch", "decent_opt"}:
-        logger.warning("%s sees this rank's parameters alone: right if it takes each for itself", replica.kind)
+        logger.warning(
+            "With shard_state, %s sees only this rank's parameters, which is correct only if it updates each "
+            "parameter independently",
+            replica.kind,
+        )
     if replica.recomputed and config.momentum_sync != "average":
         logger.warning(
-            "%s computes parameters from something else than what they were, so what a round does to them is soon "
-            'lost. If that lies in its state, momentum_sync="average" mixes it, too',
+            "%s does not compute the parameters from their previous values, so it soon undoes the effect of a round. "
+            'If it computes them from its state, set momentum_sync="average" to average that state too.',
             replica.kind,
         )

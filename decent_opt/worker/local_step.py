@@ -167,8 +167,8 @@ class LocalStep:
         if reason is not None and not self._warned_uncorrected and self.algorithm.transport.rank == 0:
             self._warned_uncorrected = True
             logger.warning(
-                "averaged_moment: workers do not correct the second moment of all parameters of %s, because %s; they "
-                "may end at a higher loss than with averaged gradients (see docs/local_adamw.md)",
+                "averaged_moment cannot correct the second moment of every parameter of %s, because %s. The final "
+                "loss may be higher than with averaged gradients (see docs/local_adamw.md).",
                 type(base).__name__,
                 reason,
             )

@@ -69,13 +69,13 @@ class PeerLossRecovery:
         with agreement(transport):
             problem = None
             if not isinstance(transport, DistributedTransport) or transports.intra_node is not None:
-                problem = "on processes without hosts"
+                problem = "workers that are processes, without hosts"
             elif config.message_path == "device" or not transport.is_on_gloo:
-                problem = "with messages over gloo"
+                problem = "messages over gloo"
             elif not isinstance(config.topology, str):
-                problem = "with a topology by name, which can be made for any number of workers"
+                problem = "a named topology, which can be rebuilt for any number of workers"
             if problem is not None:
-                raise ConfigError(f'on_peer_loss: "continue" works {problem}; use "raise"')
+                raise ConfigError(f'on_peer_loss="continue" requires {problem}. Use "raise".')
         self._transport = transport
         self._timeout = config.timeout
         self._regroup = regroup
@@ -113,7 +113,7 @@ class PeerLossRecovery:
         self._transport.close()
         self._transport = transport
         logger.warning(
-            "rank %d of the start: %s; %d of %d go on with the topology %s, after %.1f s",
+            "original rank %d: %s; %d of %d workers continue with the topology %s after %.1f s",
             self._global_ranks[self._roll.rank],
             error,
             len(survivors),
@@ -153,7 +153,10 @@ class UnevenData:
             ConfigError: this worker's data may not be uneven.
         """
         if not self.may_be_uneven:
-            raise ConfigError("join: allowed with meet are islands of one rank, got several; give all as many batches")
+            raise ConfigError(
+                "Islands must have one rank to use join() with meet, got several. Give all ranks the same number of "
+                "batches."
+            )
         self.has_batches = True
         self.over = self.algorithm.transport.size == 1
         try:

@@ -154,7 +154,7 @@ class Worker:
         except PeerLost as error:
             if self.elastic is None:
                 raise
-            logger.warning("%s; what it sent last is missing", error)  # training is over, so nobody has to regroup
+            logger.warning("%s; its last message is not applied", error)  # training is over, so nobody has to regroup
         finally:
             self._closed = True
             self.replica.release()

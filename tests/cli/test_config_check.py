@@ -42,8 +42,8 @@ def checked(folder: Path, options: dict[str, Any], *more: str) -> Result:
             [],
             "topology weights must sum to 1 within 1e-08 in every row and column, got 0.5 in row 1 of W of round 1",
         ),
-        (CPD | {"topology": "one-peer-exponential"}, ["--size=4"], 'topology: algorithm="cpd" needs one symmetric W'),
-        (CPD | {"topology": "common", "gamma": 0.5}, [], 'gamma: allowed with topology="common" is None or 1'),
+        (CPD | {"topology": "one-peer-exponential"}, ["--size=4"], "topology must have one symmetric mixing matrix"),
+        (CPD | {"topology": "common", "gamma": 0.5}, [], 'gamma must be None or 1 with topology="common"'),
         ({"sinks": ["print"]}, [], "unknown option sinks"),
     ],
 )

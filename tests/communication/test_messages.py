@@ -28,7 +28,7 @@ def test_the_expected_message_passes() -> None:
 
 
 def test_every_damage_is_named() -> None:
-    with pytest.raises(PeerLost, match="rank 0: what came from rank 1 in round 4 belongs to round 3"):
+    with pytest.raises(PeerLost, match="rank 0: the message from rank 1 in round 4 belongs to round 3"):
         check(stamped(), 4, 1, LoopbackTransport())
     with pytest.raises(PeerLost, match="was sent by rank 1") as error:
         check(stamped(), 3, 2, LoopbackTransport())
@@ -57,8 +57,8 @@ def of_another_round(rank: int) -> str:
 
 def test_ranks_are_named_as_the_launcher_numbers_them(ranks: RankPool) -> None:
     said = ranks.run(of_another_round, 4)
-    assert said[1].startswith("rank 1: what came from rank 3 in round 3") and said[1].endswith("in the group 1")
-    assert said[3].startswith("rank 3: what came from rank 1 in round 3") and said[3].endswith("in the group 0")
+    assert said[1].startswith("rank 1: the message from rank 3 in round 3") and said[1].endswith("in the group 1")
+    assert said[3].startswith("rank 3: the message from rank 1 in round 3") and said[3].endswith("in the group 0")
 
 
 @pytest.mark.parametrize("length", [1, 7, 8, 29])
@@ -67,7 +67,7 @@ def test_any_flipped_bit_is_noticed(length: int) -> None:
         for bit in range(8):
             message = stamped(length)
             message[HEADER_BYTES + place] ^= 1 << bit
-            with pytest.raises(PeerLost, match="rank 1 in round 3 was damaged on its way"):
+            with pytest.raises(PeerLost, match="rank 1 in round 3 was corrupted in transit"):
                 check(message, 3, 1, LoopbackTransport())
 
 
@@ -88,7 +88,7 @@ def different_lengths(rank: int) -> str:
 def test_a_short_message_is_noticed(ranks: RankPool, backend: str) -> None:
     results = ranks.run(different_lengths, 2) if backend == "gloo" else run_ranks(different_lengths, 2, "loopback")
     assert results[0] == "ok"
-    assert "what came from rank 0" in results[1] or "the message of rank 0 in round 0 has 48 bytes" in results[1]
+    assert "the message from rank 0" in results[1] or "the message of rank 0 in round 0 has 48 bytes" in results[1]
 
 
 def test_a_silent_loopback_peer_raises_in_time() -> None:

@@ -197,9 +197,12 @@ def test_an_option_of_the_other_algorithm_is_refused(algorithm: str, option: dic
 COMPRESSED: list[tuple[dict[str, Any], str]] = [
     ({"compressor": "sing"}, "compressor must be one of argmax, identity, "),
     ({"compressor": "sign:chunk=0"}, "compressor option chunk of sign must be an integer >= 1, got '0'"),
-    ({"topology": "one-peer-exponential"}, 'topology: algorithm="cpd" needs one symmetric W for all rounds'),
-    ({"topology": "exponential"}, 'topology: algorithm="cpd" needs one symmetric W for all rounds'),
-    ({"dense": ["*.bias"]}, "dense: '*.bias' is the name of no parameter; there is '0 of group 0', for example"),
+    (
+        {"topology": "one-peer-exponential"},
+        'topology must have one symmetric mixing matrix for all rounds with algorithm="cpd"',
+    ),
+    ({"topology": "exponential"}, 'topology must have one symmetric mixing matrix for all rounds with algorithm="cpd"'),
+    ({"dense": ["*.bias"]}, "dense must match a parameter name, such as '0 of group 0', got '*.bias'"),
 ]
 
 
@@ -337,7 +340,9 @@ def test_what_a_topology_means_is_checked_when_the_workers_are_known(topology: A
 def test_an_adam_without_a_warmup_in_any_source() -> None:
     for options in ({}, {"config": {"period": 4}}, {"config": {"warmup_steps": 5}, "warmup_steps": 0}):
         message = sentence_of(lambda options=options: LocalAdamW(nn.Linear(2, 1).parameters(), **options))  # type: ignore[misc]
-        assert message.startswith("warmup_steps: got 0, but the second moment is learned in the warm-up; give it ")
+        assert message.startswith(
+            "warmup_steps must be positive because the second moment is learned in the warm-up, got 0. Set it "
+        )
 
 
 # -- nothing but ConfigError, whatever comes ------------------------------------------------------------------------

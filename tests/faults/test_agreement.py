@@ -92,4 +92,6 @@ def test_freezing_on_all_ranks_takes_effect_from_the_next_round(ranks: RankPool)
 
 def test_freezing_on_one_rank_raises_on_all(ranks: RankPool) -> None:
     for text in ranks.run(freeze_later, 2, (False,), timeout=40):
-        assert text.startswith("Disagreement: parameters: rank 0 trains others than before round 1")
+        assert text.startswith(
+            "Disagreement: The trainable parameters or their shapes changed before round 1 on rank 0 "
+        )

@@ -187,14 +187,14 @@ def test_raise_stops_all_who_hear_of_it_and_names_rank_round_and_parameter(varia
         assert round == 1 and text.startswith(f"rank {rank}, round 1: parameters are not finite: ")
         assert ("2.weight" in names) == (rank == SICK)
         if rank == SICK:
-            assert f"rank {SICK} has {len(names)} tensors that are not finite, the first is {names[0]}" in text
+            assert f"rank {SICK} has {len(names)} tensors that are not finite (the first is {names[0]})" in text
 
 
 def test_it_is_warned_about_in_words(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         run_ranks(train, N, "loopback", ({}, math.nan, 4))
     texts = [r.getMessage() for r in caplog.records if "not finite" in r.getMessage()]
-    assert len(texts) == 1 and texts[0].startswith("rank 1, round 1: ") and "their moments begin anew" in texts[0]
+    assert len(texts) == 1 and texts[0].startswith("rank 1, round 1: ") and "their moments are reset" in texts[0]
 
 
 def test_it_holds_between_processes(ranks: RankPool) -> None:
@@ -219,7 +219,7 @@ def test_where_nothing_finite_is_left_all_stop(options: dict[str, Any]) -> None:
     assert len(error.value.reports) == 3
     last = [text.strip().splitlines()[-1] for text in error.value.reports.values()]
     # The first to stop ends this world, and may be missed by the others before they come to the same end.
-    assert any("nothing is left to go on from but a checkpoint" in text for text in last)
+    assert any("Resume from a checkpoint" in text for text in last)
     assert all("NotFinite" in text or "PeerLost" in text for text in last)
 
 
@@ -233,4 +233,4 @@ def _step_with_a_line_break_in_a_name(rank: int) -> None:
 
 def test_a_line_break_in_a_name_does_not_split_the_warning(caplog: pytest.LogCaptureFixture) -> None:
     run_ranks(_step_with_a_line_break_in_a_name, 2, "loopback")
-    assert any(r"the first is two\nlines;" in message for message in caplog.messages)
+    assert any(r"the first is two\nlines)" in message for message in caplog.messages)

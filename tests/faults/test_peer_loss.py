@@ -137,6 +137,6 @@ def refused(rank: int, options: dict[str, Any]) -> str:
 
 
 def test_where_it_cannot_work_it_is_refused(ranks: RankPool) -> None:
-    assert all("works on processes without hosts" in text for text in run_ranks(refused, 2, "loopback", ({},)))
+    assert all("requires workers that are processes" in text for text in run_ranks(refused, 2, "loopback", ({},)))
     weights = [[0.5, 0.5], [0.5, 0.5]]
-    assert all("works with a topology by name" in text for text in ranks.run(refused, 2, ({"topology": weights},)))
+    assert all("requires a named topology" in text for text in ranks.run(refused, 2, ({"topology": weights},)))

@@ -131,7 +131,7 @@ def test_a_kernel_with_wrong_values_fails_its_check_and_the_others_still_run(doc
         code, output = doctor("intra-node mean, float32|random numbers")
     wrong, right = results_in(output).values()
     assert code == 1
-    assert wrong[0] == "FAILED" and "other values" in wrong[1]
+    assert wrong[0] == "FAILED" and "results differ" in wrong[1]
     assert right == ("ok", "match the reference")
     assert "1 of 2 checks passed" in output
 

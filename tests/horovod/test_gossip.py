@@ -322,8 +322,8 @@ def test_refusals_on_every_rank(worlds: Worlds) -> None:
                 "The launcher started 2 processes (HOROVOD_SIZE)",
                 "optimizer must be a plain torch optimizer, got an hvd.DistributedOptimizer",
                 "period must be the same on all ranks",
-                "on_peer_loss: ",
-                "transport: ",
+                'on_peer_loss="continue" requires ',
+                "Only one of transport and process_group",
             ),
             strict=True,
         ):

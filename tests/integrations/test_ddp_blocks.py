@@ -482,11 +482,11 @@ def refusals(rank: int) -> list[str]:
 def test_refusals(ranks: RankPool) -> None:
     for texts in ranks.run(refusals, 2):
         assert texts[:9] == [
-            "tau: must be a number above 0 and up to 1, got 0",
-            "tau: must be a number above 0 and up to 1, got 2",
-            "estimator: allowed are unbiased, error_feedback, control_variate, got 'biased'",
-            "masks: allowed are independent, permutation, shared, got 'mine'",
-            "block: must be a positive whole number of elements, or a sequence of such, got 0",
+            "tau must be a number in (0, 1], got 0",
+            "tau must be a number in (0, 1], got 2",
+            "estimator must be one of unbiased, error_feedback, control_variate, got 'biased'",
+            "masks must be one of independent, permutation, shared, got 'mine'",
+            "block must be a positive integer or a sequence of positive integers, got 0",
             "block must be an integer, \"tensor\" or a function, got 'row'.",
             "aggregation must be one of gather, server, got 'ring'.",
             "value_dtype must be None or torch.bfloat16, got torch.float16.",

@@ -419,7 +419,8 @@ def test_ranks_out_of_step_are_named(ranks: RankPool) -> None:
     with pytest.raises(RankFailed) as error:
         ranks.run(out_of_step, 2)
     for rank, text in error.value.reports.items():
-        assert f"{Disagreement.__name__}: step: rank {rank} is at {1 + 5 * rank}, others at [{6 - 5 * rank}]" in text
+        steps = f"step {1 + 5 * rank} on rank {rank} and [{6 - 5 * rank}] on others"
+        assert f"{Disagreement.__name__}: All ranks must be at the same step, got {steps}" in text
 
 
 def warnings(rank: int) -> list[str]:

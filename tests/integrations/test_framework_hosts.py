@@ -195,12 +195,12 @@ def test_without_the_option_hosts_change_nothing(ranks: RankPool, does: str) -> 
         ({"host_size": 4}, "", "host_size must be None or 1 when all ranks would form a single worker, got 4"),
         ([{"host_size": 0}, AUTO, AUTO, AUTO], "", 'must be None, "auto" or an integer from 1 to 10**15, got 0'),
         ([{"host_size": 2}, {}, {}, {}], "", "must be the same on all ranks"),
-        ({**AUTO, "overlap_steps": 1}, "", "overlap_steps: allowed is 0 with hosts, got 1"),
-        ({**AUTO, "on_peer_loss": "continue"}, "", 'on_peer_loss: "continue" works on processes without hosts'),
-        ({**AUTO, "message_path": "device"}, "", "message_path: allowed is"),
+        ({**AUTO, "overlap_steps": 1}, "", "overlap_steps must be 0 with hosts, got 1"),
+        ({**AUTO, "on_peer_loss": "continue"}, "", 'on_peer_loss="continue" requires workers that are processes'),
+        ({**AUTO, "message_path": "device"}, "", "message_path must be"),
         (AUTO, "joins", "when join() lets ranks take different numbers of steps, got 'auto'"),
         (AUTO, "LBFGS", "when LBFGS uses each rank's local loss in its step"),
-        (AUTO, "ours", "host_size: allowed is None or 1 here, got 'auto'; it is for a torch optimizer"),
+        (AUTO, "ours", "host_size must be None or 1 here, got 'auto'. It applies to a torch optimizer"),
         (AUTO, "sparse", "when the model has sparse gradients"),
         (AUTO, "expert", "when each rank has parameters or buffers that DDP ignores"),
         (AUTO, "unfreezes", "when the ranks of a host differ in the gradient of 0.weight"),
@@ -244,7 +244,7 @@ def test_unused_parameters_get_the_error_of_ddp(ranks: RankPool) -> None:
 
 def test_a_loop_of_ones_own_is_told_of_hosts() -> None:
     model = net()
-    with pytest.raises(ConfigError, match=r"host_size: allowed is None or 1 here, got 2; .* takes hosts="):
+    with pytest.raises(ConfigError, match=r"host_size must be None or 1 here, got 2\. .* pass hosts="):
         decentralize(model, torch.optim.AdamW(model.parameters()), host_size=2)
 
 

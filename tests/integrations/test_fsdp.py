@@ -468,7 +468,7 @@ REFUSED = {
     "one dimension": "mesh must have at least two named dimensions",
     "option": "period must be ",
     "differs": "period",
-    "on_peer_loss": "on_peer_loss: ",
+    "on_peer_loss": 'on_peer_loss="continue" requires ',
     "adafactor": "got Adafactor, which needs whole parameters",
     "mixes already": "functools.partial(LocalAdamW, lr=...)",
     "no optimizer": "optimizer must be a torch optimizer or a factory for a decent-opt optimizer, got str",

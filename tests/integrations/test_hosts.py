@@ -161,4 +161,4 @@ def test_refusals(ranks: RankPool) -> None:
     divisor, model, overlap = ranks.run(bad_uses, 4)[3]
     assert divisor == "host_size must be a divisor of the 4 ranks, got 3"
     assert model.startswith("model must be DistributedDataParallel")
-    assert overlap == "overlap_steps: allowed is 0 with hosts, got 2"
+    assert overlap == "overlap_steps must be 0 with hosts, got 2"

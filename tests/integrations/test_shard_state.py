@@ -375,13 +375,13 @@ def refusals(rank: int) -> list[str]:
 
 def test_refusals(ranks: RankPool) -> None:
     wanted = [
-        "shard_state: allowed is False without hosts= or host_size",
-        "shard_state: allowed is False with LBFGS",
+        "shard_state must be False without hosts= or host_size",
+        "shard_state must be False with LBFGS",
         "exact_checkpoints must be True with shard_state",
         "shard_state must be False in a training loop without decentralize()",
-        "shard_state: allowed for plain_state_dict() is False",
-        "state_dict: allowed is a whole one, got part 1 of 2",
-        *["state_dict: allowed is a whole one or part 2 of 2, got part 1 of 2"] * 2,
+        "shard_state must be False for plain_state_dict()",
+        "state_dict must be a full state, got shard 1 of 2",
+        *["state_dict must be a full state or shard 2 of 2, got shard 1 of 2"] * 2,
     ]
     for rank, texts in enumerate(ranks.run(refusals, 4)):
         assert all(map(str.__contains__, texts, wanted)) and len(texts) == 7 + rank % 2

@@ -35,7 +35,7 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
     hand_over(optimizer, scheduler=scheduler)
     began, seen = optimizer.decent_step, shard(optimizer)
     random = torch.Generator().manual_seed(rank)
-    with pytest.raises(ConfigError, match="join: allowed with meet are islands of one rank"), optimizer.join():
+    with pytest.raises(ConfigError, match=r"Islands must have one rank to use join\(\) with meet"), optimizer.join():
         pass
     while not Path(last).exists() or optimizer.decent_step < int(Path(last).read_text()):
         x = torch.randn(8, 8, generator=random)

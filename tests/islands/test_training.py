@@ -198,7 +198,7 @@ def test_an_island_alone_in_the_warmup_learns_nothing_for_the_others(caplog: pyt
     workers.append(Worker(address, 1, options))
     wait_until(lambda: all(members(worker) == 2 for worker in workers), workers)
     end(workers)
-    assert caplog.text.count('second_moment: "local" from here on') == 1
+    assert caplog.text.count('Switching to second_moment="local"') == 1
     assert {worker.optimizer.param_groups[0]["second_moment"] for worker in workers} == {"local"}
 
 

@@ -62,7 +62,7 @@ def test_bytes_are_read_as_they_are() -> None:
 
 
 def test_what_cannot_be_averaged_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"dtype torch\.int64 cannot be averaged; allowed are float64"):
+    with pytest.raises(ConfigError, match=r"a dtype that can be averaged \(float64.*\), got torch\.int64"):
         make_buckets([torch.zeros(3, dtype=torch.int64)], 100)
-    with pytest.raises(ConfigError, match="an expanded tensor shares memory"):
+    with pytest.raises(ConfigError, match="must not share memory between its elements, got an expanded tensor"):
         make_buckets([torch.zeros(1).expand(3)], 100)

@@ -27,7 +27,11 @@ def asked_anew() -> Iterator[None]:
 
 @pytest.mark.parametrize(
     ("alike", "usable", "reason"),
-    [(lambda _: True, True, ""), (lambda _: False, False, "other values"), (fails, False, "RuntimeError: no compiler")],
+    [
+        (lambda _: True, True, ""),
+        (lambda _: False, False, "results differ"),
+        (fails, False, "RuntimeError: no compiler"),
+    ],
 )
 def test_kernels_are_tried_once(
     alike: Callable[[torch.device], bool],

@@ -26,11 +26,11 @@ def test_a_vector_that_is_too_short_is_refused() -> None:
 def test_memory_that_was_freed_is_refused() -> None:
     freed = torch.ones(100)
     freed.untyped_storage().resize_(0)
-    with pytest.raises(DecentError, match="freed before the round was over"):
+    with pytest.raises(DecentError, match="during a round, but the storage of one was freed"):
         cpu.mix_([freed], [x], 0.5, [x], 3.0, 2.0)
 
 
 @pytest.mark.parametrize("pull", [short, x.double(), x.view(10, 10)])
 def test_state_of_another_parameter_is_not_cut(pull: torch.Tensor) -> None:
-    with pytest.raises(ConfigError, match="pull: a parameter of shape"):
+    with pytest.raises(ConfigError, match="pull of a parameter of shape"):
         cut([Mixable(x, x.clone(), pull, make_compressor("sign"))], 1000)

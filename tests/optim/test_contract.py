@@ -260,7 +260,7 @@ def test_add_param_group_trains_and_counts(make: Make) -> None:
     extra.grad = torch.ones(4)
     optimizer.step()
     assert optimizer.decent_step == 3 and not torch.equal(extra, torch.ones(4))
-    with pytest.raises(ConfigError, match="period: a parameter group has 5, the first group has 3"):
+    with pytest.raises(ConfigError, match=r"period must be the same in all .*, got 3 in the first and 5 in another"):
         optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))], "period": 5})
 
 
@@ -390,7 +390,9 @@ def test_distributed_checkpoint_gets_and_sets_without_a_round(make: Make) -> Non
 
 def test_what_is_no_optimizer_is_refused() -> None:
     model = model_of()
-    with pytest.raises(ConfigError, match="base: a torch optimizer that is not decentralised already, got PDSGDM"):
+    with pytest.raises(
+        ConfigError, match="base must be a torch optimizer that is not already decentralized, got PDSGDM"
+    ):
         Decentralized(PDSGDM(model.parameters()))
     with pytest.raises(ConfigError, match="got int"):
         Decentralized(3)  # type: ignore[arg-type]

@@ -81,9 +81,9 @@ def test_who_joins_with_moments_from_before_the_warmups_end_ends_it_once() -> No
 
 def test_refusals() -> None:
     parameters = list(model_of().parameters())
-    with pytest.raises(ConfigError, match="second_moment: allowed are trend, frozen, refreshed, local, got 'frosen'"):
+    with pytest.raises(ConfigError, match="second_moment must be one of trend, frozen, refreshed, local, got 'frosen'"):
         LocalAdamW(parameters, warmup_steps=5, second_moment="frosen")  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match="warmup_steps: got 0, but the second moment is learned in the warm-up"):
+    with pytest.raises(ConfigError, match=r"warmup_steps must be .* second moment is learned in the warm-up, got 0"):
         LocalAdamW(parameters, warmup_steps=0)
     with pytest.raises(ConfigError, match=r"warmup_steps must be .*got -3"):
         LocalAdamW(parameters, warmup_steps=-3)

@@ -93,14 +93,14 @@ def test_what_cannot_be_wrapped_together() -> None:
     with pytest.raises(ConfigError, match="an empty list"):
         decentralize(model, [])
     wrapped = Decentralized(torch.optim.SGD(matrices, lr=0.1))
-    with pytest.raises(ConfigError, match="allowed in a list are plain torch ones, got Decentralized"):
+    with pytest.raises(ConfigError, match="in a list must be a plain torch optimizer, got Decentralized"):
         decentralize(model, [wrapped, torch.optim.SGD(rest, lr=0.1)])
 
 
 def test_a_copy_has_no_rounds_and_says_so() -> None:
     model = model_of()
     for optimizer in decentralize(model, [torch.optim.SGD(group, lr=0.1) for group in split(model)]):
-        with pytest.raises(ConfigError, match="wrap the copies of all of them"):
+        with pytest.raises(ConfigError, match="Wrap the copies of all of them"):
             copy.deepcopy(optimizer).step()
 
 

@@ -140,7 +140,7 @@ def edited_groups(rank: int) -> tuple[int, int, int]:
     train(model, optimizer, rank, range(8, 10))
     fixed = optimizer.param_groups[0]["second_moment_fixed"]
     optimizer.param_groups[0]["period"] = [(0, 2)]
-    with pytest.raises(ConfigError, match="period: param_groups hold an integer"):
+    with pytest.raises(ConfigError, match="period in param_groups must be a positive integer"):
         train(model, optimizer, rank, range(10, 11))
     return fixed, optimizer.decent_round, optimizer.param_groups[1]["period"]
 
@@ -252,13 +252,13 @@ def differing_options(rank: int, name: str) -> str:
 @pytest.mark.parametrize("name", ["refresh_every", "second_moment", "bad"])
 def test_options_of_local_adamw_are_compared(name: str) -> None:
     for text in run_ranks(differing_options, 2, "loopback", (name,)):
-        assert (name if name != "bad" else "second_moment: allowed are") in text
+        assert (name if name != "bad" else "second_moment must be one of") in text
 
 
 @pytest.mark.parametrize("options", [{"refresh_every": 0}, {"refresh_every": "2"}, {"refresh_memory": 5.0}], ids=str)
 def test_bad_options_of_local_adamw(options: dict[str, Any]) -> None:
     (name,) = options
-    with pytest.raises(ConfigError, match=f"{name}: allowed is"):
+    with pytest.raises(ConfigError, match=f"{name} must be"):
         LocalAdamW(model_of().parameters(), warmup_steps=2, **options)
 
 

@@ -198,7 +198,7 @@ def test_what_is_not_finite_is_not_sent(caplog: pytest.LogCaptureFixture) -> Non
     optimizer = AsynchronousISGD([x], 0.1)
     x.grad = torch.full_like(x, torch.nan)
     optimizer.step()
-    assert bool((x == 1).all()) and "rank 0: its gradient is not finite" in caplog.text
+    assert bool((x == 1).all()) and "rank 0: the gradient is not finite" in caplog.text
 
 
 def test_parameters_that_something_else_changes() -> None:
@@ -213,7 +213,7 @@ def test_parameters_that_something_else_changes() -> None:
     optimizer.step()
     with torch.no_grad():
         x.clamp_(max=1)
-    with pytest.raises(ConfigError, match="params: number 0 was changed since the last step, but parameters come"):
+    with pytest.raises(ConfigError, match="Parameter 0 was modified since the last step, but each step overwrites"):
         optimizer.step()
 
 
@@ -225,13 +225,13 @@ def make(rank: int, on_rank_1: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"lr": -1}, "lr: must be a finite number from 0 on, got -1"),
-        ({"tau": 0}, "tau: must be a number above 0 and up to 1, got 0"),
-        ({"estimator": "control_variate"}, "estimator: allowed are unbiased, error_feedback, got 'control_variate'"),
-        ({"block": (3, 9)}, "block: must be a positive whole number of elements, got (3, 9)"),
-        ({"timeout": 0}, "timeout: must be a number of seconds above 0, got 0"),
+        ({"lr": -1}, "lr must be a finite non-negative number, got -1"),
+        ({"tau": 0}, "tau must be a number in (0, 1], got 0"),
+        ({"estimator": "control_variate"}, "estimator must be one of unbiased, error_feedback, got 'control_variate'"),
+        ({"block": (3, 9)}, "block must be a positive integer, got (3, 9)"),
+        ({"timeout": 0}, "timeout must be a positive number of seconds, got 0"),
         ({"params": []}, "optimizer got an empty parameter list"),
-        ({"params": [torch.zeros(3, dtype=torch.complex64)]}, "params: must be of floating-point dtypes, got"),
+        ({"params": [torch.zeros(3, dtype=torch.complex64)]}, "params must have floating-point dtypes, got"),
     ],
 )
 def test_refusals_reach_every_rank(options: dict[str, Any], sentence: str) -> None:
@@ -250,7 +250,7 @@ def test_ranks_agree(options: dict[str, Any], field: str) -> None:
 
 
 def test_no_parameters_come_later() -> None:
-    with pytest.raises(ConfigError, match="params: all workers agreed on them when the optimizer was made"):
+    with pytest.raises(ConfigError, match="Parameter groups cannot be added after construction"):
         AsynchronousISGD([parameter()]).add_param_group({"params": [parameter()]})
 
 

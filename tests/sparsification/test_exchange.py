@@ -172,9 +172,9 @@ def test_a_saved_state_goes_on_exactly_and_steps_are_compared(estimator: str) ->
 def test_states_of_something_else_are_refused() -> None:
     saved = BlockMean(D, 0.3, "error_feedback").state_dict()
     for field, other in {"rank": 1, "workers": 2, "numel": 7, "kept": 1, "seed": 5}.items():
-        with pytest.raises(ConfigError, match=f"state_dict: {field} is {other}, but here it is"):
+        with pytest.raises(ConfigError, match=f"state_dict must have {field}=.*, got {other}$"):
             BlockMean(D, 0.3).load_state_dict({**saved, field: other})
-    with pytest.raises(ConfigError, match="remembers nothing, but the estimator here needs residuals"):
+    with pytest.raises(ConfigError, match=r"must hold the estimator's state \(residuals\), got nothing"):
         BlockMean(D, 0.3, "error_feedback").load_state_dict({**saved, "steps": 1})
 
 
@@ -206,12 +206,12 @@ def _make(rank: int, on_rank_1: dict[str, Any], on_all: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"tau": 2}, "tau: must be a number above 0 and up to 1, got 2"),
-        ({"estimator": "none"}, "estimator: allowed are unbiased, error_feedback, control_variate, got 'none'"),
-        ({"aggregation": "ring"}, "aggregation: allowed are gather, server, got 'ring'"),
-        ({"masks": "some"}, "masks: allowed are independent, permutation, shared, got 'some'"),
-        ({"numel": 0}, "numel: must be a positive whole number of elements, got 0"),
-        ({"block": 0}, "block: must be a positive whole number of elements, or a sequence of such, got 0"),
+        ({"tau": 2}, "tau must be a number in (0, 1], got 2"),
+        ({"estimator": "none"}, "estimator must be one of unbiased, error_feedback, control_variate, got 'none'"),
+        ({"aggregation": "ring"}, "aggregation must be one of gather, server, got 'ring'"),
+        ({"masks": "some"}, "masks must be one of independent, permutation, shared, got 'some'"),
+        ({"numel": 0}, "numel must be a positive integer, got 0"),
+        ({"block": 0}, "block must be a positive integer or a sequence of positive integers, got 0"),
     ],
 )
 def test_refusals_reach_every_rank(options: dict[str, Any], sentence: str) -> None:
@@ -239,14 +239,14 @@ def test_ranks_agree(field: str) -> None:
 def test_what_cannot_be_summed_is_refused() -> None:
     exchange, sampler = BlockExchange(connect()), BlockSampler.over(10, 0.5)
     for v in (torch.zeros(10, dtype=torch.bfloat16), torch.zeros(2, 5), torch.zeros(20)[::2]):
-        with pytest.raises(ConfigError, match="v: has to be flat, contiguous, and float32 or float64"):
+        with pytest.raises(ConfigError, match="v must be flat, contiguous, and float32 or float64"):
             exchange.sum(sampler, v, 0)
-    with pytest.raises(ConfigError, match="along: has to be flat"):
+    with pytest.raises(ConfigError, match="along must be flat"):
         exchange.sum_and_gather(sampler, torch.zeros(10), 0, torch.zeros(1, dtype=torch.float64))
     mean = BlockMean(10)
     for _ in range(2):
-        with pytest.raises(ConfigError, match=r"gradient: has to be flat with 10 elements, got \(9,\)"):
+        with pytest.raises(ConfigError, match=r"gradient must be flat with 10 elements, got \(9,\)"):
             mean.mean_(torch.zeros(9))
-        with pytest.raises(ConfigError, match="gradient: has to be of a floating-point dtype"):
+        with pytest.raises(ConfigError, match="gradient must have a floating-point dtype"):
             mean.mean_(torch.zeros(10, dtype=torch.int64))
         mean.mean_(torch.zeros(10))

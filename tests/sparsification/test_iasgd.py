@@ -214,7 +214,7 @@ def test_added_groups_train_with_their_own_options() -> None:
         w, v = z - c.eta * g, c.beta * v + (1 - c.beta) * z - c.gamma * c.eta * g
         z = c.alpha * v + (1 - c.alpha) * w
     assert torch.allclose(late.detach(), z, atol=1e-6)
-    with pytest.raises(ConfigError, match="mu: must be a finite number above 0, got 0"):
+    with pytest.raises(ConfigError, match="mu must be a finite number > 0, got 0"):
         optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))], "mu": 0})
     assert len(optimizer.param_groups) == 2
 
@@ -261,13 +261,13 @@ def test_grad_scaler_and_distributed_checkpoint_and_hooks() -> None:
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"lr": -1.0}, "lr: must be a finite number from 0 on, got -1.0"),
-        ({"mu": 0.0}, "mu: must be a finite number above 0, got 0.0"),
-        ({"mu": float("nan")}, "mu: must be a finite number above 0, got nan"),
-        ({"growth": 0.5}, "growth: must be a finite number from 1 on, got 0.5"),
+        ({"lr": -1.0}, "lr must be a finite number >= 0, got -1.0"),
+        ({"mu": 0.0}, "mu must be a finite number > 0, got 0.0"),
+        ({"mu": float("nan")}, "mu must be a finite number > 0, got nan"),
+        ({"growth": 0.5}, "growth must be a finite number >= 1, got 0.5"),
         (
             {"lr": 5.0},
-            "lr: must be at most growth / mu = 4, got 5.0; 1 / (growth L) is never more than that",
+            "lr must be at most growth / mu = 4, got 5.0. The step size 1 / (growth L) is always within this bound.",
         ),
     ],
 )
@@ -280,7 +280,7 @@ def test_refusals(options: dict[str, float], sentence: str) -> None:
 def test_sparse_gradients_and_an_l_below_mu_are_refused() -> None:
     embedding = nn.Embedding(5, 2, sparse=True)
     embedding(torch.tensor([1])).sum().backward()
-    with pytest.raises(ConfigError, match="IASGD does not take sparse gradients"):
+    with pytest.raises(ConfigError, match="IASGD does not support sparse gradients"):
         make(embedding.parameters()).step()
-    with pytest.raises(ConfigError, match=r"L: must be finite and at least mu = 2.0, got 1.0"):
+    with pytest.raises(ConfigError, match=r"L must be finite and at least mu = 2.0, got 1.0"):
         IASGD.for_smoothness([nn.Parameter(torch.ones(1))], L=1.0, mu=2.0)

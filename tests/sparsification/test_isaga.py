@@ -198,7 +198,7 @@ def _resume(rank: int, data: Any) -> tuple[bool, str, str]:
 @pytest.mark.parametrize("data", ["distributed", "shared"])
 def test_a_saved_state_goes_on_exactly(data: str) -> None:
     for same, other_seed, other_step in run_ranks(_resume, 2, "loopback", (data,)):
-        assert same and other_seed == "state_dict: seed is 0, but here it is 1"
+        assert same and other_seed == "state_dict must have seed=1, got 0"
         assert other_step.startswith("step must be the same on all ranks, got ")
 
 
@@ -210,20 +210,20 @@ def _make(rank: int, on_rank_1: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"loss": "hinge"}, "loss: allowed are squared, logistic, got 'hinge'"),
-        ({"data": "private"}, "data: allowed are distributed, shared, got 'private'"),
-        ({"l2": -1}, "l2: must be a finite number from 0 on, got -1"),
-        ({"lr": 0.0}, "lr: must be a finite number above 0, or None, got 0.0"),
-        ({"tau": 0}, "tau: must be a number above 0 and up to 1, got 0"),
-        ({"aggregation": "ring"}, "aggregation: allowed are gather, server, got 'ring'"),
+        ({"loss": "hinge"}, "loss must be one of squared, logistic, got 'hinge'"),
+        ({"data": "private"}, "data must be one of distributed, shared, got 'private'"),
+        ({"l2": -1}, "l2 must be a finite non-negative number, got -1"),
+        ({"lr": 0.0}, "lr must be a finite positive number or None, got 0.0"),
+        ({"tau": 0}, "tau must be a number in (0, 1], got 0"),
+        ({"aggregation": "ring"}, "aggregation must be one of gather, server, got 'ring'"),
         (
             {"features": torch.ones(4)},
-            "features: must be rows of one length, float32 or float64, at least one, got shape",
+            "features must be a non-empty float32 or float64 matrix, got shape",
         ),
-        ({"labels": torch.ones(3)}, "labels: must be one per row, 4, got shape (3,)"),
-        ({"features": torch.full((4, 3), torch.inf)}, "features: must be finite, got 12 numbers that are not"),
-        ({"labels": torch.zeros(4), "loss": "logistic"}, "labels: must be -1 or 1 for the logistic loss"),
-        ({"x0": torch.ones(4)}, "x0: must be a tensor of shape (3,), got torch.Size([4])"),
+        ({"labels": torch.ones(3)}, "labels must have one entry for each of the 4 rows, got shape (3,)"),
+        ({"features": torch.full((4, 3), torch.inf)}, "features must be finite, got 12 non-finite values"),
+        ({"labels": torch.zeros(4), "loss": "logistic"}, "labels must be -1 or 1 for the logistic loss"),
+        ({"x0": torch.ones(4)}, "x0 must be a tensor of shape (3,), got torch.Size([4])"),
     ],
 )
 def test_refusals_reach_every_rank(options: dict[str, Any], sentence: str) -> None:
@@ -243,5 +243,5 @@ def test_ranks_agree(options: dict[str, Any], field: str) -> None:
 
 
 def test_nothing_to_learn_from_has_no_default_step() -> None:
-    with pytest.raises(ConfigError, match="lr: features are zero on all workers"):
+    with pytest.raises(ConfigError, match="lr must be a number if the features are zero on all workers"):
         ISAGA(torch.zeros(4, 3), torch.ones(4))

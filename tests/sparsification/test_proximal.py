@@ -148,12 +148,12 @@ def test_a_box_holds_after_rounds_too() -> None:
 @pytest.mark.parametrize(
     ("make", "sentence"),
     [
-        (lambda: L1(-1), "L1: the weight must be a finite number from 0 on, got -1"),
-        (lambda: L2(float("nan")), "L2: the weight must be a finite number from 0 on, got nan"),
-        (lambda: Box(1, 0), "Box: low has to be at most high, got 1 and 0"),
+        (lambda: L1(-1), "L1 weight must be a finite non-negative number, got -1"),
+        (lambda: L2(float("nan")), "L2 weight must be a finite non-negative number, got nan"),
+        (lambda: Box(1, 0), "Box must have low <= high, got 1 and 0"),
         (
             lambda: proximal(torch.optim.SGD([nn.Parameter(torch.ones(1))]), L1(1), [torch.ones(1)]),
-            "params: a tensor among them is no parameter of the optimizer",
+            "params must be parameters of the optimizer, got another tensor",
         ),
     ],
 )

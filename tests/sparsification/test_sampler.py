@@ -88,16 +88,16 @@ def test_what_is_packed_is_added_in_its_place(block: int | tuple[int, ...], dtyp
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"tau": 0}, "tau: must be a number above 0 and up to 1, got 0"),
-        ({"tau": 1.5}, "tau: must be a number above 0 and up to 1, got 1.5"),
-        ({"tau": True}, "tau: must be a number above 0 and up to 1, got True"),
-        ({"masks": "random"}, "masks: allowed are independent, permutation, shared, got 'random'"),
-        ({"block": 0}, "block: must be a positive whole number of elements, or a sequence of such, got 0"),
+        ({"tau": 0}, "tau must be a number in (0, 1], got 0"),
+        ({"tau": 1.5}, "tau must be a number in (0, 1], got 1.5"),
+        ({"tau": True}, "tau must be a number in (0, 1], got True"),
+        ({"masks": "random"}, "masks must be one of independent, permutation, shared, got 'random'"),
+        ({"block": 0}, "block must be a positive integer or a sequence of positive integers, got 0"),
         (
             {"block": [5, 0.5]},
-            "block: must be a positive whole number of elements, or a sequence of such, got [5, 0.5]",
+            "block must be a positive integer or a sequence of positive integers, got [5, 0.5]",
         ),
-        ({"block": [5, 6]}, "block: the lengths have to add up to 10 elements, got a sum of 11"),
+        ({"block": [5, 6]}, "block lengths must add up to 10 elements, got a sum of 11"),
     ],
 )
 def test_refusals(options: dict[str, object], sentence: str) -> None:

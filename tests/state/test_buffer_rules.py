@@ -110,9 +110,9 @@ def test_rules_by_name_win_and_are_told(caplog: pytest.LogCaptureFixture) -> Non
         torch.testing.assert_close(after["queue"], (own[0]["queue"] + own[1]["queue"]) / 2)
         assert torch.equal(after["mean"], own[0]["mean"])
         assert torch.equal(after["seen"], own[rank]["seen"])
-    told = [record.getMessage() for record in caplog.records if "buffers that training changes" in record.getMessage()]
-    assert any("average is taken of 1.queue" in line for line in told)
-    assert any("rank 0's value is taken of" in line and "1.mean" in line for line in told)
+    told = [record.getMessage() for record in caplog.records if "Buffers that change in" in record.getMessage()]
+    assert any("set to the workers' average: 1.queue" in line for line in told)
+    assert any("set to rank 0's value:" in line and "1.mean" in line for line in told)
 
 
 def two_hosts(rank: int, inside: list[LoopbackWorld], across: list[LoopbackWorld]) -> tuple[Tensor, Tensor, Tensor]:
@@ -161,7 +161,7 @@ def misnamed(rank: int, sync_init: bool) -> str:
 @pytest.mark.parametrize("sync_init", [True, False])
 def test_a_name_of_no_buffer_is_refused_on_every_rank(sync_init: bool) -> None:
     for text in run_ranks(misnamed, 2, "loopback", (sync_init,)):
-        assert "is the name of no buffer; there is 'running_mean', for example" in text
+        assert "buffers must match a buffer name, got " in text and "The model has 'running_mean', for example" in text
 
 
 def without_a_model(rank: int) -> tuple[Tensor, Tensor]:

@@ -114,7 +114,7 @@ def without_parameters(rank: int) -> None:
 
 @pytest.mark.parametrize(
     ("work", "reason"),
-    [(of_experts_alone, "step it without decent_opt"), (without_parameters, "got none in any group")],
+    [(of_experts_alone, "Use this optimizer without decent_opt"), (without_parameters, "got none in any group")],
 )
 def test_nothing_to_mix_is_an_error_on_every_rank(work: Any, reason: str) -> None:
     with pytest.raises(RankFailed) as failed:

@@ -236,4 +236,4 @@ def test_one_that_cannot_be_tried_is_looked_at_in_its_first_round(
 
 def test_rounds_whose_effect_is_lost_are_told_of_once(caplog: pytest.LogCaptureFixture) -> None:
     run_ranks(trained, 2, "loopback", (MastersElsewhere, {}))
-    assert sum("soon lost" in line for line in caplog.messages) == 1
+    assert sum("soon undoes" in line for line in caplog.messages) == 1

@@ -158,7 +158,7 @@ def test_places_in_the_state_are_mixed_unless_the_table_says_that_there_are_none
 
 @pytest.mark.parametrize("options", [{"algorithm": "cpd"}, {"overlap_steps": 1}, {"outer_momentum": 0.5}])
 def test_rounds_that_cannot_mix_them_are_refused(options: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match=f"^{next(iter(options))}: allowed is .* with SlowWeights"):
+    with pytest.raises(ConfigError, match=f"^{next(iter(options))} must be .* with SlowWeights"):
         Decentralized(SlowWeights([nn.Parameter(torch.zeros(1))], lr=0.1), **options)
 
 

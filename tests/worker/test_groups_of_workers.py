@@ -31,4 +31,4 @@ def test_pairs(ranks: RankPool) -> None:
     results = ranks.run(in_pairs, 4)
     assert [weight.tolist() for weight, _, _ in results] == [[0.5] * 3, [0.5] * 3, [2.5] * 3, [2.5] * 3]
     assert all(distance == 0 for _, distance, _ in results)
-    assert all(refusal.startswith("process_group: made for one") for _, _, refusal in results)
+    assert all(refusal.startswith("This optimizer was constructed with a process_group") for _, _, refusal in results)

@@ -21,8 +21,9 @@ def check_topology(topology: Topology) -> None:
     if topology.period > 1 or directed:
         why = "is directed" if directed else f"changes over {topology.period} rounds"
         raise ConfigError(
-            'topology: algorithm="cpd" needs one symmetric W for all rounds, because public copies are kept of it, '
-            f'got {topology.name}, which {why}; take ring, torus, hypercube or complete, or algorithm="pd"'
+            'topology must have one symmetric mixing matrix for all rounds with algorithm="cpd", whose public copies '
+            f"depend on it, got {topology.name}, which {why}. Use ring, torus, hypercube or complete, or "
+            'algorithm="pd".'
         )
 
 

@@ -125,10 +125,10 @@ class ErrorFeedbackCodec:
         # 5. Check the headers.
         steps = messages.view(torch.int32)[:, 1]
         if messages.device.type == "cpu" and (other_steps := set(steps.tolist()) - {self.step}):
-            subject = "" if name is None else f" with {name}"
+            subject = "" if name is None else f" for {name}"
             raise Disagreement(
-                f"step: rank {self.rank} is at {self.step}{subject}, others at {sorted(other_steps)}; "
-                "every rank has to load the state that it saved, of the same step"
+                f"All ranks must be at the same step, got step {self.step} on rank {self.rank}{subject} and "
+                f"{sorted(other_steps)} on others. Every rank must load its own state, saved at the same step."
             )
         flag = messages.view(torch.float32)[:, 0].sum()
         if check_on_device:

@@ -56,7 +56,7 @@ def average_gradients_(
     # 1. Check that all gradients are dense.
     for name, p in parameters.items():
         if p.grad is not None and p.grad.layout != torch.strided:
-            raise ConfigError(f"warmup_steps: {name} has a {p.grad.layout} gradient; averaging needs dense ones")
+            raise ConfigError(f"Gradients must be dense with warmup_steps, got a {p.grad.layout} gradient for {name}")
 
     # 2. Let the base optimizer observe the local gradients.
     if learner is not None and not (found_inf is not None and bool(found_inf)):
@@ -81,7 +81,8 @@ def average_gradients_(
     def warn_non_finite(indices: list[int]) -> None:
         if indices and found_inf is None:
             logger.warning(
-                "rank %d: gradients of %d parameters are not finite, the first is %s; they are left out of the mean",
+                "rank %d: the gradients of %d parameters are not finite (the first is %s) and are excluded from the "
+                "mean",
                 global_rank(transport, transport.rank),
                 len(indices),
                 list(parameters)[indices[0]],

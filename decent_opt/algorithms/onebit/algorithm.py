@@ -536,4 +536,4 @@ class OneBitSync(Algorithm):
 def check_gamma(config: DecentConfig, topology: str) -> None:
     """Raise `ConfigError` if the named topology selects 1-bit sync, which has no step size, and gamma is set."""
     if topology == COMMON and config.gamma not in (None, 1.0):
-        raise ConfigError(f'gamma: allowed with topology="{COMMON}" is None or 1, got {config.gamma!r}')
+        raise ConfigError(f'gamma must be None or 1 with topology="{COMMON}", got {config.gamma!r}')

@@ -72,7 +72,10 @@ class RareRowFinder:
             if positions := [str(position) for position, p in enumerate(group["params"]) if id(p) in rare]:
                 group[RARE_ROWS] = ",".join(positions)
         if names and transport.rank == 0:
-            logger.info("most rows of %s are seen by one worker at a time; Adam's corrections allow for it", names)
+            logger.info(
+                "Most rows of %s get a gradient on only one worker at a time; Adam's corrections account for this",
+                names,
+            )
 
 
 def tables_in(group: dict[str, Any]) -> set[int]:

@@ -109,8 +109,9 @@ class SGDMomentumCorrection:
         keys = {key for entries in optimizer.state.values() for key in entries}
         if optimizer.param_groups[0][ROUND] > 1 and COPY in keys and DRIFT not in keys:
             logger.warning(
-                "the loaded state lacks %s: the run goes on, but not to the bit. torch.distributed.checkpoint reads "
-                "only the entries that a new optimizer has; decent_opt.checkpoint.save and load keep all",
+                "The loaded state lacks %s, so training continues but the resume is not bit-exact. "
+                "torch.distributed.checkpoint loads only the entries that a new optimizer has. Use "
+                "decent_opt.checkpoint.save and load to keep all of them.",
                 DRIFT,
             )
 

@@ -50,7 +50,7 @@ class PDSGDMAlgorithm(Algorithm):
         if not config.overlap_steps:
             return None, None
         if transports.each_holds_all:
-            raise ConfigError(f"overlap_steps: allowed is 0 with hosts, got {config.overlap_steps}")
+            raise ConfigError(f"overlap_steps must be 0 with hosts, got {config.overlap_steps}")
         if isinstance(config.gamma, float):
             return None, config.gamma
         return None, late_gamma(topology, config.overlap_steps / min(periods_of(config.period)))

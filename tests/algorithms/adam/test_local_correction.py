@@ -122,6 +122,6 @@ def refused(rank: int) -> list[str]:
 def test_who_asks_for_it_without_adam_is_told() -> None:
     for sentences in run_ranks(refused, 2, "loopback"):
         assert [s.split(",")[0] for s in sentences] == [
-            "averaged_moment: allowed is False with SGD",
-            "averaged_moment: allowed is False with WarmupMomentAdamW",
+            "averaged_moment must be False with SGD",
+            "averaged_moment must be False with WarmupMomentAdamW",
         ]

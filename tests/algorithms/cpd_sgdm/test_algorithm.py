@@ -283,7 +283,7 @@ def test_the_guard_notices_a_gamma_that_is_far_too_large(caplog: pytest.LogCaptu
     assert not caplog.records
     run_ranks(gossip_only, 4, "loopback", (1.0, 80))  # the first rank speaks in round 45, the last in 54
     messages = [record.getMessage() for record in caplog.records]
-    assert messages and all("make gamma smaller (it is 1, try 0.333333)" in m for m in messages)
+    assert messages and all("Reduce gamma (it is 1, try 0.333333)" in m for m in messages)
 
 
 @pytest.mark.long
@@ -294,7 +294,7 @@ def test_the_guard_notices_a_gamma_that_is_too_large(caplog: pytest.LogCaptureFi
         gossip_only, 8, "loopback", (0.4, 430), timeout=100
     )  # the first rank speaks in round 248, the last in 416
     messages = [record.getMessage() for record in caplog.records]
-    assert messages and all("make gamma smaller (it is 0.4, try 0.133333)" in m for m in messages)
+    assert messages and all("Reduce gamma (it is 0.4, try 0.133333)" in m for m in messages)
 
 
 def gammas(rank: int) -> tuple[float, float, float]:
@@ -486,7 +486,7 @@ def loaded_on_rank_0(rank: int, warmup: int) -> tuple[float, Tensor]:
 def test_workers_that_begin_apart_are_averaged_and_told_so(warmup: int, caplog: pytest.LogCaptureFixture) -> None:
     (distance, _), _ = run_ranks(loaded_on_rank_0, 2, backend="loopback", args=(warmup,))
     assert distance < 0.1  # they began 3.5 apart
-    assert "began with different parameters" in caplog.text
+    assert "started with different parameters" in caplog.text
 
 
 def loaded_by_rank_0_alone(rank: int) -> None:

@@ -128,7 +128,7 @@ def test_workers_stay_near_each_other_and_agree_in_the_end() -> None:
 
 
 def test_a_gamma_has_no_meaning_here() -> None:
-    with pytest.raises(RankFailed, match=r'gamma: allowed with topology="common" is None or 1, got 0\.4') as caught:
+    with pytest.raises(RankFailed, match=r'gamma must be None or 1 with topology="common", got 0\.4') as caught:
         run_ranks(make_alone, 2, "loopback", timeout=30)
     assert ConfigError.__name__ in str(caught.value)
 
@@ -228,7 +228,7 @@ def test_waiting_rounds_without_a_common_model_are_not_ignored_in_silence(caplog
         Decentralized(torch.optim.SGD([nn.Parameter(torch.zeros(3))]), waiting_rounds=0).close()
 
     run_ranks(begin, 2, "loopback")
-    assert [message.partition(";")[0] for message in caplog.messages] == ["waiting_rounds: 0 does nothing here"]
+    assert [message.partition(".")[0] for message in caplog.messages] == ["waiting_rounds=0 has no effect here"]
 
 
 def test_a_compiled_step_leaves_the_second_moment_to_us() -> None:

@@ -176,4 +176,4 @@ def test_a_pull_that_does_nothing_is_told(caplog):
         run_ranks(lambda _: make(averaged_moment=False) and None, 2, "loopback", timeout=60)
         assert not caplog.text
         run_ranks(lambda _: make(period=8, momentum_pull=0.3) and None, 2, "loopback", timeout=60)
-    assert "momentum_pull: 0.3 does nothing here" in caplog.text
+    assert "momentum_pull=0.3 has no effect here" in caplog.text

@@ -173,4 +173,4 @@ def without_drifts(rank):
 
 def test_a_state_that_has_lost_them_is_told(caplog):
     run_ranks(without_drifts, 2, "loopback")
-    assert caplog.text.count("lacks decent_drift: the run goes on, but not to the bit") == 1
+    assert caplog.text.count("lacks decent_drift, so training continues but the resume is not bit-exact") == 1
