@@ -44,11 +44,10 @@ def decentralize(
 ) -> Decentralized | list[Decentralized]:
     """Replace the model's gradient all-reduce with a method for slow networks, and return the optimizer to step.
 
-        optimizer = decentralize(model, optimizer)                         # the default for this optimizer
         optimizer = decentralize(model, optimizer, algorithm="allreduce")  # or "onebit", "pd", "cpd"
 
-    Call it on every rank, after wrapping or sharding the model. The default is the 1-bit sync for Adam and its
-    variants, and for SGD with momentum on up to 8 workers. Other optimizers get the quantized all-reduce.
+    Call it on every rank, after wrapping or sharding the model. Without options, Adam and its variants get the 1-bit
+    sync, and so does SGD with momentum on up to 8 workers. Other optimizers get the quantized all-reduce.
 
     Args:
         model: A `DistributedDataParallel` model, a model after FSDP2's `fully_shard`, or a plain module. It may be
