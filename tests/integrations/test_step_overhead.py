@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
+from decent_opt import PeerLost
 from decent_opt.communication import connect, time_limit
 from decent_opt.communication.groups import set_time_limit
 from decent_opt.testing import RankPool
@@ -40,6 +41,23 @@ def gathers_per_step(rank: int, cell: Cell) -> list[int]:
 @pytest.mark.parametrize("cell", [Cell(stage=1), Cell(stage=2, dtype="bf16", accumulation=2)], ids=str)
 def test_zero_gathers_the_model_once_in_steps_with_and_without_a_round(deepspeed_ranks: RankPool, cell: Cell) -> None:
     assert deepspeed_ranks.run(gathers_per_step, 4, (cell,)) == [[1] * 4] * 4
+
+
+def weights_after_a_failed_round(rank: int) -> torch.Tensor:
+    cell = Cell(stage=1)
+    engine = small_deepspeed.engine_of(cell, small_deepspeed.settings(cell, small_deepspeed.block_of(cell)))
+    list(small_deepspeed.train(engine, cell, rank, range(3)))
+    lost = PeerLost("lost", rank=0, round=1)
+    with mock.patch.object(engine.decent.rounds.algorithm, "run_round", side_effect=lost), pytest.raises(PeerLost):
+        list(small_deepspeed.train(engine, cell, rank, range(3, 4)))
+    weights = torch.cat([p.detach().flatten() for p in engine.module.parameters()])
+    engine.decent.close()
+    return weights
+
+
+def test_zero_still_gathers_the_model_if_the_round_raises(deepspeed_ranks: RankPool) -> None:
+    first, second, *_ = deepspeed_ranks.run(weights_after_a_failed_round, 4)
+    assert torch.equal(first, second)
 
 
 def reads_of_gradients(rank: int) -> tuple[int, bool]:

@@ -97,12 +97,15 @@ class DecentEngine(EngineExtension):
         self.carrier.follow_schedule()
         with self.masters.postponing_gather() as gathers:
             result = self._step(*args, **kwargs)
-        is_mixed = self.engine.global_steps != before and self._after_step()
-        if is_mixed:
-            self.masters.refresh()
-        else:
-            for gather in gathers:
-                gather()
+        is_mixed = False
+        try:
+            is_mixed = self.engine.global_steps != before and self._after_step()
+        finally:  # A script may catch `PeerLost` and save the model, which must then be whole.
+            if is_mixed:
+                self.masters.refresh()
+            else:
+                for gather in gathers:
+                    gather()
         return result
 
     def _after_step(self) -> bool:
