@@ -130,6 +130,9 @@ def _begin_or_join(model: nn.Module, optimizer: Decentralized, address: str) -> 
 
 def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: str) -> IslandTraining:
     rounds = optimizer.rounds
+    # If any island has an accelerator, the buckets of the 1-bit sync grow with the model.
+    model_bytes = sum(p.nbytes for group in optimizer.param_groups for p in group["params"])
+    largest_bucket = max(rounds.bucket_bytes, model_bytes)
 
     def make_island(address: str, first: bool) -> Island:
         host, port = read_address(address)
@@ -137,7 +140,7 @@ def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: s
             Island,
             fingerprint=_claims(rounds),
             timeout=rounds.config.timeout,
-            most=max(2 * CHUNK, 4 * rounds.bucket_bytes) + 4096,
+            most=max(2 * CHUNK, 4 * largest_bucket) + 4096,
             first=first,
         )
         try:

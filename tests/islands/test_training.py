@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from decent_opt import LocalAdamW
 from decent_opt.cli import app
 from decent_opt.integrations.ddp import decentralize
-from decent_opt.islands import hand_over, partitions, shard
+from decent_opt.islands import hand_over, meeting, partitions, shard
 from decent_opt.islands.connections import ask_status
 from decent_opt.islands.island import Island
 from decent_opt.optim import Decentralized
@@ -316,3 +316,18 @@ def test_a_joiner_tries_again_while_the_members_change(
     may_notice.set()
     wait_until(lambda: all(members(worker) == 2 for worker in workers), workers)
     end(workers)
+
+
+def test_an_island_accepts_messages_of_buckets_that_grow_with_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = []
+
+    def island(*args: Any, most: int, **options: Any) -> Island:
+        limits.append(most)
+        raise NotImplementedError
+
+    monkeypatch.setattr(meeting, "Island", island)
+    monkeypatch.setattr(meeting, "CHUNK", 1)
+    model = nn.Linear(256, 256)
+    with pytest.raises(NotImplementedError):
+        decentralize(model, torch.optim.AdamW(model.parameters()), meet=free_address(), bucket_mb=0.001, timeout=2)
+    assert min(limits) > 5 * model.weight.numel()  # one uncompressed bucket with its whole second moment
