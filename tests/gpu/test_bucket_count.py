@@ -18,7 +18,7 @@ from decent_opt.algorithms.reference_copies import ModelBuckets
 from decent_opt.buckets.bucket import Fragment
 from decent_opt.communication.loopback import Turns
 from decent_opt.compression import Sign
-from decent_opt.state.optimizer_state import COPY
+from decent_opt.state.optimizer_state import COPY, OF_BUCKETS
 from decent_opt.state.param_groups import MAX_BUCKETS
 from decent_opt.state.replica import Replica
 from decent_opt.testing import run_ranks
@@ -87,6 +87,29 @@ def test_a_size_that_is_set_wins_over_a_saved_run() -> None:
     for result in run("ccc", range(1, 2), run("gcc", range(1)), bucket_mb=25):
         assert result["buckets"] == SMALL
         assert MAX_BUCKETS not in result["state"]["param_groups"][0]
+
+
+def without_bucket_state(saved: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    for result in saved:
+        for key in OF_BUCKETS:
+            result["state"]["state"][0].pop(key, None)
+    return saved
+
+
+@pytest.mark.usefixtures("tiny_model_counts_as_large")
+def test_the_residuals_of_other_buckets_are_dropped() -> None:
+    resumed = run("ccc", range(2, 5), run("gcc", range(2)), bucket_mb=25)
+    expected = run("ccc", range(2, 5), without_bucket_state(run("gcc", range(2))), bucket_mb=25)
+    assert torch.equal(resumed[0]["x"], expected[0]["x"])
+
+
+@pytest.mark.usefixtures("tiny_model_counts_as_large")
+def test_a_state_that_lost_its_new_entries_gets_large_buckets_again() -> None:
+    """Plain torch.distributed.checkpoint loads only the entries that a new optimizer has."""
+    saved = without_bucket_state(run("gcc", range(2)))
+    for result in saved:
+        del result["state"]["param_groups"][0][MAX_BUCKETS]
+    assert [result["buckets"] for result in run("gcc", range(2, 3), saved)] == [LARGE] * 3
 
 
 @pytest.mark.parametrize(

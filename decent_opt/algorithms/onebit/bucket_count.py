@@ -5,16 +5,18 @@ sets `bucket_mb`, a new run there splits the model into about `ON_ACCELERATORS` 
 copies, the messages and the reducers' work, and it keeps the scratch memory of one bucket a small share of the model.
 
 The reducers' state is stored by bucket, so a saved run keeps its choice, on any device. The choice is stored under
-`MAX_BUCKETS` in the parameter groups. Runs with buckets of `bucket_mb` have no such entry.
+`MAX_BUCKETS` in the parameter groups. Runs with buckets of `bucket_mb` have no such entry. A loaded state with
+neither this entry nor any per-bucket state chooses like a new run: plain torch.distributed.checkpoint drops both.
 """
 
 from __future__ import annotations
 
-from typing import cast
+from typing import Any, cast
 
 from decent_opt.communication import Transport
 from decent_opt.config import DecentConfig
-from decent_opt.state.param_groups import MAX_BUCKETS, ROUND
+from decent_opt.state.optimizer_state import OF_BUCKETS
+from decent_opt.state.param_groups import MAX_BUCKETS
 from decent_opt.state.replica import Replica
 
 ON_ACCELERATORS = 16
@@ -28,12 +30,12 @@ class BucketCount:
     """
 
     def __init__(self, replica: Replica, config: DecentConfig) -> None:
-        group = replica.optimizer.param_groups[0]
+        optimizer = replica.optimizer
         self._replica = replica
         self._has_size = "bucket_mb" in config.model_fields_set
-        self._is_new_run = not group.get(ROUND)
+        self._has_bucket_state = any(entries.keys() & OF_BUCKETS for entries in optimizer.state.values())
         self._agreed = False
-        self.value: int = 0 if self._has_size else group.get(MAX_BUCKETS, 0)
+        self.value: int = 0 if self._has_size else optimizer.param_groups[0].get(MAX_BUCKETS, 0)
 
     def agree(self, transport: Transport) -> None:
         """Settle on one number for all workers, and store it. Collective in the first call.
@@ -42,14 +44,25 @@ class BucketCount:
         """
         if self._agreed:
             return
-        wanted = self.value
         on_accelerator = any(p.device.type != "cpu" for p in self._replica.trainable().values())
-        if self._is_new_run and on_accelerator and not self._has_size:
-            wanted = ON_ACCELERATORS
-        # An explicit size wins. Otherwise workers on CPUs follow those on accelerators.
-        _, self.value = max(cast("list[tuple[bool, int]]", transport.gather((self._has_size, wanted))))
+        answers = transport.gather((self._has_size, self.value, on_accelerator, self._has_bucket_state))
+        has_size, saved, on_accelerator, has_bucket_state = map(max, zip(*cast("list[Any]", answers), strict=True))
+        if has_size:
+            self.value = 0
+        elif saved or has_bucket_state:
+            self.value = saved
+        elif on_accelerator:  # Workers on CPUs follow.
+            self.value = ON_ACCELERATORS
         self._agreed = True
-        for group in self._replica.optimizer.param_groups:
+        self._store()
+
+    def _store(self) -> None:
+        optimizer = self._replica.optimizer
+        if optimizer.param_groups[0].get(MAX_BUCKETS, 0) != self.value:
+            for entries in optimizer.state.values():
+                for key in OF_BUCKETS:  # They describe other buckets, possibly of the same total size.
+                    entries.pop(key, None)
+        for group in optimizer.param_groups:
             if self.value:
                 group[MAX_BUCKETS] = self.value
             else:
