@@ -80,7 +80,7 @@ def test_it_does_not_matter_which_is_imported_first(
     module = import_module("deepspeed.runtime.engine")
     refuse_unread_blocks()
     engine = module.DeepSpeedEngine()
-    with pytest.raises(ConfigError, match="does not read it"):
+    with pytest.raises(ConfigError, match="initialize does not read"):
         engine.step()
     engine.decent = "attached"
     assert engine.step() == "a step"
