@@ -1,1 +1,1 @@
-"""One thin module per framework; each imports its framework only when it is imported itself."""
+"""Framework integrations, with one module per framework. A framework is imported only along with its module."""

@@ -1,10 +1,10 @@
-"""DistributedDataParallel: local gradients, and gossip of parameters in place of DDP's all-reduce at every step.
+"""Replace DistributedDataParallel's gradient all-reduce with a method for slow networks.
 
-Two ways in. `decentralize` takes the DDP model and the optimizer and returns the optimizer to step:
+`decentralize` takes the DDP model and the optimizer, and returns the optimizer to step:
 
     optimizer = decentralize(ddp_model, optimizer, period=8, topology="ring")
 
-`gossip_hook` is the registered form, for code that can pass a hook but not replace the optimizer:
+`gossip_hook` is a communication hook, for code that can register a hook but cannot replace the optimizer:
 
     ddp_model.register_comm_hook(GossipState(optimizer, ddp=ddp_model, period=8), gossip_hook)
 
@@ -90,25 +90,26 @@ def decentralize(
     the optimizer's step.
 
     Args:
-        model: a `DistributedDataParallel`, a `torch.compile`d one, or a plain module (DDP is not needed then). On a
-            DDP model the gradient all-reduce, the map of used parameters (`find_unused_parameters`) and the
-            broadcast of buffers are switched off for good; `no_sync` keeps working and changes nothing.
-        optimizer: any torch optimizer on the model's parameters, or an optimizer of decent_opt, which is returned.
-            Or a list of torch optimizers that share the parameters, Muon and AdamW, say: all are returned in their
-            order, and the round runs in the last one's step.
-        hosts: gossip across hosts only. The DDP model was built on `hosts.intra_node`, and goes on to average gradients
-            there at every step; the topology's workers are the hosts. See `communication.hosts`.
-        meet: "host:port" where any machine of a run listens that others join and leave while it goes on; this one
-            begins the run if the address is its own and nobody is there. Default: the environment variable
+        model: A `DistributedDataParallel` model, which may be compiled, or a plain module, since DDP is not required.
+            Unless `hosts` or `algorithm="allreduce"` is set, DDP's gradient all-reduce, its exchange of the
+            used-parameter map (`find_unused_parameters`) and its buffer broadcast are disabled permanently. `no_sync`
+            still works but has no effect.
+        optimizer: A torch optimizer for the model's parameters, or a decent-opt optimizer, which is returned as is. It
+            may also be a list of torch optimizers that divide the parameters among them, such as Muon and AdamW. They
+            are returned in the same order, and the round runs in the last one's step.
+        hosts: The result of `host_groups`, to make each host one worker of the topology. The DDP model must be built on
+            `hosts.intra_node`, where it keeps averaging gradients at every step. See `communication.hosts`.
+        meet: For elastic training, the "host:port" of any machine in the run. If the address is this machine's own and
+            no run is listening there, this machine starts the run. Defaults to the environment variable
             DECENT_OPT_MEET. See docs/machines.md.
-        choose_method, config, options: as in `Decentralized`. `process_group` is by default the DDP model's, and
-            `timeout` that of this group.
+        choose_method, config, options: As in `Decentralized`. `process_group` defaults to the DDP model's group, and
+            `timeout` to that group's timeout.
 
     Returns:
-        The optimizer to step; schedulers and GradScaler take it as they took the old one.
+        The optimizer to step. It works with learning rate schedulers and `GradScaler` like the original one.
 
     Raises:
-        ConfigError, Disagreement: as `Decentralized`.
+        ConfigError, Disagreement: As in `Decentralized`.
     """
     DDP.check()
     if hosts is not None and not isinstance(hosts, Hosts):
@@ -153,7 +154,8 @@ def _take_over(model: nn.Module, optimizer: Decentralized, hosts: Hosts | None) 
     """Replace DDP's all-reduce by the quantized one, or turn it off unless it runs inside hosts."""
     if not isinstance(model, DistributedDataParallel):
         return
-    # A script without options may rely on a silent DDP: on skipping a step on one rank, or on unused parameters.
+    # A script that sets no options may rely on DDP not communicating: to skip a step on one rank, or to leave
+    # parameters unused.
     if (worker := optimizer.allreduce_worker) is not None and not optimizer.defaulted_to_allreduce:
         register_quantized_hook(model, worker, inside_hosts=hosts is not None)
     elif hosts is None:
@@ -161,24 +163,26 @@ def _take_over(model: nn.Module, optimizer: Decentralized, hosts: Hosts | None) 
 
 
 class GossipState:
-    """State of `gossip_hook`: runs rounds from the optimizer's own step hooks, and leaves the optimizer as it is.
+    """The state of `gossip_hook`, which runs rounds from the optimizer's step hooks instead of wrapping the optimizer.
 
-    The same rules as in `Decentralized` hold, with these limits, because a hook cannot see the DDP model:
-    `find_unused_parameters=True` makes DDP all-reduce a map at every step and `broadcast_buffers=True` makes every
-    forward pass wait for rank 0. Pass `ddp=` to have the first refused and the second switched off.
-    Copies of the optimizer (deepcopy, pickle) carry no step hooks, so they run no rounds; make a new state for them.
+    It behaves like `Decentralized`, with two limits, because a hook has no access to the DDP model:
+    `find_unused_parameters=True` makes DDP all-reduce its used-parameter map at every step, and
+    `broadcast_buffers=True` makes every forward pass wait for rank 0. If you pass `ddp=`, the former raises
+    `ConfigError` and the latter is disabled.
+
+    A deep-copied or unpickled optimizer has no step hooks, so it runs no rounds. Create a new state for it.
 
     Args:
-        optimizer: the optimizer that the training loop steps.
-        ddp: the model that the hook is registered on.
-        config, sinks, process_group, options: as in `Decentralized`.
+        optimizer: The optimizer that the training loop steps.
+        ddp: The model that the hook is registered on.
+        config, sinks, process_group, options: As in `Decentralized`.
 
     Attributes:
-        rounds: `consensus_()`, `averaged()`, `consensus_distance()`.
-        monitor: the records.
+        rounds: The `Worker`, which provides `consensus_()`, `averaged()` and `consensus_distance()`.
+        monitor: The `Monitor` that receives the records.
     """
 
-    _hosts: Hosts | None = None  # of a subclass whose hook averages gradients inside each
+    _hosts: Hosts | None = None  # Set by a subclass whose hook averages gradients within each host.
 
     def __init__(
         self,
@@ -214,7 +218,7 @@ class GossipState:
         module = None if ddp is None else ddp.module
         buffers = [] if module is None else list(module.buffers())
         resolved = resolve(config, options)
-        if getattr(resolved, "shard_state", False):  # a script that knows nothing of it would save one rank's part
+        if getattr(resolved, "shard_state", False):  # An unmodified script would save only one rank's shard.
             resolved = ConfigError("shard_state must be False in a training loop without decentralize(), got True.")
         timeout, intra_node = getattr(resolved, "timeout", None), None
         if self._hosts is not None:
@@ -280,7 +284,7 @@ class GossipState:
                 self._overflowed = [(p, p.grad) for p in parameters if p.grad is not None]
                 for parameter, _ in self._overflowed:
                     parameter.grad = None
-            # Optimizers without own scaling refuse to step while these are set.
+            # Optimizers without native gradient scaling raise an error in `step` while these attributes are set.
             optimizer.found_inf = None  # type: ignore[attr-defined]
 
     def _after_step(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -288,7 +292,7 @@ class GossipState:
         self._hidden.__exit__(None, None, None)
         if self._corrects:
             self.rounds.local_step.complete(optimizer, self._found_inf)
-            for key in self._hooks:  # after those of others, which may change gradients
+            for key in self._hooks:  # Run our hooks after the others, which may modify gradients.
                 optimizer._optimizer_step_pre_hooks.move_to_end(key)  # type: ignore[attr-defined]
         for parameter, gradient in self._overflowed:
             parameter.grad = gradient
@@ -299,7 +303,7 @@ class GossipState:
         self.rounds.after_step()
 
     def all_reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-        """The mean of a bucket over the workers: what DDP does, in the warm-up."""
+        """Average a bucket over the workers during the warm-up, in the same way as DDP."""
         buffer, transport = bucket.buffer(), self.rounds.transport
         assert isinstance(transport, DistributedTransport)
         self._warmup_bytes += ring_all_reduce_bytes(buffer.nbytes, transport.size)
@@ -312,7 +316,7 @@ class GossipState:
         return all_reduced(buffer, transport.group, transport.size)
 
     def note_backward(self) -> None:
-        """Notice an optimizer that is never stepped: a copy, or another one than was given to this state."""
+        """Count a backward pass, and warn if the optimizer is never stepped, as when the loop steps a copy of it."""
         self._backwards += 1
         if self._backwards == _SUSPICIOUS_BACKWARDS:
             logger.warning(
@@ -323,7 +327,7 @@ class GossipState:
 
 
 def gossip_hook(state: GossipState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-    """DDP communication hook: gradients stay local (in the warm-up they are averaged); rounds run in the step."""
+    """Keep gradients local, except during the warm-up, as a DDP communication hook. Rounds run in the step."""
     if bucket.is_last():
         state.note_backward()
     if state.rounds.averages_gradients:

@@ -1,17 +1,18 @@
-"""m/n blocks for DistributedDataParallel: every worker sends a share tau of its gradient's blocks, of its own choice.
+"""A DDP communication hook for m/n blocks: each worker sends a random fraction tau of its gradient's blocks.
 
     ddp_model.register_comm_hook(BlockSparseState(), block_sparse_hook)
 
-Of worker i, for each bucket of gradients, with blocks U_i drawn anew at every step (k of m, k / m = tau):
+In every step and for each gradient bucket, worker i samples a set U_i of k out of m blocks, where k / m = tau:
 
-    q_i = (v_i)_{U_i} is sent        S = sum_i q_i is what everybody gets        gradient = f(S)
+    q_i = (v_i)_{U_i} is sent        S = sum_i q_i reaches all workers        gradient = f(S)
 
-where v_i and f are the estimator's (`decent_opt.sparsification.estimators`); by default v_i = g_i, gradient =
-(m / k n) S, whose mean is the mean gradient: ISGD of "99% of Distributed Optimization is a Waste of Time" (arXiv
-1901.09437), for any optimizer. Which blocks others chose is recomputed from the seed, so no index is sent.
+The estimator defines v_i and f (`decent_opt.sparsification.estimators`). By default, v_i = g_i and gradient = (m / k n)
+S, which is an unbiased estimate of the mean gradient. This is ISGD from "99% of Distributed Optimization is a Waste of
+Time" (arXiv 1901.09437), applied to any optimizer. No indices are sent, because each worker recomputes the others'
+selections from the seed.
 
-Aggregation `gather`: the chosen values of all workers go to all, (n - 1) tau d per worker and step. `server`, the
-paper's: they go to rank 0, tau d, which sends S back, d.
+With `aggregation="gather"`, the selected values are all-gathered, so each worker sends (n - 1) tau d elements per step.
+With `"server"`, as in the paper, each worker sends tau d elements to rank 0, which returns the d elements of S.
 """
 
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
@@ -48,29 +49,34 @@ Partition = Callable[[Sequence[Tensor]], Sequence[int]]
 
 
 class BlockSparseState(GradientHookState):
-    """State of `block_sparse_hook`. Construction is collective: ranks that differ in it raise, all of them.
+    """The state of `block_sparse_hook`.
+
+    Construction is collective. If the ranks are configured differently, all of them raise an error.
 
     Args:
-        tau: share of the blocks that a worker sends, in (0, 1]; None: 1 / n.
-        estimator: "unbiased", "error_feedback" (one float32 copy of the parameters) or "control_variate" (two).
+        tau: The fraction of blocks that a worker sends, in (0, 1]. Defaults to 1 / n.
+        estimator: "unbiased", "error_feedback" (which keeps one float32 copy of the parameters) or "control_variate"
+            (which keeps two).
         masks: "independent", "permutation" (disjoint) or "shared"; see `BlockSampler`.
-        block: elements of a block, which shrinks until a bucket has 4 / tau of them; "tensor": a block per parameter;
-            or a function from the parameters of a bucket to the lengths of its blocks, in order.
-        aggregation: "gather" or "server"; see the module.
-        value_dtype: torch.bfloat16 to send chosen values in 16 bits; None: in the gradient's dtype, float32 at least.
-        model: the DDP model that the hook is registered on. It names the memories in `state_dict`, which needs it
-            if the estimator keeps any, and says which process group to use.
-        seed: of the draws.
-        warmup_steps: first backward passes, in which whole gradients are all-reduced. Adaptive optimizers need some.
-        sinks: called with a record per backward pass, of the kind "gradient".
-        process_group: the DDP model's, where `model` is not given and it is not the default one.
+        block: The number of elements per block, which is reduced until a bucket has 4 / tau blocks. Alternatively,
+            "tensor" for one block per parameter, or a function that maps a bucket's parameters to its block lengths.
+        aggregation: "gather" or "server"; see the module docstring.
+        value_dtype: `torch.bfloat16` to send values in 16 bits, or None for the gradient's dtype, at least float32.
+        model: The DDP model that the hook is registered on. It provides the process group and the parameter names,
+            which `state_dict` needs if the estimator has state.
+        seed: The seed for sampling blocks.
+        warmup_steps: The number of initial backward passes that all-reduce full gradients. Adaptive optimizers need
+            a warm-up.
+        sinks: Callables that receive one record of kind "gradient" per backward pass.
+        process_group: The DDP model's process group. Needed only if `model` is not given and the group is not the
+            default one.
 
     Attributes:
-        step: backward passes that were exchanged.
-        monitor: the records.
+        step: The number of backward passes whose gradients were exchanged.
+        monitor: The `Monitor` that receives the records.
 
     Raises:
-        ConfigError, Disagreement: on every rank.
+        ConfigError, Disagreement: On every rank, if the configuration is invalid or differs between ranks.
     """
 
     hook = "block_sparse_hook"
@@ -121,30 +127,30 @@ class BlockSparseState(GradientHookState):
     def _connect(self) -> None:
         served = self.aggregation == "server" and self.size > 1
         self._route: Route = (ThroughServer if served else ThroughAll)(self.group)
-        self._judge = int(served)  # what the server sends says nothing of the workers' uplinks
+        self._judge = int(served)  # The server's traffic is not representative of the workers' uplinks.
 
     _OF_THE_PROCESS = (*GradientHookState._OF_THE_PROCESS, "_route")
 
     def bind(self, model: nn.Module, sinks: Iterable[Callable[[RoundRecord], object]] = ()) -> None:
-        """Connect a copy, made by pickling or deepcopy, to the DDP model that its hook is registered on; collective."""
+        """Attach a pickled or deep-copied state to the DDP model that its hook is registered on. Collective."""
         super().bind(model, sinks)
         self._connect()
 
     def state_dict(self) -> dict[str, Any]:
-        """See `GradientHookState`; and DDP's buckets, over which blocks are drawn."""
+        """Return this worker's state, including DDP's bucket layout, over which blocks are sampled."""
         return {**super().state_dict(), "buckets": [list(numbers) for numbers in self.layout.now]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """See `GradientHookState`."""
+        """Load this rank's saved state; see `GradientHookState.load_state_dict`."""
         super().load_state_dict(state_dict)
         self.layout = BucketLayout(saved=[list(numbers) for numbers in state_dict["buckets"]] or None)
 
     def describe(self) -> str:
-        """What is sent."""
+        """Return a description of what the hook sends, for log messages."""
         return f"tau = {self.tau:g} with aggregation {self.aggregation!r}"
 
     def identity(self) -> dict[str, Any]:
-        """What a saved state has to have in common with this one."""
+        """Return the settings that a saved state must share with this one."""
         block = self.block if isinstance(self.block, (int, str)) else getattr(self.block, "__qualname__", "a function")
         own = {"tau": self.tau, "estimator": self.estimator_name, "masks": self.masks, "block": block}
         dtype = None if self.value_dtype is None else str(self.value_dtype)
@@ -157,7 +163,7 @@ class BlockSparseState(GradientHookState):
         }
 
     def sampler(self, parameters: Sequence[Tensor]) -> BlockSampler:
-        """The draws of a bucket of these parameters; told apart from others by the first one, not by the bucket."""
+        """Return the block sampler for a bucket, keyed by its first parameter rather than by the bucket's index."""
         numel = sum(parameter.numel() for parameter in parameters)
         if isinstance(self.block, int):
             block: int | Sequence[int] = self.block
@@ -170,7 +176,7 @@ class BlockSparseState(GradientHookState):
 
 
 def block_sparse_hook(state: BlockSparseState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-    """DDP communication hook: a gradient made of m/n blocks of each worker's."""
+    """Estimate a bucket's mean gradient from m/n blocks of each worker, as a DDP communication hook."""
     if state.size == 1:
         nothing: torch.futures.Future[Tensor] = torch.futures.Future()
         nothing.set_result(bucket.buffer())
@@ -184,14 +190,14 @@ def block_sparse_hook(state: BlockSparseState, bucket: dist.GradBucket) -> torch
 
 
 def _all_reduce(state: BlockSparseState, bucket: Bucket) -> torch.futures.Future[Tensor]:
-    """Average a bucket of the warm-up."""
+    """Average a bucket with a plain all-reduce, during the warm-up."""
     moved = ring_all_reduce_bytes(bucket.buffer().nbytes, state.size)
     state.account(bucket, moved, moved, 0.0)
     return all_reduced(bucket.buffer(), state.group, state.size)
 
 
 def _start(state: BlockSparseState, bucket: Bucket) -> torch.futures.Future[Tensor]:
-    """Encode a bucket and send it on its way."""
+    """Encode a bucket and start its exchange."""
     began = time.perf_counter()
     exchange = _Exchange(state, bucket)
     with phase("encode"), torch.no_grad():
@@ -202,7 +208,7 @@ def _start(state: BlockSparseState, bucket: Bucket) -> torch.futures.Future[Tens
 
 
 class _Exchange(Exchange):
-    """One bucket on its way."""
+    """The exchange of one DDP bucket."""
 
     def __init__(self, state: BlockSparseState, bucket: Bucket) -> None:
         self.state, self.step, self.buffer = state, state.step, bucket.buffer()
@@ -210,7 +216,7 @@ class _Exchange(Exchange):
         check_bucket(state.hook, self.buffer)
         parameters = bucket.parameters()
         self.sampler = state.sampler(parameters)
-        # v stands in the bucket itself, unless that is too narrow to compute in.
+        # v is the bucket itself, unless the bucket's dtype is narrower than float32.
         self.v = self.buffer.to(wide(self.buffer.dtype))
         self.sizes = [parameter.numel() for parameter in parameters]
         memories = [{name: flat(m) for name, m in state.memory_of(p).items()} for p in parameters]
@@ -218,24 +224,24 @@ class _Exchange(Exchange):
         self._draws: dict[int, Tensor] = {}
 
     def encode(self) -> Tensor:
-        """The message: the step, then (v)_U."""
+        """Return the message, which holds the step number followed by the selected values (v)_U."""
         state, blocks = self.state, self.sampler.blocks
         state.estimator.prepare(self.pieces)
         dtype = state.value_dtype or self.v.dtype
-        room = self.sampler.max_message_numel(self.step, state.size)  # of the worker that needs most
+        room = self.sampler.max_message_numel(self.step, state.size)  # the longest message of any worker
         message = self.v.new_zeros(HEADER + -(-room * dtype.itemsize // 8) * 8, dtype=torch.uint8)
         message[:HEADER].view(torch.int64).fill_(self.step)
         self.sent = self._values(message, state.rank)
         blocks.pack(self.v, self._chosen(state.rank), self.sent)
         if len(self.v):
-            # All have to know of a number that is not finite, whether its block is sent or not, so that a scaler skips
-            # the step and no memory learns it: then all that this one sends says so.
+            # All workers must learn of a non-finite value even if its block is not sent, so that a GradScaler skips the
+            # step and no estimator state absorbs it. In that case, every value in the message becomes NaN.
             least, most = torch.aminmax(self.v)
             self.sent.add_(least * 0 + most * 0)
         return message
 
     def sum(self, messages: Tensor) -> Tensor:
-        """S, (numel,), of the messages of all workers, (n, length)."""
+        """Return the sum S, of shape (numel,), of all workers' messages, of shape (n, length)."""
         use_stream(messages)
         self.check_steps(messages[:, :HEADER].view(torch.int64))
         total = torch.zeros_like(self.v)
@@ -244,7 +250,7 @@ class _Exchange(Exchange):
         return total
 
     def gradient(self, total: Tensor) -> Tensor:
-        """The estimator's gradient, in the bucket; the memories have moved."""
+        """Update the estimator's state and return the bucket, filled with the estimated gradient."""
         state = self.state
         use_stream(self.v, self.sent)
         if state.memories:
@@ -261,7 +267,7 @@ class _Exchange(Exchange):
         return self.buffer.copy_(total)
 
     def check_steps(self, steps: Tensor) -> None:
-        """All messages belong to this step; on an accelerator the host does not look."""
+        """Raise `Disagreement` unless all messages belong to this step. Skipped on accelerators to avoid a sync."""
         if steps.device.type == "cpu" and (wrong := {s for s in steps.view(-1).tolist() if s != self.step}):
             others = "the server found other steps" if OUT_OF_STEP in wrong else f"others are at {sorted(wrong)}"
             raise Disagreement(
@@ -275,6 +281,6 @@ class _Exchange(Exchange):
         return self._draws[rank]
 
     def _values(self, message: Tensor, rank: int) -> Tensor:
-        """The view of a message's values; behind them it may be filled up."""
+        """Return a view of a message's values, without the header and the padding."""
         values = message[HEADER:].view(self.state.value_dtype or self.v.dtype)
         return values[: self.sampler.blocks.room(self._chosen(rank))]

@@ -1,12 +1,14 @@
-"""DeepSpeed: one block in its JSON, and a compressed or periodic exchange in place of its all-reduce.
+"""DeepSpeed: replace its all-reduce with a compressed or periodic exchange, selected by a block in its JSON config.
 
     {"train_micro_batch_size_per_gpu": 8, ..., "decent_opt": {"algorithm": "allreduce", "bits": 4}}
 
     engine, optimizer, _, scheduler = initialize(model=model, optimizer=optimizer, config="ds.json")
 
-The block holds the fields of `DecentConfig`. Without it `initialize` and `attach` do what DeepSpeed does, to the bit.
-In ZeRO stage 0 every rank is a worker. In stages 1 to 3 a host's ranks, or `shard_group_size` consecutive ones, hold
-one replica together, and each rank exchanges its own shard with the ranks that hold the same one in other groups: its
+The block holds the fields of `DecentConfig`. Without it, `initialize` and `attach` leave DeepSpeed unchanged, with
+bit-identical results.
+
+In ZeRO stage 0, every rank is a worker. In stages 1 to 3, the ranks of a host, or `shard_group_size` consecutive ranks,
+hold one replica together. Each rank exchanges its shard with the ranks that hold the same shard in other groups: its
 gradients with `algorithm="allreduce"`, and its parameters with the other methods.
 """
 
@@ -67,13 +69,14 @@ def initialize(
     config_params: Any = None,
     meet: str | None = None,
 ) -> tuple[Any, Any, Any, Any]:
-    """`deepspeed.initialize`, which honours the block `decent_opt` of its settings.
+    """Create an engine like `deepspeed.initialize`, and apply the `decent_opt` block of its config.
 
     Args:
-        mpu: with ZeRO stages 1 to 3 the answer of `shard_groups`, for those who need the groups before; else None.
-        meet: the address where islands find each other; the ranks of this world are one, see `docs/machines.md`. Then
-            `engine.decent` is the `Decentralized` optimizer. None: what `DECENT_OPT_MEET` says.
-        others: as in DeepSpeed. In stages 1 to 3 `train_batch_size` is that of a shard group.
+        mpu: None or, with ZeRO stages 1 to 3, the result of `shard_groups` if you created the groups beforehand.
+        meet: The rendezvous address for elastic training, in which all ranks of this job form one island; see
+            `docs/machines.md`. `engine.decent` is then the `Decentralized` optimizer. Defaults to the environment
+            variable `DECENT_OPT_MEET`.
+        others: As in DeepSpeed. In stages 1 to 3, `train_batch_size` is the batch size of one shard group.
 
     Returns:
         (engine, optimizer, training_dataloader, lr_scheduler), as DeepSpeed. `engine.decent` is an `AllReduceEngine`
@@ -81,8 +84,8 @@ def initialize(
         `with engine.averaged():`.
 
     Raises:
-        ConfigError, Disagreement: a field of the block is unknown or not allowed (before any work on process groups),
-            or DeepSpeed is asked for what cannot work with it.
+        ConfigError, Disagreement: If an option in the block is unknown or invalid, which is detected before any process
+            group is created, or if a DeepSpeed setting is not supported.
     """
     given = dict(locals())
     address = given.pop("meet") or os.environ.get(VARIABLE)
@@ -126,18 +129,18 @@ def initialize(
 
 
 def attach(engine: Any, config: Source = None) -> Any:
-    """Give an engine that others have made, Accelerate or the Trainer, what `initialize` gives; once, collective.
+    """Attach decent-opt to an engine that was created elsewhere, such as by Accelerate or the Trainer. Collective.
 
     Args:
-        engine: a DeepSpeed engine with ZeRO stage 0, before its first step, or one whose `mpu` is of `shard_groups`.
-        config: where the options come from. Default: the block in the settings that the engine was made with; if
-            there is none the engine is left as it is.
+        engine: A DeepSpeed engine before its first step. It must use ZeRO stage 0 or an `mpu` from `shard_groups`.
+        config: The source of the options. Defaults to the block in the engine's DeepSpeed config. If there is no
+            such block, the engine is left unchanged.
 
     Returns:
         The same engine.
 
     Raises:
-        ConfigError, Disagreement: as `initialize`.
+        ConfigError, Disagreement: As in `initialize`.
     """
     settings = engine.config if isinstance(engine.config, dict) else settings_of(engine.config) or {}
     if config is None and BLOCKS in settings:
@@ -191,7 +194,7 @@ def _attach_blocks(engine: Any, settings: dict[str, Any]) -> Any:
 
 
 def shard_groups(size: int | None = None) -> ShardGroups:
-    """Groups of `size` consecutive ranks that hold one replica together; collective over the world.
+    """Create groups of `size` consecutive ranks that each hold one replica. Collective over all ranks.
 
     If `size` is None, the ranks of each host form a group. `initialize` calls this function by itself. Call it earlier
     to build a model under `deepspeed.zero.Init` without sending it between hosts:
@@ -202,7 +205,7 @@ def shard_groups(size: int | None = None) -> ShardGroups:
         engine, *_ = initialize(model=model, mpu=groups, config=config, ...)
 
     Raises:
-        ConfigError: the world is no whole number of such groups.
+        ConfigError: If the world size is not a multiple of `size`.
     """
     init_distributed()
     with told_to_all():
@@ -216,7 +219,7 @@ def _method(config: DecentConfig) -> dict[str, str]:
 
 
 def _resolved(block: Any) -> DecentConfig | ConfigError:
-    """The block as options; an error is the caller's to raise, when all ranks can be told."""
+    """Parse the block into options. An error is returned, so that the caller can raise it on all ranks."""
     if not isinstance(block, (dict, str)):
         return ConfigError(f'{BLOCK} must be a mapping of options such as {{"period": 8}}, got {block!r}.')
     return resolve(block, {})

@@ -49,7 +49,7 @@ from decent_opt.optim.multi import together
 __all__ = ["ShardedModel", "decentralize", "quantize_all_reduce", "shard_groups"]
 
 logger = logging.getLogger(__name__)
-# Of torch's: those that take every element for itself, so that a shard is as good as the whole; and those that do not.
+# torch's elementwise optimizers, which give the same result on shards, and those that need whole parameters.
 _BY_ELEMENT = {"SGD", "Adam", "AdamW", "NAdam", "RAdam", "Adamax", "Adadelta", "Adagrad", "RMSprop", "Rprop", "ASGD"}
 _BY_MATRIX = {"Adafactor", "Muon", "LBFGS", "SparseAdam"}
 
@@ -152,10 +152,10 @@ def decentralize(
 
 
 def check_optimizer(optimizer: Any) -> None:
-    """Refuse, or warn of, what would be another algorithm on shards.
+    """Check that an optimizer computes the same update on shards as on whole parameters, and warn if this is unknown.
 
     Raises:
-        ConfigError: says what to use instead.
+        ConfigError: If the optimizer cannot step shards. The message says what to use instead.
     """
     if isinstance(optimizer, torch.optim.Muon):
         return
@@ -219,7 +219,7 @@ def _with_allreduce(
 
 
 def _checked_bases(optimizer: Any) -> list[torch.optim.Optimizer]:
-    """The torch optimizers that were given: none with a function that makes one of ours."""
+    """Validate the `optimizer` argument and return its torch optimizers, or an empty list for a factory."""
     several = isinstance(optimizer, Sequence) and not isinstance(optimizer, str)
     given = list(optimizer) if several else [optimizer]
     bases = [one for one in given if isinstance(one, torch.optim.Optimizer) and not isinstance(one, Decentralized)]
@@ -234,7 +234,7 @@ def _checked_bases(optimizer: Any) -> list[torch.optim.Optimizer]:
 
 
 def _refuse_scaling(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
-    """An overflow would be found on one shard, and the replica's other shards would step without it."""
+    """Reject `GradScaler`, which would detect an overflow on one shard while the replica's other shards step."""
     if getattr(optimizer, "found_inf", None) is not None:
         raise ConfigError(
             "GradScaler is not supported with sharded parameters. Use MixedPrecisionPolicy(param_dtype=torch.bfloat16)."

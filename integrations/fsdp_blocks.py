@@ -1,12 +1,12 @@
-"""m/n blocks of gradients between replicas that FSDP2 shards: every replica sends a share tau of its own.
+"""m/n gradient blocks for FSDP2: each replica sends a fraction tau of its gradient to the others.
 
     mesh = init_device_mesh("cuda", (hosts, gpus), mesh_dim_names=("replicate", "shard"))
     fully_shard(model, mesh=mesh["shard"])
     blocks = ShardedBlocks(model, mesh, tau=0.25)
 
-FSDP2 reduces gradients inside a replica as ever. What is left on this rank, its shard, then becomes the estimate of the
-mean over the replicas (`sparsification/mean.py`) in FSDP2's all-reduce hook, layer by layer while the backward pass
-runs. It is the same on all replicas, so they stay equal with any optimizer. With tau = 1 it is HSDP.
+FSDP2 reduces gradients within a replica as usual. In FSDP2's all-reduce hook, this rank's gradient shard is then
+replaced by an estimate of its mean over the replicas (`sparsification/mean.py`), layer by layer during the backward
+pass. All replicas get the same estimate, so they stay identical with any optimizer. With tau = 1, this is HSDP.
 """
 
 from __future__ import annotations
@@ -37,25 +37,27 @@ _BUCKET_BYTES = 25_000_000
 
 
 class ShardedBlocks:
-    """Sets the all-reduce hook of every module that `fully_shard` was called on. Construction is collective.
+    """Exchange m/n gradient blocks through the all-reduce hook of every module that `fully_shard` was called on.
 
-    A module takes part in a backward pass on all replicas or on none: the others would wait for it.
+    Construction is collective. A module must take part in a backward pass on all replicas or on none, because the
+    others would wait for it.
 
     Args:
-        model: after `fully_shard(..., mesh=mesh["shard"])` of its layers and of itself. All replicas start from the
-            first one's parameters and buffers.
-        mesh: of all ranks, two named dimensions: across replicas, and that over which the model is sharded.
-        tau: share of its blocks that a replica sends, in (0, 1]; None: 1 / replicas.
-        estimator, masks, block, seed, aggregation: see `BlockMean`.
-        warmup_steps: first backward passes, in which whole gradients are all-reduced. Adaptive optimizers need some.
-        sinks: called with a record per module and backward pass, of the kind "gradient".
-        timeout: seconds before a wait for a peer raises `PeerLost`.
+        model: A model after `fully_shard(..., mesh=mesh["shard"])` of its layers and of itself. All replicas start from
+            the first one's parameters and buffers.
+        mesh: The mesh of all ranks, with two named dimensions: one across replicas, and one to shard the model over.
+        tau: The fraction of blocks that a replica sends, in (0, 1]. Defaults to 1 / replicas.
+        estimator, masks, block, seed, aggregation: As in `BlockMean`.
+        warmup_steps: The number of initial backward passes that all-reduce full gradients. Adaptive optimizers need
+            a warm-up.
+        sinks: Callables that receive one record of kind "gradient" per module and backward pass.
+        timeout: Seconds after which waiting for a peer raises `PeerLost`.
 
     Attributes:
-        monitor: the records.
+        monitor: The `Monitor` that receives the records.
 
     Raises:
-        ConfigError, Disagreement: on every rank.
+        ConfigError, Disagreement: On every rank, if the configuration is invalid or differs between ranks.
     """
 
     def __init__(
@@ -94,7 +96,7 @@ class ShardedBlocks:
         self.transport = connect(groups.inter_node, timeout)
         options: dict[str, Any] = {"estimator": estimator, "masks": masks, "block": block, "aggregation": aggregation}
         self._options = {"tau": tau, "transport": self.transport, **options}
-        BlockMean(1, seed=seed, **self._options)  # refuses options here, and not in the backward pass
+        BlockMean(1, seed=seed, **self._options)  # Validate the options now rather than in the backward pass.
         self._seed = seed
         self._steps: dict[str, int] = {}
         self._means: dict[str, BlockMean] = {}
@@ -107,9 +109,9 @@ class ShardedBlocks:
 
     @torch.no_grad()
     def _reduce(self, name: str, index: int, gradient: Tensor) -> None:
-        """g <- the estimate of its mean over the replicas; FSDP2 calls it with a module's shard, flat."""
-        # FSDP2 has made it on another stream. Where it casts the result, with 16-bit gradients, it drops this tensor
-        # when we return, and the next module's gradient would get the memory while this exchange is still under way.
+        """Replace a module's flat gradient shard in place with the estimate of its mean over the replicas."""
+        # FSDP2 allocated the gradient on another stream. If it casts the result, as with 16-bit gradients, it frees
+        # this tensor when we return, and the next module's gradient could reuse the memory during this exchange.
         use_stream(gradient)
         step = self._steps[name] = self._steps.get(name, 0) + 1
         whole = ring_all_reduce_bytes(gradient.nbytes, self.transport.size)
@@ -128,15 +130,16 @@ class ShardedBlocks:
         self.monitor.emit(record)
 
     def state_dict(self) -> dict[str, Any]:
-        """Counters and what estimators remember of this rank's shards. Ranks differ: save one per rank."""
+        """Return the step counters and this rank's estimator state. They differ between ranks, so save one per rank."""
         means = {name: mean.state_dict() for name, mean in self._means.items()}
         return {"steps": dict(self._steps), "means": {**self._loaded, **means}}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take over what `state_dict` of the same rank said; every rank has to load its own.
+        """Load a state that `state_dict` returned on the same rank. Every rank must load its own.
 
         Raises:
-            ConfigError: a module has another shard here; at once, or in the first backward pass.
+            ConfigError: If a module's shard differs from the saved one. This may be raised only in the first backward
+                pass.
         """
         self._steps = dict(state_dict["steps"])
         self._loaded = dict(state_dict["means"])
@@ -147,5 +150,5 @@ class ShardedBlocks:
                 del self._means[name]  # saved before its first exchange
 
     def close(self) -> None:
-        """Release the process group; collective, optional, after the last step."""
+        """Release the process group after the last step. This call is optional and collective."""
         self.transport.close()

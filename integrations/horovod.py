@@ -14,7 +14,7 @@ The quantized all-reduce keeps `hvd.DistributedOptimizer` and bit-identical repl
     optimizer = hvd.DistributedOptimizer(optimizer, named, compression=SharedCompression(named, "random-blocks"))
     gather_compressed(hvd.DistributedOptimizer(optimizer, named), "sign")
 
-Horovod 0.28.1 needs a trick to be built for today's torch: `make horovod`, or docs/horovod.md.
+Building Horovod 0.28.1 for current versions of torch needs a workaround: run `make horovod`, or see docs/horovod.md.
 """
 
 from __future__ import annotations
@@ -53,20 +53,20 @@ def decentralize(
     config: Source = None,
     **options: Any,
 ) -> Decentralized:
-    """Train with gossip between Horovod's processes: gradients stay local, and parameters are mixed.
+    """Synchronize Horovod's processes with one of decent-opt's methods, and return the optimizer to step.
 
     Args:
-        model: its parameters and buffers start as rank 0's.
-        optimizer: a plain torch optimizer on the model's parameters, not one of `hvd.DistributedOptimizer`. An
-            optimizer of decent_opt (LocalAdamW) takes `transport=HorovodTransport()` itself.
-        process_set: its members mix; default all processes.
-        config, options: as in `Decentralized`.
+        model: The model. Its parameters and buffers are initialized from rank 0.
+        optimizer: A plain torch optimizer for the model's parameters, not wrapped in `hvd.DistributedOptimizer`. For a
+            decent-opt optimizer such as `LocalAdamW`, pass `transport=HorovodTransport()` to its constructor instead.
+        process_set: The processes that train together. Defaults to all processes.
+        config, options: As in `Decentralized`.
 
     Returns:
         The optimizer to step.
 
     Raises:
-        ConfigError, Disagreement: as `Decentralized`; or Horovod is not initialised.
+        ConfigError, Disagreement: As in `Decentralized`, or if Horovod is not initialized.
     """
     refuse_to_meet("Horovod")
     if hasattr(optimizer, "_allreduce_grad_async"):
