@@ -70,7 +70,7 @@ def read_chats(data: Sequence[str]) -> Iterator[tuple[str, Chat]]:
                 try:
                     yield place, to_chat(row)
                 except ValueError as error:
-                    raise ConfigError(f"data: {place}: {error}") from None
+                    raise ConfigError(f"{place}: {error}") from None
 
 
 def load_chats(data: Sequence[str], tokenizer: Any = None) -> tuple[Any, str]:
@@ -255,9 +255,7 @@ def _check_template(tokenizer: Any, place: str, chat: Chat) -> None:
     try:
         text = tokenizer.apply_chat_template(chat.messages, tools=chat.tools, tokenize=False)
     except Exception as error:  # A template is a program, and can raise anything.
-        raise ConfigError(
-            f"data: {place}: the chat template rejects it ({shorten(str(error), 150)}). {advice}"
-        ) from None
+        raise ConfigError(f"{place}: the chat template rejects it ({shorten(str(error), 150)}). {advice}") from None
     for message in chat.messages:
         if any(call["function"]["name"] not in text for call in message.get("tool_calls", [])):
-            raise ConfigError(f"data: {place}: the chat template would drop its tool calls. {advice}")
+            raise ConfigError(f"{place}: the chat template would drop its tool calls. {advice}")

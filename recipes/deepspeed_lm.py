@@ -134,7 +134,7 @@ def read_config(file: str) -> dict[str, Any]:
     try:
         ds: dict[str, Any] = json.loads(Path(file).read_text("utf-8"))
     except (OSError, ValueError) as error:
-        raise ConfigError(f"config: a JSON file with DeepSpeed's settings is needed, got {file!r} ({error})") from None
+        raise ConfigError(f"--config must be a DeepSpeed config in JSON, got {file!r} ({error})") from None
     return ds
 
 
@@ -164,7 +164,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = [a for a in (sys.argv[1:] if arguments is None else arguments) if not a.startswith("--local_rank=")]
     settings = parse(Settings, "deepspeed_lm", "Train a small language model with DeepSpeed.", given)
     if "LOCAL_RANK" not in os.environ:
-        raise SystemExit("deepspeed_lm: start it by `deepspeed --num_gpus N` or `torchrun --nproc-per-node N`")
+        raise SystemExit(
+            "deepspeed_lm: Launch this recipe with `deepspeed --num_gpus N` or `torchrun --nproc-per-node N`."
+        )
     get_accelerator().set_device(int(os.environ["LOCAL_RANK"]))
     if "OMP_NUM_THREADS" not in os.environ:  # torchrun sets it; without it each worker takes all cores
         torch.set_num_threads(1)

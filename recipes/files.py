@@ -22,11 +22,11 @@ PACKED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ
 PACKED_ENDINGS = {".gz", ".bz2", ".xz", ".zip"}
 # What else users have, by its first bytes; behind it what to do.
 OTHERS = {
-    b"\xd0\xcf\x11\xe0": "a file of an old Office, .xls or .doc; save it as .xlsx or CSV, or as text",
-    b"%PDF": "a PDF file; save its text as UTF-8",
-    b"\x28\xb5\x2f\xfd": "packed by zstd; unpack it first",
-    b"7z\xbc\xaf": "packed by 7-Zip; unpack it first",
-    b"SQLite format 3": "an SQLite database; save the table as CSV",
+    b"\xd0\xcf\x11\xe0": "a legacy Office file (.xls or .doc). Save it as .xlsx, CSV or text.",
+    b"%PDF": "a PDF file. Save its text as UTF-8.",
+    b"\x28\xb5\x2f\xfd": "a zstd archive. Extract it first.",
+    b"7z\xbc\xaf": "a 7-Zip archive. Extract it first.",
+    b"SQLite format 3": "an SQLite database. Export the table as CSV.",
 }
 OLDER = (
     "cp1252 is for Western Europe, cp1250 for Central Europe, cp1251 for Cyrillic, cp1253 for Greek, cp1254 for "
@@ -77,7 +77,7 @@ def check_size(file: Path, size: int) -> None:
         ConfigError: it is.
     """
     if size > LARGEST:
-        raise ConfigError(f"data: {file} has {size / 2**30:.1f} GB, and the limit is {LARGEST >> 30}; cut it in parts")
+        raise ConfigError(f"{file} must be at most {LARGEST >> 30} GB, got {size / 2**30:.1f} GB. Split it into parts.")
 
 
 def unpacked(file: Path) -> bytes:
@@ -98,7 +98,7 @@ def unpacked(file: Path) -> bytes:
         else:
             return file.read_bytes()
     except _DAMAGED as error:
-        raise ConfigError(f"data: {file} is damaged ({error}); pack it anew") from None
+        raise ConfigError(f"{file} is corrupt ({error}). Compress it again.") from None
     check_size(file, len(content))
     return content
 
@@ -117,7 +117,9 @@ def _only_one(file: Path) -> bytes:
     with zipfile.ZipFile(file) as parts:
         names = _names(parts)
         if len(names) != 1:
-            raise ConfigError(f"data: {file} is a zip with {len(names)} files in it; unpack it, and name one")
+            raise ConfigError(
+                f"{file} must contain exactly one file, got {len(names)}. Extract it and pass one of them."
+            )
         with parts.open(names[0]) as stream:
             return stream.read(LARGEST + 1)
 
@@ -153,18 +155,20 @@ def text_of(file: Path, encoding: str = "") -> str:
     """
     data = unpacked(file)
     if kind := next((kind for mark, kind in OTHERS.items() if data.startswith(mark)), ""):
-        raise ConfigError(f"data: {file} is no text but {kind}")
+        raise ConfigError(f"{file} must be a text file, got {kind}")
     try:
         if not encoding and _SWITCHES.search(data):
-            raise ValueError("it switches alphabets, as ISO-2022-JP does")
+            raise ValueError("it contains the escape sequences of an encoding such as ISO-2022-JP")
         text = data.decode(encoding) if encoding else decode(data)
         return text.replace("\ufeff", "")  # one stands in the middle where files were joined
     except LookupError:
-        raise ConfigError(f"data: {encoding!r} behind {file} is no encoding, as cp1252 or shift_jis are") from None
+        raise ConfigError(
+            f"The suffix after {file} must be an encoding such as cp1252 or shift_jis, got {encoding!r}."
+        ) from None
     except UnicodeDecodeError as error:
-        raise ConfigError(f"data: {file} is no {encoding} text ({error.reason} at byte {error.start})") from None
+        raise ConfigError(f"{file} is not valid {encoding} text ({error.reason} at byte {error.start})") from None
     except ValueError as error:
         raise ConfigError(
-            f"data: {file} is no Unicode text ({error}); save it as UTF-8, or name its encoding, as in {file}:cp1252 "
+            f"{file} is not Unicode text ({error}). Save it as UTF-8, or specify its encoding, as in {file}:cp1252 "
             f"({OLDER})"
         ) from None

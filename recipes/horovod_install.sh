@@ -22,7 +22,7 @@ stop() {
 }
 
 key=$("$python" -c 'import sys, torch; print(f"torch-{torch.__version__}-py{sys.version_info.major}.{sys.version_info.minor}")') ||
-    stop "$python has no torch, or is no Python; install torch first, Horovod is compiled against it"
+    stop "$python cannot import torch, or is not a Python interpreter. Install torch first, because Horovod is compiled against it."
 store=${DECENT_OPT_WHEELS:-$HOME/.cache/decent-opt/wheels}/$key
 
 is_built() {
@@ -34,7 +34,7 @@ check_tools() {
     command -v cmake > /dev/null || stop "cmake is missing (on Debian: apt-get install cmake)"
     command -v make > /dev/null || stop "make is missing (on Debian: apt-get install make)"
     "$python" -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2> /dev/null ||
-        stop "Python.h is missing, the header of $python (on Debian: apt-get install python3-dev)"
+        stop "the header Python.h of $python is missing (on Debian: apt-get install python3-dev)"
 }
 
 build() (

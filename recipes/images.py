@@ -38,8 +38,8 @@ def folder_examples(folder: Path, names: Sequence[str]) -> Iterator[Example]:
                     with Image.open(file) as image:
                         yield str(file), image, number
                 except Exception as error:  # Pillow raises many kinds about broken and endless files
-                    hint = "; save it as JPEG" if file.suffix.lower() in (".heic", ".heif", ".avif") else ""
-                    raise ConfigError(f"data: {file} is no image that can be read ({error}){hint}") from None
+                    hint = " Save it as JPEG." if file.suffix.lower() in (".heic", ".heif", ".avif") else ""
+                    raise ConfigError(f"{file} is not a readable image ({error}).{hint}") from None
 
 
 def hub_examples(name: str, split: str) -> tuple[Iterator[Example], Sequence[str]]:
@@ -47,10 +47,10 @@ def hub_examples(name: str, split: str) -> tuple[Iterator[Example], Sequence[str
     table = load_split(name, name, split)
     kinds = {type(kind).__name__: column for column, kind in reversed(table.features.items())}
     if not {"Image", "ClassLabel"} <= set(kinds):
-        raise ConfigError(f"data: {name} needs columns of images and of classes, got {', '.join(table.features)}")
+        raise ConfigError(f"{name} must have an Image and a ClassLabel column, got {', '.join(table.features)}")
     image, label = kinds["Image"], kinds["ClassLabel"]
     if min(table[label], default=0) < 0:  # some keep the answers of their test to themselves
-        raise ConfigError(f"data: {name}:{split} has images without a class")
+        raise ConfigError(f"{name}:{split} contains unlabeled images. Use a dataset whose splits are all labeled.")
     examples = ((f"row {number} of {name}:{split}", row[image], row[label]) for number, row in enumerate(table, 1))
     return examples, table.features[label].names
 
@@ -78,9 +78,9 @@ def read_images(examples: Iterable[Example], side: int, place: str) -> tuple[lis
             upright = _upright(image)
             array = np.array(upright.resize((side, side), 2) if side else upright)  # 2: bilinear
         except Exception as error:  # pixels are decoded here, not when the file is opened
-            raise ConfigError(f"data: {where} is no image that can be read ({error})") from None
+            raise ConfigError(f"{where} is not a readable image ({error}).") from None
         if not np.isfinite(array).all():
-            raise ConfigError(f"data: {where} has pixels that are infinite or NaN")
+            raise ConfigError(f"{where} has pixels that are infinite or NaN.")
         arrays.append(array)
         labels.append(number)
         if array.shape[:2] != arrays[0].shape[:2]:
@@ -88,13 +88,13 @@ def read_images(examples: Iterable[Example], side: int, place: str) -> tuple[lis
     sizes = sorted({array.shape[:2] for array in arrays})
     if len(sizes) != 1:
         raise ConfigError(
-            f"data: the images of {place} have to be there and of one size, unless a side to scale them to is given, "
-            f"got {sizes}"
+            f"{place} must contain at least one image, and all images must have the same size unless they are resized "
+            f"(--side), got the sizes {sizes}."
         )
     if others and world()[0] == 0:
         logger.warning(
-            "data: %d images, such as %s, are transparent or have more than 8 bits, which transformers' pipeline cuts "
-            "off: give it decent_opt.recipes.images.as_trained(file, classify.model.config) in place of such a file",
+            "%d images, such as %s, are transparent or have more than 8 bits, which transformers' pipeline misreads. "
+            "Pass it decent_opt.recipes.images.as_trained(file, classify.model.config) instead of such a file.",
             len(others),
             others[0],
         )

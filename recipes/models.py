@@ -66,12 +66,14 @@ def image_classifier(
             with torch.no_grad():
                 model(pixel_values=torch.zeros(1, *shape))
         except (ValueError, RuntimeError) as error:
-            raise ConfigError(f"data: {name} does not take images of {tuple(shape)} ({error})") from None
+            raise ConfigError(f"{name} does not accept images of shape {tuple(shape)} ({error})") from None
         return model
     channels, height, across = shape
     patch = patch or max(1, height // 4)
     if height != across or height % patch:
-        raise ConfigError(f"patch: a divisor of the side of square images, {height} x {across} here, got {patch}")
+        raise ConfigError(
+            f"--patch must divide the image size, and images must be square, got {patch} for {height} x {across}."
+        )
     sizes: dict[str, Any] = {"image_size": height, "patch_size": patch, "num_channels": channels}
     sizes |= {"hidden_size": width, "num_hidden_layers": layers, "num_attention_heads": heads}
     config = ViTConfig(**sizes, intermediate_size=2 * width, **_labels(classes))
@@ -142,13 +144,13 @@ def with_adapters(model: Any, rank: int, task: str, targets: Sequence[str] | Non
     try:
         from peft import LoraConfig, TaskType, get_peft_model
     except ImportError:
-        raise ConfigError("lora: adapters need `pip install peft`") from None
+        raise ConfigError("LoRA requires peft. Run `pip install peft`.") from None
     layers = None if targets is None else list(targets)
     config = LoraConfig(TaskType[task], r=rank, lora_alpha=2 * rank, target_modules=layers)
     try:
         adapted = get_peft_model(model, config)
     except ValueError as error:
-        raise ConfigError(f"lora: peft cannot adapt {type(model).__name__} ({shorten(str(error), 150)})") from None
+        raise ConfigError(f"peft cannot add LoRA to {type(model).__name__} ({shorten(str(error), 150)})") from None
     for name, parameter in adapted.named_parameters():
         if ".lora_A." in name:
             parameter.requires_grad_(False)
@@ -173,5 +175,5 @@ def pretrained(kind: Any, name: str, **options: Any) -> Any:
     except (OSError, ValueError) as error:
         reason = shorten(str(error), 150, placeholder=" ...")
         raise ConfigError(
-            f"model: a folder in the Hugging Face format or a hub name is needed, got {name!r} ({reason})"
+            f"--model must be a folder in the Hugging Face format or a Hub name, got {name!r} ({reason})"
         ) from None

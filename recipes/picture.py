@@ -40,7 +40,7 @@ def draw(rows: Sequence[Curve], path: Path) -> None:
         else:
             by_bytes.axhline(losses[-1], **look)  # its last loss, at any number of bytes
             place = {"xy": (0.01, losses[-1]), "xycoords": ("axes fraction", "data"), "va": "bottom"}
-            by_bytes.annotate(_plain(f"{row.group}: sends nothing"), **place, fontsize="small", color=look["color"])
+            by_bytes.annotate(_plain(f"{row.group}: no communication"), **place, fontsize="small", color=look["color"])
     # The fall from an untrained model's loss would hide all the rest.
     by_step.set_ylim(top=0.1 + max(row.curve[min(1, len(row.curve) - 1)][1] for row in rows))
     by_step.set(xlabel="step", ylabel="validation loss")
@@ -50,7 +50,7 @@ def draw(rows: Sequence[Curve], path: Path) -> None:
         tidy(axes)
     lines = [Line2D([], [], color=colour, linewidth=2, label=_plain(name)) for name, colour in colours.items()]
     lines += [Line2D([], [], color="#444444", linestyle=style, label=_plain(group)) for group, style in styles.items()]
-    says = "PD sends parameters, CPD compressed changes of them, every p-th step"
+    says = "Every p steps, PD sends parameters and CPD sends compressed parameter differences"
     title = says if any("p=" in row.name for row in rows) else None
     figure.legend(handles=lines, loc="outside lower center", ncols=min(6, len(lines)), frameon=False, title=title)
     figure.savefig(path, dpi=160)

@@ -106,11 +106,11 @@ def report(runs: Sequence[Run], folder: str = "", console: Console | None = None
     print_whole(table, console)
     for run in runs:
         if run.counted_after:
-            console.print(Text(f"Bytes and rounds are those after step {run.counted_after}."))
+            console.print(Text(f"Bytes and rounds are counted only after step {run.counted_after}."))
     if folder:
         Path(folder).mkdir(parents=True, exist_ok=True)
         if all(run.curve for run in runs):
             draw(runs, Path(folder) / "report.png")
         rows = [{**asdict(run), "all_reduce_ratio": run.all_reduce_ratio} for run in runs]
         (Path(folder) / "report.json").write_text(json.dumps(rows, indent=1) + "\n", "utf-8")
-        console.print(Text(f"{folder}: the model, report.png and report.json"), soft_wrap=True)
+        console.print(Text(f"Saved the model, report.png and report.json in {folder}"), soft_wrap=True)

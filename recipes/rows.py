@@ -42,7 +42,7 @@ def csv_lines(read: Callable[[], Iterator[str]], columns: Sequence[str]) -> Iter
     lines = read()
     *_, header_text = islice(lines, header_line)
     if mark == "|" and header_text.startswith("|") and header_text.rstrip().endswith("|"):
-        raise ValueError("a table in Markdown; save it as CSV")
+        raise ValueError("Markdown tables are not supported. Save the table as CSV.")
     plain = mark == "\t" and '"' not in header_text and _quotes_are_text(read(), header_line, header_text.count(mark))
     reader = csv.reader(
         lines,
@@ -62,10 +62,10 @@ def csv_lines(read: Callable[[], Iterator[str]], columns: Sequence[str]) -> Iter
             except csv.Error as error:
                 raise ValueError(f"{place} has a quotation mark that does not enclose a whole cell ({error})") from None
             if len(cells) < len(header) and not all(map(_blank, cells)):
-                raise ValueError(f"{place} has {len(cells)} of the header's {len(header)} cells")
+                raise ValueError(f"{place} must have {len(header)} cells like the header, got {len(cells)}")
             yield place, cells
 
-    return _below(header, rows(), columns, f"a text with {mark!r} in it needs quotation marks around it")
+    return _below(header, rows(), columns, f"Put quotes around text that contains {mark!r}.")
 
 
 def json_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
@@ -82,8 +82,8 @@ def json_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
         nested = [value for value in whole.values() if isinstance(value, dict | list)]
         if nested and (len(wanted) < len(columns) or any(value in nested for value in wanted)):
             raise ValueError(
-                "a table that is one JSON object; needed is an object for each row, in a list or on lines, as pandas "
-                'writes with orient="records"'
+                "the table must have one JSON object per row, in a list or on separate lines, got a single object. "
+                'With pandas, use orient="records".'
             )
         entries = [("line 1", whole)]
     else:
@@ -100,7 +100,7 @@ def json_lines(lines: Iterable[str], columns: Sequence[str]) -> Iterator[Row]:
 def _objects(entries: Iterable[tuple[str, Any]], columns: Sequence[str]) -> Iterator[Row]:
     for place, entry in entries:
         if not isinstance(entry, dict):
-            raise ValueError(f"{place} is no JSON object" + (f" with {' and '.join(columns)}" if columns else ""))
+            raise ValueError(f"{place} must be a JSON object" + (f" with {' and '.join(columns)}" if columns else ""))
         names = columns_of(list(entry), columns)
         if missing := [column for column in columns if column not in names]:
             raise ValueError(f"{place} has no {missing[0]}, only the keys {list(entry)}{advice_for_chats(entry)}")
@@ -110,7 +110,7 @@ def _objects(entries: Iterable[tuple[str, Any]], columns: Sequence[str]) -> Iter
 def advice_for_chats(names: Iterable[str]) -> str:
     """Return a pointer to the recipe for chats, to append to an error, if these columns are those of a chat file."""
     is_chat = {"messages", "conversations", "instruction", "prompt"}.intersection(names)
-    return "; to fine-tune on chats, use the recipe sft" if is_chat else ""
+    return ". To fine-tune on chats, use the sft recipe." if is_chat else ""
 
 
 def workbook_rows(file: Path, columns: Sequence[str], sheet: str = "") -> Iterator[Row]:
@@ -118,20 +118,22 @@ def workbook_rows(file: Path, columns: Sequence[str], sheet: str = "") -> Iterat
     try:
         import openpyxl
     except ImportError:
-        raise ValueError("a workbook needs `pip install openpyxl`; or save it as CSV") from None
+        raise ValueError(
+            "reading a workbook requires openpyxl. Run `pip install openpyxl`, or save it as CSV."
+        ) from None
     with file.open("rb") as stream:
         with zipfile.ZipFile(stream) as parts:
             check_size(file, sum(part.file_size for part in parts.infolist()))
         try:
             with zipfile.ZipFile(stream) as parts:
                 if damaged := parts.testzip():
-                    raise ValueError(f"{damaged} in it is damaged")
+                    raise ValueError(f"its member {damaged} is corrupt")
             book = openpyxl.load_workbook(stream, read_only=True, data_only=True)
         except Exception as error:  # of many kinds, for other files that are zipped, too
-            raise ValueError(f"no workbook that can be read ({error}); save it as .xlsx or CSV") from None
+            raise ValueError(f"not a readable workbook ({error}). Save it as .xlsx or CSV.") from None
         sheets = {one.title: one for one in book.worksheets if sheet in ("", one.title)}
         if not sheets:
-            raise ValueError(f"there is no sheet {sheet!r}, but {', '.join(book.sheetnames)}")
+            raise ValueError(f"the sheet must be one of {', '.join(book.sheetnames)}, got {sheet!r}")
         heads = []
         for title, one in sheets.items():
             one.reset_dimensions()  # some programs write wrong ones
@@ -139,7 +141,7 @@ def workbook_rows(file: Path, columns: Sequence[str], sheet: str = "") -> Iterat
             heads += [(title, number, ["" if x is None else str(x) for x in row]) for number, row in enumerate(rows, 1)]
         title, header_row, header = _header(heads, columns)
         if len(fitting := {other for other, _, cells in heads if not _missing(cells, columns)}) > 1:
-            raise ValueError(f"several sheets have these columns; name one, as in {file}:{min(fitting)}")
+            raise ValueError(f"several sheets have these columns. Select one, as in {file}:{min(fitting)}")
         below = enumerate(sheets[title].iter_rows(min_row=header_row + 1), header_row + 1)
         # What stands beside the table is a remark.
         names = columns_of(header, columns)
@@ -158,8 +160,8 @@ def _refuse_formula(sheet: Any, place: str, empty: dict[str, int]) -> None:
     for column, at in empty.items():
         if sheet.cell(int(place.removeprefix("row ")), at + 1).data_type == "f":
             raise ValueError(
-                f"{place} has a formula as {column}, and nobody has saved its result; open the workbook in a "
-                "spreadsheet program, and save it there"
+                f"{place} has a formula without a saved result in the column {column}. Open the workbook in a "
+                "spreadsheet program and save it again."
             )
 
 
@@ -188,8 +190,8 @@ def _header(heads: Sequence[tuple[str, int, list[str]]], columns: Sequence[str])
     """The first of these rows that has all columns; each with the separator or sheet, and the line, that it is from."""
     best = min(heads, key=lambda head: len(_missing(head[2], columns)), default=("", 0, []))
     if missing := _missing(best[2], columns):
-        there = f", but {', '.join(best[2]):.100}" if best[2] else ""
-        raise ValueError(f"there is no column {missing[0]!r}{there}; needed are {' and '.join(columns)}")
+        there = f", only {', '.join(best[2]):.100}" if best[2] else ""
+        raise ValueError(f"there is no column {missing[0]!r}{there}. The table must have {' and '.join(columns)}.")
     while not best[2][-1].strip():
         best[2].pop()
     return best
@@ -201,7 +203,7 @@ def columns_of(names: Sequence[str], columns: Sequence[str]) -> dict[str, str]:
     for column in columns:
         alike = [column] if names.count(column) == 1 else [name for name in names if same(name) == same(column)]
         if len(alike) > 1:
-            raise ValueError(f"the column {column!r} is there {len(alike)} times")
+            raise ValueError(f"the column {column!r} must appear once, got it {len(alike)} times")
         if alike:
             found[column] = alike[0]
     return found
@@ -215,9 +217,9 @@ def _below(
     for place, cells in rows:
         filled = [number for number, cell in enumerate(cells, 1) if not _blank(cell)]
         if filled and filled[-1] > len(header):
-            raise ValueError(f"{place} has {filled[-1]} cells, the header {len(header)}; {hint}")
+            raise ValueError(f"{place} must have {len(header)} cells like the header, got {filled[-1]}. {hint}")
         if len(header) > 1 and cells[: len(header)] == header:
-            raise ValueError(f"{place} repeats the header, as in tables that were joined; take it out")
+            raise ValueError(f"{place} repeats the header, as happens when tables are concatenated. Remove it.")
         if filled:
             yield place, {column: cells[at] if at < len(cells) else None for column, at in places.items()}
 
@@ -248,10 +250,10 @@ def _parse(place: str, text: str, columns: Sequence[str]) -> Any:
     except json.JSONDecodeError as error:
         reason = f"{error.msg} in line {error.lineno}" if place == "the list" else error.msg
     except RecursionError:
-        reason = "brackets too deep"
+        reason = "nested too deeply"
     except ValueError as error:
         reason = str(error)
-    raise ValueError(f"{place} is no JSON ({reason})")
+    raise ValueError(f"{place} is not valid JSON ({reason})")
 
 
 def _single_object(text: str, columns: Sequence[str]) -> dict[str, Any] | None:
@@ -272,7 +274,7 @@ def _single_object(text: str, columns: Sequence[str]) -> dict[str, Any] | None:
 def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     entry = dict(pairs)
     if len(entry) < len(pairs):  # Python would take the last one
-        raise ValueError("a name stands twice in an object")
+        raise ValueError("duplicate key in an object")
     return entry
 
 

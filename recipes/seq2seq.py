@@ -41,10 +41,10 @@ class DecentSeq2SeqTrainer(DecentTrainerMixin, Seq2SeqTrainer):  # (*) a subclas
 class Settings:
     """The model and the data."""
 
-    model: str = field(default="", metadata={"help": "folder or Hub name of a T5; default: a small new one, on bytes"})
+    model: str = field(default="", metadata={"help": "folder or Hub name of a T5; default: a small new byte-level T5"})
     data: str = field(
         default="",
-        metadata={"help": "table with the columns source and target; default: lines without spaces, and with"},
+        metadata={"help": "table with the columns source and target; default: restoring spaces in the Bible"},
     )
     test: str = field(default="", metadata={"help": "test data in the same format"})
     all_reduce: bool = field(default=False, metadata={"help": "train with the plain Seq2SeqTrainer, as a baseline"})
@@ -117,7 +117,7 @@ def load_pairs(data: str = "", test: str = "") -> tuple[list[tuple[str, ...]], l
         ConfigError: a file is missing or has no such columns, or the default text is not installed.
     """
     if bool(data) != bool(test):
-        raise ConfigError("data: give a file to train on and one for the test, or none of them (--data, --test)")
+        raise ConfigError("--data and --test must be given together. Pass both, or neither for the default data.")
     if not data:
         parts = [[line.strip() for line in part.splitlines() if len(line) > 20] for part in split(read_text())]
         pairs: list[list[tuple[str, ...]]] = [[(line.replace(" ", ""), line) for line in part] for part in parts]

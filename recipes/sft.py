@@ -31,11 +31,11 @@ class Settings:
     data: list[str] = field(metadata={"help": "chat files (OpenAI, ShareGPT, Alpaca, prompt/completion) or NAME:SPLIT"})
     test: list[str] = field(default_factory=list, metadata={"help": "chat files to evaluate on"})
     model: str = field(
-        default="HuggingFaceTB/SmolLM2-135M-Instruct", metadata={"help": "a folder or a name on the Hub"}
+        default="HuggingFaceTB/SmolLM2-135M-Instruct", metadata={"help": "folder or Hub name of a chat model"}
     )
     dtype: str = field(
         default="float32",
-        metadata={"help": "of the loaded weights; bfloat16 saves memory with LoRA", "choices": ["float32", "bfloat16"]},
+        metadata={"help": "dtype of the weights; bfloat16 saves memory with LoRA", "choices": ["float32", "bfloat16"]},
     )
     lora: int = field(default=0, metadata={"help": "rank of the LoRA adapters; 0 trains all weights"})
     target_modules: list[str] = field(

@@ -59,7 +59,7 @@ def each_row(name: str, columns: Sequence[str], whole: bool = False) -> Iterator
     """
     files, detail = find(name)
     if len(files) > 1:
-        raise ConfigError(f"data: a table is one file, got {len(files)} that match {name!r}")
+        raise ConfigError(f"A table must be a single file, got {len(files)} files that match {name!r}.")
     on_hub = not files and (":" in name or Path(name).is_dir())
     place = str(files[0]) if files else name
     rows = 0
@@ -72,7 +72,7 @@ def each_row(name: str, columns: Sequence[str], whole: bool = False) -> Iterator
             rows += 1
             yield f"{where} of {place}", texts
     if not rows:
-        raise ConfigError(f"data: {place} has no rows")
+        raise ConfigError(f"{place} has no rows")
 
 
 def each_object(name: str) -> Iterator[Row]:
@@ -95,7 +95,7 @@ def each_object(name: str) -> Iterator[Row]:
             rows += 1
             yield f"{where} of {place}", cells
     if not rows:
-        raise ConfigError(f"data: {place} has no rows")
+        raise ConfigError(f"{place} has no rows")
 
 
 @contextmanager
@@ -104,11 +104,11 @@ def _reading(place: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise ConfigError(f"data: {place} cannot be read ({error})") from None
+        raise ConfigError(f"{place} cannot be read ({error})") from None
     except ConfigError:
         raise
     except ValueError as error:
-        raise ConfigError(f"data: {place}: {error}") from None
+        raise ConfigError(f"{place}: {error}") from None
 
 
 def is_table(file: Path) -> bool:
@@ -122,7 +122,7 @@ def load_split(name: str, place: str, split: str) -> Any:
     Raises:
         ConfigError: there is none, or the package `datasets` is missing.
     """
-    return _load(name, "no file or folder, and no data set of the hub", place, split=split)
+    return _load(name, "not a file, a folder or a dataset on the Hub", place, split=split)
 
 
 def _load(name: str, otherwise: str, kind: str, **options: Any) -> Any:
@@ -130,19 +130,19 @@ def _load(name: str, otherwise: str, kind: str, **options: Any) -> Any:
         from datasets import load_dataset
     except ImportError:
         raise ConfigError(
-            f"data: {name} is no file or folder that can be read without the package datasets; for a data set of the "
-            "hub, parquet and Arrow run `pip install datasets`"
+            f"{name} is not a file or folder that can be read without the datasets package. For Hub datasets, "
+            "Parquet and Arrow, run `pip install datasets`."
         ) from None
     try:
         return load_dataset(kind, **options)
     except Exception as error:  # of many kinds: no network, no such name or split, one that needs a script
         reason = " ".join(str(error).split())
-        raise ConfigError(f"data: {name} is {otherwise} ({reason:.150})") from None
+        raise ConfigError(f"{name} is {otherwise} ({reason:.150})") from None
 
 
 def _file(file: Path, detail: str, columns: Sequence[str], whole: bool) -> Iterator[Row]:
     if kind := _arrow(file):
-        table = _load(str(file), f"no {kind} file that can be read", kind, data_files=str(file), split="train")
+        table = _load(str(file), f"not a readable {kind} file", kind, data_files=str(file), split="train")
         return _dataset_rows(table, columns)
     if zipfile.is_zipfile(file) and _is_workbook(file):
         return workbook_rows(file, columns, detail)
@@ -190,11 +190,11 @@ def _hub(name: str, columns: Sequence[str]) -> Iterator[Row]:
 def _saved(folder: str) -> Any:
     """What `Dataset.save_to_disk` has written."""
     if not Path(folder, "dataset_info.json").is_file():
-        raise ValueError(f"it is a folder; name its part, as in {folder}:train")
+        raise ValueError(f"this is a folder. Specify a split, as in {folder}:train")
     try:
         from datasets import load_from_disk
     except ImportError:
-        raise ValueError("a saved data set needs `pip install datasets`") from None
+        raise ValueError("reading a saved dataset requires the datasets package. Run `pip install datasets`.") from None
 
     return load_from_disk(folder)
 
@@ -203,7 +203,7 @@ def _dataset_rows(table: Any, columns: Sequence[str]) -> Iterator[Row]:
     names = columns_of(table.column_names, columns or table.column_names)
     if missing := [column for column in columns if column not in names]:
         present = table.column_names
-        raise ValueError(f"there is no column {missing[0]!r}, but {', '.join(present)}{advice_for_chats(present)}")
+        raise ValueError(f"there is no column {missing[0]!r}, only {', '.join(present)}{advice_for_chats(present)}")
     classes = {column: getattr(table.features[name], "names", None) for column, name in names.items()}
     for number, row in enumerate(zip(*(table[name] for name in names.values()), strict=True), 1):
         cells = dict(zip(names, row, strict=True))
@@ -220,10 +220,10 @@ def cell_text(where: str, column: str, cell: Any) -> str:
         raise ValueError(f"{where} has no {column}")
     if not isinstance(cell, str | int | float) or cell in _FAILED:
         what = cell if isinstance(cell, str) else f"a {type(cell).__name__}"
-        raise ValueError(f"{where} has {what} as {column}, where a text is needed")
+        raise ValueError(f"{where} must have a string as its {column}, got {what}")
     text = str(cell)
     if not text.isascii() and any("\ud800" <= letter <= "\udfff" for letter in text):
-        raise ValueError(f"{where} has half of a character in its {column}, as texts have that were cut")
+        raise ValueError(f"{where} has an unpaired Unicode surrogate in its {column}. The text was probably truncated.")
     if "\r" in text:  # the same table has them when it was saved on Windows
         text = text.replace("\r\n", "\n").replace("\r", "\n")
     return unicodedata.normalize("NFC", text.strip()) if column == "label" else text

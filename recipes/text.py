@@ -56,7 +56,7 @@ class Corpus:
     def shard(self, worker: int, workers: int) -> Tensor:
         """The contiguous part of the training ids that this worker alone sees; the parts are equal and disjoint."""
         if not 0 <= worker < workers:
-            raise ConfigError(f"worker: 0 to {workers - 1} with {workers} shards, got {worker}")
+            raise ConfigError(f"worker must be between 0 and {workers - 1} with {workers} shards, got {worker}")
         length = len(self.train) // workers
         return self.train[worker * length : (worker + 1) * length]
 
@@ -71,8 +71,8 @@ class Corpus:
         available = len(self.validation) // context
         if available < workers:
             raise ConfigError(
-                f"context: the validation text has {len(self.validation)} tokens, which is less than one window of "
-                f"{context} for each of {workers} workers; use more text or a smaller context"
+                f"The validation text must have at least {context} tokens for each of {workers} workers, got "
+                f"{len(self.validation)} in total. Use more text or a smaller --context."
             )
         windows = self.validation[: available * context].view(available, context)
         count = min(available, max(workers, tokens // context))
@@ -83,8 +83,8 @@ def batch(shard: Tensor, seed: int, worker: int, step: int, size: int, context: 
     """Random windows (size, context) of a shard: the same for the same arguments, whatever was drawn before."""
     if len(shard) < context:
         raise ConfigError(
-            f"context: a shard has {len(shard)} tokens, which is less than one window of {context}; use more text, "
-            "fewer workers or a smaller context"
+            f"A shard must have at least {context} tokens, got {len(shard)}. Use more text, fewer workers or a "
+            "smaller --context."
         )
     starts = np.random.default_rng((seed, worker, step)).integers(0, len(shard) - context + 1, size)
     return torch.stack([shard[start : start + context] for start in starts.tolist()])
@@ -112,7 +112,7 @@ def load_corpus(
         length += len(piece)
         digest.update(piece.encode())
     if not length:
-        raise ConfigError(f"data: {', '.join(data)} has no text")
+        raise ConfigError(f"--data must contain text, got none in {', '.join(data)}.")
     root = cache or cache_folder()
     root.mkdir(parents=True, exist_ok=True)
     draft = Path(tempfile.mkdtemp(prefix=".draft-", dir=root))

@@ -27,7 +27,7 @@ def shards_of(wanted: int) -> int:
     """
     workers = world()[1]
     if 0 < wanted < workers:
-        raise ConfigError(f"shards: 0, or at least the number of workers, {workers}, is needed, got {wanted}")
+        raise ConfigError(f"--shards must be 0 or at least the number of workers ({workers}), got {wanted}.")
     return wanted or workers
 
 

@@ -13,5 +13,5 @@ export GLOO_SOCKET_IFNAME=eth0   # <- the interface towards the other nodes (glo
 export NCCL_SOCKET_IFNAME=eth0   # <- the same (NCCL)
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
 
-exec torchrun --nnodes "$NODES" --node-rank "${NODE:?set NODE to the number of this node, from 0}" \
+exec torchrun --nnodes "$NODES" --node-rank "${NODE:?set NODE to the rank of this node, starting at 0}" \
     --nproc-per-node "$WORKERS" --master-addr "$FIRST" --master-port "$PORT" "$@"

@@ -62,5 +62,5 @@ for ((attempt = 0; ; attempt++)); do
         torchrun "$@" ${last:+--resume_from_checkpoint "$(dirname "$last")"} &
     wait "$!" && exit 0 || failure=$?
     if ((attempt == RESTARTS)); then exit "$failure"; fi
-    echo "slurm.sh: the run has failed ($failure); start $((attempt + 1)) of $RESTARTS follows" >&2
+    echo "slurm.sh: training failed with exit code $failure; restart $((attempt + 1)) of $RESTARTS" >&2
 done

@@ -83,7 +83,7 @@ def steps_to_optimum(
     twin = make_twin(method, problem, kept / d, mask, independent=masks == "independent")
     steps = steps_until(twin, problem.optimum, below=1e-8, limit=200_000)
     if steps is None:
-        raise RuntimeError(f"{method} on {data} with {kept} of {d} coordinates did not get there in 200000 steps")
+        raise RuntimeError(f"{method} on {data} with {kept} of {d} coordinates did not converge in 200000 steps")
     return {"steps": steps, "numbers sent": twin.sent}
 
 

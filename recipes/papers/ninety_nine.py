@@ -117,8 +117,8 @@ def _table(title: str, *columns: str) -> Table:
 def _over_tau(rows: Sequence[Row]) -> Table:
     n = m = COORDINATES
     table = _table(
-        f"IBCD, {n} workers: steps to the optimum over those of gradient descent",
-        *("blocks that a worker sends", "steps", "predicted", "one choice for all", "numbers sent, times fewer"),
+        f"IBCD, {n} workers: steps to converge, relative to gradient descent",
+        *("blocks sent per worker", "steps", "predicted", "steps with a shared mask", "traffic reduction"),
     )
     for kept in kepts():
         steps = slowdown(rows, n, kept)
@@ -129,15 +129,15 @@ def _over_tau(rows: Sequence[Row]) -> Table:
 
 
 def _over_n(rows: Sequence[Row]) -> Table:
-    table = _table("IBCD with 1/n of the blocks: the same ratio for n workers", "workers", "steps", "2 - 1/n")
+    table = _table("IBCD with 1/n of the blocks: relative steps for n workers", "workers", "steps", "2 - 1/n")
     for n in reversed(kepts()):
         table.add_row(str(n), f"{slowdown(rows, n, COORDINATES // n):.2f}", f"{2 - 1 / n:.2f}")
     return table
 
 
 def _pairs(rows: Sequence[Row]) -> Table:
-    columns = ("data", "workers", "blocks sent", "next to", "steps", "numbers sent, times fewer")
-    table = _table("All methods, next to the classical ones, which send everything", "method", *columns)
+    columns = ("data", "workers", "blocks sent", "baseline", "steps", "traffic reduction")
+    table = _table("All methods, relative to their uncompressed baselines", "method", *columns)
     for pair in PAIRS:
         steps, fewer = price(rows, pair)
         sent = f"{pair.kept} of {pair.blocks}"
@@ -146,9 +146,7 @@ def _pairs(rows: Sequence[Row]) -> Table:
 
 
 def _floors(rows: Sequence[Row]) -> Table:
-    table = _table(
-        "Noisy gradients, 10 workers: squared distance to the optimum that stays", "method", "blocks sent", "distance"
-    )
+    table = _table("Noisy gradients, 10 workers: relative steady-state squared error", "method", "blocks sent", "error")
     dense = found(rows, "left", method="ISGD", kept=10)
     for method, kept in FLOORS:
         table.add_row(method, f"{kept} of 10", f"{found(rows, 'left', method=method, kept=kept) / dense:.1f}")

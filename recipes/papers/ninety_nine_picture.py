@@ -21,8 +21,8 @@ def draw(rows: Sequence[Row], path: Path) -> list[Path]:
     figure = Figure(figsize=(13, 8.5), layout="constrained")
     steps, fewer = price(rows, PAIRS[0])
     figure.suptitle(
-        f"{PAIRS[0].workers} workers, of whose gradients each sends a {PAIRS[0].workers}th of its own choice, take "
-        f"{steps:.1f} times the steps and send 1/{fewer:.0f} of the numbers",
+        f"{PAIRS[0].workers} workers that each send an independent 1/{PAIRS[0].workers} of their gradient need "
+        f"{steps:.1f} times the steps and 1/{fewer:.0f} of the traffic",
         fontsize="x-large",
     )
     (over_tau, over_n), (pairs, floors) = figure.subplots(2, 2)
@@ -40,10 +40,10 @@ def _over_tau(axes: Any, rows: Sequence[Row]) -> None:
     own = [slowdown(rows, n, kept) for kept in kepts()]
     one = [(kept / m, slowdown(rows, n, kept, "shared")) for kept in kepts() if kept >= SHARED_TO]
     axes.plot(shares, [ibcd_slowdown(n, share) for share in shares], "k--", label="predicted")
-    axes.plot(shares, own, "o-", color=OURS, label="each worker chooses for itself")
-    axes.plot(*zip(*one, strict=True), "s-", color=BAD, label="one choice for all")
-    axes.set(xscale="log", yscale="log", xlabel="share of the blocks that a worker sends")
-    axes.set(ylabel="steps, of gradient descent's", title=f"IBCD, {n} workers: lower is better")
+    axes.plot(shares, own, "o-", color=OURS, label="independent masks")
+    axes.plot(*zip(*one, strict=True), "s-", color=BAD, label="shared mask")
+    axes.set(xscale="log", yscale="log", xlabel="fraction of the blocks sent per worker")
+    axes.set(ylabel="steps relative to gradient descent", title=f"IBCD, {n} workers: lower is better")
     axes.set_yticks([1, 2, 5, 10, 20], ["1", "2", "5", "10", "20"])
     axes.set_xticks(shares, ["all", *(f"1/{n // kept}" for kept in kepts()[1:])])
     axes.tick_params(which="minor", length=0)
@@ -56,8 +56,8 @@ def _over_n(axes: Any, rows: Sequence[Row]) -> None:
     workers = kepts()[::-1]
     axes.plot(workers, [2 - 1 / n for n in workers], "k--", label="predicted, 2 - 1/n")
     axes.plot(workers, [slowdown(rows, n, COORDINATES // n) for n in workers], "o-", color=OURS, label="measured")
-    axes.set(xscale="log", xlabel="workers n, each of which sends 1/n", ylabel="steps, of gradient descent's")
-    axes.set(ylim=(0, 2.5), title="Never much more than twice the steps")
+    axes.set(xscale="log", xlabel="workers n, each sending 1/n", ylabel="steps relative to gradient descent")
+    axes.set(ylim=(0, 2.5), title="The number of steps roughly doubles at most")
     axes.set_xticks(workers, [str(n) for n in workers])
     axes.set_xticks([], minor=True)
     axes.legend(frameon=False, loc="lower right")
@@ -76,10 +76,8 @@ def _pairs(axes: Any, rows: Sequence[Row]) -> None:
     axes.axvline(1, color=CLASSICAL)
     axes.annotate("all blocks ", (1, len(PAIRS) - 0.55), ha="right", va="bottom")
     axes.set_yticks(range(len(PAIRS)), names, fontsize="small")
-    axes.set(
-        xlim=(0, 1.05), ylim=(-0.6, len(PAIRS) - 0.2), xlabel="numbers sent until the same accuracy, of all blocks'"
-    )
-    axes.set_title("Every method next to its classical one: shorter is better")
+    axes.set(xlim=(0, 1.05), ylim=(-0.6, len(PAIRS) - 0.2), xlabel="traffic to equal accuracy, relative to all blocks")
+    axes.set_title("Each method against its baseline: shorter is better")
     tidy(axes)
 
 
@@ -93,7 +91,7 @@ def _floors(axes: Any, rows: Sequence[Row]) -> None:
     names = [f"{method}\n{10 * kept} % of the blocks" for method, kept in reversed(FLOORS)]
     axes.set_yticks(range(len(FLOORS)), names)
     axes.set(
-        xlabel="squared distance to the optimum that stays, of all blocks'",
+        xlabel="steady-state squared error, relative to all blocks",
         title="Noisy gradients, 10 workers: shorter is better",
     )
     tidy(axes)

@@ -68,7 +68,7 @@ def tables(rows: Sequence[Row]) -> list[Table]:
         first = found[ring.ALL_REDUCE]
         table = Table(title=f"{ring.WORKERS} workers, {first[0]['data']}, {net}; seeds: {len(first)}")
         table.add_column("method", no_wrap=True)
-        for column in ("accuracy", "to all-reduce, points", "test loss", "MB sent by a worker", "times fewer"):
+        for column in ("accuracy", "points vs all-reduce", "test loss", "MB sent per worker", "traffic reduction"):
             table.add_column(column, justify="right")
         for method, mine in found.items():
             (points, error), fewer = to_all_reduce(found, method), fewer_bytes(found, method)
@@ -81,10 +81,10 @@ def tables(rows: Sequence[Row]) -> list[Table]:
                 f"{fewer:.0f}" if fewer else "",
             )
         made.append(table)
-    speedup = Table(title="Noise that n workers leave, times n, over that of one worker: 1 is the linear speed-up")
+    speedup = Table(title="Noise floor of n workers times n, relative to one worker: 1 means linear speedup")
     speedup.add_column("workers", justify="right")
-    speedup.add_column("data alike, p=4", justify="right")
-    speedup.add_column("data differ, p=16", justify="right")
+    speedup.add_column("IID data, p=4", justify="right")
+    speedup.add_column("non-IID data, p=16", justify="right")
     alike, different = (speedups(rows, **case) for case in (ALIKE, DIFFERENT))
     for n in WORKERS:
         speedup.add_row(str(n), f"{n * alike[n]:.2f}", f"{n * different[n]:.2f}")

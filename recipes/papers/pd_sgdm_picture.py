@@ -39,15 +39,15 @@ def _draw_net(found: dict[str, list[Row]], rows: Sequence[Row], path: Path) -> N
     _curves(loss_bytes, found, "MB sent", "loss")
     _curves(right_steps, found, "step", "accuracy")
     _curves(right_bytes, found, "MB sent", "accuracy")
-    loss_steps.set_title("Loss after as many steps: lower is better")
-    loss_bytes.set_title("Loss after as many bytes: lower and further left")
-    right_steps.set_title("Accuracy after as many steps: higher is better")
-    right_bytes.set_title("Accuracy after as many bytes: higher and further left")
+    loss_steps.set_title("Loss vs steps: lower is better")
+    loss_bytes.set_title("Loss vs traffic: lower left is better")
+    right_steps.set_title("Accuracy vs steps: higher is better")
+    right_bytes.set_title("Accuracy vs traffic: upper left is better")
     _gaps(gaps, found)
     _speedup(speedup, rows)
     lines = [Line2D([], [], color=colour, linewidth=2, label=name) for name, colour in COLOURS.items()]
     lines += [
-        Line2D([], [], color="#444444", linestyle=STYLES[p], label=f"exchange every {p[2:]} steps") for p in STYLES if p
+        Line2D([], [], color="#444444", linestyle=STYLES[p], label=f"sync every {p[2:]} steps") for p in STYLES if p
     ]
     figure.legend(handles=lines, loc="outside lower center", ncols=len(COLOURS), frameon=False)
     figure.savefig(path, dpi=110)
@@ -68,7 +68,7 @@ def _curves(axes: Any, found: dict[str, list[Row]], across: str, up: str) -> Non
     axes.set_ylim(**({"top": max(second)} if up == "loss" else {"bottom": min(second)}))
     axes.set(xlabel=across, ylabel=f"test {up}")
     if across == "MB sent":
-        axes.set(xscale="log", xlabel="MB sent by a worker (log scale)")
+        axes.set(xscale="log", xlabel="MB sent per worker (log scale)")
         axes.xaxis.set_major_formatter("{x:g}")
     tidy(axes)
 
@@ -80,27 +80,27 @@ def _gaps(axes: Any, found: dict[str, list[Row]]) -> None:
         points, error = to_all_reduce(found, method)
         fewer = fewer_bytes(found, method)
         axes.barh(place, points, xerr=error or None, color=COLOURS[method.partition(", ")[0]], height=0.6)
-        text = f" {points:+.1f} points, " + (f"1/{fewer:.0f} of the bytes" if fewer else "sends nothing")
+        text = f" {points:+.1f} points, " + (f"1/{fewer:.0f} of the bytes" if fewer else "no communication")
         axes.annotate(text, (max(points + error, 0), place), va="center", fontsize="small")
     axes.set_yticks(range(len(names)), names)
     axes.axvline(0, color=COLOURS["all-reduce"])
     low = min(to_all_reduce(found, method)[0] for method in names)
     axes.set_xlim(1.15 * low, -1.1 * low)  # room for the words
-    axes.set(xlabel="accuracy at the end, points to the all-reduce", title="Shorter is better; 0 is the all-reduce")
+    axes.set(xlabel="final accuracy vs all-reduce, in points", title="Shorter is better; 0 is the all-reduce")
     tidy(axes)
 
 
 def _speedup(axes: Any, rows: Sequence[Row]) -> None:
     axes.plot(WORKERS, [1 / n for n in WORKERS], "k--", label="1/n")
     for case, colour, label in (
-        (ALIKE, "#0072B2", "data alike, exchange every 4 steps"),
-        (DIFFERENT, "#D55E00", "data differ, every 16 steps"),
+        (ALIKE, "#0072B2", "IID data, sync every 4 steps"),
+        (DIFFERENT, "#D55E00", "non-IID data, sync every 16 steps"),
     ):
         found = speedups(rows, **case)
         axes.plot(WORKERS, [found[n] for n in WORKERS], "o-", color=colour, label=label)
-    axes.set(xscale="log", yscale="log", xlabel="workers n on a ring", ylabel="noise left, of one worker's")
+    axes.set(xscale="log", yscale="log", xlabel="workers n on a ring", ylabel="noise floor relative to one worker")
     axes.set_xticks(WORKERS, [str(n) for n in WORKERS], minor=False)
     axes.set_xticks([], minor=True)
-    axes.set_title("PD-SGDM on quadratics: n workers leave 1/n,\nunless their data differ much")
+    axes.set_title("PD-SGDM on quadratics: noise falls as 1/n,\nunless the data is very heterogeneous")
     axes.legend(frameon=False)
     tidy(axes)

@@ -64,7 +64,7 @@ def read(path: Path) -> dict[str, Row]:
             name, results = json.loads(line)
             kept[_key(name)] = {**results}
         except (ValueError, TypeError):
-            raise ConfigError(f"out: line {number} of {path} is no run of this command; delete it") from None
+            raise ConfigError(f"Line {number} of {path} is not a result of this command. Delete it.") from None
     return kept
 
 

@@ -62,13 +62,13 @@ def test_it_copies_into_the_current_folder(tmp_path: Path, monkeypatch: pytest.M
 def test_what_is_wrong_is_said_in_a_sentence(tmp_path: Path) -> None:
     result = runner.invoke(app, ["recipes", "copy", "lroa", "--to", str(tmp_path)])
     assert result.exit_code == 2
-    assert result.stderr.startswith("decent-opt: recipe: allowed are plain_loop, ")
+    assert result.stderr.startswith("decent-opt: The recipe must be one of plain_loop, ")
     (tmp_path / "lora.py").write_text("mine\n", "utf-8")
     result = runner.invoke(app, ["recipes", "copy", "lora", "--to", str(tmp_path)])
     assert result.exit_code == 2
-    assert "lora.py is there already; move it away, or copy into another folder" in result.stderr
+    assert "lora.py already exists. Move it away, or copy into another folder" in result.stderr
     assert (tmp_path / "lora.py").read_text("utf-8") == "mine\n"
     assert not (tmp_path / "configs").exists()
     result = runner.invoke(app, ["recipes", "copy", "seq2seq", "--to", str(tmp_path / "lora.py")])
     assert result.exit_code == 2
-    assert result.stderr.startswith("decent-opt: folder: ")
+    assert result.stderr.startswith("decent-opt: The destination must be a new or existing folder, got the file ")

@@ -114,14 +114,14 @@ def test_a_missing_tool_is_named_before_anything_is_installed(desk: Path, tool: 
 def test_missing_headers_of_python_are_named_before_anything_is_installed(desk: Path) -> None:
     done, calls = install(desk, WITHOUT_HEADERS="1")
     assert done.returncode == 1
-    assert "Python.h is missing, the header of python (on Debian: apt-get install python3-dev)" in done.stderr
+    assert "the header Python.h of python is missing (on Debian: apt-get install python3-dev)" in done.stderr
     assert not [call for call in calls if "pip" in call]
 
 
 def test_without_torch_it_says_so(desk: Path) -> None:
     done, _ = install(desk, torch="")
     assert done.returncode == 1
-    assert "python has no torch" in done.stderr
+    assert "python cannot import torch" in done.stderr
 
 
 def test_python_may_be_given_by_a_relative_path(desk: Path) -> None:

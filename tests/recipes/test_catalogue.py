@@ -82,18 +82,18 @@ def test_the_plain_trainer_is_told_to_resume_from_the_newest() -> None:
 def test_nothing_is_overwritten(tmp_path: Path) -> None:
     copy("lora", tmp_path)
     copy("seq2seq", tmp_path)  # its configs are there already, and the same
-    with pytest.raises(ConfigError, match=r"folder: .*lora\.py is there already; move it away, or copy into another"):
+    with pytest.raises(ConfigError, match=r"lora\.py already exists\. Move it away, or copy into another"):
         copy("lora", tmp_path)
     (tmp_path / "configs" / "decent.yaml").write_text("period: 4\n", "utf-8")
     (tmp_path / "lora.py").unlink()
-    with pytest.raises(ConfigError, match=r"folder: .*decent\.yaml is there already"):
+    with pytest.raises(ConfigError, match=r"decent\.yaml already exists"):
         copy("lora", tmp_path)
     assert not (tmp_path / "lora.py").exists()
     assert (tmp_path / "configs" / "decent.yaml").read_text("utf-8") == "period: 4\n"
 
 
 def test_an_unknown_recipe_is_named_with_those_that_exist() -> None:
-    with pytest.raises(ConfigError, match=r"recipe: allowed are plain_loop, machines, .*, got 'lroa'"):
+    with pytest.raises(ConfigError, match=r"recipe must be one of plain_loop, machines, .*, got 'lroa'"):
         catalogue.copy("lroa", Path())
 
 
@@ -144,7 +144,7 @@ def test_the_script_starts_the_workers_of_several_nodes(tmp_path: Path) -> None:
 def test_a_copy_under_the_script_for_several_nodes(tmp_path: Path) -> None:
     copy("plain_loop", tmp_path)
     printed = on_two_nodes(tmp_path, "plain_loop.py", "--steps=8", "--output=out")
-    assert "out: the model, report.png and report.json" in printed[0]
+    assert "Saved the model, report.png and report.json in out" in printed[0]
     assert printed[1] == ""
     assert saved(tmp_path / "out")["workers"] == 2
 

@@ -139,7 +139,7 @@ def test_the_command_line(file: str, tmp_path: Path, private_cache: Path, monkey
     assert "sgd, 22,880 trained parameters" in capsys.readouterr().out
     main([*toy, "--data", file, "--model", str(tmp_path / "first"), "--lr", "0"])  # goes on from a saved model
     capsys.readouterr()
-    with pytest.raises(SystemExit, match="causal_lm: data: no file matches 'nowhere'"):
+    with pytest.raises(SystemExit, match="causal_lm: No file matches 'nowhere'"):
         main([*toy, "--data", "nowhere"])
     with pytest.raises(SystemExit):
         main(["--help"])

@@ -129,13 +129,13 @@ def test_files_as_people_save_them(name: str, tmp_path: Path) -> None:
         ({"instruction": "a", "output": ""}, "'output' must be a non-empty text, got ''"),
         ({"instruction": "a", "output": "b", "history": ["c"]}, r"'history' must be a list of \[question, answer\]"),
         ({"prompt": "a", "chosen": "b"}, r"'completion' must be .*, got None; the keys are \['prompt', 'chosen'\]"),
-        ({"prompt": "a", "completion": {"text": "b"}}, "has a dict as completion"),
-        ({"prompt": "a", "completion": "\ud83d"}, "half of a character"),
+        ({"prompt": "a", "completion": {"text": "b"}}, "must have a string as its completion, got a dict"),
+        ({"prompt": "a", "completion": "\ud83d"}, "an unpaired Unicode surrogate"),
     ],
 )
 def test_a_bad_row_is_named(row: dict[str, Any], message: str, tmp_path: Path) -> None:
     file = write_lines(tmp_path / "a.jsonl", [FORMATS["messages"], row])
-    with pytest.raises(ConfigError, match=rf"data: line 2 of .*a\.jsonl: .*{message}"):
+    with pytest.raises(ConfigError, match=rf"^line 2 of .*a\.jsonl: .*{message}"):
         chats_of(file)
 
 
@@ -143,7 +143,7 @@ def test_a_bad_row_is_named(row: dict[str, Any], message: str, tmp_path: Path) -
     ("name", "content", "message"),
     [
         ("a.jsonl", "", "has no rows"),
-        ("a.jsonl", json.dumps(FORMATS["prompt"]) + '\n{"prompt": "cut', "line 2 is no JSON"),
+        ("a.jsonl", json.dumps(FORMATS["prompt"]) + '\n{"prompt": "cut', "line 2 is not valid JSON"),
         ("a.csv", "prompt,completion\na,b\n", "must be JSON, JSON Lines, Parquet or Arrow, got a spreadsheet"),
         ("missing.jsonl", None, "missing.jsonl cannot be read"),
     ],
@@ -183,5 +183,5 @@ def test_a_row_that_the_template_cannot_render_is_named(messages: list[Any], mes
 @pytest.mark.parametrize("name", FORMATS)
 def test_recipes_for_plain_text_point_to_sft(name: str, ending: str, tmp_path: Path) -> None:
     file = write_lines(tmp_path / f"chats.{ending}", [FORMATS[name]] * 3)
-    with pytest.raises(ConfigError, match=rf"line 1 has no text, only the keys .*'{name}'.*use the recipe sft"):
+    with pytest.raises(ConfigError, match=rf"line 1 has no text, only the keys .*'{name}'.*use the sft recipe"):
         read_text([file])

@@ -143,7 +143,7 @@ def test_blocks_of_gradients_in_place_of_the_gossip(deepspeed_ranks: RankPool, t
 
 
 def test_a_config_that_is_not_there_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"config: a JSON file with DeepSpeed's settings is needed, got 'no\.json'"):
+    with pytest.raises(ConfigError, match=r"--config must be a DeepSpeed config in JSON, got 'no\.json'"):
         deepspeed_lm.read_config("no.json")
 
 

@@ -56,9 +56,9 @@ def test_tables_of_datasets_and_pandas(tmp_path: Path, monkeypatch: pytest.Monke
     for name in ("a.parquet", "a.feather", "saved", "saved/data-00000-of-00001.arrow"):
         assert read_columns(str(tmp_path / name), COLUMNS) == ROWS
         assert read_text([str(tmp_path / name)]) == "Good, cheap\nTrès bon"
-    with pytest.raises(ConfigError, match="there is no column 'source', but Text, label"):
+    with pytest.raises(ConfigError, match="there is no column 'source', only Text, label"):
         read_columns(str(tmp_path / "a.parquet"), ("source",))
-    with pytest.raises(ConfigError, match=r"it is a folder; name its part, as in .*:train"):
+    with pytest.raises(ConfigError, match=r"this is a folder\. Specify a split, as in .*:train"):
         read_columns(str(tmp_path), COLUMNS)
     monkeypatch.setitem(sys.modules, "datasets", None)
     with pytest.raises(ConfigError, match="pip install datasets"):
@@ -80,14 +80,18 @@ def test_a_corpus_is_the_text_of_a_file(name: str, content: str, tmp_path: Path)
 @pytest.mark.parametrize(
     ("name", "content", "sentence"),
     [
-        ("a.json", json.dumps({"text": {"0": "a"}, "label": {"0": "b"}}), r'as pandas writes with orient="records"'),
-        ("a.json", json.dumps({"data": [{"text": "a", "label": "b"}]}, indent=1), "a table that is one JSON object"),
-        ("a.xls", b"\xd0\xcf\x11\xe0\xa1\xb1", r"no text but a file of an old Office, .xls or .doc; save it as .xlsx"),
-        ("a.txt", b"%PDF-1.7", "no text but a PDF file"),
+        ("a.json", json.dumps({"text": {"0": "a"}, "label": {"0": "b"}}), r'With pandas, use orient="records"'),
+        ("a.json", json.dumps({"data": [{"text": "a", "label": "b"}]}, indent=1), "per row, .* got a single object"),
+        (
+            "a.xls",
+            b"\xd0\xcf\x11\xe0\xa1\xb1",
+            r"text file, got a legacy Office file \(.xls or .doc\). Save it as .xlsx",
+        ),
+        ("a.txt", b"%PDF-1.7", "must be a text file, got a PDF file"),
         ("a.txt", "Привет".encode("cp1251"), r"a.txt:cp1252 \(.*cp1251 for Cyrillic"),
-        ("a.txt", "こんにちは".encode("iso2022_jp"), "switches alphabets, as ISO-2022-JP does"),
-        ("a.csv.gz", gzip.compress(CSV.encode(), mtime=0)[:-12], "is damaged"),
-        ("a.txt.gz", gzip.compress(b"", mtime=0)[:10] + b"\xff" * 20, "is damaged"),
+        ("a.txt", "こんにちは".encode("iso2022_jp"), "escape sequences of an encoding such as ISO-2022-JP"),
+        ("a.csv.gz", gzip.compress(CSV.encode(), mtime=0)[:-12], "is corrupt"),
+        ("a.txt.gz", gzip.compress(b"", mtime=0)[:10] + b"\xff" * 20, "is corrupt"),
         ("a.txt", "In the beginning it was so\0\n", "line 1 has a zero byte"),
         ("a.csv", CSV + CSV, "line 4 repeats the header"),
     ],
@@ -145,7 +149,7 @@ def test_a_corpus_is_a_table_of_any_size(
     assert "\n".join(cell for (cell,) in read_columns(str(file), ("text",))) == text
     monkeypatch.setattr(files, "LARGEST", 10)
     assert read_text([str(file)]) == text
-    with pytest.raises(ConfigError, match="cut it in parts"):
+    with pytest.raises(ConfigError, match="Split it into parts"):
         read_columns(str(file), ("text",))
 
 
@@ -168,13 +172,13 @@ def test_numbers_are_classes_in_their_order() -> None:
     labels = [(str(number), "") for number in range(12)]
     assert class_names(labels, []) == tuple(str(number) for number in range(12))
     for other in ("1.0", "\uff11"):  # as pandas writes it beside a gap, and as a Japanese keyboard does
-        with pytest.raises(ConfigError, match="differ in their spelling only"):
+        with pytest.raises(ConfigError, match="differ only in spelling"):
             class_names([*labels, (other, "")], [])
 
 
 def test_an_empty_corpus_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a.txt").touch()
-    with pytest.raises(ConfigError, match=r"data: .*a\.txt has no text"):
+    with pytest.raises(ConfigError, match=r"--data must contain text, got none in .*a\.txt"):
         load_corpus([str(tmp_path / "a.txt")], cache=tmp_path / "cache")
 
 

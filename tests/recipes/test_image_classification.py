@@ -110,7 +110,7 @@ def test_it_goes_on_from_a_saved_model(ranks: RankPool, images: str, tmp_path: P
 def test_images_that_a_model_is_not_for_are_refused(images: str, tmp_path: Path) -> None:
     new_model(Settings(**SIZES), load_images(images)[0]).save_pretrained(tmp_path)
     digits = torch.zeros(2, 1, 8, 8)
-    with pytest.raises(ConfigError, match=r"data: .* does not take images of \(1, 8, 8\) \(.*channel"):
+    with pytest.raises(ConfigError, match=r" does not accept images of shape \(1, 8, 8\) \(.*channel"):
         new_model(Settings(model=str(tmp_path)), Labelled(digits, torch.arange(2), ("0", "1")))
 
 
@@ -130,10 +130,10 @@ def test_images_take_the_size_of_the_model_and_a_pipeline_answers_as_the_recipe_
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"patch": 3}, "patch: a divisor of the side of square images, 8 x 8 here, got 3"),
-        ({"model": "no/such"}, "model: a folder in the Hugging Face format or a hub name is needed, got 'no/such'"),
-        ({"data": "nowhere"}, "data: nowhere is no file or folder"),
-        ({"shards": 1}, "shards: 0, or at least the number of workers, 2, is needed, got 1"),
+        ({"patch": 3}, "--patch must divide the image size, and images must be square, got 3 for 8 x 8"),
+        ({"model": "no/such"}, "--model must be a folder in the Hugging Face format or a Hub name, got 'no/such'"),
+        ({"data": "nowhere"}, "nowhere is not a file"),
+        ({"shards": 1}, "--shards must be 0 or at least the number of workers (2), got 1"),
         ({"topology": "rnig"}, "topology must be a known name, got 'rnig'"),
     ],
 )

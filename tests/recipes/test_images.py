@@ -94,15 +94,15 @@ def test_what_is_no_image_and_classes_that_do_not_fit_are_named(
     folder = save(tmp_path / "large", Image.new("L", (9, 9)))
     (tmp_path / "large" / "test" / "Ant").mkdir()
     with pytest.raises(
-        ConfigError, match=r"the classes 'Ant' \(.*test/Ant\) and 'ant' \(.*train/ant\) differ in their spell"
+        ConfigError, match=r"The classes 'Ant' \(.*test/Ant\) and 'ant' \(.*train/ant\) differ only in spelling"
     ):
         load_images(folder)
     (tmp_path / "large" / "test" / "Ant").rename(tmp_path / "large" / "test" / "d")
-    with pytest.raises(ConfigError, match=r"the class 'd' \(.*test/d\) is in the test only"):
+    with pytest.raises(ConfigError, match=r"The class 'd' \(.*test/d\) occurs only in the test data"):
         load_images(folder)
     (tmp_path / "large" / "test" / "d").rmdir()
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 40)  # Pillow's limit is 179 million, twice this number
-    with pytest.raises(ConfigError, match=r"train/ant/1\.png is no image that can be read \(Image size \(81 pixels\)"):
+    with pytest.raises(ConfigError, match=r"train/ant/1\.png is not a readable image \(Image size \(81 pixels\)"):
         load_images(folder)
 
 
@@ -126,5 +126,5 @@ def test_class_names_are_normalized_and_need_training_images(tmp_path: Path) -> 
     train, test = load_images(str(tmp_path))
     assert (train.names, train.labels.tolist(), test.labels.tolist()) == (("bar", composed), [0, 1, 1], [1])
     (tmp_path / "train/bar/2.png").rename(tmp_path / "train/bar/.DS_Store")
-    with pytest.raises(ConfigError, match="every class must have training images, got none for 'bar'"):
+    with pytest.raises(ConfigError, match="Every class must have training images, got none for 'bar'"):
         load_images(str(tmp_path))

@@ -33,7 +33,7 @@ def test_shards_are_disjoint_equal_and_mixed() -> None:
         )
         assert len(set(shard.labels.tolist())) > 1
     assert LETTERS.shard(2, 4).inputs == shards[2].inputs
-    with pytest.raises(ConfigError, match="worker: 0 to 3 with 4 shards, got 4"):
+    with pytest.raises(ConfigError, match="worker must be between 0 and 3 with 4 shards, got 4"):
         LETTERS.shard(4, 4)
 
 
@@ -45,7 +45,7 @@ def test_a_pass_takes_every_example_once_and_the_next_in_another_order() -> None
     assert batch(LETTERS, 0, 2, 2, 13).inputs != steps[2]  # another worker
     assert batch(LETTERS, 1, 1, 2, 13).inputs != steps[2]  # another seed
     assert len(batch(LETTERS, 0, 0, 0, 60)) == 60  # more than there are: the next passes go on
-    with pytest.raises(ConfigError, match="data: a worker has no examples"):
+    with pytest.raises(ConfigError, match="Every worker must have at least one example, got none"):
         batch(LETTERS[torch.arange(2)].shard(0, 4), 0, 0, 0, 1)
 
 
@@ -65,10 +65,10 @@ def test_own_texts(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("train", "test", "sentence"),
     [
-        (["law", "Law "], ["law"], r"'law' \(line 2 of .*\) and 'Law' \(line 3 of .*\) differ in their spelling only"),
-        (["law", "art"], ["art", "art."], r"'art' \(.*\) and 'art\.' \(line 3 of .*b.csv\) differ in their spelling"),
-        (["\uff2caw"], ["law"], r"'law' \(.*b.csv\) and '.aw' \(.*a.csv\) differ in their spelling"),
-        (["1", "2"], ["2", "1", "3"], r"the class '3' \(line 4 of .*b.csv\) is in the test only"),
+        (["law", "Law "], ["law"], r"'law' \(line 2 of .*\) and 'Law' \(line 3 of .*\) differ only in spelling"),
+        (["law", "art"], ["art", "art."], r"'art' \(.*\) and 'art\.' \(line 3 of .*b.csv\) differ only in spelling"),
+        (["\uff2caw"], ["law"], r"'law' \(.*b.csv\) and '.aw' \(.*a.csv\) differ only in spelling"),
+        (["1", "2"], ["2", "1", "3"], r"The class '3' \(line 4 of .*b.csv\) occurs only in the test data"),
     ],
 )
 def test_classes_that_do_not_fit_together(train: list[str], test: list[str], sentence: str, tmp_path: Path) -> None:
@@ -121,16 +121,16 @@ def test_a_table_of_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "datasets", SimpleNamespace(load_dataset=load_dataset))
     assert read_columns("owner/reviews:test", ("text", "label")) == [("fine", "good"), ("poor", "bad")]
     assert read_text(["owner/reviews:test"]) == "fine\npoor"
-    with pytest.raises(ConfigError, match="data: owner/hidden:test: row 1 has no label"):
+    with pytest.raises(ConfigError, match=r"^owner/hidden:test: row 1 has no label"):
         read_columns("owner/hidden:test", ("text", "label"))
-    with pytest.raises(ConfigError, match="data: owner/reviews:test: there is no column 'source', but id, text, label"):
+    with pytest.raises(ConfigError, match=r"^owner/reviews:test: there is no column 'source', only id, text, label"):
         read_columns("owner/reviews:test", ("source", "text"))
     with pytest.raises(
-        ConfigError, match=r"reviews:all is no file or folder, and no data set of the hub \(Unknown split all\)"
+        ConfigError, match=r"reviews:all is not a file, a folder or a dataset on the Hub \(Unknown split all\)"
     ):
         read_columns("owner/reviews:all", ("text", "label"))
     monkeypatch.setitem(sys.modules, "datasets", None)
-    with pytest.raises(ConfigError, match=r"data: a:b is no file .* run `pip install datasets`"):
+    with pytest.raises(ConfigError, match=r"^a:b is not a file .* run `pip install datasets`"):
         read_columns("a:b", ("text", "label"))
 
 
@@ -157,37 +157,37 @@ def test_images_of_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
     assert train.labels.tolist() == [0, 1, 0, 1, 0, 1]
     assert train.inputs[:, 0, 0, 0].tolist() == [0, 9, 18, 27, 36, 45]
     splits["test"] = Table()
-    with pytest.raises(ConfigError, match=r"data: the images of owner/animals:test have to be there and of one size"):
+    with pytest.raises(ConfigError, match=r"^owner/animals:test must contain at least one image, .* the same size"):
         load_images("owner/animals", side=8)
     splits["test"] = Table([{**rows[0], "label": -1}])
-    with pytest.raises(ConfigError, match="data: owner/animals:test has images without a class"):
+    with pytest.raises(ConfigError, match=r"^owner/animals:test contains unlabeled images"):
         load_images("owner/animals", side=8)
     monkeypatch.setattr(Table, "features", {"img": Image(), "id": object()})
-    with pytest.raises(ConfigError, match="data: owner/animals needs columns of images and of classes, got img, id"):
+    with pytest.raises(ConfigError, match=r"^owner/animals must have an Image and a ClassLabel column, got img, id"):
         load_images("owner/animals", side=8)
 
 
 def test_json_of_another_kind_is_refused(tmp_path: Path) -> None:
     for content, sentence in (
-        ('{"text": ["a"], "label": "b"}\n[1]', "line 1 has a list as text"),
-        ("[1]", "entry 1 is no JSON object with text and label"),
-        ("text,label", r"line 1 is no JSON \(Expecting value\)"),
-        ('{"text": "a", "text": "b", "label": "c"}', r"line 1 is no JSON \(a name stands twice in an object\)"),
-        ('\n{"text": "a", "label": ' + "[" * 10**5, r"line 2 is no JSON \(brackets too deep\)"),
+        ('{"text": ["a"], "label": "b"}\n[1]', "line 1 must have a string as its text, got a list"),
+        ("[1]", "entry 1 must be a JSON object with text and label"),
+        ("text,label", r"line 1 is not valid JSON \(Expecting value\)"),
+        ('{"text": "a", "text": "b", "label": "c"}', r"line 1 is not valid JSON \(duplicate key in an object\)"),
+        ('\n{"text": "a", "label": ' + "[" * 10**5, r"line 2 is not valid JSON \(nested too deeply\)"),
     ):
         (tmp_path / "a.json").write_text(content, "utf-8")
-        with pytest.raises(ConfigError, match=rf"data: .*a\.json: {sentence}"):
+        with pytest.raises(ConfigError, match=rf"a\.json: {sentence}"):
             read_columns(str(tmp_path / "a.json"), ("text", "label"))
 
 
 @pytest.mark.parametrize(
     ("content", "sentence"),
     [
-        ("text,topic\na,b\n", "there is no column 'label', but text, topic; needed are text and label"),
+        ("text,topic\na,b\n", "there is no column 'label', only text, topic. The table must have text and label"),
         ("text,label\n", "has no rows"),
         ("\r\n", "has no rows"),
-        ("text,label\na,b\nonly this\n", "line 3 has 1 of the header's 2 cells"),
-        ("text,label\n\udcff,b\n", "is no Unicode text .line 2 has the byte 0xFF"),
+        ("text,label\na,b\nonly this\n", "line 3 must have 2 cells like the header, got 1"),
+        ("text,label\n\udcff,b\n", "is not Unicode text .line 2 has the byte 0xFF"),
         (None, "cannot be read"),
     ],
 )
@@ -195,12 +195,12 @@ def test_wrong_files_are_named(content: str | None, sentence: str, tmp_path: Pat
     file = tmp_path / "file.csv"
     if content is not None:
         file.write_bytes(content.encode("utf-8", "surrogateescape"))
-    with pytest.raises(ConfigError, match=f"data: .*{sentence}"):
+    with pytest.raises(ConfigError, match=rf"file\.csv.*{sentence}"):
         load_texts(str(file), str(file))
 
 
 def test_two_files_are_needed(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="data: give a file to train on and one for the test, or none"):
+    with pytest.raises(ConfigError, match=r"--data and --test must be given together. Pass both, or neither"):
         load_texts("train.csv")
 
 
@@ -230,7 +230,7 @@ def test_images_of_several_sizes_or_none_are_refused(tmp_path: Path) -> None:
 
     write_images(tmp_path)
     Image.new("RGB", (9, 8)).save(tmp_path / "test" / "top" / "wide.png")
-    with pytest.raises(ConfigError, match=r"test have to be there and of one size, .* got \[\(8, 8\), \(8, 9\)\]"):
+    with pytest.raises(ConfigError, match=r"test must contain .* same size .* got the sizes \[\(8, 8\), \(8, 9\)\]"):
         load_images(str(tmp_path))
     (tmp_path / "train" / ".hidden").mkdir()  # as file managers and notebooks leave them
     for left in (".DS_Store", "Thumbs.db"):
@@ -239,9 +239,9 @@ def test_images_of_several_sizes_or_none_are_refused(tmp_path: Path) -> None:
     assert train.names == ("bottom", "left", "top")
     assert (tuple(train.inputs.shape), tuple(test.inputs.shape)) == ((130, 3, 4, 4), (65, 3, 4, 4))
     (tmp_path / "train" / "top" / "notes.txt").write_text("no image")
-    with pytest.raises(ConfigError, match=r"data: .*notes\.txt is no image that can be read"):
+    with pytest.raises(ConfigError, match=r"notes\.txt is not a readable image"):
         load_images(str(tmp_path), side=4)
-    with pytest.raises(ConfigError, match="data: a folder with train/CLASS/IMAGE and test/CLASS/IMAGE, got"):
+    with pytest.raises(ConfigError, match="--data must be a folder with train/CLASS/IMAGE and test/CLASS/IMAGE, got"):
         load_images(str(tmp_path / "train"))
 
 

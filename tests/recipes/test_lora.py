@@ -107,8 +107,8 @@ def test_a_copy_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("gossip", "changes", "sentence"),
     [
-        (GOSSIP, {"model": "no/such"}, "lora: model: a folder in the Hugging Face format or a hub name is needed"),
-        (GOSSIP, {"data": "no.csv"}, "lora: data: no.csv cannot be read"),
+        (GOSSIP, {"model": "no/such"}, "lora: --model must be a folder in the Hugging Face format or a Hub name"),
+        (GOSSIP, {"data": "no.csv"}, "lora: no.csv cannot be read"),
         ({"perod": 4}, {}, "lora: "),
         ({"period": 0}, {}, "lora: period must be "),
         (GOSSIP, {"no_such_flag": 1}, "2"),  # argparse's status; it has printed the sentence itself

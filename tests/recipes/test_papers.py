@@ -56,7 +56,7 @@ def test_a_run_is_made_once_and_kept(tmp_path: Path) -> None:
 
 def test_a_file_of_something_else_is_refused(tmp_path: Path) -> None:
     (tmp_path / "runs.jsonl").write_text('{"loss": 1}\n')
-    with pytest.raises(ConfigError, match=r"line 1 of .*runs\.jsonl is no run of this command"):
+    with pytest.raises(ConfigError, match=r"Line 1 of .*runs\.jsonl is not a result of this command"):
         study.complete([], tmp_path / "runs.jsonl", "test")
 
 

@@ -58,12 +58,12 @@ def test_a_copy_under_torchrun(tmp_path: Path) -> None:
     printed = launch(tmp_path, "plain_loop", "torchrun", ["--steps=100", f"--data={images}"], workers=2)
     numbers = check(images, tmp_path / "runs" / "plain")
     assert numbers["workers"] == 2
-    assert "runs/plain: the model, report.png and report.json" in printed
+    assert "Saved the model, report.png and report.json in runs/plain" in printed
 
 
 def test_data_that_is_not_there_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["plain_loop.py", "--data=nowhere"])
-    with pytest.raises(SystemExit, match=r"^plain_loop: data: nowhere is no file or folder"):
+    with pytest.raises(SystemExit, match=r"^plain_loop: nowhere is not a file"):
         runpy.run_path(plain_loop.__file__, run_name="__main__")
 
 

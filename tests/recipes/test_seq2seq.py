@@ -106,9 +106,9 @@ def test_it_goes_on_from_a_saved_model(ranks: RankPool, toy: dict[str, str], tmp
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"model": "no/such"}, "seq2seq: model: a folder in the Hugging Face format or a hub name is needed"),
-        ({"data": "no.csv"}, "seq2seq: data: no.csv cannot be read"),
-        ({"test": ""}, "seq2seq: data: give a file to train on and one for the test"),
+        ({"model": "no/such"}, "seq2seq: --model must be a folder in the Hugging Face format or a Hub name"),
+        ({"data": "no.csv"}, "seq2seq: no.csv cannot be read"),
+        ({"test": ""}, "seq2seq: --data and --test must be given together"),
     ],
 )
 def test_what_is_wrong_is_said_in_a_sentence(
@@ -128,7 +128,7 @@ def test_a_table_that_one_worker_cannot_read_ends_all(ranks: RankPool, toy: dict
     (tmp_path / "1.csv").write_text("source,target\none,un,une\n", "utf-8")
     given = flags(toy, tmp_path, GOSSIP, data=tmp_path / "RANK.csv")
     first, second = ranks.run(start_with_own_data, 2, (given,))
-    assert second.startswith("seq2seq: data: ") and "1.csv: line 2 has 3 cells, the header 2" in second
+    assert second.startswith(f"seq2seq: {tmp_path}/1.csv: line 2 must have 2 cells like the header, got 3")
     assert first == second.replace("seq2seq: ", "seq2seq: rank 1 failed: ", 1)
 
 

@@ -52,20 +52,32 @@ REFUSED = {
     "a comma without quotes": (
         "a.csv",
         "text,label\na,b\nSo, what now,b\n",
-        r"line 3 has 3 cells, the header 2; a text",
+        r"line 3 must have 2 cells like the header, got 3\. Put quotes",
     ),
-    "a comma in a row that is short": ("a.csv", "text,label,note\nSo, what\n", "line 2 has 2 of the header's 3 cells"),
+    "a comma in a row that is short": (
+        "a.csv",
+        "text,label,note\nSo, what\n",
+        "line 2 must have 3 cells like the header, got 2",
+    ),
     "a quote in front": ("a.csv", 'text,label\n"No" he said,b\n', "line 2 has a quotation mark that does not enclose"),
     "a quote without end": ("a.csv", 'text,label\na,b\n"No,b\nx,b\n', "line 3 has a quotation mark that does not"),
-    "a column twice": ("a.csv", "text,Label,LABEL\na,b,c\n", "the column 'label' is there 2 times"),
-    "Markdown": ("a.csv", "| text | label |\n|---|---|\n| a | b |\n", "a table in Markdown; save it as CSV"),
+    "a column twice": ("a.csv", "text,Label,LABEL\na,b,c\n", "the column 'label' must appear once, got it 2 times"),
+    "Markdown": (
+        "a.csv",
+        "| text | label |\n|---|---|\n| a | b |\n",
+        "Markdown tables are not supported. Save the table as CSV",
+    ),
     "no label": ("a.csv", "text,label\na,b\nc, \n", "line 3 has no label"),
-    "a formula that failed": ("a.csv", "text,label\na,#N/A\n", "line 2 has #N/A as label, where a text is needed"),
+    "a formula that failed": ("a.csv", "text,label\na,#N/A\n", "line 2 must have a string as its label, got #N/A"),
     "null": ("a.jsonl", '{"text": "a", "label": null}', "line 1 has no label"),
     "NaN in a list": ("a.json", '[{"text": "a", "label": "b"}, {"text": NaN, "label": "b"}]', "entry 2 has no text"),
-    "a text that was cut": ("a.jsonl", '{"text": "so \\ud83d", "label": "b"}', "line 1 has half of a character in its"),
+    "a text that was cut": (
+        "a.jsonl",
+        '{"text": "so \\ud83d", "label": "b"}',
+        "line 1 has an unpaired Unicode surrogate in its",
+    ),
     "an old encoding": ("a.csv", "text,label\na,b\ncafé,b\n".encode("cp1250"), "line 3 has the byte 0xE9 after 'caf'"),
-    "no text at all": ("a.xls", b"\xd0\xcf\x11\xe0\0\0", "a.xls is no text but a file of an old Office"),
+    "no text at all": ("a.xls", b"\xd0\xcf\x11\xe0\0\0", "a.xls must be a text file, got a legacy Office file"),
 }
 
 
@@ -79,7 +91,7 @@ def test_the_row_and_the_cause_are_named(name: str, content: str | bytes, senten
 def test_an_old_encoding_is_read_where_it_is_named(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_bytes("text,label\nżółw,zwierzę\n".encode("cp1250"))
     assert read_columns(f"{tmp_path}/a.csv:cp1250", ("text", "label")) == [("żółw", "zwierzę")]
-    with pytest.raises(ConfigError, match=r"'cp125O' behind .* is no encoding"):
+    with pytest.raises(ConfigError, match=r"suffix after .* must be an encoding .*, got 'cp125O'"):
         read_columns(f"{tmp_path}/a.csv:cp125O", ("text", "label"))
 
 
@@ -93,14 +105,14 @@ def test_a_workbook(tmp_path: Path) -> None:
     file = tmp_path / "book.xlsx"
     book.save(file)
     assert read_columns(f"{file}:second", ("text", "label")) == [("007, second", "7"), ("0.1", "TRUE")]
-    with pytest.raises(ConfigError, match=r"several sheets have these columns; name one, as in .*book.xlsx:first"):
+    with pytest.raises(ConfigError, match=r"several sheets have these columns\. Select one, as in .*book.xlsx:first"):
         read_columns(str(file), ("text", "label"))
-    with pytest.raises(ConfigError, match="there is no sheet 'third', but Sheet, first, second"):
+    with pytest.raises(ConfigError, match="the sheet must be one of Sheet, first, second, got 'third'"):
         read_columns(f"{file}:third", ("text", "label"))
     del book["second"]
     book["first"].append([None, "=B4", "a formula that nobody computed"])
     book.save(file)
-    with pytest.raises(ConfigError, match="row 7 has a formula as label, and nobody has saved its result"):
+    with pytest.raises(ConfigError, match="row 7 has a formula without a saved result in the column label"):
         read_columns(str(file), ("text", "label"))
     book["first"]["B7"] = None
     book.save(file)
@@ -117,12 +129,12 @@ def test_a_workbook_that_is_damaged_is_refused(tmp_path: Path) -> None:
     place = content.index(b"xl/worksheets/sheet1.xml") + 200
     content[place : place + 50] = bytes(50)
     (tmp_path / "a.xlsx").write_bytes(content)
-    with pytest.raises(ConfigError, match=r"a.xlsx: no workbook that can be read \("):
+    with pytest.raises(ConfigError, match=r"a.xlsx: not a readable workbook \("):
         read_columns(str(tmp_path / "a.xlsx"), ("text", "label"))
 
 
 def test_a_file_past_the_limit_is_refused_unread(tmp_path: Path) -> None:
     with (tmp_path / "a.csv").open("wb") as file:
         file.truncate(files.LARGEST + 1)  # takes no room on the disk
-    with pytest.raises(ConfigError, match=r"a.csv has 2.0 GB, and the limit is 2; cut it in parts"):
+    with pytest.raises(ConfigError, match=r"a.csv must be at most 2 GB, got 2.0 GB. Split it into parts"):
         read_columns(str(tmp_path / "a.csv"), ("text", "label"))

@@ -69,7 +69,7 @@ def test_shards_are_disjoint_and_without_validation(corpus: text.Corpus) -> None
     assert train.endswith("\n")
     assert 0.04 < len(validation) / len(train + validation) < 0.06
     assert corpus.tokenizer.decode(corpus.validation) == validation
-    with pytest.raises(ConfigError, match=r"^worker: 0 to 2 with 3 shards, got 3$"):
+    with pytest.raises(ConfigError, match=r"^worker must be between 0 and 2 with 3 shards, got 3$"):
         corpus.shard(3, workers)
 
 
@@ -100,7 +100,7 @@ def test_a_batch_is_a_function_of_seed_worker_and_step(corpus: text.Corpus) -> N
 
 def test_a_shard_of_one_window_is_enough(corpus: text.Corpus) -> None:
     assert torch.equal(text.batch(corpus.train[:16], 0, 0, 1, 2, 16), corpus.train[:16].expand(2, 16))
-    with pytest.raises(ConfigError, match="a shard has 15 tokens, which is less than one window of 16"):
+    with pytest.raises(ConfigError, match="A shard must have at least 16 tokens, got 15"):
         text.batch(corpus.train[:15], 0, 0, 1, 2, 16)
 
 
@@ -112,7 +112,7 @@ def test_validation_windows_are_spread_over_the_tail(corpus: text.Corpus) -> Non
     assert few.shape == (4, 16)
     assert torch.equal(few, everything[[len(everything) * k // 4 for k in range(4)]])
     assert corpus.validation_windows(16, 16, workers=6).shape == (6, 16)  # each has something to evaluate
-    with pytest.raises(ConfigError, match="less than one window of 100000"):
+    with pytest.raises(ConfigError, match="validation text must have at least 100000 tokens"):
         corpus.validation_windows(100_000, 1)
 
 
@@ -121,11 +121,11 @@ def test_patterns_and_their_errors(file: Path, tmp_path: Path) -> None:
     (tmp_path / "deep" / "a.txt").write_text("one", "utf-8")
     (tmp_path / "deep" / "b.txt").write_text("two", "utf-8")
     assert text.read_text([str(tmp_path / "deep" / "*.txt")]) == "one\ntwo"
-    with pytest.raises(ConfigError, match=r"^data: no file matches '.*\*\.md'$"):
+    with pytest.raises(ConfigError, match=r"^No file matches '.*\*\.md'$"):
         text.read_text([str(tmp_path / "*.md")])
     (tmp_path / "latin").write_bytes("é".encode("latin-1"))
     with pytest.raises(
-        ConfigError, match=r"latin is no Unicode text \(line 1 has the byte 0xE9 .* as in .*latin:cp1252"
+        ConfigError, match=r"latin is not Unicode text \(line 1 has the byte 0xE9 .* as in .*latin:cp1252"
     ):
         text.read_text([str(tmp_path / "latin")])
     assert text.read_text([str(tmp_path / "latin:cp1252")]) == "é"

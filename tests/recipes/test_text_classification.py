@@ -97,10 +97,11 @@ def test_a_copy_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
     ("changes", "sentence"),
     [
         ({"period": 0}, "2"),  # argparse's status; it has printed the sentence itself
-        ({"model": "no/such"}, "text_classification: model: a folder in the Hugging Face format or a hub name"),
-        ({"data": "no.csv"}, "text_classification: data: no.csv cannot be read"),
-        ({"test": ""}, "text_classification: data: give a file to train on and one for the test"),
-        ({"shards": 1}, "text_classification: shards: 0, or at least the number of workers, 2, is needed, got 1"),
+        ({"model": "no/such"},
+         "text_classification: --model must be a folder in the Hugging Face format or a Hub name"),
+        ({"data": "no.csv"}, "text_classification: no.csv cannot be read"),
+        ({"test": ""}, "text_classification: --data and --test must be given together"),
+        ({"shards": 1}, "text_classification: --shards must be 0 or at least the number of workers (2), got 1"),
         ({"topology": "rnig"}, "text_classification: topology must be a known name, got 'rnig'"),
         ({"method": "cpd", "compressor": "sing"}, "text_classification: compressor must be one of "),
     ],
