@@ -1,4 +1,4 @@
-"""The baseline of the comparisons: DDP's own all-reduce of gradients, with its bytes counted.
+"""The baseline for comparisons: DDP's exact gradient all-reduce, with its bytes counted.
 
 ddp.register_comm_hook(AllReduce(monitor), counted_all_reduce)
 """
@@ -21,8 +21,8 @@ class AllReduce:
     """State of `counted_all_reduce`.
 
     Attributes:
-        monitor: gets a record for each bucket, of the kind "gradient".
-        step: the optimizer step that the coming gradients are for, from 1.
+        monitor: Receives one record of kind "gradient" per bucket.
+        step: The optimizer step that the next gradients belong to, starting at 1.
     """
 
     monitor: Monitor
@@ -30,7 +30,7 @@ class AllReduce:
 
 
 def counted_all_reduce(state: AllReduce, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-    """The mean of a bucket over the workers, as without a hook; the bytes are those of the buffer really reduced."""
+    """Average a bucket over the workers as DDP does by default, and record the bytes of the reduced buffer."""
     buffer, workers = bucket.buffer(), dist.get_world_size()
     sent = ring_all_reduce_bytes(buffer.nbytes, workers)
     state.monitor.emit(RoundRecord("gradient", state.step, -1, {-1: sent}, {-1: sent}, sent))

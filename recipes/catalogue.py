@@ -16,21 +16,21 @@ TORCHRUN = "torchrun --nproc-per-node 4"
 HOROVODRUN = "horovodrun -np 4 --gloo -H localhost:4"  # several nodes: -np 8 -H first:4,second:4
 BUILD = "horovod_install.sh"
 NODES = "launch/nodes.sh"  # torchrun on several nodes
-NODE = "launch/node.sh"  # and on one
+NODE = "launch/node.sh"  # torchrun on one node
 LAUNCH = [NODE, NODES, "launch/slurm.sh", "launch/kubernetes.yaml"]
-DECENT, SIGNS = "configs/decent.yaml", "configs/decent_sign.yaml"  # what --decent_opt takes
+DECENT, SIGNS = "configs/decent.yaml", "configs/decent_sign.yaml"  # config files for --decent_opt
 SFT = f"{TORCHRUN} sft.py --data chats.jsonl --output_dir runs/sft"
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """A script and what lies beside it.
+    """A training script and its accompanying files.
 
     Attributes:
-        about: one line.
-        launches: command lines for the folder that the recipe is copied to.
-        configs: files that are copied along, below this folder.
-        needs: packages, besides `decent-opt[recipes]`.
+        about: A one-line description.
+        launches: Command lines to run in the folder that the recipe is copied to.
+        configs: Files that are copied with the script, relative to this package.
+        needs: Required packages besides `decent-opt[recipes]`.
     """
 
     about: str
@@ -124,10 +124,10 @@ RECIPES = {
 
 
 def files_of(name: str) -> list[str]:
-    """The script and its configs, below this folder.
+    """Return the paths of a recipe's script and configs, relative to this package.
 
     Raises:
-        ConfigError: there is no such recipe.
+        ConfigError: If there is no such recipe.
     """
     if name not in RECIPES:
         raise ConfigError(f"The recipe must be one of {', '.join(RECIPES)}, got {name!r}")
@@ -135,7 +135,7 @@ def files_of(name: str) -> list[str]:
 
 
 def missing(name: str) -> list[str]:
-    """What a recipe needs and is not installed here, as `needs` names it."""
+    """Return the recipe's requirements that are not installed, as they are spelled in `needs`."""
     try:
         extra = [line for line in requires("decent-opt") or () if "recipes" in line.partition(";")[2]]
     except PackageNotFoundError:  # a checkout on the path
@@ -152,14 +152,14 @@ def _installed(requirement: str) -> bool:
 
 
 def copy(name: str, folder: Path) -> list[Path]:
-    """Write a recipe into a folder; the folders of its configs are kept.
+    """Copy a recipe into a folder, keeping the subfolders of its configs.
 
     Raises:
-        ConfigError: there is no such recipe, or a file is there already: nothing is written then.
+        ConfigError: If there is no such recipe, or a conflicting file exists. Nothing is written in that case.
     """
     files = {folder / file: HERE / file for file in files_of(name)}
     for target, source in files.items():
-        # Recipes share configs: what is there and the same is no conflict.
+        # Recipes share configs, so an identical existing config is not a conflict.
         if target.exists() and (target.suffix == ".py" or target.read_bytes() != source.read_bytes()):
             raise ConfigError(f"{target} already exists. Move it away, or copy into another folder.")
     if folder.exists() and not folder.is_dir():

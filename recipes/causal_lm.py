@@ -255,7 +255,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     settings = suited(parse(Settings, "causal_lm", "Train a causal language model on several workers.", arguments))
     try:
         with process_group(device_of(settings.device)):
-            with one_first():  # trains the tokenizer for all workers of its machine
+            with one_first():  # one worker per host trains the tokenizer
                 tokenizer = pretrained(AutoTokenizer, settings.model) if settings.model else None
                 corpus = load_corpus(settings.data, settings.vocabulary, tokenizer)
             result = train(settings, corpus)

@@ -72,20 +72,20 @@ def train(settings: Settings, corpus: Corpus) -> Run:
     else:
         model = new_model("gpt2", settings.layers, settings.width, 4, settings.context, corpus.tokenizer)
     torch.manual_seed(dist.get_rank())  # dropout differs between workers
-    numel = sum(p.numel() for p in model.parameters())  # with ZeRO 3 they are empty between uses
+    numel = sum(p.numel() for p in model.parameters())  # count now, because ZeRO-3 partitions them
     schedule = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=partial(rate, settings.steps))
     engine, *_ = initialize(model=model, model_parameters=model.parameters(), lr_scheduler=schedule, config=ds)
     decent: Any = getattr(engine, "decent", None)
-    can_average = hasattr(engine, "consensus_")  # with blocks of gradients workers stay equal
+    can_average = hasattr(engine, "consensus_")  # with block-sparse gradients, replicas stay identical
     averaged = engine.averaged if can_average else nullcontext
     rank, ranks = dist.get_rank(), dist.get_world_size()
-    together = (can_average and decent.config.shard_group_size) or 1  # so many ranks are one worker
+    together = (can_average and decent.config.shard_group_size) or 1  # ranks per replica
     name = Path(settings.config).stem if decent else "all-reduce"
     if can_average:
         name = describe(getattr(decent, "rounds", decent).config)  # The all-reduce has no rounds.
     run = Run(f"DeepSpeed ZeRO {engine.zero_optimization_stage()}", name, ranks // together, settings.steps, numel)
     run.gradient_bytes = engine.communication_data_type.itemsize
-    # What a ring sends of the gradients that DeepSpeed reduces; ZeRO 3 may gather parameters once more than that.
+    # Bytes of a ring all-reduce of the gradients. ZeRO-3 may send more, for an extra all-gather of the parameters.
     all_reduce = ring_all_reduce_bytes(numel * run.gradient_bytes, run.workers)
     sample = corpus.validation_windows(settings.context, settings.eval_tokens // 16, ranks)
 
@@ -109,7 +109,7 @@ def train(settings: Settings, corpus: Corpus) -> Run:
     note(settings.steps)
     if can_average:
         run.distance = engine.consensus_distance()
-        engine.consensus_()  # from here on all workers hold the same model, and no message is under way
+        engine.consensus_()  # all workers now hold the same model, and no message is in flight
     run.bytes_sent = run.bytes_after_warmup = sent(settings.steps)
     if decent:
         run.rounds = sum(record.kind != "gradient" for record in decent.monitor.records)
@@ -148,7 +148,7 @@ def rate(steps: int, step: int) -> float:
 def evaluate(engine: Any, windows: Tensor) -> float:
     """Return the mean loss over the sequences. All ranks must call this with the same model."""
     rank, ranks = dist.get_rank(), dist.get_world_size()
-    calls = math.ceil(len(windows) / (32 * ranks))  # as many on every rank: with ZeRO 3 they gather parameters
+    calls = math.ceil(len(windows) / (32 * ranks))  # equal on all ranks: ZeRO-3's forward pass is collective
     engine.eval()
     total = torch.zeros((), dtype=torch.float64, device=engine.device)
     for ids in windows[rank::ranks].to(engine.device).tensor_split(calls):
@@ -160,7 +160,7 @@ def evaluate(engine: Any, windows: Tensor) -> float:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the recipe from a command line; see `--help`."""
-    # The launcher of DeepSpeed adds this flag, and says the same in the environment.
+    # DeepSpeed's launcher adds this flag, which duplicates the LOCAL_RANK environment variable.
     given = [a for a in (sys.argv[1:] if arguments is None else arguments) if not a.startswith("--local_rank=")]
     settings = parse(Settings, "deepspeed_lm", "Train a small language model with DeepSpeed.", given)
     if "LOCAL_RANK" not in os.environ:
@@ -168,12 +168,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
             "deepspeed_lm: Launch this recipe with `deepspeed --num_gpus N` or `torchrun --nproc-per-node N`."
         )
     get_accelerator().set_device(int(os.environ["LOCAL_RANK"]))
-    if "OMP_NUM_THREADS" not in os.environ:  # torchrun sets it; without it each worker takes all cores
+    if "OMP_NUM_THREADS" not in os.environ:  # torchrun sets it; otherwise each worker would use all cores
         torch.set_num_threads(1)
     try:
         with leave_together():
             init_distributed()
-            with one_first():  # trains the tokenizer for all workers of its machine
+            with one_first():  # one worker per host trains the tokenizer
                 tokenizer = pretrained(AutoTokenizer, settings.model) if settings.model else None
                 corpus = load_corpus(settings.data, tokenizer=tokenizer)
             run = train(settings, corpus)

@@ -226,7 +226,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if not console.is_terminal:
         console.width = 100
     try:
-        load_corpus()  # trains the tokenizer if it is not in the cache yet, before four processes ask for it
+        load_corpus()  # trains and caches the tokenizer once, before the workers need it
     except ConfigError as error:
         raise SystemExit(f"demo: {error}") from error
     workers, steps = (2, 16) if options.quick else (4, options.steps)

@@ -1,4 +1,4 @@
-"""The files that a user names as data, and the text in them."""
+"""Find, decompress and decode the data files that a user specifies."""
 
 import bz2
 import glob
@@ -15,12 +15,12 @@ from typing import Any, TextIO
 from decent_opt.config.unicode import decode
 from decent_opt.errors import ConfigError
 
-LARGEST = 2**31  # bytes of a file that has to be in memory as a whole
-# By Windows and by network storage in their folders; other systems hide theirs behind a dot.
+LARGEST = 2**31  # size limit in bytes for files that are loaded into memory at once
+# Metadata files of Windows and of network storage. Other systems start theirs with a dot.
 LEFT_BEHIND = {"desktop.ini", "thumbs.db", "@eadir"}
-PACKED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ\0": lzma.open}  # by their first bytes
+PACKED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ\0": lzma.open}  # by magic number
 PACKED_ENDINGS = {".gz", ".bz2", ".xz", ".zip"}
-# What else users have, by its first bytes; behind it what to do.
+# Unsupported formats by magic number, each with a description and advice.
 OTHERS = {
     b"\xd0\xcf\x11\xe0": "a legacy Office file (.xls or .doc). Save it as .xlsx, CSV or text.",
     b"%PDF": "a PDF file. Save its text as UTF-8.",
@@ -32,15 +32,15 @@ OLDER = (
     "cp1252 is for Western Europe, cp1250 for Central Europe, cp1251 for Cyrillic, cp1253 for Greek, cp1254 for "
     "Turkish, cp1255 for Hebrew, cp1256 for Arabic, shift_jis for Japanese, gb18030 for Chinese, cp949 for Korean"
 )
-# ISO 2022, as in old mail, switches alphabets by these and has no byte above 127.
+# The escape sequences of ISO 2022, used in old email. Such text has no byte above 127, so it would pass as UTF-8.
 _SWITCHES = re.compile(rb"\x1b\$[@B]|\x1b\$\)C|\x1b\([IJ]")
 _DAMAGED = (EOFError, lzma.LZMAError, gzip.BadGzipFile, zipfile.BadZipFile, zlib.error)
 
 
 def find(name: str) -> tuple[list[Path], str]:
-    """The files of a name or pattern, and what it says behind a colon: their encoding, or a workbook's sheet.
+    """Return the files that match a name or pattern, and the suffix after a colon: an encoding or a sheet name.
 
-    There are none where the name is that of a data set on the hub, which has a colon as well.
+    The list is empty for a dataset on the Hub, whose name also contains a colon.
     """
     for pattern, detail in ((name, ""), (name.rpartition(":")[0], name.rpartition(":")[2])):
         found = [Path(path) for path in sorted(glob.glob(pattern, recursive=True)) if os.path.isfile(path)]
@@ -50,14 +50,14 @@ def find(name: str) -> tuple[list[Path], str]:
 
 
 def is_data(file: Path) -> bool:
-    """Whether it was put there by a person, and not by the system for itself."""
+    """Return whether a file is user data rather than a hidden or system file."""
     return not file.name.startswith(".") and file.name.lower() not in LEFT_BEHIND
 
 
 def ending(file: Path) -> str:
-    """What the name says of the content: `.csv` for `a.CSV.gz`, and for a zip with `a.csv` in it."""
+    """Return the extension of a file's content: `.csv` for `a.CSV.gz`, and for a zip that contains `a.csv`."""
     if file.suffix.lower() == ".zip":
-        with suppress(zipfile.BadZipFile), zipfile.ZipFile(file) as parts:  # `unpacked` says what is wrong
+        with suppress(zipfile.BadZipFile), zipfile.ZipFile(file) as parts:  # `unpacked` reports the error
             if len(names := _names(parts)) == 1 and (inner := Path(names[0]).suffix):
                 return inner.lower()
     name = Path(file.stem) if file.suffix.lower() in PACKED_ENDINGS else file
@@ -65,27 +65,27 @@ def ending(file: Path) -> str:
 
 
 def first_bytes(file: Path) -> bytes:
-    """Enough of a file to know its kind."""
+    """Read enough of a file to identify its format."""
     with file.open("rb") as stream:
         return stream.read(16)
 
 
 def check_size(file: Path, size: int) -> None:
-    """Refuse what is larger than a user's data ever is, before it is read.
+    """Check a file's size before it is read into memory.
 
     Raises:
-        ConfigError: it is.
+        ConfigError: If the size exceeds `LARGEST`.
     """
     if size > LARGEST:
         raise ConfigError(f"{file} must be at most {LARGEST >> 30} GB, got {size / 2**30:.1f} GB. Split it into parts.")
 
 
 def unpacked(file: Path) -> bytes:
-    """The content of a file, which may be packed by gzip, bzip2 or xz, or alone in a zip.
+    """Return a file's content, decompressing gzip, bzip2, xz, or a zip with a single member.
 
     Raises:
-        ConfigError: it is too large, or packed in a way that cannot be read.
-        OSError: it cannot be read.
+        ConfigError: If the file is too large or cannot be decompressed.
+        OSError: If the file cannot be read.
     """
     check_size(file, file.stat().st_size)
     opening = _opening(file)
@@ -125,13 +125,13 @@ def _only_one(file: Path) -> bytes:
 
 
 def open_plain(file: Path) -> TextIO:
-    """A file that `is_plain`, with Unix line breaks."""
+    """Open a file for which `is_plain` is true as a text stream with Unix line endings."""
     stream: TextIO = (_opening(file) or open)(file, "rt", encoding="utf-8-sig")
     return stream
 
 
 def is_plain(file: Path) -> bool:
-    """Whether it is UTF-8 text all through, packed or not, and so can be read in pieces; others are for `text_of`."""
+    """Return whether a file, after decompression, is all UTF-8 text and can be streamed. Others need `text_of`."""
     try:
         with open_plain(file) as stream:
             for number, piece in enumerate(iter(lambda: stream.read(2**18).encode(), b"")):
@@ -143,15 +143,15 @@ def is_plain(file: Path) -> bool:
 
 
 def text_of(file: Path, encoding: str = "") -> str:
-    """The text of a file; line breaks stay as they are.
+    """Return the text of a file, with its line endings unchanged.
 
     Args:
-        file: in any Unicode encoding, unless one is given; it may be packed.
-        encoding: as Python names it, for older ones: the same bytes are another text in each of them.
+        file: A file, possibly compressed, in any Unicode encoding unless `encoding` is given.
+        encoding: Python's name of a legacy encoding. These are ambiguous, so they are never guessed.
 
     Raises:
-        ConfigError: it is too large, or no text in this encoding.
-        OSError: it cannot be read.
+        ConfigError: If the file is too large or is not text in this encoding.
+        OSError: If the file cannot be read.
     """
     data = unpacked(file)
     if kind := next((kind for mark, kind in OTHERS.items() if data.startswith(mark)), ""):
@@ -160,7 +160,7 @@ def text_of(file: Path, encoding: str = "") -> str:
         if not encoding and _SWITCHES.search(data):
             raise ValueError("it contains the escape sequences of an encoding such as ISO-2022-JP")
         text = data.decode(encoding) if encoding else decode(data)
-        return text.replace("\ufeff", "")  # one stands in the middle where files were joined
+        return text.replace("\ufeff", "")  # concatenated files have byte-order marks in the middle
     except LookupError:
         raise ConfigError(
             f"The suffix after {file} must be an encoding such as cp1252 or shift_jis, got {encoding!r}."

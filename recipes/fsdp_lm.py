@@ -91,7 +91,7 @@ def train(settings: Settings, corpus: Corpus, progress: bool = True) -> Run:
         """Return the bytes that this replica has sent to others, assuming equal shards."""
         if isinstance(optimizer, Decentralized):
             return optimizer.monitor.bytes_sent * settings.per_host
-        return steps * ring_all_reduce_bytes(4 * parameters, replicas)  # what a ring sends of the gradients
+        return steps * ring_all_reduce_bytes(4 * parameters, replicas)  # a ring all-reduce of the gradients
 
     # (*) The threshold refers to the mean gradient, whose norm is smaller than a local gradient's.
     clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
@@ -137,7 +137,7 @@ def make_optimizer(settings: Settings, model: nn.Module, mesh: DeviceMesh) -> to
 def evaluate(model: Any, windows: Tensor, device: torch.device) -> float:
     """Return the mean loss over the sequences. All ranks must call this with the same model."""
     rank, ranks = world()
-    calls = math.ceil(len(windows) / (32 * ranks))  # as many on every rank: those of a replica gather its parameters
+    calls = math.ceil(len(windows) / (32 * ranks))  # equal on all ranks: FSDP2's forward pass is collective
     model.eval()
     total = torch.zeros((), dtype=torch.float64, device=device)
     for ids in windows[rank::ranks].to(device).tensor_split(calls):
@@ -154,7 +154,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with process_group(device_of(settings.device)):
             if world()[1] == 1:
                 raise ConfigError("The number of ranks must be at least 2, got 1. Start the recipe with torchrun.")
-            with one_first():  # trains the tokenizer for all workers of its machine
+            with one_first():  # one worker per host trains the tokenizer
                 tokenizer = pretrained(AutoTokenizer, settings.model) if settings.model else None
                 corpus = load_corpus(settings.data, tokenizer=tokenizer)
             run = train(settings, corpus)

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Install Horovod for the torch of a Python environment: PyTorch and gloo only, no MPI, no ssh.
+# Build and install Horovod for an environment's torch version. It uses only PyTorch and gloo, and needs no MPI or ssh.
 #
 #   bash horovod_install.sh [--build] [PYTHON [PIP OPTIONS]]        # default: python3
 #
-# With --build the wheel is made and not installed yet.
+# --build only builds the wheel, without installing it.
 #
-# Horovod's last release is older than torch 2.1 and asks its compiler for C++14, which the headers of later torches
-# refuse. Of several -std options the last one counts, so a front that adds one is all it takes: no source is changed.
-# A build takes minutes, fewer with CXXFLAGS=-O0. The wheel is kept in DECENT_OPT_WHEELS (default ~/.cache/decent-opt/wheels), in a folder per
-# torch and Python version, since it works with no other, and is taken from there the next time.
+# Horovod's last release predates torch 2.1 and compiles as C++14, which newer torch headers reject. The last -std
+# option wins, so a compiler wrapper that appends one is enough, and no source is patched.
+# A build takes minutes, and is faster with CXXFLAGS=-O0. The wheel is cached for later runs in DECENT_OPT_WHEELS
+# (default ~/.cache/decent-opt/wheels), in one folder per torch and Python version, because it works only with those.
 set -euo pipefail
 
 [ "${1-}" = --build ] && only_build=yes && shift
@@ -41,27 +41,27 @@ build() (
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
     printf '#!/bin/sh\nexec %s "$@" -std=c++20 -g0 -w $CXXFLAGS\n' "$compiler" > "$work/c++"
-    # Nearly all files read the same headers, which takes most of the time; so four at a time are compiled as one. Of
-    # larger groups some do not compile.
+    # Most of the time goes into parsing the same headers, so use a unity build with four files per unit. Some larger
+    # units do not compile.
     group="-DCMAKE_UNITY_BUILD=ON -DCMAKE_UNITY_BUILD_BATCH_SIZE=4"
     printf '#!/bin/sh\n[ "$1" = --build ] || set -- "$@" %s\nexec cmake "$@"\n' "$group" > "$work/cmake"
     chmod +x "$work/c++" "$work/cmake"
     export CXX=$work/c++ HOROVOD_CMAKE=$work/cmake MAKEFLAGS=-j$(nproc) CMAKE_POLICY_VERSION_MINIMUM=3.5
     export HOROVOD_WITH_PYTORCH=1 HOROVOD_WITH_GLOO=1
     export HOROVOD_WITHOUT_MPI=1 HOROVOD_WITHOUT_TENSORFLOW=1 HOROVOD_WITHOUT_MXNET=1
-    # Without isolation, because the build has to see torch. Without pip's cache, because that does not tell the
-    # wheels of two torches apart.
+    # Disable build isolation, because the build must see torch. Disable pip's cache, because it does not distinguish
+    # wheels built for different torch versions.
     "$python" -m pip wheel --no-cache-dir --no-deps --no-build-isolation --no-binary horovod -w "$work" "horovod==$version"
     mkdir -p "$store"
     mv "$work"/horovod-*.whl "$store"
 )
 
 is_built || check_tools
-# What its setup.py and its launcher import.
+# The dependencies of Horovod's setup.py and launcher.
 "$python" -m pip install --quiet "${@:2}" setuptools wheel packaging cloudpickle psutil pyyaml cffi
 is_built || build
 [ -z "${only_build-}" ] || exit 0
 "$python" -m pip install --quiet --no-index --no-deps --force-reinstall "$store"/horovod-"$version"-*.whl
-# Isolated, so that no folder called horovod is imported in its place.
+# -I keeps a local folder named horovod from shadowing the package.
 "$python" -I -c 'import horovod.torch as hvd; assert hvd.gloo_built()'
 printf 'horovod %s for %s is installed\n' "$version" "$key"

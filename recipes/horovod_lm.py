@@ -105,8 +105,8 @@ def make_optimizer(settings: Settings, model: nn.Module) -> tuple[torch.optim.Op
     named = list(model.named_parameters())
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     if settings.method == "blocks":
-        # What is held back comes 1 / share steps late, and momentum would carry it on from there: with 0.9 the run
-        # diverges at this rate. Without it five times the rate is good.
+        # Unsent coordinates arrive 1 / share steps late, and momentum amplifies that delay: with 0.9 the run diverges
+        # at this learning rate. Without momentum, five times the learning rate works well.
         optimizer = torch.optim.SGD(model.parameters(), lr=5 * settings.lr)
         share = f"random-blocks:share={settings.share},unbiased=yes"
         blocks = SharedCompression(named, share, error_feedback=True)
@@ -152,7 +152,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     hvd.init()
     torch.set_num_threads(1)
     try:
-        first = hvd.local_rank() == 0  # of its machine; it trains the tokenizer for the others, which wait
+        first = hvd.local_rank() == 0  # one worker per host trains the tokenizer while the others wait
         if not first:
             hvd.barrier()
         try:

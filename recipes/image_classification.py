@@ -81,7 +81,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
     rank, workers = accelerator.process_index, accelerator.num_processes
     with one_first():
         train_set, test_set = load_images(settings.data, settings.side or side_of(settings.model))
-        torch.manual_seed(settings.seed)  # a new model starts alike on all workers
+        torch.manual_seed(settings.seed)  # all workers initialize a new model identically
         model: Any = new_model(settings, train_set)
         model.config.pixel_range = train_set.pixel_range  # saved with the model, for `images.as_trained`
         train_set, test_set = (part.in_order(model.config.id2label.values()) for part in (train_set, test_set))
@@ -129,13 +129,13 @@ def train(settings: Settings, progress: bool = True) -> Run:
         decentralized(optimizer).consensus_()  # (*) from here on all workers hold the same model
         decentralized(optimizer).close()
     run.count(monitor.records)
-    if accelerator.mixed_precision != "no":  # measure in full precision, as whoever loads the model will see it
+    if accelerator.mixed_precision != "no":  # evaluate in full precision, as the saved model will be used
         model = accelerator.unwrap_model(replica, keep_fp32_wrapper=False)
     run.loss, run.accuracy = evaluate(model, test_set, accelerator)
     run.curve.append((settings.steps, run.loss, monitor.bytes_sent))
     if settings.output and accelerator.is_main_process:
         model.save_pretrained(settings.output)
-        if train_set.inputs.shape[1] == 3:  # for others transformers has no pipeline
+        if train_set.inputs.shape[1] == 3:  # transformers' pipeline supports only RGB images
             height, width = train_set.inputs.shape[2:]
             ViTImageProcessor(size={"height": height, "width": width}).save_pretrained(settings.output)
     return run
@@ -147,7 +147,7 @@ def make_optimizer(settings: Settings, model: nn.Module, gossips: bool) -> torch
     if not gossips or method_of(settings) not in GOSSIP:
         return torch.optim.AdamW(model.parameters(), **adamw)
     options = {"warmup_steps": 0, **make_options(settings)}
-    if settings.method == "cpd":  # the correction lets a few coordinates move farther than signs can follow
+    if settings.method == "cpd":  # with the correction, a few coordinates move too far for sign compression
         options["second_moment"] = "local"
     if settings.model:  # fine-tuning needs no correction, and outer momentum hurts it
         options |= {"second_moment": "local", "outer_momentum": 0.0}

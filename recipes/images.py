@@ -1,4 +1,4 @@
-"""Images as cameras, scanners and people save them, as one tensor of bytes."""
+"""Load images in the formats that cameras, scanners and editors produce into one uint8 tensor."""
 
 import logging
 import unicodedata
@@ -17,7 +17,7 @@ from decent_opt.recipes.workers import world
 
 logger = logging.getLogger(__name__)
 
-Example = tuple[str, Any, int]  # where it is from, a Pillow image, the number of its class
+Example = tuple[str, Any, int]  # (source, Pillow image, class index)
 
 
 def class_folders(folder: Path) -> list[tuple[str, Path]]:
@@ -27,7 +27,7 @@ def class_folders(folder: Path) -> list[tuple[str, Path]]:
 
 
 def folder_examples(folder: Path, names: Sequence[str]) -> Iterator[Example]:
-    """The images of a folder that has a folder for each class."""
+    """Yield the images of a folder that has one subfolder per class."""
     from PIL import Image
 
     folders = class_folders(folder)
@@ -37,36 +37,36 @@ def folder_examples(folder: Path, names: Sequence[str]) -> Iterator[Example]:
                 try:
                     with Image.open(file) as image:
                         yield str(file), image, number
-                except Exception as error:  # Pillow raises many kinds about broken and endless files
+                except Exception as error:  # Pillow raises many types for corrupt or oversized files
                     hint = " Save it as JPEG." if file.suffix.lower() in (".heic", ".heif", ".avif") else ""
                     raise ConfigError(f"{file} is not a readable image ({error}).{hint}") from None
 
 
 def hub_examples(name: str, split: str) -> tuple[Iterator[Example], Sequence[str]]:
-    """The images of a data set on the hub, and the names of its classes."""
+    """Return the images of a dataset on the Hub, and its class names."""
     table = load_split(name, name, split)
     kinds = {type(kind).__name__: column for column, kind in reversed(table.features.items())}
     if not {"Image", "ClassLabel"} <= set(kinds):
         raise ConfigError(f"{name} must have an Image and a ClassLabel column, got {', '.join(table.features)}")
     image, label = kinds["Image"], kinds["ClassLabel"]
-    if min(table[label], default=0) < 0:  # some keep the answers of their test to themselves
+    if min(table[label], default=0) < 0:  # some datasets withhold their test labels
         raise ConfigError(f"{name}:{split} contains unlabeled images. Use a dataset whose splits are all labeled.")
     examples = ((f"row {number} of {name}:{split}", row[image], row[label]) for number, row in enumerate(table, 1))
     return examples, table.features[label].names
 
 
 def read_images(examples: Iterable[Example], side: int, place: str) -> tuple[list[Any], Tensor]:
-    """Arrays of one size, and the numbers of their classes.
+    """Decode images into arrays of equal size, and return them with their class indices.
 
-    An array is (height, width, 3) bytes; or (height, width) floats, for images whose values need not be 0 to 255.
+    An array is uint8 of shape (height, width, 3), or float of shape (height, width) if the image has more than 8 bits.
 
     Args:
-        examples: the images.
-        side: what they are scaled to, side x side pixels; 0: they are of one size as they are.
-        place: where they are from, for errors.
+        examples: The images.
+        side: Resize the images to side x side pixels. With 0, they must already have the same size.
+        place: The source of the images, for error messages.
 
     Raises:
-        ConfigError: there are none, they differ in size, or one cannot be read.
+        ConfigError: If there are no images, their sizes differ, or one cannot be read.
     """
     arrays: list[Any] = []
     labels: list[int] = []
@@ -102,16 +102,16 @@ def read_images(examples: Iterable[Example], side: int, place: str) -> tuple[lis
 
 
 def range_of(arrays: Sequence[Any]) -> tuple[float, float]:
-    """The darkest and the brightest value of the floats among these arrays."""
+    """Return the minimum and the maximum over the float arrays."""
     floats = [array for array in arrays if array.ndim == 2]
     return min((float(a.min()) for a in floats), default=0), max((float(a.max()) for a in floats), default=0)
 
 
 def to_tensor(arrays: list[Any], darkest: float, brightest: float) -> Tensor:
-    """Bytes (count, 3, height, width): floats are scaled, darkest to 0 and brightest to 255. The list is emptied."""
+    """Convert arrays to uint8 (count, 3, height, width), emptying the list. Floats are rescaled to 0 to 255."""
     images = torch.empty((len(arrays), 3, *arrays[0].shape[:2]), dtype=torch.uint8)
     for number in reversed(range(len(arrays))):
-        image, array = images[number], arrays.pop()  # else there would be two of each
+        image, array = images[number], arrays.pop()  # pop to avoid holding two copies
         if array.ndim == 2:
             array = 255 * (array - darkest) / max(brightest - darkest, 1e-30)
             image[:] = torch.from_numpy(array.clip(0, 255).round())
@@ -121,7 +121,7 @@ def to_tensor(arrays: list[Any], darkest: float, brightest: float) -> Tensor:
 
 
 def as_trained(file: str | Path, config: Any) -> Any:
-    """An RGB image of Pillow's for transformers' pipeline, as the model with this config has seen such files."""
+    """Load a file as an RGB Pillow image for transformers' pipeline, converted as in training with this config."""
     from PIL import Image
 
     with Image.open(file) as image:
@@ -131,18 +131,18 @@ def as_trained(file: str | Path, config: Any) -> Any:
 
 
 def _pipeline_differs(image: Any) -> bool:
-    """Whether `image.convert("RGB")`, by which others read images, gives another picture than `_upright`."""
+    """Return whether `image.convert("RGB")`, which the pipeline uses, gives a different image than `_upright`."""
     if image.mode[0] in "IF":
         return True
     return bool(image.has_transparency_data) and image.convert("RGBA").getextrema()[3][0] < 255
 
 
 def _upright(image: Any) -> Any:
-    """The image as it is looked at: turned as the camera was, and on white where it is transparent."""
+    """Return the image as a viewer shows it: rotated according to EXIF, with transparent areas on white."""
     from PIL import Image, ImageOps
 
     image = ImageOps.exif_transpose(image)
-    if image.mode[0] in "IF":  # 16 or 32 bits a pixel, or floats: Pillow would cut them off at 255
+    if image.mode[0] in "IF":  # 16-bit, 32-bit or float pixels, which Pillow would clip at 255
         return image.convert("F")
     if image.has_transparency_data:
         white = Image.new("RGBA", image.size, "white")

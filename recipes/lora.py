@@ -39,7 +39,7 @@ class Settings:
 
 
 @dataclass
-class Arguments(DecentTrainingArguments):  # (*) in the place of TrainingArguments
+class Arguments(DecentTrainingArguments):  # (*) instead of TrainingArguments
     """The Trainer's flags, with defaults for a run of minutes on CPUs."""
 
     max_steps: int = 150
@@ -53,7 +53,7 @@ class Arguments(DecentTrainingArguments):  # (*) in the place of TrainingArgumen
     report_to: str = "none"
     # Without use_cpu, each process would train alone on a machine without GPUs.
     use_cpu: bool = not torch.cuda.is_available()
-    # With True the plain Trainer logs evaluation losses times the number of workers; ours always sets False.
+    # With True, the plain Trainer multiplies the logged evaluation loss by the world size. DecentTrainer sets False.
     average_tokens_across_devices: bool = False
 
 
@@ -67,7 +67,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
     encoder = classifier(AutoModelForSequenceClassification, path, train_set.names)
     train_set, test_set = (part.in_order(encoder.config.id2label.values()) for part in (train_set, test_set))
     with_padding(tokenizer, encoder)
-    model = with_adapters(encoder, settings.rank, "SEQ_CLS", settings.target_modules)  # (*) with one A for all workers
+    model = with_adapters(encoder, settings.rank, "SEQ_CLS", settings.target_modules)  # (*) freezes LoRA's A
 
     def encoded(part: Labelled) -> list[dict[str, Any]]:
         tokens = tokenizer(part.inputs, truncation=True, max_length=settings.length)
@@ -88,7 +88,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
     trainer.save_model()
     run = run_of_trainer(trainer, f"LoRA of rank {settings.rank}, {len(train_set.names)} classes")
     if trainer.is_world_process_zero():
-        encoder.config.save_pretrained(str(arguments.output_dir))  # the classes' names, which an adapter does not have
+        encoder.config.save_pretrained(str(arguments.output_dir))  # adapters do not store the class names
         merged = Path(str(arguments.output_dir), "merged")
         model.merge_and_unload().save_pretrained(merged)
         tokenizer.save_pretrained(merged)

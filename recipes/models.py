@@ -1,4 +1,4 @@
-"""New language models and image classifiers by their sizes, and models that there are."""
+"""Create language models and image classifiers of a given size, and load pretrained ones."""
 
 import math
 from collections.abc import Sequence
@@ -20,17 +20,17 @@ from decent_opt.errors import ConfigError
 
 
 def new_model(arch: str, layers: int, width: int, heads: int, context: int, tokenizer: Any) -> Any:
-    """A GPT-2 or Llama-style model with fresh weights, tied embeddings and no dropout.
+    """Create a randomly initialized GPT-2 or Llama-style model with tied embeddings and no dropout.
 
     Args:
         arch: "gpt2" or "llama".
-        layers, width, heads, context: sizes; `width` is the hidden size.
-        tokenizer: gives the vocabulary, and is told how long a text may be.
+        layers, width, heads, context: The model's dimensions. `width` is the hidden size.
+        tokenizer: Provides the vocabulary. Its `model_max_length` is set to `context`.
     """
     end = tokenizer.eos_token_id
     config: dict[str, Any] = {"vocab_size": len(tokenizer), "bos_token_id": end, "eos_token_id": end}
     config["pad_token_id"] = tokenizer.pad_token_id
-    # The usual 0.02 was meant for GPT-2's width of 768; in much smaller models plain SGD hardly moves with it.
+    # The usual 0.02 was meant for GPT-2's width of 768; with it, plain SGD barely trains much smaller models.
     config["initializer_range"] = 0.02 * math.sqrt(768 / width)
     if arch == "gpt2":
         config |= {"n_layer": layers, "n_embd": width, "n_head": heads, "n_positions": context}
@@ -40,29 +40,29 @@ def new_model(arch: str, layers: int, width: int, heads: int, context: int, toke
         config |= {"num_hidden_layers": layers, "hidden_size": width, "intermediate_size": 4 * width}
         config |= {"num_attention_heads": heads, "max_position_embeddings": context}
         model = AutoModelForCausalLM.from_config(LlamaConfig(**config, tie_word_embeddings=True))
-    # Who writes with the model asks for 256 tokens, unless he is told what it can do.
+    # Without a limit, text generation would request 256 tokens, which may exceed the context.
     tokenizer.model_max_length = model.generation_config.max_length = context
-    model.loss_type = "ForCausalLM"  # transformers finds it out by itself, but says that it had to
+    model.loss_type = "ForCausalLM"  # transformers would fall back to this, but with a warning
     return model
 
 
 def image_classifier(
     name: str, shape: Sequence[int], classes: Sequence[str], *, layers: int, width: int, heads: int, patch: int = 0
 ) -> Any:
-    """A ViT with fresh weights, or a pretrained model with a classifier for these classes.
+    """Create a randomly initialized ViT, or load a pretrained model with a head for these classes.
 
     Args:
-        name: of the pretrained one: a folder or a hub name; "" for a new ViT, for which the rest is.
-        shape: channels, height and width of the images.
-        patch: side of a patch in pixels; 0: a quarter of the image's.
+        name: The folder or Hub name of a pretrained model, or "" for a new ViT, which the keyword arguments configure.
+        shape: The channels, height and width of the images.
+        patch: The patch size in pixels, or 0 for a quarter of the image size.
 
     Raises:
-        ConfigError: the pretrained model takes other images, or these cannot be cut into such patches; or as
-            `pretrained`.
+        ConfigError: If the pretrained model cannot be loaded or does not accept this shape, or if the images cannot be
+            divided into such patches.
     """
     if name:
         model = classifier(AutoModelForImageClassification, name, classes)
-        try:  # some take images of any size, whatever their config says
+        try:  # some models accept images of any size, whatever their config says
             with torch.no_grad():
                 model(pixel_values=torch.zeros(1, *shape))
         except (ValueError, RuntimeError) as error:
@@ -81,36 +81,36 @@ def image_classifier(
 
 
 def classifier(kind: Any, name: str, classes: Sequence[str]) -> Any:
-    """A model whose `config.id2label` names these classes.
+    """Load a pretrained model whose `config.id2label` names these classes.
 
-    One that was trained on them keeps its classifier and their order, which need not be that of `classes`. Any other
-    gets a new classifier, also where it has one for as many.
+    A model that was trained on the same classes keeps its head and its class order, which may differ from that of
+    `classes`. Any other model gets a new head, even if its old one has the right size.
 
     Args:
-        kind: an `AutoModelFor...Classification`.
-        name: of the model: a folder or a hub name.
+        kind: An `AutoModelFor...Classification` class.
+        name: The model's folder or Hub name.
 
     Raises:
-        ConfigError: as `pretrained`.
+        ConfigError: If the model cannot be loaded.
     """
     known = pretrained(AutoConfig, name).id2label or {}
     own = [known[number] for number in sorted(known)]
     keeps = sorted(own) == sorted(classes)
     names = own if keeps else list(classes)
     model = pretrained(kind, name, dtype=torch.float32, ignore_mismatched_sizes=True, **_labels(names))
-    if not keeps and len(own) == len(names):  # of another size it is new already
+    if not keeps and len(own) == len(names):  # a head of another size has already been reinitialized
         _renew(model)
     return model
 
 
 def _labels(names: Sequence[str]) -> dict[str, Any]:
-    """What a config says of classes, both ways."""
+    """Return the config entries that map between class names and indices."""
     numbers = {name: number for number, name in enumerate(names)}
     return {"num_labels": len(names), "id2label": dict(enumerate(names)), "label2id": numbers}
 
 
 def _renew(model: nn.Module) -> None:
-    """Fresh weights for all that stands on the base model."""
+    """Reinitialize all linear layers outside the base model."""
     for name, part in model.named_children():
         if name != getattr(model, "base_model_prefix", ""):
             for layer in part.modules():
@@ -121,7 +121,7 @@ def _renew(model: nn.Module) -> None:
 
 
 def with_padding(tokenizer: Any, model: Any) -> None:
-    """Let a decoder's tokenizer fill up short texts, and tell the model by what."""
+    """Set the padding token of a tokenizer and a model that lack one, as decoders often do."""
     if tokenizer.pad_token is None:
         tokenizer.pad_token = tokenizer.eos_token
     if model.config.pad_token_id is None:
@@ -129,17 +129,17 @@ def with_padding(tokenizer: Any, model: Any) -> None:
 
 
 def with_adapters(model: Any, rank: int, task: str, targets: Sequence[str] | None = None) -> Any:
-    """The model with LoRA's adapters, which alone are trained.
+    """Add LoRA adapters to the model and freeze its base weights.
 
-    An adapter is B A. All workers keep the A that they begin with, so that their average is that of what the adapters
-    do. Where both were trained the test loss was higher.
+    An adapter is a product B A. A is frozen at its initial value on all workers, so averaging B averages the products.
+    Training both matrices gave a higher test loss.
 
     Args:
-        task: as peft calls it, "SEQ_CLS" or "CAUSAL_LM".
-        targets: names of the layers to adapt; None: what peft takes for this kind of model.
+        task: peft's task type, "SEQ_CLS" or "CAUSAL_LM".
+        targets: The names of the layers to adapt, or None for peft's default for this architecture.
 
     Raises:
-        ConfigError: peft is missing, or does not know the model.
+        ConfigError: If peft is not installed or does not support the model.
     """
     try:
         from peft import LoraConfig, TaskType, get_peft_model
@@ -158,17 +158,17 @@ def with_adapters(model: Any, rank: int, task: str, targets: Sequence[str] | Non
 
 
 def side_of(name: str) -> int:
-    """The side in pixels of the images that a pretrained model is for; 0 if it is for any, or for no name."""
+    """Return the image size in pixels that a pretrained model expects, or 0 if it has none or `name` is empty."""
     size = getattr(pretrained(AutoConfig, name), "image_size", 0) if name else 0
     return size if isinstance(size, int) else size[0]
 
 
 def pretrained(kind: Any, name: str, **options: Any) -> Any:
-    """`kind.from_pretrained(name, **options)`.
+    """Call `kind.from_pretrained(name, **options)`, and shorten its errors.
 
     Raises:
-        ConfigError: there is no such folder or hub name, or what is there is no such model. transformers says it in
-            ten lines, on every worker.
+        ConfigError: If the folder or Hub name does not exist or holds no such model. The original error would print
+            about ten lines on every worker.
     """
     try:
         return kind.from_pretrained(name, **options)

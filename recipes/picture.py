@@ -1,4 +1,4 @@
-"""The demo's picture: loss against steps, and the same losses against the bytes that a worker had sent by then."""
+"""Plot the loss against steps, and against the bytes that a worker has sent so far."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -8,13 +8,13 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-# Told apart by everybody, also in grey (Okabe and Ito's palette, then repeated).
+# Based on the Okabe-Ito palette, which is colorblind-safe and readable in grayscale. Colors repeat if needed.
 COLOURS = ("#000000", "#0072B2", "#D55E00", "#999999", "#009E73", "#CC79A7", "#56B4E9", "#E69F00")
 STYLES: tuple[Any, ...] = ("--", "-", ":", "-.")
 
 
 class Curve(Protocol):
-    """What is drawn of a row."""
+    """The attributes of a run that are plotted."""
 
     @property
     def group(self) -> str: ...
@@ -25,7 +25,7 @@ class Curve(Protocol):
 
 
 def draw(rows: Sequence[Curve], path: Path) -> None:
-    """Save the picture: a colour for each method, a line style for each group."""
+    """Save the plot, with one color per method and one line style per group."""
     colours = {name: COLOURS[i % len(COLOURS)] for i, name in enumerate(dict.fromkeys(r.name for r in rows))}
     styles = {group: STYLES[i % len(STYLES)] for i, group in enumerate(dict.fromkeys(r.group for r in rows))}
     figure = Figure(figsize=(10, 4.6), layout="constrained")
@@ -38,10 +38,10 @@ def draw(rows: Sequence[Curve], path: Path) -> None:
         if sent[-1]:
             by_bytes.plot([b / 1e6 for b in sent if b], [x for x, b in zip(losses, sent, strict=True) if b], **look)
         else:
-            by_bytes.axhline(losses[-1], **look)  # its last loss, at any number of bytes
+            by_bytes.axhline(losses[-1], **look)  # it sent nothing, so draw its final loss as a line
             place = {"xy": (0.01, losses[-1]), "xycoords": ("axes fraction", "data"), "va": "bottom"}
             by_bytes.annotate(_plain(f"{row.group}: no communication"), **place, fontsize="small", color=look["color"])
-    # The fall from an untrained model's loss would hide all the rest.
+    # Crop the untrained model's loss, which would dwarf the rest of the curve.
     by_step.set_ylim(top=0.1 + max(row.curve[min(1, len(row.curve) - 1)][1] for row in rows))
     by_step.set(xlabel="step", ylabel="validation loss")
     by_bytes.set(xlabel="MB sent per worker (log scale)", xscale="log")
@@ -57,12 +57,12 @@ def draw(rows: Sequence[Curve], path: Path) -> None:
 
 
 def tidy(axes: Any) -> None:
-    """A light grid, and no frame."""
+    """Add a light grid, and remove the top and right spines."""
     axes.grid(True, which="major", color="#dddddd", linewidth=0.6)
     axes.set_axisbelow(True)
     axes.spines[["top", "right"]].set_visible(False)
 
 
 def _plain(text: str) -> str:
-    """Between two dollars matplotlib would read a formula."""
+    """Escape dollar signs, which matplotlib would parse as math."""
     return text.replace("$", r"\$")

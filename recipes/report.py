@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def draw(rows: Sequence["Curve"], path: Path) -> None:
-    """See `picture.draw`; matplotlib takes 0.4 s to import, and one worker alone draws."""
+    """Call `picture.draw`. The import is lazy because matplotlib takes 0.4 s to load and only one worker plots."""
     from decent_opt.recipes import picture
 
     picture.draw(rows, path)
@@ -28,17 +28,18 @@ def draw(rows: Sequence["Curve"], path: Path) -> None:
 
 @dataclass
 class Run:
-    """One training run. Losses and accuracies are of the workers' average; bytes are those of this worker.
+    """The results of one training run. Losses and accuracies are those of the averaged model; bytes are this worker's.
 
     Attributes:
-        group, name: what was trained, and how; they name the run in table and picture.
-        workers, steps, warmup_steps, parameters: `parameters` are those that are trained.
-        loss, accuracy: on the whole test data at the end; `accuracy` is None where there are no classes.
-        curve: (step, loss on a sample of the test data, bytes sent so far).
-        rounds, distance: rounds of gossip; the workers' distance to their average before the final one.
-        seconds: of training, without evaluation.
-        gradient_bytes: of an element in the all-reduce that the run is compared with; 4 is that of DDP in fp32.
-        counted_after: bytes and rounds are of the steps after this one, such as that from which the run was resumed.
+        group, name: The task and the method, which label the run in the table and the plot.
+        workers, steps, warmup_steps, parameters: Counts. `parameters` includes only trainable ones.
+        loss, accuracy: Final values on the whole test set. `accuracy` is None unless the task is classification.
+        curve: Tuples of (step, loss on a sample of the test set, bytes sent so far).
+        rounds: The number of parameter syncs.
+        distance: The consensus distance before the final averaging.
+        seconds: The training time, without evaluation.
+        gradient_bytes: The bytes per element in the baseline all-reduce, which is 4 for DDP in fp32.
+        counted_after: Bytes and rounds cover only the steps after this one, such as the step a run resumed from.
     """
 
     group: str
@@ -59,9 +60,9 @@ class Run:
     counted_after: int = 0
 
     def count(self, records: Iterable[RoundRecord]) -> None:
-        """Take rounds and bytes from a monitor's records."""
+        """Add up the rounds and bytes in a monitor's records."""
         kept = list(records)
-        if len(kept) == Monitor().records.maxlen and kept[0].step > 1:  # it has forgotten the earlier ones
+        if len(kept) == Monitor().records.maxlen and kept[0].step > 1:  # the monitor has dropped earlier records
             self.counted_after = kept[0].step
             kept = [record for record in kept if record.step > self.counted_after]
         for record in kept:
@@ -72,21 +73,21 @@ class Run:
 
     @property
     def all_reduce_ratio(self) -> float:
-        """How many times more bytes an all-reduce at every step sends after the warm-up; 0 if none are sent."""
+        """The bytes of an all-reduce at every step divided by this run's, after the warm-up; 0 if it sent none."""
         every_step = ring_all_reduce_bytes(self.gradient_bytes * self.parameters, self.workers)
         steps = self.steps - max(self.warmup_steps, self.counted_after)
         return every_step * steps / self.bytes_after_warmup if self.bytes_after_warmup else 0
 
 
 def print_whole(table: Table, console: Console) -> None:
-    """Print a table as wide as its cells need: rich would cut them to the width of the console."""
+    """Print a table at its full width. By default, rich would truncate cells to fit the console."""
     table.width = console.measure(table, options=console.options.update_width(10_000)).maximum
     console.print(table, crop=False)
 
 
 def report(runs: Sequence[Run], folder: str = "", console: Console | None = None) -> None:
-    """Print the table; with a folder, save `report.png` and `report.json` there."""
-    # As `Text`: of a plain string rich takes what stands in square brackets for its own.
+    """Print the table of results. If a folder is given, save `report.png` and `report.json` there."""
+    # Use `Text`, because rich would parse square brackets in a plain string as markup.
     title = Text(f"{runs[0].group}, {runs[0].parameters:,} trained parameters")
     table = Table(box=box.SIMPLE_HEAD, title=title)
     columns = ("method", "workers", "steps", "test loss", "accuracy", "MB sent", "of all-reduce", "rounds", "s")

@@ -1,6 +1,6 @@
-"""The rows of tables as programs and people save them: CSV, JSON and workbooks, each row with its place in the file.
+"""Parse the rows of CSV files, JSON files and Excel workbooks, each with its location in the file.
 
-Nothing is guessed: a table that can be read in two ways is refused by a ValueError, whose sentence names the row.
+Nothing is guessed: an ambiguous table raises a ValueError that names the row.
 """
 
 import csv
@@ -17,20 +17,20 @@ from typing import Any
 from decent_opt.recipes.files import check_size
 
 Row = tuple[str, dict[str, Any]]  # "line 7", and its cells by column
-HEADER_WITHIN = 50  # rows: a title and notes may stand above the header
-_WHOLE = re.compile(r"^([+-]?\d+)\.0+$")  # pandas writes 1.0 for 1 where a column has gaps
+HEADER_WITHIN = 50  # rows to search for the header, which may follow a title and notes
+_WHOLE = re.compile(r"^([+-]?\d+)\.0+$")  # pandas writes 1.0 for 1 if a column has missing values
 _QUOTED = re.compile(r'"(?:[^"]|"")*"')
 
 
 def csv_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
-    """`csv_lines` of a table that is in memory."""
+    """Parse a CSV table that is in memory; see `csv_lines`."""
     return csv_lines(lambda: io.StringIO(text, newline=""), columns)
 
 
 def csv_lines(read: Callable[[], Iterator[str]], columns: Sequence[str]) -> Iterator[Row]:
-    """Rows between whose cells stand commas, semicolons, tabs, bars, or what a first line `sep=` names.
+    """Parse rows separated by commas, semicolons, tabs, pipes, or the delimiter that a first line `sep=` specifies.
 
-    Each call of `read` gives the table's lines from the first one on.
+    Each call of `read` must return a new iterator over all lines of the table.
     """
     if not any(line.strip() for line in read()):
         return iter(())
@@ -92,7 +92,7 @@ def json_rows(text: str, columns: Sequence[str]) -> Iterator[Row]:
 
 
 def json_lines(lines: Iterable[str], columns: Sequence[str]) -> Iterator[Row]:
-    """`json_rows` of an object a line, one line at a time."""
+    """Parse JSON Lines one line at a time. This is a streaming version of `json_rows`."""
     placed = ((f"line {number}", line) for number, line in enumerate(lines, 1))
     return _objects(((place, _parse(place, line, columns)) for place, line in placed if line.strip()), columns)
 
@@ -114,7 +114,7 @@ def advice_for_chats(names: Iterable[str]) -> str:
 
 
 def workbook_rows(file: Path, columns: Sequence[str], sheet: str = "") -> Iterator[Row]:
-    """Rows of the sheet that has these columns, as .xlsx files hold them; of formulas their last result."""
+    """Yield the rows of the .xlsx sheet that has these columns. Formulas yield their last saved result."""
     try:
         import openpyxl
     except ImportError:
@@ -129,25 +129,25 @@ def workbook_rows(file: Path, columns: Sequence[str], sheet: str = "") -> Iterat
                 if damaged := parts.testzip():
                     raise ValueError(f"its member {damaged} is corrupt")
             book = openpyxl.load_workbook(stream, read_only=True, data_only=True)
-        except Exception as error:  # of many kinds, for other files that are zipped, too
+        except Exception as error:  # openpyxl raises many types, also for zip files that are not workbooks
             raise ValueError(f"not a readable workbook ({error}). Save it as .xlsx or CSV.") from None
         sheets = {one.title: one for one in book.worksheets if sheet in ("", one.title)}
         if not sheets:
             raise ValueError(f"the sheet must be one of {', '.join(book.sheetnames)}, got {sheet!r}")
         heads = []
         for title, one in sheets.items():
-            one.reset_dimensions()  # some programs write wrong ones
+            one.reset_dimensions()  # some programs write wrong dimensions
             rows = islice(one.iter_rows(values_only=True), HEADER_WITHIN)
             heads += [(title, number, ["" if x is None else str(x) for x in row]) for number, row in enumerate(rows, 1)]
         title, header_row, header = _header(heads, columns)
         if len(fitting := {other for other, _, cells in heads if not _missing(cells, columns)}) > 1:
             raise ValueError(f"several sheets have these columns. Select one, as in {file}:{min(fitting)}")
         below = enumerate(sheets[title].iter_rows(min_row=header_row + 1), header_row + 1)
-        # What stands beside the table is a remark.
+        # Cells to the right of the table are treated as comments.
         names = columns_of(header, columns)
         shown = ((f"row {number}", [_shown(cell) for cell in row[: len(header)]]) for number, row in below)
         for place, cells in _below(header, shown, columns):
-            if None in cells.values():  # which ends the reading, so the workbook is opened again once
+            if None in cells.values():  # the caller stops at an empty cell, so this reopens the file only once
                 stream.seek(0)
                 formulas = openpyxl.load_workbook(stream, read_only=True)[title]
                 empty = {column: header.index(name) for column, name in names.items() if cells[column] is None}
@@ -156,7 +156,7 @@ def workbook_rows(file: Path, columns: Sequence[str], sheet: str = "") -> Iterat
 
 
 def _refuse_formula(sheet: Any, place: str, empty: dict[str, int]) -> None:
-    """Raise `ValueError` if one of these columns, each with its place in the row, has a formula without a result."""
+    """Raise `ValueError` if one of these cells, given as {column: index}, is a formula without a saved result."""
     for column, at in empty.items():
         if sheet.cell(int(place.removeprefix("row ")), at + 1).data_type == "f":
             raise ValueError(
@@ -166,16 +166,16 @@ def _refuse_formula(sheet: Any, place: str, empty: dict[str, int]) -> None:
 
 
 def same(name: str) -> str:
-    """What names have in common that a reader takes for one.
+    """Normalize a name so that spelling variants compare equal.
 
-    Case, width, spaces, a full stop, and .0 behind a number are left out.
+    This ignores case, character width, extra whitespace, a trailing period, and ".0" after an integer.
     """
     plain = " ".join(unicodedata.normalize("NFKC", name).casefold().split())
     return _WHOLE.sub(r"\1", plain.rstrip(" .") or plain)
 
 
 def _top(text: str, mark: str) -> Iterator[tuple[str, int, list[str]]]:
-    """The first rows as they are if this is the separator, each with it and the number of its line."""
+    """Parse the first rows with this delimiter, and yield (delimiter, line number, cells) for each."""
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=mark, skipinitialspace=True)
     for cells in islice(reader, HEADER_WITHIN):
         yield mark, reader.line_num, cells
@@ -187,7 +187,7 @@ def _missing(header: Sequence[str], columns: Sequence[str]) -> list[str]:
 
 
 def _header(heads: Sequence[tuple[str, int, list[str]]], columns: Sequence[str]) -> tuple[str, int, list[str]]:
-    """The first of these rows that has all columns; each with the separator or sheet, and the line, that it is from."""
+    """Return the first candidate row that has all columns. A candidate is (delimiter or sheet, line number, cells)."""
     best = min(heads, key=lambda head: len(_missing(head[2], columns)), default=("", 0, []))
     if missing := _missing(best[2], columns):
         there = f", only {', '.join(best[2]):.100}" if best[2] else ""
@@ -198,7 +198,7 @@ def _header(heads: Sequence[tuple[str, int, list[str]]], columns: Sequence[str])
 
 
 def columns_of(names: Sequence[str], columns: Sequence[str]) -> dict[str, str]:
-    """What a table calls these columns; without those that it lacks."""
+    """Map each of these columns to its spelling in the table, omitting those that the table lacks."""
     found = {}
     for column in columns:
         alike = [column] if names.count(column) == 1 else [name for name in names if same(name) == same(column)]
@@ -212,7 +212,7 @@ def columns_of(names: Sequence[str], columns: Sequence[str]) -> dict[str, str]:
 def _below(
     header: Sequence[str], rows: Iterable[tuple[str, list[Any]]], columns: Sequence[str], hint: str = ""
 ) -> Iterator[Row]:
-    """The rows under a header, without the empty ones."""
+    """Yield the non-empty rows below a header."""
     places = {column: header.index(name) for column, name in columns_of(header, columns).items()}
     for place, cells in rows:
         filled = [number for number, cell in enumerate(cells, 1) if not _blank(cell)]
@@ -229,9 +229,9 @@ def _blank(cell: Any) -> bool:
 
 
 def _quotes_are_text(lines: Iterable[str], header_line: int, separators: int) -> bool:
-    """Whether a table with tabs was written without quoting, as many are.
+    """Return whether a tab-separated table was written without quoting, as many are.
 
-    It was if every line is a whole row, and a quotation mark stands where none does if they enclose cells.
+    That is the case if every line is a complete row and some quotation mark is invalid under CSV's quoting rules.
     """
     stray = False
     for line in filter(str.strip, islice(lines, header_line, None)):
@@ -257,13 +257,13 @@ def _parse(place: str, text: str, columns: Sequence[str]) -> Any:
 
 
 def _single_object(text: str, columns: Sequence[str]) -> dict[str, Any] | None:
-    """The object that is all of a text, on one line or on several; None where a line is an object by itself."""
+    """Parse a text that is a single JSON object, on one or more lines. Return None otherwise, as for JSON Lines."""
     first, _, others = text.strip().partition("\n")
     try:
         if others and isinstance(_parse("", first, columns), dict):
             return None
     except ValueError:
-        pass  # an object may begin here
+        pass  # the line may be the start of a multi-line object
     try:
         whole = _parse("", text, columns)
     except ValueError:
@@ -273,22 +273,22 @@ def _single_object(text: str, columns: Sequence[str]) -> dict[str, Any] | None:
 
 def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     entry = dict(pairs)
-    if len(entry) < len(pairs):  # Python would take the last one
+    if len(entry) < len(pairs):  # json would silently keep the last value
         raise ValueError("duplicate key in an object")
     return entry
 
 
 def _shown(cell: Any) -> Any:
-    """A workbook's cell as the spreadsheet shows it; a date stays one."""
+    """Return a cell's value as the spreadsheet displays it. Dates are returned unchanged."""
     value = cell.value
     if isinstance(value, bool):
         return str(value).upper()
     if isinstance(value, int | float):
         form = str(cell.number_format)
-        if re.fullmatch("0{2,}", form):  # a number of some digits: 007
+        if re.fullmatch("0{2,}", form):  # zero-padded, such as 007
             return f"{value:0{len(form)}.0f}"
         if percent := re.fullmatch(r"0(?:\.(0+))?%", form):
             return f"{value:.{len(percent[1] or '')}%}"
         return str(value) if isinstance(value, int) else f"{value:.15g}"
-    # This is how workbooks write the first half of a Windows line break.
+    # Workbooks escape the carriage return of a Windows line ending like this.
     return value.replace("_x000D_", "\r") if isinstance(value, str) else value

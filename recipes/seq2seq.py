@@ -33,7 +33,7 @@ from decent_opt.recipes.trainer_report import Start, parse_flags, run_of_trainer
 from decent_opt.recipes.workers import leave_together, one_first
 
 
-class DecentSeq2SeqTrainer(DecentTrainerMixin, Seq2SeqTrainer):  # (*) a subclass of your own goes the same way
+class DecentSeq2SeqTrainer(DecentTrainerMixin, Seq2SeqTrainer):  # (*) the mixin also works with your own subclass
     """The Seq2SeqTrainer with decent-opt's communication."""
 
 
@@ -54,7 +54,7 @@ class Settings:
 
 
 @dataclass
-class Arguments(DecentArguments, Seq2SeqTrainingArguments):  # (*) the flag --decent_opt
+class Arguments(DecentArguments, Seq2SeqTrainingArguments):  # (*) adds --decent_opt
     """The Trainer's flags, with defaults for a run of minutes on CPUs."""
 
     max_steps: int = 200
@@ -69,7 +69,7 @@ class Arguments(DecentArguments, Seq2SeqTrainingArguments):  # (*) the flag --de
     report_to: str = "none"
     # Without use_cpu, each process would train alone on a machine without GPUs.
     use_cpu: bool = not torch.cuda.is_available()
-    # With True the plain Trainer logs evaluation losses times the number of workers; ours always sets False.
+    # With True, the plain Trainer multiplies the logged evaluation loss by the world size. The mixin sets False.
     average_tokens_across_devices: bool = False
 
 
@@ -88,7 +88,7 @@ def train(settings: Settings, arguments: Arguments) -> Run:
         labels = tokenizer(text_target=list(targets), truncation=True, max_length=settings.length)["input_ids"]
         return [{**{k: inputs[k][i] for k in inputs}, "labels": labels[i]} for i in range(len(pairs))]
 
-    # Others ask it for 20 tokens, unless it says how long its answers are.
+    # Without this, `generate` on the saved model would stop after 20 tokens.
     model.generation_config.max_new_tokens = settings.length
 
     with one_first():
@@ -114,7 +114,7 @@ def load_pairs(data: str = "", test: str = "") -> tuple[list[tuple[str, ...]], l
     """Return the (source, target) pairs for training and for testing.
 
     Raises:
-        ConfigError: a file is missing or has no such columns, or the default text is not installed.
+        ConfigError: If a file is missing or lacks these columns, or the default text is not installed.
     """
     if bool(data) != bool(test):
         raise ConfigError("--data and --test must be given together. Pass both, or neither for the default data.")

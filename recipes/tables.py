@@ -1,4 +1,4 @@
-"""Columns of a table: a file as spreadsheets, pandas and people write it, or a data set of the hub."""
+"""Read the columns of a table, either from a file or from a dataset on the Hub."""
 
 import unicodedata
 import zipfile
@@ -23,39 +23,39 @@ from decent_opt.recipes.rows import (
 
 JSON = {".json", ".jsonl", ".ndjson", ".jsonlines", ".jl"}
 ENDINGS = JSON | {".csv", ".tsv", ".tab", ".xlsx", ".xlsm"}
-# Files of the package `datasets`, and of pandas, by their first bytes and as `datasets` calls them.
+# Magic numbers of the files that `datasets` and pandas write, with the format's name in `datasets`.
 ARROW = {b"PAR1": "parquet", b"ARROW1": "arrow", b"\xff\xff\xff\xff": "arrow"}
 
-# What a spreadsheet shows in the place of a value that it could not compute.
+# The error values of spreadsheet formulas.
 _FAILED = {"#N/A", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!"}
 
 
 def read_columns(name: str, columns: Sequence[str]) -> list[tuple[str, ...]]:
-    """The rows, each with the text of these columns: `read_rows` without their places."""
+    """Return the text of these columns for each row, as `read_rows` does but without locations."""
     return [texts for _, texts in read_rows(name, columns)]
 
 
 def read_rows(name: str, columns: Sequence[str]) -> list[tuple[str, tuple[str, ...]]]:
-    """The rows, each with its place ("line 7 of a.csv") and the text of these columns.
+    """Return each row's location, such as "line 7 of a.csv", and the text of these columns.
 
     Args:
-        name: of a file: a workbook (.xlsx); parquet or Arrow; JSON (.json, .jsonl, .ndjson), an object a row, on lines
-            or in a list; anything else is CSV with a header. Text may be packed, as in a.csv.gz. "reviews.csv:cp1252"
-            names an encoding that is not Unicode, "book.xlsx:Sheet2" a sheet. Where there is no such file,
-            "ag_news:train" is the split `train` of the data set `ag_news` on the hub, or in a folder of this name. A
-            folder may be one that `datasets` has saved.
-        columns: which there have to be; others are left out. Spaces around the column `label` are, too.
+        name: A workbook (.xlsx), a Parquet or Arrow file, or JSON (.json, .jsonl, .ndjson) with one object per row, on
+            separate lines or in a list. Any other file is read as CSV with a header. Text may be compressed, as in
+            a.csv.gz. "reviews.csv:cp1252" specifies a non-Unicode encoding, and "book.xlsx:Sheet2" a sheet. If no such
+            file exists, "ag_news:train" is the split `train` of the dataset `ag_news`, on the Hub or in a folder of
+            that name. A folder written by `Dataset.save_to_disk` also works.
+        columns: The required columns. Others are ignored. Whitespace around the values of `label` is stripped.
 
     Raises:
-        ConfigError: the file cannot be read, has no such columns or no rows, or a row lacks one of them.
+        ConfigError: If the file cannot be read, lacks a column, has no rows, or has a row with a missing value.
     """
     return list(each_row(name, columns, whole=True))
 
 
 def each_row(name: str, columns: Sequence[str], whole: bool = False) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """`read_rows`, one at a time: CSV and JSON lines in UTF-8, and what `datasets` reads, are not all in memory.
+    """Yield the rows of `read_rows` one at a time. UTF-8 CSV, UTF-8 JSON Lines and `datasets` formats are streamed.
 
-    `whole` is for those who keep all rows: text is read in one go, and refused if it is too large.
+    Set `whole` if you keep all rows. A text file is then read at once, and raises an error if it is too large.
     """
     files, detail = find(name)
     if len(files) > 1:
@@ -67,7 +67,7 @@ def each_row(name: str, columns: Sequence[str], whole: bool = False) -> Iterator
         for where, cells in _hub(name, columns) if on_hub else _file(Path(place), detail, columns, whole):
             texts = tuple(cell_text(where, column, cells.get(column)) for column in columns)
             empty = [column for column, text in zip(columns, texts, strict=True) if not text.strip()]
-            if empty and not on_hub:  # there some texts are empty lines, which belong to them
+            if empty and not on_hub:  # in Hub datasets, empty rows are legitimate blank lines
                 raise ValueError(f"{where} has no {empty[0]}")
             rows += 1
             yield f"{where} of {place}", texts
@@ -112,15 +112,15 @@ def _reading(place: str) -> Iterator[None]:
 
 
 def is_table(file: Path) -> bool:
-    """By its name, or by its first bytes."""
+    """Return whether a file is a table, judging by its extension or its magic number."""
     return ending(file) in ENDINGS or _arrow(file) is not None
 
 
 def load_split(name: str, place: str, split: str) -> Any:
-    """A split of a data set on the hub, or in a folder, which the user has called `name`.
+    """Load a split of the dataset `place`, from the Hub or a folder. `name` is the user's spelling, for errors.
 
     Raises:
-        ConfigError: there is none, or the package `datasets` is missing.
+        ConfigError: If the split does not exist, or the `datasets` package is not installed.
     """
     return _load(name, "not a file, a folder or a dataset on the Hub", place, split=split)
 
@@ -135,7 +135,7 @@ def _load(name: str, otherwise: str, kind: str, **options: Any) -> Any:
         ) from None
     try:
         return load_dataset(kind, **options)
-    except Exception as error:  # of many kinds: no network, no such name or split, one that needs a script
+    except Exception as error:  # many types: no network, an unknown name or split, a dataset that needs a script
         reason = " ".join(str(error).split())
         raise ConfigError(f"{name} is {otherwise} ({reason:.150})") from None
 
@@ -188,7 +188,7 @@ def _hub(name: str, columns: Sequence[str]) -> Iterator[Row]:
 
 
 def _saved(folder: str) -> Any:
-    """What `Dataset.save_to_disk` has written."""
+    """Load a folder that `Dataset.save_to_disk` has written."""
     if not Path(folder, "dataset_info.json").is_file():
         raise ValueError(f"this is a folder. Specify a split, as in {folder}:train")
     try:
@@ -208,15 +208,15 @@ def _dataset_rows(table: Any, columns: Sequence[str]) -> Iterator[Row]:
     for number, row in enumerate(zip(*(table[name] for name in names.values()), strict=True), 1):
         cells = dict(zip(names, row, strict=True))
         for column, known in classes.items():
-            if known:  # some keep the answers of their test to themselves, and write -1
+            if known:  # some datasets withhold their test labels and store -1
                 is_known = cells[column] is not None and cells[column] >= 0
                 cells[column] = known[cells[column]] if is_known else None
         yield f"row {number}", cells
 
 
 def cell_text(where: str, column: str, cell: Any) -> str:
-    """The text of a cell; a label without the spaces around it, and with accents in their usual form."""
-    if cell is None or cell != cell:  # NaN, which pandas writes for a gap, is not itself
+    """Return the text of a cell. Labels are stripped and normalized to NFC."""
+    if cell is None or cell != cell:  # NaN, which pandas writes for a missing value
         raise ValueError(f"{where} has no {column}")
     if not isinstance(cell, str | int | float) or cell in _FAILED:
         what = cell if isinstance(cell, str) else f"a {type(cell).__name__}"
@@ -224,6 +224,6 @@ def cell_text(where: str, column: str, cell: Any) -> str:
     text = str(cell)
     if not text.isascii() and any("\ud800" <= letter <= "\udfff" for letter in text):
         raise ValueError(f"{where} has an unpaired Unicode surrogate in its {column}. The text was probably truncated.")
-    if "\r" in text:  # the same table has them when it was saved on Windows
+    if "\r" in text:  # normalize line endings, so that a table saved on Windows reads the same
         text = text.replace("\r\n", "\n").replace("\r", "\n")
     return unicodedata.normalize("NFC", text.strip()) if column == "label" else text

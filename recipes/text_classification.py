@@ -78,7 +78,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
         path = settings.model or default_model()
         tokenizer = pretrained(AutoTokenizer, path)
         train_set, test_set = load_texts(settings.data, settings.test)
-        torch.manual_seed(settings.seed)  # the classifier on top is new, and starts alike on all workers
+        torch.manual_seed(settings.seed)  # all workers initialize the new classification head identically
         model = classifier(AutoModelForSequenceClassification, path, train_set.names)
         train_set, test_set = (part.in_order(model.config.id2label.values()) for part in (train_set, test_set))
         with_padding(tokenizer, model)

@@ -24,14 +24,14 @@ class Start(TrainerCallback):
     step = 0
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """The checkpoint is loaded by now."""
+        """Record the global step, which has been restored from the checkpoint by now."""
         self.step = state.global_step
 
 
 def parse_flags(program: str, settings: Any, training: Any, arguments: Sequence[str] | None = None) -> tuple[Any, Any]:
     """Parse the settings and the training arguments from a command line, by default that of this process.
 
-    Recipes write no checkpoints by default. A flag about them brings back the Trainer's own `save_strategy`, "steps".
+    Recipes write no checkpoints by default. Any checkpoint flag restores the Trainer's own `save_strategy`, "steps".
     """
     parser = HfArgumentParser((settings, training), prog=program)
     given, _ = parser.parse_known_args(arguments, Namespace(**dict.fromkeys(ABOUT_CHECKPOINTS)))  # None: not given
@@ -58,15 +58,15 @@ def run_of_trainer(trainer: Any, group: str) -> Run:
     run.counted_after = resumed = (trainer.pop_callback(Start) or Start()).step
     if (optimizer := _wrapper_of(trainer)) is not None:
         config = optimizer.rounds.config
-        before = steps - optimizer.decent_step  # from a plain Trainer's checkpoint the optimizer counts anew
+        before = steps - optimizer.decent_step  # decent_step restarts at 0 after a plain Trainer's checkpoint
         records = [replace(record, step=before + record.step) for record in optimizer.monitor.records]
-        for host in optimizer.rounds.transports[1:]:  # with host_size a worker's ranks take turns at the messages
+        for host in optimizer.rounds.transports[1:]:  # with host_size, the ranks of a host share the traffic
             run.workers //= host.size
             shares: Any = host.gather([sum(record.bytes_sent.values()) for record in records])
             records = [replace(r, bytes_sent={-1: sum(sizes)}) for r, *sizes in zip(records, *shares, strict=True)]
         run.name = describe(config)
         run.warmup_steps = before + config.warmup_steps
-        optimizer.close()  # its process group goes before the workers end, one by one
+        optimizer.close()  # destroy its process group before the workers start to exit
     else:
         sent = {-1: ring_all_reduce_bytes(4 * trained, workers)}
         records = [RoundRecord("gradient", step, -1, sent, sent, sent[-1]) for step in range(resumed + 1, steps + 1)]

@@ -1,4 +1,4 @@
-"""Who this process is among the workers that torchrun has started, and on which device."""
+"""Process group setup for the recipes: ranks, devices, and a coordinated start and shutdown."""
 
 import os
 import time
@@ -11,19 +11,19 @@ import torch.distributed as dist
 
 from decent_opt.errors import ConfigError
 
-LET_GO = 0.3  # seconds; without, one end in four failed on two cores with ten busy processes
+LET_GO = 0.3  # seconds; without this delay, one exit in four failed on two cores with ten busy processes
 
 
 def world() -> tuple[int, int]:
-    """(rank, number of workers); (0, 1) without torch.distributed."""
+    """Return (rank, world size), or (0, 1) if torch.distributed is not initialized."""
     return (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
 
 
 def shards_of(wanted: int) -> int:
-    """How many parts the data is cut into: what is wanted, or one per worker for 0.
+    """Return the number of data shards: `wanted`, or one per worker if it is 0.
 
     Raises:
-        ConfigError: there are more workers than parts; on all of them, not only on those that get none.
+        ConfigError: On every worker, if there are more workers than shards.
     """
     workers = world()[1]
     if 0 < wanted < workers:
@@ -32,7 +32,7 @@ def shards_of(wanted: int) -> int:
 
 
 def device_of(wanted: str = "auto") -> torch.device:
-    """The device of this rank: "cuda", "cpu", or "auto" for CUDA where there is a device."""
+    """Return this rank's device. `wanted` is "cuda", "cpu", or "auto" for CUDA if it is available."""
     if wanted == "cuda" or (wanted == "auto" and torch.cuda.is_available()):
         return torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
     return torch.device("cpu")
@@ -40,17 +40,17 @@ def device_of(wanted: str = "auto") -> torch.device:
 
 @contextmanager
 def leave_together() -> Iterator[None]:
-    """Around a whole run: a process group that is made in the block ends with it, when all workers are there.
+    """Wrap a whole run. On exit, wait for all workers and destroy the process group if it was created in the block.
 
-    Whoever leaves early does harm. A launcher ends the others as soon as one ends badly, also the one that still saves.
-    And Python aborts if it ends while a thread of gloo holds a tensor of the last all-reduce
-    (github.com/pytorch/pytorch/issues/190489). It needs Python's lock and a moment of the processor to let go.
+    A worker that exits early causes two problems. Python aborts if it exits while a gloo thread still holds a tensor of
+    the last all-reduce (github.com/pytorch/pytorch/issues/190489); that thread needs the GIL and some CPU time to
+    release it. And once one worker fails, the launcher terminates the others, including one that is still saving.
 
-    Once a process where Accelerate makes the group: it does not start another one.
+    If Accelerate creates the group, use this only once per process, because Accelerate does not create a second one.
     """
     made_outside = dist.is_initialized()
     yield
-    if dist.is_initialized() and not made_outside:  # not after a failure: NCCL would wait for what others still send
+    if dist.is_initialized() and not made_outside:  # skipped after an error, when NCCL would wait for its peers
         dist.barrier()
         dist.destroy_process_group()
         time.sleep(LET_GO)
@@ -58,22 +58,22 @@ def leave_together() -> Iterator[None]:
 
 @contextmanager
 def process_group(device: torch.device) -> Iterator[None]:
-    """Inside the block the workers of torchrun have a process group; without torchrun there is none."""
+    """Initialize the process group for the block if torchrun has started more than one worker."""
     if device.type == "cuda":
         torch.cuda.set_device(device)
     with leave_together():
         if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not dist.is_initialized():
-            # While one worker fetches a model for all, the others wait; NCCL would give up after 10 minutes.
+            # The other workers wait while one downloads a model, and NCCL's default timeout is only 10 minutes.
             dist.init_process_group("nccl" if device.type == "cuda" else "gloo", timeout=timedelta(hours=1))
         yield
 
 
 @contextmanager
 def one_first() -> Iterator[None]:
-    """One worker of each machine goes through the block before the others: it fills the caches for them. Collective.
+    """Run the block on local rank 0 first, so that it fills the caches for its host. All ranks must call this.
 
     Raises:
-        ConfigError: on all workers if the block fails on one: a file may be missing on one machine alone.
+        ConfigError: On all other workers if the block fails on one, for example if a file is missing on one host.
     """
     if not dist.is_initialized():
         yield

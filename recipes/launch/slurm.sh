@@ -1,33 +1,33 @@
 #!/usr/bin/env bash
-# One job on several hosts of a SLURM cluster. It goes on from its last checkpoint when a worker has died, when its time
-# is over, or when SLURM requeues it.
+# Run one job on several hosts of a SLURM cluster. It resumes from its last checkpoint after a worker fails, the time
+# limit is reached, or SLURM requeues it. Edit the lines marked with <-.
 #
 #     sbatch launch/slurm.sh lora.py --output_dir runs/lora --save_steps 50
 #
 # Activate your Python environment first: the job inherits it.
-# A script with the Trainer that you do not change: sbatch launch/slurm.sh -m decent_opt.run train.py --output_dir out
+# For an unmodified Trainer script: sbatch launch/slurm.sh -m decent_opt.run train.py --output_dir out
 #SBATCH --job-name=decent
-#SBATCH --nodes=2                # <- how many hosts
+#SBATCH --nodes=2                # <- number of hosts
 #SBATCH --ntasks-per-node=1      # torchrun starts the workers of a host
-#SBATCH --gpus-per-node=4        # <- their GPUs; leave out without any
-#SBATCH --cpus-per-task=32       # <- their cores
+#SBATCH --gpus-per-node=4        # <- GPUs per host; remove this line if there are none
+#SBATCH --cpus-per-task=32       # <- CPU cores per host
 #SBATCH --time=24:00:00
 #SBATCH --requeue
-#SBATCH --signal=B:USR1@120      # two minutes before the time is over, see `requeue`
-#SBATCH --open-mode=append       # a requeued job goes on in the same log
+#SBATCH --signal=B:USR1@120      # two minutes before the time limit; see `requeue`
+#SBATCH --open-mode=append       # a requeued job appends to the same log
 set -euo pipefail
 
-WORKERS=4                        # <- workers on each host: its GPUs
-RESTARTS=3                       # <- how often the run is started again after a failure
-# export GLOO_SOCKET_IFNAME=eth0 NCCL_SOCKET_IFNAME=eth0    # <- where hosts do not find each other: their interface
+WORKERS=4                        # <- workers per host: one per GPU
+RESTARTS=3                       # <- maximum number of restarts after failures
+# export GLOO_SOCKET_IFNAME=eth0 NCCL_SOCKET_IFNAME=eth0    # <- set the interface if hosts cannot connect
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
-# From SLURM 22.05 on srun does not take --cpus-per-task over from the job, and all workers of a host would share a core.
+# Since SLURM 22.05, srun does not inherit --cpus-per-task from the job, so all workers of a host would share one core.
 if [ -n "${SLURM_CPUS_PER_TASK:-}" ]; then export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK; fi
 
 FIRST=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
 PORT=$((20000 + SLURM_JOB_ID % 10000))              # two jobs may share a host
 
-# The last whole checkpoint below --output_dir: the Trainer writes trainer_state.json at its end.
+# Find the last complete checkpoint in --output_dir. The Trainer writes trainer_state.json last.
 output='' previous=''
 for word in "$@"; do
     case "$previous$word" in
@@ -43,8 +43,8 @@ last_checkpoint() {
     fi
 }
 
-# Only a run that has saved since it began is queued again: another would begin anew for ever. While bash waits for srun
-# in the background it hears the signal.
+# Requeue only if this job has saved a new checkpoint; otherwise it would repeat the same steps forever. srun runs in
+# the background so that bash can handle the signal while it waits.
 began=$(last_checkpoint)
 requeue() {
     if [ "$(last_checkpoint)" != "$began" ]; then scontrol requeue "$SLURM_JOB_ID" || true; fi
@@ -56,7 +56,7 @@ trap requeue USR1
 export FIRST PORT WORKERS
 for ((attempt = 0; ; attempt++)); do
     last=$(last_checkpoint)
-    # srun ends the other hosts' workers when one host fails. In single quotes, as each host has a number of its own.
+    # If one host fails, srun terminates the others. The single quotes let each host expand its own SLURM_NODEID.
     srun --kill-on-bad-exit=1 bash -c 'exec torchrun --nnodes "$SLURM_NNODES" --node-rank "$SLURM_NODEID" \
         --nproc-per-node "$WORKERS" --master-addr "$FIRST" --master-port "$PORT" "$@"' \
         torchrun "$@" ${last:+--resume_from_checkpoint "$(dirname "$last")"} &

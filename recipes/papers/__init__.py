@@ -1,1 +1,1 @@
-"""The experiments of the two papers, for `decent-opt reproduce`: what is run, and its tables and pictures."""
+"""The experiments of the two papers, with their tables and plots, for `decent-opt reproduce`."""

@@ -1,7 +1,7 @@
-"""One run of an m/n block method on its twin: how many steps it takes, and how many numbers a worker sends.
+"""Run the reference implementation of an m/n block method, and count its steps and the values that a worker sends.
 
-Each method is its classical one where whole gradients are sent, tau = 1: IBCD and ISEGA are gradient descent then,
-ISAGA is SAGA, IASGD is Nesterov's accelerated SGD.
+With full gradients (tau = 1), each method reduces to a classical one: IBCD and ISEGA to gradient descent, ISAGA to
+SAGA, and IASGD to Nesterov's accelerated SGD.
 """
 
 from __future__ import annotations
@@ -55,27 +55,27 @@ DATA: dict[str, Callable[[int, int], FiniteSum]] = {
     NOISY: lambda n, seed: least_squares(n, 200, 30, noise=1.0, orthogonal=True, seed=seed),
     ILL: lambda n, seed: least_squares(n, 500, 20, kappa=100, seed=seed),
 }
-"""Name -> the problem for so many workers and a seed."""
+"""Maps a name to a function that builds the problem from the number of workers and a seed."""
 
 
 def ridge_for_samples(features: Tensor, labels: Tensor, kappa: float) -> Logistic:
-    """l2-logistic regression in which no single sample has a larger condition number."""
+    """Build an l2-regularized logistic regression in which every sample's condition number is at most `kappa`."""
     return Logistic(features, labels, Logistic(features, labels).sample_L / (kappa - 1))
 
 
 def steps_to_optimum(
     method: str, data: str, workers: int, kept: int, masks: str = "independent", seed: int = 0
 ) -> dict[str, Any]:
-    """Steps until ||x - x*||^2 has fallen to 1e-8 of its start, and the numbers that a worker has sent by then.
+    """Count the steps until ||x - x*||^2 falls to 1e-8 of its initial value, and the values a worker has sent by then.
 
     Args:
-        method: "IBCD", "ISEGA", "ISAGA", "ISAGA, shared data", "IASGD" or "asynchronous ISGD", whose steps are messages
-            of single workers; the last worker is ten times slower than the others there.
-        data: of `DATA`.
-        workers: n.
-        kept: coordinates that a worker sends in a step.
-        masks: "independent"; or "shared": all workers send the same coordinates.
-        seed: of data and draws.
+        method: "IBCD", "ISEGA", "ISAGA", "ISAGA, shared data", "IASGD" or "asynchronous ISGD". In the last one, a step
+            is a single worker's message, and the last worker is ten times slower than the others.
+        data: A key of `DATA`.
+        workers: The number of workers, n.
+        kept: The number of coordinates that a worker sends per step.
+        masks: "independent", or "shared" if all workers send the same coordinates.
+        seed: The seed of the data and the sampling.
     """
     problem = DATA[data](workers, seed)
     d = problem.features.shape[2]
@@ -90,7 +90,7 @@ def steps_to_optimum(
 def make_twin(
     method: str, problem: FiniteSum, tau: float, mask: Mask, independent: bool = True
 ) -> BlockSimulator | AsynchronousISGD:
-    """The twin with the step size of `theory`, from x = 0."""
+    """Create a method's reference implementation, starting at x = 0 with the step size from `theory`."""
     n, L, gradients = problem.workers, problem.L, problem.gradients
     x0 = torch.zeros(problem.features.shape[2], dtype=torch.float64)
     if method == "IBCD":
@@ -109,14 +109,14 @@ def make_twin(
 
 
 def noise_floor(method: str, kept: int, seed: int = 0) -> dict[str, float]:
-    """Mean of ||x - x*||^2 once it has settled: 10 workers, 10 coordinates, gradients of single noisy samples.
+    """Measure the steady-state mean of ||x - x*||^2 with 10 workers, 10 coordinates and single-sample gradients.
 
-    All move equally fast, lr tau = 0.01.
+    All methods use the same effective step size, lr tau = 0.01.
 
     Args:
         method: "ISGD" or "error feedback".
-        kept: coordinates that a worker sends in a step.
-        seed: of data and draws.
+        kept: The number of coordinates that a worker sends per step.
+        seed: The seed of the data and the sampling.
     """
     n = d = 10
     problem = least_squares(n, 200, d, noise=1.0, seed=seed)

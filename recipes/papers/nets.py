@@ -1,4 +1,4 @@
-"""Two small image classifiers, quick enough for eight workers on one core."""
+"""Two small image classifiers, fast enough for eight workers on one core."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ CONVOLUTIONAL, RESIDUAL = "small convolutional net", "small residual net"
 
 
 def make(name: str, shape: Sequence[int], classes: int) -> nn.Module:
-    """A new net for images of this shape (channels, height, width): patches of 4 x 4 pixels, then 3 x 3 of them."""
+    """Create a network for images of shape (channels, height, width): 4 x 4 patches, then 3 x 3 convolutions."""
     channels, height, width = shape
     patches = nn.Conv2d(channels, 16, 4, stride=4)
     classifier = [nn.ReLU(), nn.Flatten(), nn.Linear(16 * (height // 4) * (width // 4), classes)]
@@ -20,7 +20,7 @@ def make(name: str, shape: Sequence[int], classes: int) -> nn.Module:
 
 
 class Residual(nn.Module):
-    """x + conv(relu(conv(norm(x)))), with a norm that looks at one image: no statistics to share between workers."""
+    """A residual block, x + conv(relu(conv(norm(x)))). The norm is per image, so workers share no statistics."""
 
     def __init__(self, channels: int) -> None:
         super().__init__()
@@ -28,5 +28,5 @@ class Residual(nn.Module):
         self.inside = nn.Sequential(nn.GroupNorm(1, channels), first, nn.ReLU(), second)
 
     def forward(self, x: Tensor) -> Tensor:
-        """x + inside(x)."""
+        """Return x + inside(x)."""
         return x + self.inside(x)

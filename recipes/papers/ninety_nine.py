@@ -1,7 +1,7 @@
-"""The claims of "99% of Distributed Optimization is a Waste of Time" (arXiv 1901.09437): which runs, and their tables.
+"""Runs and tables for the claims of "99% of Distributed Optimization is a Waste of Time" (arXiv 1901.09437).
 
-with n workers each has to send 1/n of its gradient only, for at most twice the steps       IBCD
-so it is with data that differ, finite sums and acceleration                                 ISEGA, ISAGA, IASGD
+1. Each of n workers needs to send only 1/n of its gradient, at the cost of at most twice the steps (IBCD).
+2. The same holds for heterogeneous data (ISEGA), finite sums (ISAGA) and acceleration (IASGD).
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from decent_opt.recipes.papers.study import Row, Run, over_seeds
 from decent_opt.theory import ibcd_slowdown
 
 COORDINATES = 128  # of the planted problem; each is a block
-SHARED_TO = 8  # one mask for all, which takes 1/tau times the steps, sends at least so many
+SHARED_TO = 8  # the fewest coordinates tested with a shared mask, which takes 1/tau times the steps
 
 
 @dataclass(frozen=True)
 class Pair:
-    """A method with 1/n of the blocks, and the classical one that it is with all of them.
+    """A method that sends 1/n of the blocks, and the classical method that it reduces to with all blocks.
 
     Attributes:
-        method, data: see `steps_to_optimum`.
-        classical: its name.
-        workers: n.
-        blocks: m.
-        kept: what a worker sends of them.
+        method, data: See `steps_to_optimum`.
+        classical: The name of the classical method.
+        workers: The number of workers, n.
+        blocks: The number of blocks, m.
+        kept: The number of blocks that a worker sends.
     """
 
     method: str
@@ -62,7 +62,7 @@ FLOORS = (("ISGD", 10), ("ISGD", 5), ("ISGD", 1), ("error feedback", 1))
 
 
 def runs(full: bool) -> list[Run]:
-    """One seed, or three."""
+    """List the runs, with three seeds if `full` and one otherwise."""
     seeds = range(3 if full else 1)
     cases = [("IBCD", PLANTED, COORDINATES, kept, "independent") for kept in kepts()]
     cases += [("IBCD", PLANTED, COORDINATES, kept, "shared") for kept in kepts() if kept >= SHARED_TO]
@@ -77,23 +77,23 @@ def runs(full: bool) -> list[Run]:
 
 
 def kepts() -> list[int]:
-    """128, 64, 32 ... 1."""
+    """Return the numbers of blocks to send: 128, 64, 32, ..., 1."""
     return [COORDINATES >> halvings for halvings in range(COORDINATES.bit_length())]
 
 
 def found(rows: Sequence[Row], value: str, **case: object) -> float:
-    """The mean over the seeds of what these runs found."""
+    """Average a result over the seeds of the runs that match `case`."""
     return over_seeds([row for row in rows if case.items() <= row.items()], value)[0]
 
 
 def slowdown(rows: Sequence[Row], workers: int, kept: int, masks: str = "independent") -> float:
-    """Steps of IBCD over those of gradient descent on the same problem."""
+    """Return IBCD's steps divided by those of gradient descent on the same problem."""
     case = {"method": "IBCD", "data": PLANTED, "workers": workers}
     return found(rows, "steps", **case, kept=kept, masks=masks) / found(rows, "steps", **case, kept=COORDINATES)
 
 
 def price(rows: Sequence[Row], pair: Pair) -> tuple[float, float]:
-    """(steps over those of the classical method, how many times fewer numbers a worker has sent)."""
+    """Return the factors by which a method needs more steps and less traffic than its classical counterpart."""
     case = {"method": pair.method, "data": pair.data, "workers": pair.workers, "masks": "independent"}
     steps, sent = (
         [found(rows, value, **case, kept=kept) for kept in (pair.kept, pair.blocks)]
@@ -103,7 +103,7 @@ def price(rows: Sequence[Row], pair: Pair) -> tuple[float, float]:
 
 
 def tables(rows: Sequence[Row]) -> list[Table]:
-    """IBCD over tau and over n, all methods beside their classical ones, and the noise that is left."""
+    """Build the tables: IBCD by tau, IBCD by n, all methods against their baselines, and the noise floors."""
     return [_over_tau(rows), _over_n(rows), _pairs(rows), _floors(rows)]
 
 

@@ -1,4 +1,4 @@
-"""The picture of `ninety_nine`: what a share of the blocks costs in steps, and what it saves."""
+"""Plot the results of `ninety_nine`: the extra steps and the saved traffic when a fraction of the blocks is sent."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OURS, CLASSICAL, BAD = "#0072B2", "#000000", "#D55E00"
 
 
 def draw(rows: Sequence[Row], path: Path) -> list[Path]:
-    """Save the picture."""
+    """Save the plot, and return its path in a list."""
     figure = Figure(figsize=(13, 8.5), layout="constrained")
     steps, fewer = price(rows, PAIRS[0])
     figure.suptitle(
@@ -70,7 +70,7 @@ def _pairs(axes: Any, rows: Sequence[Row]) -> None:
         steps, fewer = price(rows, pair)
         names.append(f"{pair.method}, {pair.workers} workers\n{pair.data}")
         axes.barh(place, 1 / fewer, color=OURS, height=0.6)
-        inside = fewer < 2  # beside so long a bar there is no room
+        inside = fewer < 2  # a long bar leaves no room for a label next to it
         look = {"ha": "right", "color": "white"} if inside else {"ha": "left"}
         axes.annotate(f" 1/{fewer:.2g}, in {steps:.1f} times the steps ", (1 / fewer, place), va="center", **look)
     axes.axvline(1, color=CLASSICAL)

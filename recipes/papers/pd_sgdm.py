@@ -1,7 +1,7 @@
-"""The claims of PD-SGDM and CPD-SGDM (arXiv 2008.10435): which runs show them, and their table.
+"""Runs and tables for the claims of PD-SGDM and CPD-SGDM (arXiv 2008.10435).
 
-n workers leave 1/n of the noise                                                          `speedup`
-gossip every p-th step trains as well as an all-reduce at every step, for far fewer bytes  `ring`
+1. With n workers, the noise floor falls to 1/n (`speedup`).
+2. Gossip every p steps trains as well as an all-reduce at every step, with far less traffic (`ring`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ DIFFERENT: dict[str, Any] = {"period": 16, "differ": 1.0}
 
 
 def runs(full: bool) -> list[Run]:
-    """One seed and the small net; `full`: three seeds and both nets. The longest come first."""
+    """List the runs, longest first: one seed and the convolutional net, or three seeds and both nets if `full`."""
     seeds = range(3 if full else 1)
     classifiers = [nets.RESIDUAL, nets.CONVOLUTIONAL] if full else [nets.CONVOLUTIONAL]
     data = ring.data_name()
@@ -43,25 +43,25 @@ def runs(full: bool) -> list[Run]:
 
 
 def groups(rows: Sequence[Row], net: str) -> dict[str, list[Row]]:
-    """Method -> its runs of a net, one a seed."""
+    """Group the runs of a network by method, with one run per seed."""
     mine = [row for row in rows if row.get("net") == net]
     return {method: [row for row in mine if row["method"] == method] for method in ring.METHODS if mine}
 
 
 def to_all_reduce(found: dict[str, list[Row]], method: str) -> tuple[float, float]:
-    """By how many points of accuracy a method differs from the all-reduce, with the standard error over seeds."""
+    """Return a method's accuracy minus the all-reduce's in percentage points, and its standard error over seeds."""
     pairs = zip(found[method], found[ring.ALL_REDUCE], strict=True)
     return over_seeds([{"points": 100 * (a["accuracy"] - b["accuracy"])} for a, b in pairs], "points")
 
 
 def fewer_bytes(found: dict[str, list[Row]], method: str) -> float:
-    """How many times less than the all-reduce a method sends; 0 if it sends nothing."""
+    """Return the all-reduce's bytes divided by a method's, or 0 if the method sends nothing."""
     sent = found[method][0]["MB sent"]
     return found[ring.ALL_REDUCE][0]["MB sent"] / sent if sent else 0.0
 
 
 def tables(rows: Sequence[Row]) -> list[Table]:
-    """Accuracy by method for each net, and noise by workers."""
+    """Build a table of accuracy by method for each network, and one of the noise floor by number of workers."""
     made = []
     for net in dict.fromkeys(row["net"] for row in rows if "net" in row):
         found = groups(rows, net)
@@ -92,7 +92,7 @@ def tables(rows: Sequence[Row]) -> list[Table]:
 
 
 def speedups(rows: Sequence[Row], period: int, differ: float) -> dict[int, float]:
-    """Workers -> noise that they leave, over that of one worker."""
+    """Map each number of workers to its noise floor, relative to a single worker."""
     case = {"period": period, "differ": differ}.items()
     left = {n: over_seeds([r for r in rows if case <= r.items() and r["workers"] == n], "left")[0] for n in WORKERS}
     return {n: value / left[1] for n, value in left.items()}

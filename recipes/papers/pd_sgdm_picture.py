@@ -1,4 +1,4 @@
-"""The pictures of `pd_sgdm`: one for each net, whose titles say what was found."""
+"""Plot the results of `pd_sgdm`, with one figure per network."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STYLES: dict[str, Any] = {"": "-", "p=4": "-", "p=8": "--", "p=16": ":"}
 
 
 def draw(rows: Sequence[Row], path: Path) -> list[Path]:
-    """Save a picture for each net; return their files. `path` is that of the small net."""
+    """Save one figure per network, and return their paths. `path` is used for the convolutional net."""
     written = []
     for net, ending in ((nets.CONVOLUTIONAL, ""), (nets.RESIDUAL, "-residual")):
         if found := groups(rows, net):
@@ -54,7 +54,7 @@ def _draw_net(found: dict[str, list[Row]], rows: Sequence[Row], path: Path) -> N
 
 
 def _curves(axes: Any, found: dict[str, list[Row]], across: str, up: str) -> None:
-    """Means over the seeds."""
+    """Plot each method's curve, averaged over the seeds."""
     for method, mine in found.items():
         xs, ys = (np.mean([[point[name] for point in row["curve"]] for row in mine], axis=0) for name in (across, up))
         name, _, period = method.partition(", ")
@@ -62,8 +62,8 @@ def _curves(axes: Any, found: dict[str, list[Row]], across: str, up: str) -> Non
         if xs[-1] > 0:
             axes.plot(xs, ys, **look)
         else:
-            axes.axhline(ys[-1], **look)  # its end, at any number of bytes
-    # The first points, of nets that have hardly begun, would hide all the rest.
+            axes.axhline(ys[-1], **look)  # it sent nothing, so draw its final value as a line
+    # Crop the first points, where the barely trained networks would dwarf the rest of the curve.
     second = [np.mean([row["curve"][1][up] for row in mine]) for mine in found.values()]
     axes.set_ylim(**({"top": max(second)} if up == "loss" else {"bottom": min(second)}))
     axes.set(xlabel=across, ylabel=f"test {up}")
@@ -74,7 +74,7 @@ def _curves(axes: Any, found: dict[str, list[Row]], across: str, up: str) -> Non
 
 
 def _gaps(axes: Any, found: dict[str, list[Row]]) -> None:
-    """Accuracy at the end, next to the all-reduce; and for how many times fewer bytes."""
+    """Plot each method's final accuracy relative to the all-reduce, labeled with its traffic."""
     names = [name for name in reversed(found) if name != ring.ALL_REDUCE]
     for place, method in enumerate(names):
         points, error = to_all_reduce(found, method)
@@ -85,7 +85,7 @@ def _gaps(axes: Any, found: dict[str, list[Row]]) -> None:
     axes.set_yticks(range(len(names)), names)
     axes.axvline(0, color=COLOURS["all-reduce"])
     low = min(to_all_reduce(found, method)[0] for method in names)
-    axes.set_xlim(1.15 * low, -1.1 * low)  # room for the words
+    axes.set_xlim(1.15 * low, -1.1 * low)  # room for the labels
     axes.set(xlabel="final accuracy vs all-reduce, in points", title="Shorter is better; 0 is the all-reduce")
     tidy(axes)
 

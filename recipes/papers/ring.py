@@ -1,7 +1,7 @@
-"""PD-SGDM, CPD-SGDM and what they are compared with: eight workers, on virtual ranks, train an image classifier.
+"""Train an image classifier with PD-SGDM, CPD-SGDM and their baselines, on eight workers that run as threads.
 
-Every method is the package's own optimizer with other options, so what is measured is what users run. All make the same
-number of steps with the same learning rates and batches.
+Every method is the package's own optimizer with different options, so the experiment measures the code that users run.
+All methods use the same number of steps, learning rates and batches.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ from decent_opt.testing import run_ranks, seeded
 WORKERS = 8
 PERIODS = (4, 8, 16)
 ALL_REDUCE, ALONE = "all-reduce", "one worker alone"
-# The paper's order mixes with copies that are a round old, which costs 0.5 to 0.8 points in so few rounds.
+# The paper's order mixes copies that are one round old, which costs 0.5 to 0.8 points of accuracy in such a short run.
 SIGNS = {"algorithm": "cpd", "compressor": "sign", "order": "fresh", "gamma": 0.8}
 METHODS: dict[str, dict[str, Any]] = {
-    ALL_REDUCE: {},  # of gradients, at every step
+    ALL_REDUCE: {},  # averages the gradients at every step
     ALONE: {},
     "local SGD, p=16": {"period": 16, "global_every": 1},  # each round averages exactly
     **{f"PD-SGDM, p={p}": {"period": p, "topology": "ring"} for p in PERIODS},
     **{f"CPD-SGDM fresh, p={p}": {"period": p, "topology": "ring", **SIGNS} for p in PERIODS},
 }
 LARGEST_LR = {nets.CONVOLUTIONAL: 0.05, nets.RESIDUAL: 0.03}  # with 0.05 a residual net's local steps may diverge
-SAMPLE = 2000  # test images for the curve; its last point is of all
+SAMPLE = 2000  # test images per point of the curve; the last point uses all of them
 
 
 @lru_cache(maxsize=1)
 def images() -> tuple[Labelled, Labelled]:
-    """To train on, and for the test."""
+    """Return the training and test images."""
     return load_images()
 
 
 def data_name() -> str:
-    """What table and pictures call the images."""
+    """Return the dataset's name for tables and plots."""
     return "Fashion-MNIST" if FASHION.is_dir() else "digits of scikit-learn"
 
 
@@ -49,23 +49,23 @@ def train(method: str, net: str, data: str, seed: int, steps: int) -> dict[str, 
     """Train with one method.
 
     Args:
-        method: of `METHODS`.
-        net: of `nets`.
-        data: its name; another data set makes another run.
-        seed: of the net and the batches.
-        steps: of every worker.
+        method: A key of `METHODS`.
+        net: A network name from `nets`.
+        data: The dataset's name. It only identifies the run, so that results for different datasets are kept apart.
+        seed: The seed of the network and the batches.
+        steps: The number of steps per worker.
 
     Returns:
-        The workers' average on the test images, and what a worker has sent: the end, and a curve of such points.
+        The averaged model's final test loss and accuracy, the MB that a worker has sent, and a curve of these values.
     """
-    images()  # before the threads ask for them
+    images()  # load once, before the threads start
     workers = 1 if method == ALONE else WORKERS
     curve = run_ranks(work, workers, "loopback", (method, net, seed, steps), timeout=3600)[0]
     return {**curve[-1], "curve": curve}
 
 
 def work(rank: int, method: str, net: str, seed: int, steps: int) -> list[dict[str, float]]:
-    """One worker."""
+    """Train on one worker. Rank 0 returns the curve."""
     train_set, test_set = images()
     shard = train_set.shard(rank, WORKERS)
     with seeded(seed):
@@ -91,13 +91,13 @@ def work(rank: int, method: str, net: str, seed: int, steps: int) -> list[dict[s
 
 
 def rise_and_fall(done: float) -> float:
-    """The learning rate as a share of the largest: up for a twentieth of the steps, then down to 0 along a cosine."""
+    """Return the factor on the peak learning rate: a linear warm-up over 5% of the steps, then cosine decay to 0."""
     return min(0.05 + 20 * done, (1 + math.cos(math.pi * done)) / 2)
 
 
 @torch.no_grad()
 def evaluate(model: torch.nn.Module, test_set: Labelled, count: int | None) -> tuple[float, float]:
-    """Loss and accuracy on the first images."""
+    """Return the loss and the accuracy on the first `count` images, or on all if it is None."""
     scores = torch.cat([model(part) for part in test_set.inputs[:count].split(500)])
     labels = test_set.labels[:count]
     return float(cross_entropy(scores, labels)), float((scores.argmax(dim=1) == labels).double().mean())

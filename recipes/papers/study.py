@@ -1,4 +1,4 @@
-"""Many short runs, two or more at a time; each is kept in a file when it is done, and never made twice."""
+"""Execute many short runs in parallel. Each result is appended to a file, so that finished runs are never repeated."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ from tqdm import tqdm
 from decent_opt.errors import ConfigError
 
 Row = dict[str, Any]
-MOST_PROCESSES = 8  # each holds the data
+MOST_PROCESSES = 8  # each process holds a copy of the data
 
 
 @dataclass(frozen=True)
 class Run:
-    """A function of a module, which measures something, and its arguments: together they say which run it is."""
+    """A module-level measurement function and its arguments, which together identify a run."""
 
     measure: Callable[..., Row]
     arguments: Row
 
     @property
     def name(self) -> Row:
-        """What the file says of it."""
+        """The run's key in the results file."""
         return {"what": self.measure.__name__, **self.arguments}
 
 
 def complete(runs: Sequence[Run], path: Path, label: str) -> list[Row]:
-    """Make the runs that the file does not have; return the rows of all: name and results in one dict each."""
+    """Execute the runs that the file lacks, and return one dict per run with its name and its results."""
     kept = read(path)
     missing = [run for run in runs if _key(run.name) not in kept]
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -53,10 +53,10 @@ def complete(runs: Sequence[Run], path: Path, label: str) -> list[Row]:
 
 
 def read(path: Path) -> dict[str, Row]:
-    """The results of earlier runs by their names.
+    """Read the results of earlier runs, keyed by their names.
 
     Raises:
-        ConfigError: a line is not of this command.
+        ConfigError: If a line was not written by this command.
     """
     kept: dict[str, Row] = {}
     for number, line in enumerate(path.read_text("utf-8").splitlines() if path.exists() else [], 1):
@@ -69,7 +69,7 @@ def read(path: Path) -> dict[str, Row]:
 
 
 def write_csv(rows: Sequence[Row], path: Path) -> None:
-    """A line for each run; for each point of its curve, where it has one."""
+    """Write one CSV line per run, or one per point if the run has a curve."""
     lines = [{**row, **point} for row in rows for point in row.get("curve", [{}])]
     columns = dict.fromkeys(name for line in lines for name in line if name != "curve")
     with path.open("w", encoding="utf-8", newline="") as file:
@@ -79,7 +79,7 @@ def write_csv(rows: Sequence[Row], path: Path) -> None:
 
 
 def over_seeds(rows: Sequence[Row], value: str) -> tuple[float, float]:
-    """Mean and standard error of a result."""
+    """Return the mean and the standard error of a result."""
     values = np.array([row[value] for row in rows], dtype=float)
     return float(values.mean()), float(values.std(ddof=1) / len(values) ** 0.5) if len(values) > 1 else 0.0
 
@@ -104,7 +104,7 @@ def _side_by_side(runs: Sequence[Run]) -> Any:
 
 
 def _prepare() -> None:
-    """In each process: one thread for torch, and an end with the command, however that ends."""
+    """Initialize a pool process: limit torch to one thread, and exit when the parent exits for any reason."""
     parent = multiprocessing.parent_process()
     assert parent is not None
 
@@ -113,5 +113,5 @@ def _prepare() -> None:
         os._exit(1)
 
     threading.Thread(target=leave_with_parent, daemon=True).start()
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends all of them, without a traceback each
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C stops all processes without a traceback from each
     torch.set_num_threads(1)
