@@ -1,1 +1,1 @@
-"""The steps of a round as plain C, compiled on first use; where that cannot be, rounds run in torch as before."""
+"""C and Triton kernels, compiled on first use. If they are unavailable, the callers fall back to torch operations."""

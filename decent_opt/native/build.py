@@ -1,8 +1,8 @@
-"""Compile the C files with this machine's compiler, once for all processes of a user, and load them.
+"""Compile the C kernels with the local compiler, cache the library for all processes of a user, and load it.
 
-The result is kept in the user's cache folder, under a name that says what it was made from and for: home folders are
-shared between unlike machines. Many ranks may start at once, so each compiles to a name of its own and renames.
-The name ends with a digest of the file, because loading a truncated library kills the process with SIGBUS.
+The name of the cached file includes a hash of the sources, options and platform, because different machines may share a
+home folder. Many ranks may start at once, so each compiles to a temporary file and renames it. The name ends with a
+digest of the file, because loading a truncated library kills the process with SIGBUS.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ logger = logging.getLogger(__name__)
 
 SOURCE, SIGNS, MIX, HADAMARD = map(Path(__file__).with_name, ("kernels.c", "signs.c", "mix.c", "hadamard.c"))
 HEADER, SIGNS_HEADER = map(Path(__file__).with_name, ("lanes.h", "signs.h"))
-SWITCH = "DECENT_OPT_NATIVE"  # 0: do not use it
-# Sums have to be those of torch to the bit: a product is added without being rounded, and the order stays.
+SWITCH = "DECENT_OPT_NATIVE"  # set to 0 to disable the kernels
+# Sums must be bit-identical to torch's, so multiply-adds are fused and additions are not reordered.
 OPTIONS = ("-O3", "-ffp-contract=fast", "-fno-math-errno", "-fopenmp-simd", "-shared", "-fPIC")
-# Not "native": what runs on one processor with these instructions runs on all of them.
+# Avoid -march=native, so that a cached library runs on every CPU that has these instructions.
 INSTRUCTIONS = {"AVX2": ("-mavx2", "-mfma"), "AVX512": ("-mavx2", "-mfma")}
 
 
 class Unavailable(Exception):
-    """Why there is no compiled code, as a phrase."""
+    """Raised when the C kernels cannot be used. The message is a phrase that gives the reason."""
 
 
 @lru_cache(maxsize=1)
 def library() -> ctypes.CDLL | None:
-    """The compiled kernels, or None; the reason is logged once."""
+    """Return the compiled kernels, or None if they are unavailable. The reason is logged once."""
     try:
         return load()
     except Unavailable as reason:
@@ -47,10 +47,10 @@ def library() -> ctypes.CDLL | None:
 
 
 def load() -> ctypes.CDLL:
-    """Load the kernels, and compile them if nobody has done so before.
+    """Load the kernels, compiling them first if they are not cached.
 
     Raises:
-        Unavailable: they are switched off, or this machine cannot compile or load them.
+        Unavailable: If the kernels are disabled, or this machine cannot compile or load them.
     """
     if os.environ.get(SWITCH) == "0":
         raise Unavailable(f"{SWITCH}=0")
@@ -71,7 +71,7 @@ def load() -> ctypes.CDLL:
 
 
 def cache_folder() -> Path:
-    """Where compiled code of this user is kept."""
+    """Return the folder in which this user's compiled kernels are cached."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "decent_opt"
 
 
@@ -99,7 +99,7 @@ def _instructions() -> tuple[str, ...]:
 
 
 def _make(options: list[str], folder: Path, name: str | None = None) -> ctypes.CDLL:
-    """Compile in a folder and load; keep the file under `name`, or for this process alone, which needs it no more."""
+    """Compile the kernels in `folder` and load them. Keep the file under `name` if given, and delete it otherwise."""
     command = os.environ.get("CC", "").split() or ["cc"]
     if shutil.which(command[0]) is None:
         raise Unavailable(f"no C compiler ({command[0]}) was found")

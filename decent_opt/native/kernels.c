@@ -1,9 +1,9 @@
-/* What a round does to every element, in as few passes over memory as possible; but for signs, see signs.h. */
+/* The elementwise operations of a round, in as few passes over memory as possible. For 1-bit messages, see signs.h. */
 #include "lanes.h"
 
 /* ---- dense messages ------------------------------------------------------------------------------------------- */
 
-/* The sum of a message's 8-byte words, modulo 2^64; and what is left over, byte by byte (buckets/message.py). */
+/* Sum a message's 8-byte words modulo 2^64, and XOR the sum of the remaining bytes (buckets/message.py). */
 uint64_t checksum(const uint8_t *bytes, int64_t n) {
     uint64_t sum = 0, rest = 0;
     for (int64_t i = 0; i < n / 8; i++) { uint64_t word; memcpy(&word, bytes + 8 * i, 8); sum += word; }
@@ -11,9 +11,9 @@ uint64_t checksum(const uint8_t *bytes, int64_t n) {
     return sum ^ rest;
 }
 
-/* out <- x, all pieces one after the other, and its checksum. Returns whether all values are finite. */
+/* Concatenate the pieces of x into `out` and compute its checksum. Returns whether all values are finite. */
 int gather(int64_t pieces, const int64_t *lengths, const float *const *x, float *out, uint64_t *sum) {
-    uint32_t most = 0; /* the largest |x| as bits, which are in the order of the values; infinite and NaN above all */
+    uint32_t most = 0; /* the bits of the largest |x|; they sort like the values, with infinity and NaN last */
     int64_t end = 0, summed = 0; /* of `out`, in elements */
     *sum = 0;
     for (int64_t p = 0; p < pieces; p++)
@@ -65,9 +65,9 @@ double average(int64_t pieces, const int64_t *lengths, float *const *x, int64_t 
     return total;
 }
 
-/* ---- random numbers: compression/philox.py says what they are ------------------------------------------------- */
+/* ---- random numbers, as defined in compression/philox.py --------------------------------------------------------- */
 
-/* Four numbers in [0, 1) from each of the counters 0, 1, ... */
+/* Generate four numbers in [0, 1) from each of the counters 0, 1, ... */
 void uniform(uint64_t seed, int64_t counters, float *out) {
     const uint32_t low = (uint32_t)seed, high = (uint32_t)(seed >> 32);
 #pragma omp simd
@@ -78,14 +78,14 @@ void uniform(uint64_t seed, int64_t counters, float *out) {
             c0 = (uint32_t)(b >> 32) ^ c1 ^ k0, c1 = (uint32_t)b;
             c2 = (uint32_t)(a >> 32) ^ c3 ^ k1, c3 = (uint32_t)a;
         }
-        out[4 * i] = (int32_t)(c0 >> 8) * 0x1p-24f; /* by way of int32, which has an instruction */
+        out[4 * i] = (int32_t)(c0 >> 8) * 0x1p-24f; /* convert through int32, for which there is an instruction */
         out[4 * i + 1] = (int32_t)(c1 >> 8) * 0x1p-24f;
         out[4 * i + 2] = (int32_t)(c2 >> 8) * 0x1p-24f;
         out[4 * i + 3] = (int32_t)(c3 >> 8) * 0x1p-24f;
     }
 }
 
-/* An element of each of `strata` equal parts of a circle of n elements that is turned (compression/randk.py). */
+/* Draw one element from each of `strata` equal parts of a rotated circle of n elements (compression/randk.py). */
 void choose(int64_t n, int64_t strata, int64_t turn, const float *uniform, int64_t *places) {
     int64_t begin = 0, rest = 0; /* begin = i n / strata, and the remainder of that division */
     for (int64_t i = 0; i < strata; i++) {
@@ -107,7 +107,7 @@ void add_squares(int64_t pieces, const int64_t *lengths, float *const *second, c
         float *restrict v = second[p];
         for (int64_t k = 0; k < lengths[p]; k++) {
             float change = of_g * g[k] * g[k] + 1e-37f;
-            uint32_t kept = bits_of(change) & ((change > 0) - 1u); /* with a branch the loop is not vectorised */
+            uint32_t kept = bits_of(change) & ((change > 0) - 1u); /* a branch would prevent vectorization */
             v[k] = of_v * v[k] + (float_of(kept) + of_m * m[k] * m[k]);
         }
     }
@@ -123,7 +123,7 @@ float logs_encode(int64_t n, const float *restrict values, float shift, uint8_t 
         largest = bits > largest ? bits : largest;
     }
     float most = float_of(largest) * shift;
-    int32_t steps[8]; /* the mantissas from which on the next code is nearer */
+    int32_t steps[8]; /* the mantissa thresholds for rounding up to the next code */
     for (int j = 0; j < 8; j++) steps[j] = bits_of(exp2f((j + 0.5f) / 8)) & 0x7FFFFF;
     for (int64_t k = 0; k < n; k++) {
         int32_t share = bits_of(values[k] / most), code = 255 + 8 * ((share >> 23) - 127);
@@ -150,7 +150,7 @@ void average_squares(int64_t n, float *restrict v, const float *sent, const floa
 
 /* ---- the largest of each column (compression/argmax.py) --------------------------------------------------------- */
 
-#define ROWS 31 /* and the code of a column that says nothing */
+#define ROWS 31 /* also the code of an empty column */
 #define COLUMNS 128
 
 static inline int64_t columns_for(int64_t n) { return least(COLUMNS, (n + 4 * ROWS - 1) / (4 * ROWS) * 4); }

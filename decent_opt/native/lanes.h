@@ -1,14 +1,14 @@
-/* What the C files are made of.
+/* Definitions shared by the C kernels.
 
-   Plain C, called through ctypes (cpu.py). The callers implement the same steps in torch, which are the reference. A
-   bucket's vector lies in pieces: `lengths` are their elements, and x[p], copy[p], ... where piece p begins.
+   The kernels are plain C, called through ctypes (cpu.py). The callers implement the same steps in torch, as the
+   reference. A bucket's vector is stored in pieces: piece p has lengths[p] elements and begins at x[p], copy[p], ...
 
-   Sums are sums of float32 within a short stretch, and of doubles from there on. */
+   Sums are accumulated in float32 over short runs of elements, and in double across them. */
 #include <math.h>
 #include <stdint.h>
 #include <string.h>
 
-#define BLOCK 2048 /* elements that stay in the first cache while two loops go over them */
+#define BLOCK 2048 /* elements that stay in the L1 cache while two loops pass over them */
 #ifdef __AVX2__
 #include <immintrin.h>
 #define LANES 8 /* elements of a register */

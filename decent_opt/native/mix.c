@@ -1,13 +1,13 @@
-/* A pull z is added to x, and does to Adam's moments or SGD's drift what `Moments` or `Drift` in cpu.py says.
+/* Add a correction z to x, and update Adam's moments or SGD's momentum correction (`Moments` and `Drift` in cpu.py).
 
-   z is in memory, or is decoded on the way. A resumed run changes from one to the other, and has to get the same bits.
-   So both share the arithmetic, in which the compiler has no choice of which products to round. */
+   z is either in memory or decoded on the fly. A resumed run switches from one to the other and must stay bit-exact,
+   so both paths share the same arithmetic, which leaves the compiler no choice of which products to round. */
 #include "signs.h"
 
-/* Of a piece. m may be NULL; without v it is a drift. */
+/* The moments of one piece. m may be NULL. Without v, m is SGD's momentum correction. */
 typedef struct { float *m; const float *v; float rate, bound, ahead, most, decay; } Moments;
 
-/* z of a span in memory; or a table of its values, and which of them each element has. */
+/* The z of a span: either in memory, or a lookup table of its values with an index for each element. */
 typedef struct { const float *z; Lanes table; const uint8_t *which; int in_table; } Pull;
 
 /* z, and Adam's move by it. */
@@ -157,12 +157,12 @@ void pull_moments(int64_t pieces, const int64_t *lengths, float *const *x, const
 
 /* ---- z = sum_j w_j q_j, which is not stored ---------------------------------------------------------------------- */
 
-/* In a chunk a sum of few messages has few values, and to look them up is faster than to add the terms. */
+/* Within a chunk, a sum of few messages takes few distinct values, so a lookup is faster than adding the terms. */
 INLINE int fits_table(Messages q) { return q.count == 2 || (q.count == 3 && LANES == 8); }
 
 INLINE uint8_t if_set(uint8_t bits, uint8_t bit, uint8_t value) { return -((bits & bit) == bit) & value; }
 
-/* Bit j of an element's place in the table is its sign in message j. */
+/* Bit j of an element's table index is its sign in message j. */
 INLINE Pull table_of(Messages q, const Walk *span, uint8_t *restrict which) {
     static const int32_t counting[] = {0, 1, 2, 3, 4, 5, 6, 7};
     Words places;

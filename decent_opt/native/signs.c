@@ -1,4 +1,4 @@
-/* Signs are encoded, and added to a vector. */
+/* Encoding of 1-bit (sign) messages, and their addition to a vector. */
 #include "signs.h"
 
 /* sum <- sum + sum_j w_j q_j; returns its new ||sum||^2, if there is a message. */
@@ -16,7 +16,7 @@ double signs_add(int64_t stretches, const Stretch *stretch, const int64_t *lengt
 typedef struct { float size, error, square; } Sums; /* of |x - copy|, (x - copy)^2 and x^2 */
 
 INLINE Sums encode_span(const float *x, const float *copy, uint8_t *restrict bits, int64_t n, int plane) {
-    uint8_t keep = plane ? 0xFF : 0; /* the first plane finds what was in the buffer before */
+    uint8_t keep = plane ? 0xFF : 0; /* the first bit plane must overwrite the buffer's old contents */
     float size = 0, error = 0, square = 0;
     int64_t done = 0;
 #ifdef __AVX2__
@@ -38,7 +38,7 @@ INLINE Sums encode_span(const float *x, const float *copy, uint8_t *restrict bit
         _mm256_storeu_si256(to, bytes | (_mm256_loadu_si256(to) & _mm256_set1_epi8((char)keep)));
     }
     size = sum_of(sizes[0] + sizes[1]), error = sum_of(errors[0] + errors[1]), square = sum_of(squares[0] + squares[1]);
-    if (done == n) return (Sums){size, error, square}; /* to set up the next loop takes as long as a short chunk */
+    if (done == n) return (Sums){size, error, square}; /* setting up the next loop costs as much as a short chunk */
 #endif
 #pragma omp simd reduction(+ : size, error, square)
     for (int64_t k = done; k < n; k++) {
@@ -49,8 +49,9 @@ INLINE Sums encode_span(const float *x, const float *copy, uint8_t *restrict bit
     return (Sums){size, error, square};
 }
 
-/* q = Q(x - copy) into (scales, bits); copy <- copy + q if it moves. norms: ||x - copy||^2 before, ||x||^2.
-   From the first chunk on that is not finite the message says 0, and copies stay. A `copy` of NULL is 0 for good. */
+/* Encode q = Q(x - copy) into (scales, bits), and set copy <- copy + q if `moves` is set. `norms` receives the old
+   ||x - copy||^2 and ||x||^2. From the first non-finite chunk on, the message encodes 0 and the copies are unchanged.
+   A NULL `copy` is treated as a constant 0. */
 void signs_encode(int64_t stretches, const Stretch *stretch, const int64_t *lengths, const float *const *x,
                   float *const *copy, float *scales, uint8_t *bits, float gain, int moves, double *norms) {
     static float zeros[BLOCK];

@@ -1,11 +1,11 @@
-/* Messages of signs: compression/sign.py says what one looks like, buckets/fused_ops.py what is done with it.
+/* 1-bit (sign) messages. compression/sign.py defines their format, and buckets/fused_ops.py the operations on them.
 
-   signs.c writes them and adds them up, mix.c adds them to x. Each function reads a vector once. */
+   signs.c encodes and sums them, and mix.c adds them to x. Each function reads a vector once. */
 #include "lanes.h"
 
 #define LINE 16 /* elements of a cache line */
 
-/* Have the same place of the block after the next read, into the second cache: the first is full. */
+/* Prefetch the same offset of the block after the next one into the L2 cache, because the L1 cache is full. */
 INLINE void prefetch(const float *x) { __builtin_prefetch((const void *)((uintptr_t)x + 8 * BLOCK), 0, 2); }
 
 INLINE float sum_of(Lanes v) {
@@ -17,11 +17,11 @@ INLINE float sum_of(Lanes v) {
 #endif
 }
 
-/* ---- where an element is, in the pieces and in a message -------------------------------------------------------- */
+/* ---- the position of an element in the pieces and in a message -------------------------------------------------- */
 
 typedef struct { int64_t segments, rows, width; } Stretch; /* compression/chunks.py */
 
-/* A way through a bucket, chunk by chunk, and through each chunk in spans that lie side by side in both.
+/* An iterator over a bucket's chunks, and over the spans of each chunk that are contiguous in both piece and message.
    Bit b of byte k is the sign of element b K + k of a segment, whose bytes begin at `first`: `plane` is b. */
 typedef struct {
     const Stretch *stretch, *end;
@@ -36,7 +36,7 @@ INLINE Walk walk_through(int64_t stretches, const Stretch *stretch, const int64_
     return (Walk){.stretch = stretch, .end = stretch + stretches, .lengths = lengths, .chunk = -1};
 }
 
-/* Returns whether there is one. */
+/* Advance to the next chunk, and return whether there is one. */
 INLINE int next_chunk(Walk *w) {
     if (!w->rows) {
         if (w->stretch < w->end && w->segments == w->stretch->segments) w->stretch++, w->segments = 0;
@@ -48,7 +48,7 @@ INLINE int next_chunk(Walk *w) {
     return 1;
 }
 
-/* Returns its length n, `most` at most; 0 at the end of the chunk. */
+/* Advance to the next span, and return its length n <= `most`, or 0 at the end of the chunk. */
 INLINE int64_t next_span(Walk *w, int64_t most) {
     w->at += w->n, w->k += w->n;
     if (!w->left) return w->n = 0;
@@ -61,7 +61,7 @@ INLINE int64_t next_span(Walk *w, int64_t most) {
 
 /* ---- decoding ---------------------------------------------------------------------------------------------------- */
 
-/* What a bit of the plane says: `value`, or the negative of it. */
+/* Decode one bit of the plane as `value` or its negative. */
 static inline float signed_by(uint8_t bits, int plane, float value) {
     return float_of(bits_of(value) ^ ((uint32_t)bits << (31 - plane) & 0x80000000));
 }
@@ -75,7 +75,7 @@ static inline Lanes lanes_signed_by(const uint8_t *bits, int plane, float value)
 }
 #endif
 
-/* Up to four messages at a time: a worker's own and those of three neighbours. */
+/* Up to four messages at a time: a worker's own and those of three neighbors. */
 typedef struct { const uint8_t *bits[4]; float value[4]; } Terms;
 
 /* sum <- the terms, plus sum if it `adds`; returns ||sum||^2. What follows `read` is prefetched. */

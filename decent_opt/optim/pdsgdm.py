@@ -1,9 +1,9 @@
-"""PD-SGDM: periodic decentralised momentum SGD (arXiv 2008.10435), ready to use.
+"""PD-SGDM: periodic decentralized momentum SGD (arXiv 2008.10435).
 
-    m_k <- mu m_k + g_k;   x_k <- x_k - eta m_k            every step, on every worker by itself
+    m_k <- mu m_k + g_k;   x_k <- x_k - eta m_k            every step, locally on each worker
     x_k <- sum_j w_kj x_j                                  every p-th step
 
-The momentum is never sent and never reset (`momentum_sync="local"`).
+By default (`momentum_sync="local"`), the momentum is never sent and never reset.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from decent_opt.optim.decentralized import Decentralized
 
 
 class PDSGDM(Decentralized):
-    """`torch.optim.SGD` with a round of gossip every `period` steps.
+    """`torch.optim.SGD` with a gossip round every `period` steps.
 
         optimizer = PDSGDM(model.parameters(), lr=0.1, model=model, period=8, topology="ring")
 
     Args:
-        params, lr, momentum, weight_decay, nesterov, dampening: as in `torch.optim.SGD`.
-        period, topology, options: as in `Decentralized`; None: from `config`, else 8 and "ring".
+        params, lr, momentum, weight_decay, nesterov, dampening: As in `torch.optim.SGD`.
+        period, topology, options: As in `Decentralized`. If None, the values come from `config` and otherwise default
+            to 8 and "ring".
     """
 
     config_defaults: ClassVar[dict[str, Any]] = {"algorithm": "pd"}

@@ -1,4 +1,4 @@
-"""The m/n block family: every worker sends an independently sampled share of the blocks of its gradient."""
+"""The m/n block methods, in which each worker sends an independently sampled fraction of its gradient's blocks."""
 
 from __future__ import annotations
 

@@ -1,17 +1,19 @@
-"""What a worker sends in part, and the gradient that all make of it: three ways to live with m/n blocks.
+"""Three estimators of the mean gradient from the m/n blocks that the workers send.
 
-Worker i has its gradient g_i and draws blocks U_i. It sends q_i = (v_i)_{U_i}; everybody gets S = sum_i q_i.
+Worker i has the gradient g_i, draws the blocks U_i and sends q_i = (v_i)_{U_i}. All workers receive S = sum_i q_i.
 
     unbiased           v_i = g_i           gradient = (m / k n) S
     error feedback     v_i = g_i + e_i     gradient = (1 / n) S                e_i <- v_i - q_i
     control variate    v_i = g_i - h_i     gradient = hbar + (m / k n) S       h_i <- h_i + q_i;  hbar <- hbar + S / n
 
-The first is ISGD (IBCD with exact gradients), the third ISEGA, of "99% of Distributed Optimization is a Waste of Time"
-(arXiv 1901.09437); the second is EF-SGD (Karimireddy et al. 2019) with k of m blocks, which keep the share k / m of a
-vector. Unbiased gradients cost noise, up to m / k times as much of it as an average of whole gradients has where that
-is independent; so use it where gradients vanish at the optimum, or take error feedback, which loses nothing. A control
-variate needs neither: h_i learns the gradient that worker i has at the optimum; but with noisy gradients it learns the
-noise as well.
+The first is ISGD (IBCD with exact gradients) and the third is ISEGA, both from "99% of Distributed Optimization is a
+Waste of Time" (arXiv 1901.09437). The second is EF-SGD (Karimireddy et al. 2019) with a compressor that keeps k of m
+blocks, and therefore the fraction k / m of a vector.
+
+If the workers' noise is independent, the unbiased estimator has up to m / k times the variance of a mean of full
+gradients. Use it where gradients vanish at the optimum, and otherwise use error feedback, which discards nothing. A
+control variate also works without vanishing gradients, because h_i learns worker i's gradient at the optimum. With
+noisy gradients, however, it learns the noise as well.
 """
 
 from __future__ import annotations
@@ -28,18 +30,18 @@ from decent_opt.errors import ConfigError
 
 EstimatorName = Literal["unbiased", "error_feedback", "control_variate"]
 Memory: TypeAlias = "dict[str, Tensor]"
-"""What one worker keeps of one tensor: name -> flat, float32 at least, zero at first."""
+"""A worker's estimator state for one tensor: flat tensors by name, in at least float32, initially zero."""
 
 
 @dataclass
 class Piece:
-    """One tensor, or one whole vector, on its way; all flat and of one length.
+    """The working buffers of one tensor or flat vector during a step. All are flat and have the same length.
 
     Attributes:
-        v: g_i before `prepare`, v_i after it.
-        memory: see `Estimator.memories`.
-        q: what was sent of v, zero elsewhere; only where there are memories.
-        total: S before `finish`, the gradient after it.
+        v: g_i before `prepare`, and v_i after it.
+        memory: The estimator's state for this tensor; see `Estimator.memories`.
+        q: The blocks of v that were sent, with zeros elsewhere. It is set only for estimators that have state.
+        total: S before `finish`, and the estimated gradient after it.
     """
 
     v: Tensor
@@ -49,29 +51,29 @@ class Piece:
 
 
 class Estimator(ABC):
-    """One of the three; holds no state."""
+    """Base class of the gradient estimators. Their state is kept in each `Piece`, not in the estimator."""
 
     memories: ClassVar[tuple[str, ...]] = ()
-    """Names of what has to be kept of each tensor, and saved, by each worker for itself."""
+    """The names of the state tensors that each worker keeps and saves for every tensor."""
 
     @abstractmethod
     def prepare(self, pieces: Sequence[Piece]) -> None:
-        """v <- v_i, in place."""
+        """Replace each piece's gradient g_i by the vector v_i to be sparsified, in place."""
 
     @abstractmethod
     def finish(self, pieces: Sequence[Piece], scale: float, workers: int, bad: Tensor) -> None:
-        """total <- gradient, in place, and the memories move.
+        """Replace each piece's `total` by the estimated gradient in place, and update the estimator's state.
 
         Args:
-            pieces: with v, q and total.
-            scale: m / k.
-            workers: n.
-            bad: (), bool: something that was sent is not finite. Then no memory changes, on no worker.
+            pieces: The pieces, with v, q and total set.
+            scale: The factor m / k.
+            workers: The number of workers n.
+            bad: A boolean scalar that is true if any sent value is not finite. No worker updates its state then.
         """
 
 
 class Unbiased(Estimator):
-    """E gradient = mean of the g_i. Keeps nothing."""
+    """Stateless estimator whose expectation is the mean of the g_i."""
 
     def prepare(self, pieces: Sequence[Piece]) -> None:
         pass
@@ -81,7 +83,7 @@ class Unbiased(Estimator):
 
 
 class ErrorFeedback(Estimator):
-    """What was not sent is added to the next gradient. Keeps the residual e_i, one copy of the parameters."""
+    """Estimator that adds unsent values to the next gradient. Its residual e_i is as large as the parameters."""
 
     memories = ("residuals",)
 
@@ -96,7 +98,7 @@ class ErrorFeedback(Estimator):
 
 
 class ControlVariate(Estimator):
-    """Only the difference to what is known of a gradient is sent. Keeps h_i and hbar, two copies of the parameters."""
+    """Estimator that sends the difference to a control variate. h_i and hbar are each as large as the parameters."""
 
     memories = ("control_variates", "mean_control_variates")
 
@@ -121,10 +123,10 @@ _ESTIMATORS: dict[str, Estimator] = {
 
 
 def make_estimator(name: EstimatorName) -> Estimator:
-    """The estimator of that name.
+    """Return the estimator with the given name.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: If the name is unknown.
     """
     if name not in _ESTIMATORS:
         raise ConfigError(f"estimator must be one of {', '.join(get_args(EstimatorName))}, got {name!r}")

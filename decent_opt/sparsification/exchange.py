@@ -1,15 +1,15 @@
-"""The sum of m/n blocks over the workers, and the bytes it takes.
+"""Summation of the workers' m/n blocks, with a count of the bytes sent.
 
     S = sum_i (v_i)_{U_i}                  (v)_U is v on the blocks U and zero elsewhere
 
-A message is the chosen values, one block after the other: everybody draws everybody's U_i from the seed, so no index
-is sent. All workers add in the order of the ranks, so S has the same bits on all of them, by both ways:
+A message holds the values of the chosen blocks, packed consecutively. Every worker derives all U_i from the seed, so no
+indices are sent. Messages are added in rank order, so S is bit-identical on all workers and with both aggregations:
 
-    gather      the values to all others: (n - 1) tau d out and in, per worker
-    server      the values to rank 0, tau d, which sends S back, d:  the master and workers of "99% of Distributed
-                Optimization is a Waste of Time" (arXiv 1901.09437)
+    gather      Each worker sends its values to all others, so it sends and receives (n - 1) tau d elements.
+    server      Each worker sends its tau d values to rank 0, which returns the d elements of S. This is the
+                master-worker setup of "99% of Distributed Optimization is a Waste of Time" (arXiv 1901.09437).
 
-It waits for the others: for gradients that are sent while a backward pass runs see `block_sparse_hook`.
+The exchange is blocking. To overlap it with the backward pass, use `block_sparse_hook`.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ SERVER = 0
 
 
 class BlockExchange:
-    """Sums of m/n blocks over a transport. Every method is collective.
+    """Sums m/n blocks over the workers. Every method is collective.
 
     Args:
-        transport: to the other workers. In a world of one, nothing is sent, and S = (v)_U.
-        aggregation: "gather" or "server"; see the module.
+        transport: The connection to the other workers. With a single worker, nothing is sent and S = (v)_U.
+        aggregation: "gather" or "server"; see the module docstring.
 
     Attributes:
-        traffic: of the last sum: bytes by peer, out and in.
+        traffic: The bytes sent to and received from each peer in the last sum.
 
     Raises:
-        ConfigError: an aggregation that does not exist.
+        ConfigError: If `aggregation` is unknown.
     """
 
     def __init__(self, transport: Transport, aggregation: Aggregation = "gather") -> None:
@@ -47,28 +47,31 @@ class BlockExchange:
         self.traffic = Traffic()
 
     def sum(self, sampler: BlockSampler, v: Tensor, step: int, sent: Tensor | None = None) -> Tensor:
-        """S, (d,), a new tensor.
+        """Return the sum S of all workers' blocks as a new tensor of shape (d,).
 
         Args:
-            sampler: of all workers' draws, over d elements; the same on all.
-            v: (d,), float32 or float64, contiguous; left as it is.
-            step: which draws; the same on all workers.
-            sent: (d,), to be overwritten with (v)_U of this worker, where that is wanted.
+            sampler: The sampler over d elements. It must be the same on all workers.
+            v: This worker's contiguous float32 or float64 vector of shape (d,). It is not modified.
+            step: The step, which determines the sampled blocks. It must be the same on all workers.
+            sent: An optional tensor of shape (d,), which is overwritten with this worker's (v)_U.
 
         Raises:
-            ConfigError: a dtype or a shape that cannot be summed.
-            PeerLost: a worker does not take part in time.
+            ConfigError: If the dtype or shape of `v` is not supported.
+            PeerLost: If a worker does not take part in time.
         """
         return self.sum_and_gather(sampler, v, step, v.new_empty(0), sent)[0]
 
     def sum_and_gather(
         self, sampler: BlockSampler, v: Tensor, step: int, along: Tensor, sent: Tensor | None = None
     ) -> tuple[Tensor, Tensor]:
-        """S, (d,), and what all workers sent along, (n, c), in the order of their ranks.
+        """Sum the workers' blocks and all-gather a few extra values in the same messages.
 
         Args:
-            sampler, v, step, sent: as for `sum`.
-            along: (c,), a few numbers that every worker is to know of all others; c is the same on all.
+            sampler, v, step, sent: As in `sum`.
+            along: This worker's extra values, of shape (c,). c must be the same on all workers.
+
+        Returns:
+            The sum S, of shape (d,), and the extra values in rank order, of shape (n, c).
         """
         _check(v, along)
         chosen = [sampler.chosen(step, rank) for rank in range(self.transport.size)]
@@ -81,7 +84,7 @@ class BlockExchange:
             sampler.blocks.add_(sent.zero_(), chosen[rank], message[: rooms[rank]])
 
         def combine(messages: list[Tensor]) -> Tensor:
-            """S and the numbers sent along, in one: (d + n c,)."""
+            """Return S followed by the extra values, as one tensor of shape (d + n c,)."""
             total = v.new_zeros(len(v) + len(messages) * count)
             numbers = total[len(v) :].view(len(messages), count)
             for worker, (room, blocks) in enumerate(zip(rooms, chosen, strict=True)):
@@ -97,20 +100,20 @@ class BlockExchange:
             self._post({peer: total for peer in range(len(rooms)) if peer != rank}, {}, step)
         else:
             total = v.new_empty(len(v) + len(rooms) * count)
-            # One after the other: over NCCL a batch of both would be one that the server answers with two.
+            # Send and receive separately: over NCCL, one batch of both would not match the server's two batches.
             self._post({SERVER: message}, {}, step)
             self._post({}, {SERVER: total}, step)
         return total[: len(v)], total[len(v) :].view(len(rooms), count)
 
     def _to_all(self, message: Tensor, sizes: list[int], step: int) -> list[Tensor]:
-        """Every worker's message, on every worker."""
+        """All-gather the workers' messages."""
         messages = self._room_for(message, sizes)
         others = {peer: m for peer, m in enumerate(messages) if peer != self.transport.rank}
         self._post(dict.fromkeys(others, message), others, step)
         return messages
 
     def _to_server(self, message: Tensor, sizes: list[int], step: int) -> list[Tensor]:
-        """Every worker's message, on the server."""
+        """Receive all workers' messages on the server."""
         messages = self._room_for(message, sizes)
         self._post({}, {peer: m for peer, m in enumerate(messages) if peer != self.transport.rank}, step)
         return messages
@@ -119,7 +122,7 @@ class BlockExchange:
         return [message if i == self.transport.rank else message.new_empty(size) for i, size in enumerate(sizes)]
 
     def _post(self, sends: dict[int, Tensor], receives: dict[int, Tensor], step: int) -> None:
-        """Send, receive and wait; messages of no length are not sent."""
+        """Send and receive messages, skipping empty ones, and wait for completion."""
         out = {peer: tensor.view(torch.uint8) for peer, tensor in sends.items() if len(tensor)}
         into = {peer: tensor.view(torch.uint8) for peer, tensor in receives.items() if len(tensor)}
         new, all_so_far = self.transport.post(out, into, step).wait(), self.traffic
@@ -130,7 +133,7 @@ class BlockExchange:
 
 
 def check_aggregation(aggregation: str) -> None:
-    """Raise a ConfigError for a way that does not exist."""
+    """Raise `ConfigError` if `aggregation` is unknown."""
     if aggregation not in get_args(Aggregation):
         raise ConfigError(f"aggregation must be one of {', '.join(get_args(Aggregation))}, got {aggregation!r}")
 

@@ -1,9 +1,9 @@
-"""The mean of the workers' gradients from m/n blocks, as one call: for training loops and optimizers without DDP.
+"""Estimation of the workers' mean gradient from m/n blocks, for training loops and optimizers that do not use DDP.
 
     mean = BlockMean(numel)
-    mean.mean_(gradient)                  # flat, this worker's own before, everybody's estimate after
+    mean.mean_(gradient)                  # replaces the flat local gradient by the estimated mean
 
-Step t of it draws with number t, from 0; what v_i and the gradient are is up to the estimator:
+Call t, counted from 0, samples the blocks of step t. The estimator defines v_i and the resulting gradient:
 
     v_i from g_i;    S = sum_i (v_i)_{U_i};    gradient from S          (see `sparsification.estimators`)
 """
@@ -25,26 +25,27 @@ from decent_opt.sparsification.sampler import BlockSampler, Masks
 
 
 class BlockMean:
-    """The mean of one flat vector over the workers, of which each sends a share of the blocks.
+    """Estimates the mean of a flat vector over the workers, each of which sends a fraction of its blocks.
 
-    Construction is collective. In a world of one with tau = 1 a vector stays as it is.
+    Construction is collective. With a single worker and tau = 1, the vector is unchanged.
 
     Args:
-        numel: d, elements of the vector.
-        tau: share of the blocks that a worker sends, in (0, 1]; None: 1 / n.
+        numel: The number of elements d of the vector.
+        tau: The fraction of the blocks that a worker sends, in (0, 1]. Defaults to 1 / n.
         estimator: "unbiased", "error_feedback" or "control_variate".
         masks: "independent", "permutation" (disjoint) or "shared"; see `BlockSampler`.
-        block: elements of a block, which shrinks until there are 4 / tau of them; or the lengths of all blocks.
-        seed: of the draws.
-        aggregation: "gather" or "server"; see `exchange`.
-        transport: to the other workers; None: found by `connect`.
+        block: The number of elements per block, which is reduced until there are 4 / tau blocks, or the lengths of all
+            blocks.
+        seed: The seed for sampling blocks.
+        aggregation: "gather" or "server"; see `sparsification.exchange`.
+        transport: The connection to the other workers. Defaults to the result of `connect`.
 
     Attributes:
-        steps: taken so far.
-        sampler: the draws.
+        steps: The number of steps taken.
+        sampler: The sampler of the blocks.
 
     Raises:
-        ConfigError, Disagreement: an option that is not allowed, or that others have not; on every rank.
+        ConfigError, Disagreement: On every rank, if an option is invalid or differs across ranks.
     """
 
     def __init__(
@@ -77,20 +78,20 @@ class BlockMean:
 
     @property
     def traffic(self) -> Traffic:
-        """Of the last step."""
+        """The traffic of the last step."""
         return self._exchange.traffic
 
     @torch.no_grad()
     def mean_(self, gradient: Tensor) -> Tensor:
-        """Overwrite this worker's gradient, (d,), with the estimate of the mean, bit-equal on all; collective.
+        """Overwrite this worker's gradient, of shape (d,), with the estimated mean. This is a collective operation.
 
-        16-bit gradients are computed and sent in float32. Where a number of any worker is not finite, the estimate is
-        not either, and no memory changes.
+        The result is bit-identical on all workers. 16-bit gradients are processed and sent in float32. If any worker
+        has a non-finite value, the estimate is not finite either, and the estimator's state is unchanged.
 
         Raises:
-            ConfigError: another shape, no floating-point numbers, or (at the first step and after loading) workers at
-                different steps.
-            PeerLost: a worker does not take part in time.
+            ConfigError: If the gradient has the wrong shape or is not floating-point, or if the workers are at
+                different steps, which is checked at the first step and after loading.
+            PeerLost: If a worker does not take part in time.
         """
         self._compare(gradient)
         v = gradient.to(wide(gradient.dtype), copy=True).contiguous()
@@ -99,7 +100,7 @@ class BlockMean:
             self._memory[name] = torch.zeros_like(v) if memory is None else memory.to(v)
         piece = Piece(v, self._memory)
         self._estimator.prepare([piece])
-        # All have to know of a number that is not finite, whether its block is sent or not: all that is sent says so.
+        # Spread any non-finite value to all elements, so that every worker sees it even if its block is not sent.
         least, most = torch.aminmax(v)
         v.add_(least * 0 + most * 0)
         if self._memory:
@@ -111,7 +112,10 @@ class BlockMean:
         return gradient.copy_(total)
 
     def _compare(self, gradient: Tensor) -> None:
-        """All workers at one step and with one dtype: messages do not say, and a wrong sum would go unnoticed."""
+        """Validate the gradient, and check once that all workers have the same step and dtype.
+
+        Messages carry neither, so a wrong sum would otherwise go unnoticed.
+        """
         if self._compared:
             self._check(gradient)
             return
@@ -139,14 +143,15 @@ class BlockMean:
         return {"rank": transport.rank, "workers": transport.size, **own}
 
     def state_dict(self) -> dict[str, Any]:
-        """Tensors (d,) and numbers. Workers differ in their memories: save one per rank."""
+        """Return the state as numbers and tensors of shape (d,). It differs by worker, so save one per rank."""
         return {**self._identity(), "steps": self.steps, **{name: m.clone() for name, m in self._memory.items()}}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take over what `state_dict` of the same rank said; every rank has to load its own of the same step.
+        """Load a state that `state_dict` returned on the same rank. All ranks must load states from the same step.
 
         Raises:
-            ConfigError: of another configuration, rank or number of workers. Nothing was changed then.
+            ConfigError: If the state is from a different configuration, rank or number of workers. Nothing is loaded in
+                that case.
         """
         for name, value in self._identity().items():
             if state_dict.get(name) != value:

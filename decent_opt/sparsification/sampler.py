@@ -1,11 +1,13 @@
-"""Which m/n blocks a worker sends: k of m blocks, a pure function of (seed, step, rank), so no index is ever sent.
+"""Sampling of the k of m blocks that a worker sends.
+
+The choice is a pure function of (seed, step, rank), so no indices are sent.
 
     P(block in U_i) = k / m  for every block,     k = max(1, round(tau m)),     E (m/k) (v)_{U_i} = v
 
-The claim of "99% of Distributed Optimization is a Waste of Time" (arXiv 1901.09437) rests on the workers' draws being
-independent: with tau = 1/n the number of iterations grows by a factor of at most 2 - 1/n, while one mask shared by all
-costs a factor n. Disjoint parts of one permutation (PermK, Szlendak, Tyurin and Richtarik 2022) do better still where
-all workers' vectors are alike: together they are the whole mean.
+The result of "99% of Distributed Optimization is a Waste of Time" (arXiv 1901.09437) requires the workers to sample
+independently. With tau = 1/n, the number of iterations then grows by a factor of at most 2 - 1/n, whereas a mask shared
+by all workers costs a factor of n. Disjoint parts of one permutation (PermK, Szlendak, Tyurin and Richtarik 2022) do
+even better if the workers' vectors are similar, because together they cover the whole mean.
 """
 
 from __future__ import annotations
@@ -23,20 +25,20 @@ from decent_opt.compression.blocks import Blocks, EvenBlocks, UnevenBlocks, draw
 from decent_opt.errors import ConfigError
 
 Masks = Literal["independent", "permutation", "shared"]
-_COMMON = -1  # the rank in the key of what all workers draw together
+_COMMON = -1  # the rank used in the random key of draws that all workers share
 
 
 @dataclass(frozen=True)
 class BlockSampler:
-    """Draws of one vector's blocks.
+    """Samples the blocks of one vector that each worker sends.
 
     Attributes:
-        blocks: how the vector is cut.
-        kept: k.
-        masks: "independent": each worker draws for itself; "permutation": the workers cut one permutation into parts of
-            k, disjoint as long as n k <= m; "shared": all workers draw the same.
-        seed: the run's.
-        tensor: tells the vectors of one step apart.
+        blocks: The partition of the vector into m blocks.
+        kept: The number of blocks k that a worker sends.
+        masks: With "independent", each worker samples on its own. With "permutation", the workers split one permutation
+            into parts of k blocks, which are disjoint if n k <= m. With "shared", all workers use the same blocks.
+        seed: The seed of the run.
+        tensor: An index that distinguishes the vectors of one step.
     """
 
     blocks: Blocks
@@ -56,19 +58,17 @@ class BlockSampler:
         seed: int = 0,
         tensor: int = 0,
     ) -> BlockSampler:
-        """A sampler of the share tau of a vector.
+        """Create a sampler that selects the fraction `tau` of a vector's blocks.
 
         Args:
-            numel: elements of the vector.
-            tau: share of the blocks that a worker sends, in (0, 1].
-            block: elements of a block, which shrinks until there are 4 / tau blocks at least; or the lengths of all
-                blocks, in order.
-            masks: see the class.
-            seed: the run's.
-            tensor: tells the vectors of one step apart.
+            numel: The number of elements of the vector.
+            tau: The fraction of the blocks that a worker sends, in (0, 1].
+            block: The number of elements per block, which is reduced until there are at least 4 / tau blocks, or the
+                lengths of all blocks in order.
+            masks, seed, tensor: See the class attributes.
 
         Raises:
-            ConfigError: an option that is not allowed; lengths that do not add up to numel.
+            ConfigError: If an option is invalid or the block lengths do not add up to `numel`.
         """
         check_tau(tau)
         check_masks(masks)
@@ -84,11 +84,11 @@ class BlockSampler:
 
     @property
     def scale(self) -> float:
-        """m / k, which makes what is sent unbiased."""
+        """The factor m / k, which makes the sparsified vector unbiased."""
         return self.blocks.count / self.kept if self.kept else 1.0
 
     def chosen(self, step: int, rank: int) -> Tensor:
-        """U_rank of this step: (k,) block numbers, sorted, int64, on the CPU."""
+        """Return the blocks that a rank sends in a step, as sorted int64 indices of shape (k,) on the CPU."""
         m, k = self.blocks.count, self.kept
         if self.masks == "independent":
             return draw(Key(self.seed, step, rank, self.tensor), m, k)
@@ -99,26 +99,26 @@ class BlockSampler:
         return order[(rank * k + torch.arange(k)) % max(1, m)].sort().values
 
     def max_message_numel(self, step: int, workers: int) -> int:
-        """Elements of the largest message that any of the workers sends in this step."""
+        """Return the number of elements in the largest message that any worker sends in a step."""
         if isinstance(self.blocks, EvenBlocks):
             return self.kept * self.blocks.length
         return max(self.blocks.room(self.chosen(step, rank)) for rank in range(workers))
 
 
 def check_tau(tau: float) -> None:
-    """Raise a ConfigError unless 0 < tau <= 1."""
+    """Raise `ConfigError` unless 0 < tau <= 1."""
     if isinstance(tau, bool) or not isinstance(tau, (int, float)) or not 0 < tau <= 1:
         raise ConfigError(f"tau must be a number in (0, 1], got {tau!r}")
 
 
 def check_masks(masks: str) -> None:
-    """Raise a ConfigError for a way of drawing that does not exist."""
+    """Raise `ConfigError` if `masks` is not a known sampling scheme."""
     if masks not in get_args(Masks):
         raise ConfigError(f"masks must be one of {', '.join(get_args(Masks))}, got {masks!r}")
 
 
 def check_block(block: int | Sequence[int]) -> None:
-    """Raise a ConfigError unless it is a positive number, or lengths that are."""
+    """Raise `ConfigError` unless `block` is a positive integer or a sequence of positive integers."""
     lengths = block if isinstance(block, Sequence) else [block]
     if any(isinstance(length, bool) or not isinstance(length, int) or length < 1 for length in lengths):
         raise ConfigError(f"block must be a positive integer or a sequence of positive integers, got {block!r}")

@@ -257,7 +257,7 @@ class AllReduceWorker:
         base.zero_grad()
 
     def _check_that_all_skip(self) -> None:
-        """Wait for the other ranks. If they applied the mean gradient instead, the replicas would differ for good."""
+        """Wait for the other ranks. If they applied the mean gradient instead, the replicas would stay different."""
         try:
             for transport in self._replicas:
                 transport.gather(None)

@@ -78,7 +78,7 @@ LONG_RAMP = 24
 # steps, so those steps count least in the mean. With 1, runs ended as if their learning rate were lower than DDP's.
 POWER = 1.125
 
-_LEAST = 1e-37  # A small float32 value that no processor flushes to 0, as in `native/kernels.c`.
+_LEAST = 1e-37  # A small float32 value that no CPU flushes to 0, as in `native/kernels.c`.
 _ROUNDING_MARGIN = 4  # In machine epsilons: subtract this much less from v, so that rounding cannot make it negative.
 _AT_ONCE = 2**26  # Elements per batch, which limits the size of the temporary copy.
 
@@ -150,7 +150,7 @@ class SecondMomentEstimator:
 
         The gradients must already be unscaled. A nonzero `found_inf` means that the step will be skipped.
         """
-        self.abort_step()  # with step hooks, nothing else tells that the last step has raised
+        self.abort_step()  # with step hooks, this is the only way to detect that the last step raised
         self._workers = workers
         replica = self._replica
         self._watch_learning_rate()
