@@ -1,4 +1,4 @@
-"""Save and resume a run: every rank its own part, or on another number of workers."""
+"""Save and resume a run with one checkpoint part per rank, on the same or a different number of workers."""
 
 from decent_opt.checkpoint.files import latest, read, saved_ranks
 from decent_opt.checkpoint.parts import async_save, load, save

@@ -1,4 +1,4 @@
-"""The workers' average as a safetensors file: one tensor in memory at a time, and no GPU, script or framework."""
+"""Export the workers' average as a safetensors file, tensor by tensor, without a GPU, script or framework."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from decent_opt.checkpoint.summary import parts_of
 from decent_opt.errors import ConfigError
 
 _WEIGHTS = "model*.safetensors"
-# What a framework writes to go on training, and nobody needs to use the model.
+# Files that a framework needs to resume training, but not to use the model.
 _OF_TRAINING = (
     "optimizer", "scheduler", "scaler", "rng_state", "random_states", "sampler", "trainer_state", "training_args",
     "custom_checkpoint", "dl_state_dict",
@@ -30,19 +30,19 @@ _DTYPES = {
 
 
 def export(folder: str | os.PathLike[str], out: str | os.PathLike[str]) -> Path:
-    """Write the average of the workers' models that a checkpoint has.
+    """Write the average of the workers' models in a checkpoint to a safetensors file.
 
     Args:
-        folder: of `checkpoint.save`, or one that the Trainer or Accelerate has written.
-        out: a folder that is made, in which Hugging Face's tools find what they look for.
+        folder: A checkpoint written by `checkpoint.save`, the Trainer or Accelerate.
+        out: The output folder, which is created if needed. Its file names are those that Hugging Face's tools expect.
 
     Returns:
-        The file with the weights, or the first of them.
+        The weights file, or the first one if there are several.
 
     Raises:
-        ConfigError: there is no checkpoint, it is incomplete or damaged, or has no model; or `out` already has a model
-            or cannot be written.
-        Disagreement: its parts are from different steps or runs.
+        ConfigError: If the checkpoint is missing, incomplete or damaged, or has no model, or if `out` already has a
+            model or cannot be written.
+        Disagreement: If the parts are from different steps or runs.
     """
     source, target = Path(folder), Path(out)
     try:
@@ -56,7 +56,7 @@ def _export(source: Path, target: Path) -> Path:
         raise ConfigError(f"out must be a folder without a model, got {os.fspath(target)!r}, which has one")
     if not list(source.glob(_WEIGHTS)):
         return _average(parts_of(source), target)
-    # A framework's folder has the average already, in files that its tools know.
+    # A framework's checkpoint already holds the average, in the framework's own format.
     target.mkdir(parents=True, exist_ok=True)
     files = [file for file in source.iterdir() if file.is_file() and not file.name.startswith((".", *_OF_TRAINING))]
     try:
@@ -94,11 +94,11 @@ def _average(folder: Path, target: Path) -> Path:
 
 
 def write(file: Path, sizes: Mapping[str, Tensor], read: Callable[[str], Tensor]) -> Path:
-    """Write a safetensors file tensor by tensor; the library takes all of them at once.
+    """Write a safetensors file one tensor at a time. The safetensors library needs all tensors in memory at once.
 
     Args:
-        sizes: name -> a tensor of the same shape and dtype.
-        read: the tensor of a name.
+        sizes: A tensor with the shape and dtype of each entry.
+        read: Returns the tensor with a given name.
     """
     header: dict[str, object] = {"__metadata__": {"format": "pt"}}
     end = 0

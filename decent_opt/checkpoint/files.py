@@ -1,8 +1,8 @@
-"""A rank's part of a checkpoint on disk: where it lies, which parts there are, reading and writing.
+"""Locate, read and write the per-rank parts of a checkpoint.
 
-A part is a checkpoint of torch.distributed.checkpoint's own, with an entry per tensor and one more, as bytes, for all
-that is no tensor. Of a sharded tensor it holds this rank's shard. What several ranks hold alike lies in one part, and
-the others say in which (`layout.About`). `storage.py` writes and verifies the files.
+Each part is a separate torch.distributed.checkpoint, with one entry per tensor and one entry of bytes for everything
+else. For a sharded tensor, it holds this rank's shard. A tensor that is identical on several ranks can be stored in one
+part, which the others refer to (`layout.About`). `storage.py` writes and verifies the files.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ _NAME = re.compile(r"rank-(\d+)-of-(\d+)")
 
 
 def part_of(folder: Path, rank: int, ranks: int) -> Path:
-    """Where a rank's part lies."""
+    """Return the path of a rank's part."""
     return folder / f"rank-{rank}-of-{ranks}"
 
 
 def is_complete(part: Path) -> bool:
-    """Are its metadata there, which are written last?"""
+    """Return whether a part has its metadata file, which is written last."""
     return (part / METADATA).exists()
 
 
 def parts_in(folder: Path) -> dict[int, list[int]]:
-    """Number of ranks -> those whose complete parts are in a folder; there is one number in a sound checkpoint."""
+    """Map each world size found in a folder to the ranks with a complete part. A valid checkpoint has one size."""
     found: dict[int, list[int]] = {}
     for entry in folder.iterdir() if folder.is_dir() else ():
         if match := _NAME.fullmatch(entry.name):
@@ -90,10 +90,10 @@ def check_complete(folder: Path) -> None:
 
 
 def saved_ranks(folder: str | os.PathLike[str]) -> int:
-    """How many ranks a checkpoint is of.
+    """Return the number of ranks that saved a checkpoint.
 
     Raises:
-        ConfigError: there is none, or it is not complete.
+        ConfigError: If there is no checkpoint, or it is incomplete.
     """
     found = parts_in(Path(folder))
     ranks = the_one_number(folder, found)
@@ -105,10 +105,10 @@ def saved_ranks(folder: str | os.PathLike[str]) -> int:
 
 
 def the_one_number(folder: str | os.PathLike[str], sizes: Iterable[int]) -> int:
-    """The number of ranks that all parts are of.
+    """Return the world size that all parts were saved with.
 
     Raises:
-        ConfigError: there is no part, or there are parts of several numbers.
+        ConfigError: If there are no parts, or parts of several world sizes.
     """
     numbers = sorted(sizes)
     if not numbers:
@@ -122,7 +122,7 @@ def the_one_number(folder: str | os.PathLike[str], sizes: Iterable[int]) -> int:
 
 
 def identity(part: Path) -> str:
-    """What this part has wherever it was copied to, and that of no other save: torch writes a name into each."""
+    """Return an id that all copies of a part share. It is unique because torch writes a random id into each save."""
     return hashlib.sha256((part / METADATA).read_bytes()).hexdigest()[:8]
 
 
@@ -130,16 +130,16 @@ def identity(part: Path) -> str:
 
 
 class Part:
-    """One rank's part, of which as much is read as is asked for.
+    """One rank's part of a checkpoint. Tensors are read on demand.
 
     Attributes:
-        rest: the state that was saved, with names in the places of tensors.
-        about: what the part says of itself and the others.
-        origin: the step and the run that saved it.
-        storage: its files.
+        rest: The saved state, with each tensor replaced by its name.
+        about: The metadata of this part and its references to other parts.
+        origin: The step and the run that saved the part.
+        storage: The files of the part.
 
     Raises:
-        ConfigError: it cannot be read; so do the methods.
+        ConfigError: If the part cannot be read. The methods raise it too.
     """
 
     def __init__(self, folder: Path, rank: int, ranks: int) -> None:
@@ -156,7 +156,7 @@ class Part:
         self._storages = {rank: self.storage}
 
     def read(self, names: Iterable[str]) -> dict[str, Tensor]:
-        """Tensors by name, wherever they lie."""
+        """Read tensors by name, from this part or from the parts that it refers to."""
         found, there = dict[str, Tensor](), defaultdict[int, dict[str, str]](dict)
         for name in names:
             if (zeros := self.about.zeros.get(name)) is not None:
@@ -167,12 +167,12 @@ class Part:
         for rank, keys in there.items():
             with readable(part_of(self.folder, rank, self.ranks)):
                 tensors = {key: self._storage_of(rank).read(key) for key in sorted(set(keys.values()))}
-            used = Counter(keys.values())  # what is changed in place may not be the memory of two
+            used = Counter(keys.values())  # entries must not share memory, since they are updated in place
             found.update({name: tensors[key].clone() if used[key] > 1 else tensors[key] for name, key in keys.items()})
         return found
 
     def sizes(self) -> dict[str, Tensor]:
-        """Name -> a tensor of the same shape and dtype without values."""
+        """Return a meta tensor with the shape and dtype of each saved tensor."""
         about, names = self.about, names_in(self.rest)
         known = {rank: self._storage_of(rank).sizes() for rank in about.needs(self.rank)}
         places = {name: about.elsewhere.get(name, (self.rank, name)) for name in names if name not in about.zeros}
@@ -187,17 +187,20 @@ class Part:
 
 
 def read(folder: Path, rank: int, ranks: int) -> dict[str, Any]:
-    """One rank's part: "model", "optimizer", "hook", "extra" as they were given, and "kind" of the optimizer.
+    """Read one rank's part of a checkpoint.
+
+    Returns:
+        A dict with the saved "model", "optimizer", "hook" and "extra", and the optimizer's class name as "kind".
 
     Raises:
-        ConfigError: it cannot be read.
+        ConfigError: If the part cannot be read.
     """
     part = Part(Path(folder), rank, ranks)
     return filled(part.rest, part.read(names_in(part.rest)))
 
 
 def names_in(rest: Any) -> list[str]:
-    """The names of the tensors of a state."""
+    """Return the tensor names in a state that `emptied` returned."""
     if isinstance(rest, str) and rest.startswith(_TENSOR):
         return [rest.removeprefix(_TENSOR)]
     items = rest.values() if isinstance(rest, dict) else rest if isinstance(rest, (list, tuple)) else ()
@@ -205,7 +208,7 @@ def names_in(rest: Any) -> list[str]:
 
 
 def filled(value: Any, entries: Mapping[str, Any]) -> Any:
-    """A state with its tensors again, in the places of their names."""
+    """Replace the tensor names in a state with the tensors. This is the inverse of `emptied`."""
     if isinstance(value, str) and value.startswith(_TENSOR):
         return entries[value.removeprefix(_TENSOR)]
     if isinstance(value, dict):
@@ -219,26 +222,26 @@ def filled(value: Any, entries: Mapping[str, Any]) -> Any:
 
 
 def entries_of(state: dict[str, Any]) -> dict[str, Tensor]:
-    """What `write` takes: all tensors, and everything else as bytes.
+    """Convert a state to the entries that `write` takes: one per tensor, and one of bytes for everything else.
 
     Raises:
-        ConfigError: there is something that cannot be loaded without running code.
+        ConfigError: If the state has a value that cannot be loaded without running code.
     """
     rest, entries = emptied(state)
     return {**entries, **as_bytes(rest)}
 
 
 def emptied(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Tensor]]:
-    """A state with names in the places of its tensors, and these by name."""
+    """Return a copy of a state with each tensor replaced by its name, and the tensors by name."""
     entries: dict[str, Tensor] = {}
     return _emptied(state, "", entries), entries
 
 
 def as_bytes(rest: dict[str, Any]) -> dict[str, Tensor]:
-    """The entry for all that is no tensor.
+    """Serialize the non-tensor state into a single entry.
 
     Raises:
-        ConfigError: there is something that cannot be loaded without running code.
+        ConfigError: If the state has a value that cannot be loaded without running code.
     """
     buffer = io.BytesIO()
     torch.save(rest, buffer)
@@ -258,7 +261,7 @@ def write(part: Path, entries: dict[str, Tensor]) -> None:
 
 
 def _emptied(value: Any, path: str, entries: dict[str, Tensor]) -> Any:
-    """The same with a name in the place of each tensor, which is entered under that name."""
+    """Replace each tensor in `value` with its name, and add the tensor to `entries`."""
     if isinstance(value, Tensor):
         tensor = value.detach()
         entries[path] = tensor.to_local() if isinstance(tensor, DTensor) else tensor

@@ -1,6 +1,7 @@
-"""Who holds what: what a part says of itself and of the other ranks, and how sharded tensors are cut.
+"""Describe how replicas and shards are laid out over the ranks, in a checkpoint and in the current run.
 
-A replica is one worker's model: of one rank, or of several that hold shards of it, or each a copy (`hosts=`).
+A replica is one worker's model. It is held by one rank, or by several ranks that each have a shard of it or, with
+`hosts=`, a full copy.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from decent_opt.optim import Decentralized
 
 
 class Cut(NamedTuple):
-    """A rank's shard of a tensor: `size` of the `whole` elements along one dimension, from the `first` on."""
+    """A rank's shard of a tensor: `size` of the `whole` elements along `dimension`, starting at `first`."""
 
     dimension: int
     first: int
@@ -30,19 +31,19 @@ class Cut(NamedTuple):
 
 @dataclass
 class About:
-    """What a part says besides the state of its rank.
+    """The metadata that a part stores next to its rank's state.
 
     Attributes:
-        replica: the ranks of this one's replica, itself included.
-        exact: is it each worker's own state? Else all have the workers' average.
-        elsewhere: name of a tensor -> the rank whose part has it, and its name there.
-        zeros: name -> a tensor of zeros that takes no room.
-        cuts: name -> how it is cut, of sharded tensors.
-        machines: who has written which part, as far as that is known.
-        options: those that were in force, as JSON.
-        blocks: how tensors are cut that are cut along several dimensions, as with tensor parallelism; a rank's part
-            of these opens where the same ranks hold the same blocks alone.
-        hosts: the ranks of every replica, where they hold copies and have saved together.
+        replica: The ranks that hold this rank's replica, including this one.
+        exact: Whether each worker saved its own state. If False, all parts hold the workers' average.
+        elsewhere: For each tensor that is stored in another part or under another name, that part's rank and that name.
+        zeros: The tensors that are all zeros, as expanded scalars that take no space.
+        cuts: The fields of the `Cut` of each sharded tensor.
+        machines: The host name of each rank that wrote a part, as far as it is known.
+        options: The options of the run, as JSON.
+        blocks: The layout of tensors that are sharded along several dimensions, as with tensor parallelism. Such a
+            checkpoint can be loaded only if the same ranks hold the same blocks.
+        hosts: The ranks of each replica, if they hold full copies and saved collectively.
     """
 
     replica: list[int]
@@ -57,16 +58,16 @@ class About:
 
     @classmethod
     def read(cls, saved: dict[str, Any], rank: int) -> About:
-        """From a part; those of earlier releases say nothing, and a replica was a rank."""
+        """Parse the saved metadata. Parts of earlier releases have none, and have one replica per rank."""
         return cls(**{"replica": [rank], **saved})
 
     def write(self) -> dict[str, Any]:
-        """For a part."""
+        """Return the metadata as a dict to be saved."""
         return {name: getattr(self, name) for name in asdict(self)}
 
     @property
     def shard_state(self) -> bool:
-        """Does each rank of a replica have the optimizer's state of other parameters?"""
+        """Whether the optimizer state is sharded by parameter across the ranks of a replica."""
         return len(self.replica) > 1 and bool(json.loads(self.options).get("shard_state"))
 
     @property
@@ -75,16 +76,16 @@ class About:
         return bool(json.loads(self.options).get("algorithm") == "allreduce")
 
     def replicas(self, ranks: int) -> list[list[int]]:
-        """The ranks of every saved replica."""
+        """Return the ranks of each saved replica."""
         return self.hosts or replicas(self.replica, ranks)
 
     def needs(self, rank: int) -> set[int]:
-        """The ranks without whose parts this rank's own is not whole."""
+        """Return the ranks whose parts are needed to read this rank's state."""
         return {rank, *(other for other, _ in self.elsewhere.values())}
 
 
 def replicas(one: Sequence[int], ranks: int) -> list[list[int]]:
-    """The ranks of every replica, from those of one: meshes and hosts number their ranks regularly."""
+    """Return the ranks of each replica, given those of one. Meshes and hosts number their ranks regularly."""
     size = len(one)
     if size > 1 and one[1] - one[0] > 1:  # sharded over the first dimension of the mesh
         return [list(range(first, ranks, ranks // size)) for first in range(ranks // size)]
@@ -93,13 +94,13 @@ def replicas(one: Sequence[int], ranks: int) -> list[list[int]]:
 
 @dataclass(frozen=True)
 class Here:
-    """This rank among those of its run.
+    """This rank's position in the current run, and the sharding of its tensors.
 
     Attributes:
-        rank, ranks: which it is, and of how many.
-        replica: the ranks of this one's replica, itself included.
-        cuts: how its tensors are cut: a model's by name, those of an optimizer's parameters by their place.
-        blocks: see `About`.
+        rank, ranks: This rank and the number of ranks.
+        replica: The ranks that hold this rank's replica, including this one.
+        cuts: This rank's shards, keyed by name for the model's tensors and by index for the optimizer's parameters.
+        blocks: See `About`.
     """
 
     rank: int
@@ -110,7 +111,7 @@ class Here:
 
     @classmethod
     def of(cls, model: nn.Module | None, optimizer: torch.optim.Optimizer | None, rank: int, ranks: int) -> Here:
-        """Where `model` is a bare one."""
+        """Describe this rank from its model and optimizer. The model must be unwrapped (see `bare`)."""
         tensors: dict[str, Any] = {}
         if model is not None:
             tensors.update({f"/model/{name}": tensor for name, tensor in model.state_dict().items()})
@@ -128,35 +129,35 @@ class Here:
 
     @property
     def place(self) -> int:
-        """Which rank of its replica it is."""
+        """The index of this rank within its replica."""
         return self.replica.index(self.rank)
 
     @property
     def replicas(self) -> list[list[int]]:
-        """The ranks of every replica."""
+        """The ranks of each replica."""
         return replicas(self.replica, self.ranks)
 
     @property
     def index(self) -> int:
-        """Which replica it holds."""
+        """The index of this rank's replica."""
         return next(index for index, ranks in enumerate(self.replicas) if self.rank in ranks)
 
     def cut_of(self, name: str) -> Cut | None:
-        """That of a tensor in a state; an optimizer's entries are cut as the parameter that they belong to."""
+        """Return this rank's shard of a tensor. Optimizer state is sharded like its parameter."""
         return self.cuts.get(name) or self.cuts.get(name.rpartition("/")[0])
 
     def cuts_as_numbers(self, name: str) -> tuple[int, ...]:
-        """The same for a file, which takes no classes."""
+        """Return `cut_of(name)` as a plain tuple, because checkpoints cannot store classes."""
         return tuple(self.cut_of(name) or ())
 
     def is_cut(self, name: str, tensor: Tensor) -> bool:
-        """Is this tensor one of the shards, and not a number beside them?"""
+        """Return whether a tensor is a shard, unlike a step counter in the state of a sharded parameter."""
         cut = self.cut_of(name)
         return cut is not None and tensor.dim() > cut.dimension and tensor.shape[cut.dimension] == cut.size
 
 
 def _ranks_of_host(optimizer: torch.optim.Optimizer | None) -> list[int] | None:
-    """With hosts: the ranks of this one's, which hold copies of one replica, or shards of it."""
+    """Return the ranks of this host, which hold copies or shards of one replica, or None without hosts."""
     for inside in optimizer.rounds.transports[1:] if isinstance(optimizer, Decentralized) else ():
         if isinstance(inside, DistributedTransport):
             return dist.get_process_group_ranks(inside.group)
@@ -164,13 +165,13 @@ def _ranks_of_host(optimizer: torch.optim.Optimizer | None) -> list[int] | None:
 
 
 def bare(model: nn.Module) -> nn.Module:
-    """Without what DDP and the compiler have put around it."""
+    """Return the model without its DDP and `torch.compile` wrappers."""
     model = getattr(model, "_orig_mod", model)
     return model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
 
 
 def _cut_over(tensor: DTensor) -> list[int]:
-    """The dimensions of its mesh over which it is cut."""
+    """Return the mesh dimensions over which a tensor is sharded."""
     mesh, over = (
         tensor.device_mesh,
         [i for i, placement in enumerate(tensor.placements) if not placement.is_replicate()],
@@ -179,7 +180,7 @@ def _cut_over(tensor: DTensor) -> list[int]:
 
 
 def _holders(tensor: DTensor) -> list[int]:
-    """The ranks that hold one copy of it together with this one."""
+    """Return the ranks, including this one, whose shards make up one full copy of a tensor."""
     mesh, over = tensor.device_mesh, _cut_over(tensor)
     place = tuple(slice(None) if i in over else mesh.get_local_rank(i) for i in range(mesh.ndim))
     return [int(rank) for rank in mesh.mesh[place].flatten()]
@@ -191,7 +192,7 @@ def _block(tensor: DTensor) -> str:
 
 
 def _cut(tensor: DTensor) -> Cut:
-    """As `torch.chunk` does it: all shards are of one size, but for the last ones."""
+    """Return this rank's shard. As with `torch.chunk`, all shards but the last ones have the same size."""
     ((over,), mesh) = _cut_over(tensor), tensor.device_mesh
     placement: Any = tensor.placements[over]
     dimension = placement.dim % tensor.dim()

@@ -1,4 +1,4 @@
-"""Open a checkpoint: each rank its own part, on another number of workers all the mean; shards as they are cut now."""
+"""Load a checkpoint, resharding its tensors and averaging its replicas if the layout has changed."""
 
 from __future__ import annotations
 
@@ -39,18 +39,19 @@ def load(
     hook: HasState | None = None,
     process_group: dist.ProcessGroup | None = None,
 ) -> Any:
-    """Read back what was saved; collective. Machines that share no folder may have it at different paths.
+    """Load a checkpoint into the given objects. This is a collective operation.
 
-    On as many ranks as were saved each goes on from its own state, to the bit. On another number, or if the checkpoint
-    is of the average alone, all start from the workers' average.
+    With the same number of ranks, each rank resumes bit-exactly from its own state. With a different number, or if only
+    the average was saved, all start from the workers' average. Machines without a shared file system may have the
+    checkpoint at different paths.
 
     Returns:
-        What was given as `extra`; on another number of ranks that of rank r modulo the saved number.
+        The saved `extra`. With a different number of ranks, rank r gets that of rank r modulo the saved number.
 
     Raises:
-        ConfigError, Disagreement: on every rank, also if only one cannot read its part: no checkpoint, one that is
-            not complete or is damaged, one whose parts are from different steps or runs, one of another save than the
-            others', or one of another model or optimizer.
+        ConfigError, Disagreement: On every rank, even if only one cannot read its part. They are raised if the
+            checkpoint is missing, incomplete or damaged, has parts from different steps or runs, differs between ranks,
+            or belongs to another model or optimizer.
     """
     check_optimizer(optimizer)
     path, bare_model = Path(folder), None if model is None else bare(model)
@@ -92,7 +93,7 @@ def _read(
     optimizer: torch.optim.Optimizer | None,
     transport: Transport,
 ) -> dict[str, Any]:
-    """What this rank goes on from, with the tensors under some keys; collective."""
+    """Return the state that this rank resumes from, with the tensors under `keys` loaded. Collective."""
     here = Here.of(model, optimizer, transport.rank, transport.size)
     own = goes_on(found, here) and all(transport.gather(_has_its_host(found, here, optimizer)))
     if not own and model is not None and ddp_ignored_tensors(model):
@@ -143,13 +144,13 @@ def _check_parts(folder: Path, ranks: int, needed: set[int], transport: Transpor
 
 
 def _has_its_host(found: Found, here: Here, optimizer: torch.optim.Optimizer | None) -> bool:
-    """Do the ranks that hold copies of one replica with this one find the parts of one worker?"""
+    """Return whether the ranks that share this rank's replica also shared one in the saved run."""
     saved = found.about
     if saved.shard_state and optimizer is not None and SHARD not in optimizer.param_groups[0]:
         return False
     if not isinstance(optimizer, Decentralized) or here.cuts or here.blocks:
         return True
-    if saved.options == "{}" and len(saved.replica) == 1:  # of plain DDP, or of an earlier release, which does not say
+    if saved.options == "{}" and len(saved.replica) == 1:  # plain DDP, or an earlier release without metadata
         return optimizer.rounds.config.host_size in (None, 1)
     return here.replica in saved.hosts if saved.hosts else len(saved.replica) == len(here.replica)
 
@@ -170,7 +171,7 @@ def _allreduce_worker(optimizer: torch.optim.Optimizer | None) -> AllReduceWorke
 
 
 def _check_kind(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
-    """Raise `ConfigError` if a saved state is of another optimizer. Rounds may begin with a plain one's."""
+    """Raise `ConfigError` if the state is another optimizer's. A method with rounds may load a plain optimizer's."""
     can_fall_back = isinstance(optimizer, Decentralized) and optimizer.defaulted_to_allreduce
     if (worker := _allreduce_worker(optimizer)) is not None and not can_fall_back:
         worker.check_loadable(state["optimizer"])
@@ -178,7 +179,9 @@ def _check_kind(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None
     base = base_of(optimizer)
     mixes = can_fall_back or STEP in optimizer.param_groups[0]
     saved_mixes = STEP in state["optimizer"]["param_groups"][0]
-    named, own = ("base", base) if "base" in state else ("kind", kind)  # once the wrapper alone was named
+    named, own = (
+        ("base", base) if "base" in state else ("kind", kind)
+    )  # earlier releases stored only the wrapper's name
     if state[named] not in {own, *earlier_names(own)} or (saved_mixes and not mixes):
         saved = _described(state["kind"], state.get("base", state["kind"]), saved_mixes)
         raise ConfigError(f"optimizer must be {saved}, as in the checkpoint, got {_described(kind, base, mixes)}")
@@ -191,10 +194,10 @@ def _described(kind: str, base: str, mixes: bool) -> str:
 
 
 def _load_model(model: nn.Module, saved: dict[str, Tensor]) -> None:
-    """`load_state_dict`, where sharded tensors take what was saved as this rank's shard of them.
+    """Load a model's state dict, treating the saved value of each DTensor as this rank's shard.
 
     Raises:
-        ConfigError: it is a shard of another size, so the model was sharded over another number of ranks.
+        ConfigError: If a shard has a different shape, because the model was sharded over another number of ranks.
     """
     for name, own in model.state_dict().items():
         if not isinstance(own, DTensor) or name not in saved:
@@ -209,7 +212,7 @@ def _load_model(model: nn.Module, saved: dict[str, Tensor]) -> None:
 
 
 def _load_optimizer(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
-    """`load_state_dict`, where the moments of sharded parameters are sharded as these are."""
+    """Load an optimizer's state dict, wrapping the moments of sharded parameters in matching DTensors."""
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     for index, entries in saved["state"].items():
         own = parameters[index] if index < len(parameters) else None
@@ -223,7 +226,7 @@ def _load_optimizer(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> 
 
 
 def _shard(local: Tensor, like: DTensor) -> DTensor:
-    """This rank's shard of a tensor that is sharded like another one."""
+    """Wrap a local shard in a DTensor with the same layout as `like`."""
     local = local.to(like.device)
     return DTensor.from_local(
         local, like.device_mesh, like.placements, run_check=False, shape=like.shape, stride=like.stride()

@@ -1,7 +1,7 @@
-"""A warning for whoever takes one worker's model for the result of all.
+"""Warn when a program saves one worker's model as if it were the result of all workers.
 
-`torch.save(model.state_dict())`, `save_pretrained` and torch's `dcp.save` ask a model for its state. Between rounds
-each worker has its own, and dcp even writes layers of different workers into one model.
+`torch.save(model.state_dict())`, `save_pretrained` and torch's `dcp.save` all call the model's `state_dict`. Between
+rounds, each worker has different parameters, and `dcp.save` even combines layers of different workers into one model.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _handles: weakref.WeakKeyDictionary[nn.Module, Any] = weakref.WeakKeyDictionary(
 
 @contextmanager
 def own_is_wanted() -> Iterator[None]:
-    """Inside the block a worker's own model is what is to be saved."""
+    """Suppress the warning inside the context, for code that reads a worker's own model on purpose."""
     before, _here.wanted = getattr(_here, "wanted", False), True
     try:
         yield
@@ -35,20 +35,20 @@ def own_is_wanted() -> Iterator[None]:
 
 
 def watch(model: nn.Module, optimizer: Decentralized) -> None:
-    """Warn, once, when the model's state is asked for while the workers' models differ."""
+    """Warn once if the model's `state_dict` is called while the replicas differ."""
     stop_watching(model)
     if optimizer.allreduce_worker is None or optimizer.defaulted_to_allreduce:  # the latter may load another method
         _handles[model] = model.register_state_dict_pre_hook(_Reads(optimizer))
 
 
 def stop_watching(model: nn.Module) -> None:
-    """Called by whoever warns in words of its own."""
+    """Remove the warning from a model, for callers that issue their own."""
     if (handle := _handles.pop(model, None)) is not None:
         handle.remove()
 
 
 def _differs(optimizer: Decentralized) -> bool:
-    """May this worker's model be another one than the others'?"""
+    """Return whether this worker's replica may differ from the others."""
     if optimizer.allreduce_worker is not None:
         return False
     warmed_up: int = optimizer.param_groups[0][WARMUP]
@@ -56,7 +56,7 @@ def _differs(optimizer: Decentralized) -> bool:
 
 
 class _Reads:
-    """The hook. Copies and pickles of the model take one along that says nothing."""
+    """The state dict hook that warns. Copies and pickles of the model get an inactive one."""
 
     def __init__(self, optimizer: Decentralized | None = None) -> None:
         self.optimizer = None if optimizer is None else weakref.ref(optimizer)

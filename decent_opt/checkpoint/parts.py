@@ -1,14 +1,15 @@
-"""Save a run: every rank its own part, in torch.distributed.checkpoint's format.
+"""Save a run with one part per rank, in the format of torch.distributed.checkpoint.
 
     checkpoint.save("runs/step-1000", model=model, optimizer=optimizer, extra={"scheduler": scheduler.state_dict()})
     extra = checkpoint.load("runs/step-1000", model=model, optimizer=optimizer)
 
-Between rounds the workers differ on purpose: in parameters, moments, public copies, residuals. One file of rank 0
-loses all others, and torch.distributed.checkpoint itself keeps one rank's copy of a plain tensor that is stored under
-one key. So rank r of n writes `rank-r-of-n` inside the folder, a checkpoint for itself. No rank waits for another one:
-one may save alone, and `async_save` writes in a thread. A round in flight is part of the optimizer's state.
+Between rounds, the workers differ by design in their parameters, moments, public copies and residuals. Saving only on
+rank 0 loses the other workers' state, and so does torch.distributed.checkpoint, which keeps one rank's copy of a plain
+tensor per key. Rank r of n therefore writes a separate checkpoint, `rank-r-of-n`, inside the folder. Except within a
+host with `hosts=`, no rank waits for another, so one may save alone, and `async_save` can write in a thread. A round in
+flight is saved as part of the optimizer's state.
 
-With `exact=False` the workers save their average together. Each writes a share of it into its part.
+With `exact=False`, the workers save their average collectively, and each writes a share of it into its part.
 """
 
 from __future__ import annotations
@@ -45,22 +46,24 @@ def save(
     process_group: dist.ProcessGroup | None = None,
     exact: bool = True,
 ) -> None:
-    """Write this rank's part; every rank calls it, in any order and at any time.
+    """Save this rank's part of a checkpoint. Every rank must call this, in any order and at any time.
 
-    Where the disk is full a warning says so, and training goes on; earlier checkpoints stay as they are.
+    If the disk is full, this logs a warning and returns, so that training continues. Earlier checkpoints are kept.
 
     Args:
-        folder: of this save alone.
-        model: its parameters and buffers; a DDP or compiled model is unwrapped.
-        optimizer: any; a round of ours that is in flight is waited for, and its correction is saved.
-        hook: the state of `block_sparse_hook` or `compressed_hook`, or of anything else that differs by rank.
-        extra: numbers, strings, tensors, and lists and dicts of these: counters, a scheduler's state, random states.
-        process_group: the workers, where they are not the whole world.
-        exact: save each worker's own state, from which it goes on to the bit. False: the workers' average alone, of
-            parameters and moments, which takes the room of one plain checkpoint; collective.
+        folder: The folder of the checkpoint. Each save needs a new one.
+        model: The model whose parameters and buffers are saved. A DDP or compiled model is unwrapped.
+        optimizer: Any optimizer. If a round is in flight, this waits for it and saves its pending correction.
+        hook: The state of `block_sparse_hook` or `compressed_hook`, or any other state that differs between ranks.
+        extra: Numbers, strings, tensors, and lists and dicts of these, such as counters, a scheduler's state or RNG
+            states.
+        process_group: The ranks that save, or None for all.
+        exact: Whether to save each worker's own state, from which it resumes bit-exactly. If False, only the workers'
+            average parameters and moments are saved, which takes the space of one plain checkpoint and makes the call
+            collective.
 
     Raises:
-        ConfigError: this rank's part is there already; or `extra` has what cannot be loaded without running code.
+        ConfigError: If this rank's part already exists, or if `extra` cannot be loaded without running code.
     """
     _write(*_collect(folder, Given(model, optimizer, hook, extra), process_group, exact))
 
@@ -75,9 +78,12 @@ def async_save(
     process_group: dist.ProcessGroup | None = None,
     exact: bool = True,
 ) -> Future[bool]:
-    """`save`, which copies everything to host memory at once and writes in a thread; call `result()` before the next.
+    """Save like `save`, but copy the state to host memory and write it in a background thread.
 
-    Training may go on: what is written is what was there when this was called. The result is False if the disk is full.
+    Training can continue, because the copy is complete when this function returns.
+
+    Returns:
+        A future whose result is False if the disk is full. Call its `result()` before the next save.
     """
     part, entries = _collect(folder, Given(model, optimizer, hook, extra), process_group, exact)
     copies = {name: tensor.detach().to("cpu", copy=True) for name, tensor in entries.items()}
@@ -91,7 +97,7 @@ def save_together(
     extra: Any,
     exact: bool,
 ) -> bool:
-    """`save` for frameworks whose ranks save at once: what several hold alike is written once. Was there room?"""
+    """Save collectively, writing tensors that are identical across ranks once. Return False if the disk is full."""
     return _write(*collect_together(folder, Given(model, optimizer, None, extra), None, exact))
 
 
@@ -105,10 +111,10 @@ def _collect(
 
 
 def _write(part: Path, entries: dict[str, Tensor]) -> bool:
-    """Write a part; False, and a warning, if the disk is full."""
+    """Write a part. If the disk is full, log a warning and return False."""
     try:
         write(part, entries)
-    except (Exception, CheckpointException) as error:  # the latter is none of the former
+    except (Exception, CheckpointException) as error:  # the latter does not derive from Exception
         if not is_full(error, part):
             raise
         shutil.rmtree(part, ignore_errors=True)

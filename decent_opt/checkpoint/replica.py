@@ -1,4 +1,4 @@
-"""One saved replica, read as a rank holds it now: whole tensors, or its own shards of them."""
+"""Read one saved replica in the layout of the current rank, as full tensors or as this rank's shards."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from decent_opt.state.param_groups import KEEPERS, SHARD
 
 
 class Replica:
-    """A replica of a checkpoint; as little of it is read as is asked for.
+    """One replica in a checkpoint. Tensors are read on demand.
 
     Args:
-        folder: of the checkpoint.
-        ranks: how many it is of.
-        members: those that have saved this replica.
-        home: of these, whose own state is taken: counters, `extra`.
-        here: the rank that reads, and how it holds its tensors; None: as they were saved.
+        folder: The folder of the checkpoint.
+        ranks: The number of ranks that saved the checkpoint.
+        members: The ranks that saved this replica.
+        home: The member whose rank-local state is used, such as counters and `extra`.
+        here: The layout of the reading rank, or None to read tensors as they were saved.
 
     Raises:
-        ConfigError: it cannot be read; so do the methods.
+        ConfigError: If the replica cannot be read. The methods raise it too.
     """
 
     def __init__(self, folder: Path, ranks: int, members: Sequence[int], home: int, here: Here | None) -> None:
@@ -40,12 +40,12 @@ class Replica:
 
     @cached_property
     def _keepers(self) -> list[Part]:
-        """The parts that together have all of the optimizer's state."""
+        """The parts that together hold the full optimizer state."""
         return self._parts if self.home.about.shard_state and self.home.rest["optimizer"] else [self.home]
 
     @cached_property
     def rest(self) -> dict[str, Any]:
-        """The state that was saved, with names in the places of tensors."""
+        """The saved state, with each tensor replaced by its name."""
         if len(self._keepers) == 1:
             return self.home.rest
         state = {index: entries for part in self._keepers for index, entries in part.rest["optimizer"]["state"].items()}
@@ -55,20 +55,20 @@ class Replica:
 
     @cached_property
     def names(self) -> set[str]:
-        """Those of its tensors."""
+        """The names of the saved tensors."""
         return set(names_in(self.rest))
 
     def state(self, keys: Iterable[str]) -> dict[str, Any]:
-        """What was saved, with the tensors under these of its keys."""
+        """Return the saved state, with the tensors under `keys` loaded."""
         return {**self.rest, **{key: self.part_of_state(key) for key in keys}}
 
     def part_of_state(self, key: str) -> Any:
-        """What was saved under "model", "optimizer", "hook", "extra" ..."""
+        """Return the state saved under one key, such as "model", "optimizer", "hook" or "extra"."""
         rest = self.rest[key]
         return filled(rest, self.read(names_in(rest)))
 
     def read(self, names: Iterable[str]) -> dict[str, Tensor]:
-        """Tensors by name."""
+        """Read tensors by name, resharded for the reading rank."""
         wanted = {name: self._wanted(name) for name in names}
         found = self._read_whole([name for name, cut in wanted.items() if cut is None])
         cuts = {name: cut for name, cut in wanted.items() if cut is not None}
@@ -85,7 +85,7 @@ class Replica:
         return found
 
     def _read_whole(self, names: Iterable[str]) -> dict[str, Tensor]:
-        """Tensors as they were saved; from the home part, unless another one alone has them."""
+        """Read tensors without resharding, from the home part if it has them and otherwise from their owner's."""
         missing, found = set(names), dict[str, Tensor]()
         for part in (self.home, *self._keepers):
             found |= part.read((missing - found.keys()).intersection(names_in(part.rest)))
@@ -96,7 +96,7 @@ class Replica:
         return {name: size for part in self._keepers for name, size in part.sizes().items()}
 
     def sizes(self) -> dict[str, Tensor]:
-        """Name -> a tensor of the same shape and dtype without values."""
+        """Return a meta tensor with the shape and dtype of each tensor that `read` returns."""
         found = dict(self._saved_sizes)
         for name, tensor in found.items():
             if (wanted := self._wanted(name)) is not None:
@@ -106,7 +106,7 @@ class Replica:
         return found
 
     def _wanted(self, name: str) -> Cut | None:
-        """How a tensor is to be cut; None: as it was saved."""
+        """Return the slice of a tensor to read, or None to read it as it was saved."""
         if self._here is None:
             return None
         saved, live = self.home.about.cuts.get(name), self._here.cut_of(name)
@@ -117,7 +117,7 @@ class Replica:
 
     @cached_property
     def _to_be_cut(self) -> set[str]:
-        """Tensors that were saved whole, of which the rank that reads holds shards."""
+        """The names of the tensors that were saved unsharded but are sharded on the reading rank."""
         found = set()
         for name, tensor in self._saved_sizes.items():
             cut = None if self._here is None else self._here.cut_of(name)
@@ -134,7 +134,7 @@ class Replica:
 
 
 def _span(saved: Sequence[int] | None, wanted: Cut) -> tuple[int, int] | None:
-    """(first, length) of what a part has of a cut, counted from the part's own first element; None: nothing."""
+    """Return the overlap of a saved and a wanted shard as (offset in the saved shard, length), or None."""
     first, size = (saved[1], saved[2]) if saved else (0, wanted.whole)
     start, end = max(first, wanted.first), min(first + size, wanted.first + wanted.size)
     return (start - first, end - start) if start < end else None

@@ -1,18 +1,19 @@
-"""Resume on another number of workers: all start alike, from the mean of what was saved.
+"""Resume on a different number of workers, all of which start from the mean of the saved replicas.
 
     x_k' = (1/N) sum_i x_i           for each of the n new workers: the consensus model of the N saved ones
 
-The mean of the workers moves like one optimizer on the mean gradient (for SGDM exactly, any doubly stochastic W), and
-its momentum is the mean of theirs; so all floating state of the base optimizer and of outer momentum is averaged.
-Counters are rank 0's. Of what only makes sense between the old workers:
+The mean of the workers evolves like a single optimizer on the mean gradient (exactly for SGDM, with any doubly
+stochastic W), and its momentum is the mean of their momenta. All floating-point state of the base optimizer and of the
+outer momentum is therefore averaged. Counters come from rank 0. State that is tied to the old workers is handled as
+follows:
 
-    corrections of a round in flight     sum to zero over the workers, so the mean has them already
-    public copies, pulls                 begin anew: one exact average at the next round, then xhat = x
-    residuals of error feedback          every worker gets the mean, so (1/n) sum_k e_k, what the averaged gradient is
-                                         still owed, is kept
-    control variates h_i, hbar           every worker gets the mean of the h_i, which is hbar
+    pending corrections of a round         sum to zero over the workers, so the mean already includes them
+    public copies, momentum corrections    are reset: the next round takes an exact average, then xhat = x
+    error-feedback residuals               every worker gets the mean, which preserves (1/n) sum_k e_k, the
+                                           residual of the averaged gradient
+    control variates h_i, hbar             every worker gets the mean of the h_i, which is hbar
 
-Each of the new workers reads some of the saved replicas, and they add up what they have read.
+Each new worker reads some of the saved replicas, and the workers all-reduce their partial sums.
 """
 
 from __future__ import annotations
@@ -41,16 +42,16 @@ def resized(
     model: nn.Module | None = None,
     optimizer: torch.optim.Optimizer | None = None,
 ) -> dict[str, Any]:
-    """The mean of all saved replicas; collective.
+    """Return the mean of all saved replicas. This is a collective operation.
 
     Args:
-        own: those that this rank reads.
-        saved: N.
-        across: to the ranks that want the same tensors; together they read all replicas, each once.
-        model, optimizer: tell which 16-bit parameter a remainder in the optimizer's state belongs to.
+        own: The replicas that this rank reads.
+        saved: The number of saved replicas, N.
+        across: The connection to the ranks that need the same tensors. Together they read each replica once.
+        model, optimizer: Used to match each remainder in the optimizer's state with its 16-bit parameter.
 
     Raises:
-        ConfigError: a replica cannot be read; not before the others have what they wait for.
+        ConfigError: If a replica cannot be read. The collectives finish first, so that no other rank hangs.
     """
     with agreement(across):
         outlines_here = [_outline(replica) for replica in own]
@@ -81,7 +82,7 @@ def resized(
 
 
 def _outline(replica: Replica) -> tuple[int, dict[str, Any]]:
-    """Its first rank and its state, in which tensors that are to be averaged have no values."""
+    """Return a replica's home rank and its state, with meta tensors in place of the tensors to be averaged."""
     rest = without({**replica.rest, "extra": None}, OF_ONE_RUN)
     sizes = {name: replica.sizes()[name] for name in names_in(rest)}
     counts = replica.read([name for name, tensor in sizes.items() if not _is_averaged(tensor)])
@@ -93,7 +94,7 @@ def _is_averaged(tensor: Tensor) -> bool:
 
 
 def _merged(states: Sequence[Any]) -> Any:
-    """What any of them has; a parameter that was not used on a rank has no momentum there, which is zero."""
+    """Return the union of nested states. A parameter unused on some rank has no momentum there, which counts as 0."""
     if not isinstance(states[0], dict):
         return states[0]
     keys = dict.fromkeys(key for state in states if isinstance(state, dict) for key in state)
@@ -103,7 +104,7 @@ def _merged(states: Sequence[Any]) -> Any:
 def _split_remainders(
     means: dict[str, Tensor], model: nn.Module | None, optimizer: torch.optim.Optimizer | None
 ) -> None:
-    """A 16-bit parameter is rounded from its mean value, parameter and remainder, and the remainder is what is left."""
+    """Round each 16-bit parameter from the mean of parameter plus remainder, and keep the error as its remainder."""
     if model is None or optimizer is None:
         return
     names: dict[int, list[str]] = {}

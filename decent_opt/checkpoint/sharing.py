@@ -1,7 +1,7 @@
-"""What several ranks hold alike lies in a checkpoint once, and each of them writes a share of it.
+"""Deduplicate tensors that are identical across ranks, and split the work of writing them.
 
-Ranks compare what their tensors hold by checksums. Only those that see the same folder share: a machine with a folder
-of its own keeps all that its ranks need.
+Ranks compare their tensors by checksum. Only ranks that see the same folder deduplicate, so a machine with a local
+folder stores everything that its ranks need.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _BATCH = 64 * 2**20  # bytes that are averaged at once
 
 
 class Kind(NamedTuple):
-    """What a tensor is and holds; `content` is empty where it holds zeros."""
+    """The content hash, shape and dtype of a tensor. `content` is empty if the tensor is all zeros."""
 
     content: str
     shape: tuple[int, ...]
@@ -31,16 +31,16 @@ class Kind(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """Of its values."""
+        """The size of the tensor in bytes."""
         return torch.Size(self.shape).numel() * self.dtype.itemsize
 
     def zeros(self) -> Tensor | None:
-        """Such a tensor, which takes no room, if it holds nothing else."""
+        """Return the tensor as an expanded scalar if it is all zeros, and None otherwise."""
         return None if self.content else torch.zeros((), dtype=self.dtype).expand(self.shape)
 
 
 class Held(NamedTuple):
-    """What a rank tells the others: who it is, whose files it sees, which shard it has, and its tensors by name."""
+    """A rank's report to the others: its host, the ranks whose files it sees, its shard index and its tensors."""
 
     rank: int
     machine: str
@@ -50,7 +50,7 @@ class Held(NamedTuple):
 
 
 def kinds(tensors: dict[str, Tensor], transport: Transport) -> dict[str, Kind]:
-    """Name -> what the tensor is and holds; collective. Only tensors that look alike are read as a whole."""
+    """Return the `Kind` of each tensor. Only tensors whose samples match another's are checksummed. Collective."""
     looks = {name: _look(tensor) for name, tensor in tensors.items()}
     seen = Counter(look for looked in transport.gather(list(looks.values())) for look in cast("list[str]", looked))
     zeros = {name for name, look in looks.items() if not look.strip("0") and not tensors[name].any()}
@@ -66,7 +66,7 @@ def kinds(tensors: dict[str, Tensor], transport: Transport) -> dict[str, Kind]:
 
 
 def _look(tensor: Tensor) -> str:
-    """The bits of a few elements of the first, the middle and the last row."""
+    """Return a sample of a tensor: the bits of a few elements of its first, middle and last row."""
     rows = []
     for place in (0.0, 0.5, 0.999):
         row = tensor.detach()
@@ -77,7 +77,7 @@ def _look(tensor: Tensor) -> str:
 
 
 def deal_out(everyone: Sequence[Held], own: Held) -> dict[str, tuple[int, str]]:
-    """Name -> the rank whose part has the tensor, and its name there. All ranks find the same."""
+    """Map each tensor's name to the rank that writes it and its name on that rank. All ranks choose alike."""
     holders: dict[str, dict[int, str]] = defaultdict(dict)  # content -> rank -> its first name for it
     sizes: dict[str, int] = {}
     for held in everyone:
@@ -85,7 +85,7 @@ def deal_out(everyone: Sequence[Held], own: Held) -> dict[str, tuple[int, str]]:
             if kind.content:
                 holders[kind.content].setdefault(held.rank, name)
                 sizes[kind.content] = kind.nbytes
-    # First what one rank alone has to write; then the largest to the rank that has the least.
+    # Assign the tensors that only one rank has, then the others, largest first, to the least loaded rank.
     burden: dict[int, int] = defaultdict(int)
     written: dict[str, tuple[int, str]] = {}
     for content in sorted(holders, key=lambda content: (len(holders[content]) > 1, -sizes[content], content)):
@@ -102,7 +102,7 @@ def deal_out(everyone: Sequence[Held], own: Held) -> dict[str, tuple[int, str]]:
 def with_averages(
     everyone: Sequence[Held], wanted: Callable[[str, Kind], bool], shard: int
 ) -> tuple[list[Held], set[str]]:
-    """What all will hold when the tensors that differ between replicas are averaged; and their names, of one shard."""
+    """Return what each rank holds once differing tensors are averaged, and the names of those tensors in `shard`."""
     contents: dict[tuple[int, str], list[str]] = defaultdict(list)
     for held in everyone:
         for name, kind in held.kinds.items():
@@ -125,12 +125,12 @@ def with_averages(
 def averages(
     names: Iterable[str], alike: Sequence[Held], tensors: dict[str, Tensor], across: Transport, kept: set[str]
 ) -> dict[str, Tensor]:
-    """The workers' averages, of which this rank keeps its share, in host memory; collective.
+    """Average tensors over the workers, and return those named in `kept` in host memory. Collective.
 
-    A worker that lacks a tensor, as of a parameter that it has never used, has zeros there.
+    A worker that lacks a tensor, such as the state of a parameter that it never used, contributes zeros.
 
     Args:
-        alike: what the ranks hold that have the same shard.
+        alike: The reports of the ranks that hold the same shard.
     """
     known = {name: kind for held in alike for name, kind in held.kinds.items()}
     device = next((tensor.device for tensor in tensors.values() if tensor.device.type != "cpu"), torch.device("cpu"))
@@ -148,7 +148,7 @@ def averages(
 
 
 def batches(sizes: dict[str, int]) -> Iterable[list[str]]:
-    """Names, so many at a time that their tensors take no more than some memory together."""
+    """Yield lists of names whose tensors take at most `_BATCH` bytes together. A larger tensor is yielded alone."""
     batch, room = list[str](), _BATCH
     for name in sorted(sizes):
         if batch and sizes[name] > room:
@@ -160,18 +160,18 @@ def batches(sizes: dict[str, int]) -> Iterable[list[str]]:
         yield batch
 
 
-# -- who sees whose files ----------------------------------------------------------------------------------------------
+# -- detecting a shared file system ------------------------------------------------------------------------------------
 
 
 def who_sees(folder: Path, rank: int, transport: Transport) -> tuple[int, ...]:
-    """The ranks whose files this one sees in a folder that all of them have made; collective."""
+    """Return the ranks whose files this rank can see in a folder that all of them have created. Collective."""
     _mark(folder, rank).touch()
     ranks = cast("list[int]", transport.gather(rank))
     return tuple(other for other in ranks if _mark(folder, other).exists())
 
 
 def stop_marking(folder: Path, rank: int) -> None:
-    """Called when all ranks have looked."""
+    """Remove this rank's marker file. Call this after all ranks have returned from `who_sees`."""
     _mark(folder, rank).unlink(missing_ok=True)
 
 

@@ -1,8 +1,8 @@
-"""Which of the saved replicas a rank reads.
+"""Choose the saved replicas that a rank reads.
 
-as many ranks as were saved            its own state, to the bit
-a checkpoint of the average alone      the average
-another number of replicas             the mean of all, of which each rank reads some (`resized`)
+same number of ranks             its own state, bit-exact
+only the average was saved       the average
+different number of replicas     the mean of all replicas, of which each rank reads some (`resized`)
 """
 
 from __future__ import annotations
@@ -19,38 +19,38 @@ from decent_opt.communication import Transport
 
 
 class Source(NamedTuple):
-    """A saved replica as a rank reads it.
+    """The parts from which a rank reads one saved replica.
 
     Attributes:
-        parts: the ranks whose parts it needs.
-        home: of these, the one whose own state it takes.
+        parts: The ranks whose parts are needed.
+        home: The one among them whose rank-local state is used.
     """
 
     parts: Sequence[int]
     home: int
 
     def open(self, folder: Path, found: Found, here: Here | None) -> Replica:
-        """Raises `ConfigError` if it cannot be read."""
+        """Open the replica. Raises `ConfigError` if it cannot be read."""
         return Replica(folder, found.ranks, self.parts, self.home, here)
 
 
 def goes_on(found: Found, here: Here) -> bool:
-    """Does each rank find its own state?"""
+    """Return whether each rank can resume from its own part."""
     if found.ranks != here.ranks:
         return False
-    if not found.about.machines:  # of an earlier release, which resumed in no other way
+    if not found.about.machines:  # earlier releases could resume only this way
         return True
     whole = not found.about.cuts and not here.cuts
     return whole or (bool(found.about.cuts and here.cuts) and here.replicas == saved_replicas(found))
 
 
 def saved_replicas(found: Found) -> list[list[int]]:
-    """The ranks of every saved replica."""
+    """Return the ranks of each saved replica."""
     return found.about.replicas(found.ranks)
 
 
 def source_of(index: int, found: Found, here: Here) -> Source:
-    """A replica by its number, counted round and round."""
+    """Return the source of the saved replica with the given index, modulo the number of replicas."""
     saved = saved_replicas(found)
     ranks = saved[index % len(saved)]
     home = ranks[here.place % len(ranks)]
@@ -60,13 +60,13 @@ def source_of(index: int, found: Found, here: Here) -> Source:
 
 
 def first_there(found: Found, here: Here) -> Source:
-    """Of replicas that are alike, the one of this rank's number, or the next one that some machine still has."""
+    """Return the saved replica with this rank's replica index, or the next one that some machine still has."""
     every = [source_of(here.index + step, found, here) for step in range(len(saved_replicas(found)))]
     return next((source for source in every if found.parts.issuperset(source.parts)), every[0])
 
 
 def share_of(folder: Path, found: Found, here: Here, across: Transport) -> list[Source]:
-    """Those of all replicas that this rank reads: ranks that have one at hand share them; collective."""
+    """Return the replicas that this rank reads. Each goes to a rank that has it locally, if any does. Collective."""
     have = cast("list[set[int]]", across.gather(set(parts_in(folder).get(found.ranks, ()))))
     shares = []
     for index in range(len(saved_replicas(found))):

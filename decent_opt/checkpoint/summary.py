@@ -14,23 +14,23 @@ from decent_opt.checkpoint.storage import readable
 from decent_opt.errors import ConfigError
 
 BESIDE = "decent_opt"
-"""The folder of the workers' parts in that of a framework's checkpoint."""
+"""The subfolder of a framework's checkpoint that holds the per-rank parts."""
 
 
 @dataclass
 class Summary:
-    """A checkpoint in short.
+    """A summary of a checkpoint.
 
     Attributes:
-        step: optimizer steps that were taken; None: it has no optimizer of ours.
-        workers: how many were averaging their models.
-        ranks: how many have saved.
-        exact: does it hold each worker's own state, and not the average alone?
-        options: those of the run.
-        nbytes: of all files.
-        missing: ranks whose parts are not there -> the machine that has written them, or "".
-        damaged: a message for each part that has a damaged file, and one if the parts are from different saves.
-        run_id: that of the first part; None for plain optimizers and earlier releases.
+        step: The number of optimizer steps taken, or None if the checkpoint has no optimizer of ours.
+        workers: The number of workers, each with one replica.
+        ranks: The number of ranks that saved the checkpoint.
+        exact: Whether it holds each worker's own state instead of only the average.
+        options: The options of the run.
+        nbytes: The total size of the files.
+        missing: For each rank whose part is missing, the machine that wrote it, or "" if that is unknown.
+        damaged: A message for each part that has a damaged file, and one if the parts are from different saves.
+        run_id: The run id of the first part, or None for plain optimizers and earlier releases.
     """
 
     step: int | None
@@ -45,7 +45,7 @@ class Summary:
 
 
 def parts_of(folder: Path) -> Path:
-    """Where the workers' parts lie: in the folder itself, or in that of a framework's checkpoint."""
+    """Return the folder with the per-rank parts: `folder` itself, or its subfolder in a framework's checkpoint."""
     beside = folder / BESIDE
     return beside if beside.is_dir() and not parts_in(folder) else folder
 
@@ -54,7 +54,7 @@ def summary(folder: str | os.PathLike[str]) -> Summary:
     """Describe a checkpoint of `save`, the Trainer or Accelerate. This reads all parts to verify their checksums.
 
     Raises:
-        ConfigError: there is none, or none of its parts can be read.
+        ConfigError: If there is no checkpoint, or none of its parts can be read.
     """
     given = Path(folder)
     path = parts_of(given)

@@ -1,4 +1,4 @@
-"""Moving bytes between ranks: the `Transport` protocol, torch.distributed, and an in-process loopback."""
+"""Communication between ranks: the `Transport` protocol, over torch.distributed or an in-process loopback."""
 
 from decent_opt.communication.agreement import agreement
 from decent_opt.communication.connect import connect, place, set_thread_transport

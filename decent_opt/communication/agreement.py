@@ -1,8 +1,8 @@
-"""All ranks configured alike, or a named error on every rank, before anything can wait.
+"""Verify that all ranks have the same configuration, and raise on every rank before any of them can hang.
 
-with agreement(transport) as claims:
-    claims["period"] = 8            # compared between the ranks when the block ends
-    ...                             # an error raised in here reaches every rank too
+with agreement(transport) as fingerprint:
+    fingerprint["period"] = "8"     # compared across ranks when the block ends
+    ...                             # an error raised in here also reaches every rank
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from decent_opt.errors import Disagreement
 
 @contextmanager
 def agreement(transport: Transport, if_missing: str = "") -> Iterator[dict[str, str]]:
-    """Collect claims (field -> value as text) and raise `Disagreement` on every rank unless all are equal.
+    """Collect a fingerprint of named values, and raise `Disagreement` on every rank unless all ranks have the same.
 
-    An exception inside the block is not raised at once: a rank that left alone would let the others wait for it.
-    It is exchanged first; then the failing rank raises its own exception and the others name that rank.
+    An exception inside the block is sent to the other ranks before it is raised, because they would otherwise wait for
+    the failed rank. That rank then raises its own exception, and the others raise a `Disagreement` that names it.
 
     Args:
-        if_missing: advice where a rank has no claim of a name at all.
+        if_missing: Advice that is appended to the error if a name is missing from one rank's fingerprint.
     """
     fingerprint: dict[str, str] = {}
     failure: Exception | None = None

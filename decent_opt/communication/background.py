@@ -1,4 +1,4 @@
-"""Run exchanges in order while the caller goes on computing: on a thread with gloo, on a side stream with NCCL."""
+"""Run exchanges in order, overlapped with compute: on a thread with gloo, and on a side stream with NCCL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which transport a worker has: found once, at construction, from where the worker runs."""
+"""Select a worker's transport from its environment, once at construction."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ _thread = threading.local()
 
 
 def set_thread_transport(transport: LoopbackTransport | None) -> None:
-    """Make `connect` answer with this transport in the current thread (used by `testing.run_ranks`)."""
+    """Make `connect` use this transport in the current thread. `testing.run_ranks` calls this."""
     _thread.transport = transport
 
 
 def check_group(process_group: object) -> None:
-    """Raise `ConfigError` unless it is a process group or None."""
+    """Raise `ConfigError` unless the argument is a process group or None."""
     if process_group is None or isinstance(process_group, dist.ProcessGroup):
         return
-    if process_group != dist.GroupMember.NON_GROUP_MEMBER:  # which the transport refuses in its own words
+    if process_group != dist.GroupMember.NON_GROUP_MEMBER:  # the transport has a specific error for this
         raise ConfigError(f"process_group must be None or a torch.distributed process group, got {process_group!r}")
 
 
 def connect(process_group: dist.ProcessGroup | None = None, timeout: object = None) -> Transport:
-    """Return the transport of this worker; collective where torch.distributed is initialised.
+    """Return the transport of this worker. This is a collective operation if torch.distributed is initialized.
 
-    A timeout that is no positive number is replaced by the default of 300 s here: the validation of the options,
-    which all ranks hear of, refuses it a moment later.
+    The first available of these is used: the current thread's loopback, torch.distributed, and a world of one rank.
 
-    In order: the loopback of the current thread; torch.distributed; a world of one rank.
+    A timeout that is not a positive number is replaced by the default of 300 s. The validation of the options rejects
+    it afterward, when the error can reach all ranks.
 
     Raises:
-        ConfigError: the launcher started several processes, but torch.distributed is not initialised. Going on
-            would train as many unconnected models, the commonest silent mistake with launchers.
+        ConfigError: If the launcher started several processes, but torch.distributed is not initialized. Each process
+            would otherwise silently train its own model, which is a common mistake with launchers.
     """
     check_group(process_group)
     seconds = float(timeout) if isinstance(timeout, (int, float)) and 0 < timeout < 1e9 else 300.0
@@ -63,7 +63,7 @@ def connect(process_group: dist.ProcessGroup | None = None, timeout: object = No
 
 
 def place(process_group: dist.ProcessGroup | None = None) -> tuple[int, int]:
-    """(rank, size) of this worker in the world that `connect` would join; asks nobody."""
+    """Return this worker's rank and the size of the world that `connect` would join, without communicating."""
     check_group(process_group)
     transport: LoopbackTransport | None = getattr(_thread, "transport", None)
     if transport is not None:

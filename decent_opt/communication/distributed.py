@@ -1,7 +1,7 @@
-"""Transport over torch.distributed, one process per rank.
+"""A transport over torch.distributed, with one process per rank.
 
-It makes its own process group, for two reasons: the timeout is ours (torch's default is 30 minutes), and nothing
-that the user's program does on its own groups can interleave with our messages.
+It creates its own process group for two reasons: to control the timeout (torch's default is 30 minutes), and to keep
+the calls that the program makes on its own groups from interleaving with our messages.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ _Result = TypeVar("_Result")
 
 
 def time_limit(process_group: dist.ProcessGroup | None = None) -> float | None:
-    """Seconds that the user's program may wait in a group of its own (default: the world); None if nobody says."""
+    """Return the timeout in seconds of one of the program's groups (by default the world), or None if unknown."""
     group: Any = dist.group.WORLD if process_group is None else process_group
     options = [getattr(group._get_backend(device), "options", None) for device in group._device_types]
     return max((o._timeout.total_seconds() for o in options if o is not None), default=None)
 
 
 def release_spare_groups() -> None:
-    """Does nothing: no group is kept after `close()`. Programs that call it go on to work."""
+    """Do nothing, since no group is kept after `close()`. This exists for backward compatibility."""
 
 
 def session_in(store: dist.Store) -> str:
@@ -52,20 +52,20 @@ def _is_gloo(group: Any, device: torch.device) -> bool:
 
 
 class DistributedTransport:
-    """The ranks of a process group (default: the whole world).
+    """A transport between the ranks of a process group.
 
     Args:
-        process_group: its members take part; ranks are ranks inside this group.
-        timeout: seconds after which a wait for a peer raises `PeerLost`; at construction `PATIENCE`, if that is longer.
-        warn_after: seconds after which a wait logs a warning that names the peer.
-        members: the global ranks that take part, in this order, if they are only some of those of `process_group`.
+        process_group: The ranks that take part, or None for all. The transport's ranks are relative to this group.
+        timeout: Seconds after which waiting for a peer raises `PeerLost`. Construction waits at least `PATIENCE`.
+        warn_after: Seconds after which a wait logs a warning that names the peer.
+        members: The global ranks that take part, in order, if they are a subset of `process_group`.
 
     Attributes:
-        progress: steps and rounds that the worker has finished; ranks whose wait for it fails can read them.
-        in_world: what the launcher calls the ranks of this group.
-        through_host: do messages from an accelerator go through host memory? Else over its own backend.
-        message_thread: exchanges messages while the main thread computes.
-        session: a random id of this connection, equal on all of its ranks. Checkpoints store it as the run id.
+        progress: The worker's completed steps and rounds, which ranks can read after a failed wait for it.
+        in_world: The global rank of each member.
+        through_host: Whether messages from an accelerator are staged in host memory instead of using its backend.
+        message_thread: Exchanges messages while the main thread computes.
+        session: A random id of this connection, equal on all of its ranks. Checkpoints store it as the run id.
     """
 
     progress: tuple[int, int]
@@ -100,19 +100,19 @@ class DistributedTransport:
         self._board = StatusBoard(store, self.rank)
         self.session = session_in(store)
         end_dropped_groups(self, self.group)
-        self.wait_up_to(timeout)  # not before: a rank may have collected its garbage for long
+        self.wait_up_to(timeout)  # not earlier, because garbage collection may delay a rank
         self._drop = note_drop(self, self.group)
 
     @property
     def group(self) -> dist.ProcessGroup:
-        """The process group of ours."""
+        """The transport's own process group."""
         if self._group is None:
             raise DecentError("This optimizer was closed and can no longer communicate. Construct a new one.")
         return self._group
 
     @property
     def is_on_gloo(self) -> bool:
-        """Does gloo carry what lies in host memory? It tells of a peer that is gone."""
+        """Whether CPU tensors are sent over gloo, which reports a dead peer."""
         return _is_gloo(self.group, torch.device("cpu"))
 
     def is_stream_ordered(self, device: torch.device) -> bool:
@@ -120,20 +120,20 @@ class DistributedTransport:
         return device.type != "cpu" and not _is_gloo(self.group, device)
 
     def wait_up_to(self, seconds: float) -> None:
-        """From here on a wait for a peer raises after so many seconds; each rank sets its own limit."""
+        """Set this rank's timeout for subsequent waits for a peer."""
         self.timeout = seconds
         set_time_limit(self.group, seconds)
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> DistributedPending:
-        # Every receive before any send: in the other order gloo runs the two directions of a pair one after
-        # the other, at half of the link's rate.
+        # Post all receives before any send. Otherwise gloo serializes the two directions between a pair of ranks, which
+        # halves the throughput.
         works: list[tuple[int, dist.Work]] = []
         away = next((b.device for b in (*sends.values(), *receives.values()) if not b.is_cpu), None)
         if away is not None and _is_gloo(self.group, away):
             return self._post_through_host(sends, receives, round)
         if away is not None:
-            # NCCL deadlocks on ungrouped sends and receives of a pair, so they go as one batch. It answers with
-            # one work for all of them; the first peer's name has to stand for the others in an error.
+            # NCCL deadlocks on ungrouped sends and receives between a pair of ranks, so they are batched. The batch has
+            # a single work handle, so an error names the first peer.
             batch = [dist.P2POp(dist.irecv, b, group=self.group, group_peer=p) for p, b in receives.items()]
             batch += [dist.P2POp(dist.isend, b, group=self.group, group_peer=p) for p, b in sends.items()]
             peer = next(iter(receives or sends), 0)
@@ -143,14 +143,14 @@ class DistributedTransport:
             for peer, buffer in receives.items():
                 works.append((peer, self._guarded(partial(self._irecv, buffer, peer), peer, round)))
             for peer, buffer in sends.items():
-                # A send to a peer that has died fails already here, not at the wait.
+                # A send to a dead peer fails here rather than in `wait`.
                 works.append((peer, self._guarded(partial(self._isend, buffer, peer), peer, round)))
         return DistributedPending(self, works, dict(sends), dict(receives), round, away is None)
 
     def _post_through_host(
         self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int
     ) -> DistributedPending:
-        """Gloo's sends and receives would take an accelerator's addresses for those of the host."""
+        """Stage the messages in host memory, because gloo's send and receive treat all pointers as CPU pointers."""
         copies = {id(buffer): buffer.to("cpu") for buffer in {id(b): b for b in sends.values()}.values()}
         buffers = {peer: torch.empty_like(buffer, device="cpu") for peer, buffer in receives.items()}
         pending = self.post({peer: copies[id(buffer)] for peer, buffer in sends.items()}, buffers, round)
@@ -176,8 +176,8 @@ class DistributedTransport:
         self.message_thread.close()
         if self._group is not None and dist.is_initialized():
             end_group(self._group, at_once=self._failed)
-        # The last reference: its threads end here and now. Left to the garbage collector, a process that was forked
-        # meanwhile, a DataLoader's, would wait for threads that it does not have.
+        # Drop the last reference so that the group's threads end now. If this were left to the garbage collector, a
+        # process forked in the meantime, such as a DataLoader worker, would wait for threads that it does not have.
         self._group = self._board = None
         if self._drop is not None:
             self._drop.detach()
@@ -193,7 +193,7 @@ class DistributedTransport:
             self._guarded(call, None, -1)
 
     def _guarded(self, call: Callable[[], _Result], peer: int | None, round: int) -> _Result:
-        """Run a call of torch.distributed; turn its failure into a `PeerLost` that names peer and round."""
+        """Run a torch.distributed call, and turn its failure into a `PeerLost` that names the peer and the round."""
         try:
             return call()
         except PeerLost:
@@ -214,7 +214,7 @@ class DistributedTransport:
             ) from error
 
     def _first_cause(self, peer: int | None, round: int) -> tuple[int | None, int, str]:
-        """Who was lost first, when, and what the peers' status adds to the error."""
+        """Return the rank that was lost first, the round of the loss, and details for the error message."""
         if self._board is None:
             return peer, round, ""
         others = [peer] if peer is not None else [rank for rank in range(self.size) if rank != self.rank]
@@ -229,7 +229,7 @@ class DistributedTransport:
                 one, other = self.in_world[rank], self.in_world[status.lost]
                 more = f"; rank {one} had lost rank {other} in round {status.in_round}"
                 return status.lost, status.in_round, more
-        silent = [rank for rank in others if rank not in known]  # those who wait have written their status
+        silent = [rank for rank in others if rank not in known]  # waiting ranks have written their status
         if peer is None and len(silent) == 1:
             peer, round = silent[0], self.progress[1]
         if peer is not None:
@@ -243,7 +243,7 @@ class DistributedTransport:
 
     @contextmanager
     def _warn_when_slow(self, who: Callable[[], str], round: int = -1) -> Iterator[None]:
-        # A timed wait on the work itself is no probe: when it expires, gloo closes the connection.
+        # Waiting on the work with a short timeout is not an option: gloo closes the connection when it expires.
         when = f" in round {round}" if round >= 0 else ""
         done = threading.Event()
 
@@ -256,7 +256,7 @@ class DistributedTransport:
                 )
 
         try:
-            # Before the peers' own waits run out, so that they can read it.
+            # Write the status before the peers' waits time out, so that they can read it.
             with alarm(min(self.warn_after, self.timeout / 2), tell):
                 yield
         finally:
@@ -264,10 +264,10 @@ class DistributedTransport:
 
 
 class DistributedPending:
-    """Posted sends and receives. It keeps the buffers alive until they are done.
+    """Posted sends and receives, whose buffers are kept alive until they complete.
 
     Attributes:
-        fills: peer -> where on an accelerator its message goes, which is received in host memory.
+        fills: For each peer whose message is received in host memory, the accelerator buffer to copy it to.
     """
 
     def __init__(
@@ -295,7 +295,7 @@ class DistributedPending:
             sent={peer: buffer.nbytes for peer, buffer in self.sends.items()},
             received={peer: buffer.nbytes for peer, buffer in self.receives.items()},
         )
-        # Gloo would else go by the limit that its group was made with. With NCCL a limit makes the host wait.
+        # Without a timeout here, gloo uses the one its group was created with. With NCCL, a timeout blocks the host.
         limit = [timedelta(seconds=self.transport.timeout)] if self.limited else []
         peer = -1
         with self.transport._warn_when_slow(lambda: f"rank {self.transport.in_world[peer]}", self.round):

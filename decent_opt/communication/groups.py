@@ -1,17 +1,17 @@
-"""Our own process groups: how one is made, and how it is given back when nobody needs it any more.
+"""Create our own process groups, and destroy them when they are no longer used.
 
-`torch.distributed.new_group` cannot make them, because it assumes that all ranks of the world take part. It names a
-group by its ranks and by the number of groups that this rank is in, so members that are in different numbers of groups
-wait for each other under different names, and a second group of the same ranks finds the addresses of the first. Where
-the world is bound to a device, NCCL also splits the world's communicator, which needs every rank of the world. Here the
-members alone make a group, under a name that only they use.
+`torch.distributed.new_group` is unsuitable, because it assumes that all ranks of the world take part. It names a group
+after its ranks and the number of groups that the calling rank is in. Members that are in different numbers of groups
+then wait for each other under different names, and a second group of the same ranks finds the addresses of the first.
+If the world is bound to a device, NCCL also splits the world's communicator, which needs every rank. Here only the
+members create a group, under a name that is unique to them.
 
-A group has threads and open files until it is destroyed. A transport that is closed destroys its group at once. One
-that is dropped without `close()` cannot: the garbage collector runs at another moment on each rank, in any thread, also
-in forked processes, which must not touch the group; and NCCL ends a group only when all its ranks do. So the drop is
-noted, and the next transport of the same ranks, whose construction is collective, destroys the groups that all of them
-have dropped. Optimizers, trainers and models are parts of reference cycles, which only the collector frees, so it is
-called when there are many groups.
+A group holds threads and open files until it is destroyed. Closing a transport destroys its group immediately. A
+transport that is dropped without `close()` cannot do that: the garbage collector runs at a different time on each rank,
+in any thread, and also in forked processes, which must not touch the group, while NCCL destroys a group only when all
+its ranks do. The drop is therefore recorded, and the next transport of the same ranks, whose construction is
+collective, destroys the groups that all of them have dropped. Optimizers, trainers and models are in reference cycles,
+which only the collector frees, so it is run explicitly when there are many groups.
 """
 
 from __future__ import annotations
@@ -36,29 +36,29 @@ logger = logging.getLogger(__name__)
 
 GROUP_DESCRIPTION = "decent_opt"
 
-PATIENCE = 300.0  # seconds that a member may come later than the others: one may load its data for long
+PATIENCE = 300.0  # seconds to wait for a late member, which may still be loading its data
 # Groups in which a call has failed.
 broken: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
 # Groups whose owner was dropped. Weak references, so that the groups of a world that was destroyed are not kept.
 _dropped: list[weakref.ref[dist.ProcessGroup]] = []
-_MANY = 4  # more groups than there were after the last collection
+_MANY = 4  # collect garbage when more than this many groups were added since the last collection
 
 
 def new_group(
     process_group: dist.ProcessGroup | None, timeout: float, members: Sequence[int] | None = None
 ) -> dist.ProcessGroup:
-    """Make a group of the same ranks, in the same order, as another one (None: the world); collective among them.
+    """Create a group with the same ranks, in the same order, as another. This is collective over those ranks.
 
-    It has the backends of that group, and gloo for host memory if that group has only NCCL.
+    The new group has the other's backends, plus gloo for CPU tensors if the other has only NCCL.
 
     Args:
-        process_group: has the members.
-        timeout: seconds that all wait for a member, here and in the group's calls until `set_time_limit`; `PATIENCE`,
-            if that is longer.
-        members: global ranks to use instead of all those of `process_group`.
+        process_group: The group to copy, or None for the world.
+        timeout: Seconds to wait for a member, here and in the group's calls until `set_time_limit`. It is raised to at
+            least `PATIENCE`.
+        members: The global ranks to use instead of all ranks of `process_group`.
 
     Raises:
-        PeerLost: a member did not come.
+        PeerLost: If a member does not arrive in time.
     """
     members = dist.get_process_group_ranks(process_group) if members is None else list(members)
     place, patience = members.index(dist.get_rank()), max(timeout, PATIENCE)
@@ -75,7 +75,7 @@ def new_group(
 
 
 def set_time_limit(group: dist.ProcessGroup, seconds: float) -> None:
-    """From here on a call waits so long; each rank sets its own limit."""
+    """Set this rank's timeout for subsequent calls on a group."""
     try:
         group.set_timeout(timedelta(seconds=seconds))
     except RuntimeError as error:  # Only some backends implement it, gloo and NCCL among them.
@@ -83,17 +83,17 @@ def set_time_limit(group: dist.ProcessGroup, seconds: float) -> None:
 
 
 def end_group(group: dist.ProcessGroup, at_once: bool) -> None:
-    """Destroy it, unless its world is gone; `at_once` where a member is lost, for which NCCL would wait for ever."""
+    """Destroy a group if its world still exists. Pass `at_once` after a peer loss, or NCCL would wait forever."""
     if group in torch_groups._world.pg_map:
         (torch_groups._abort_process_group if at_once else dist.destroy_process_group)(group)
 
 
 def _meet(members: Sequence[int], place: int, patience: float) -> tuple[str, dist.Store]:
-    """Wait until all of these ranks are here; return a name that they have never used before, and the world's store."""
+    """Wait for all members, and return a group name that they have not used before and the default store."""
     store = torch_groups._get_default_store()
     digest = hashlib.sha256(repr(members).encode()).hexdigest()[:16]
-    # The store counts the visits. All ranks leave together, so every n-th visit begins another meeting, and its number
-    # is the same on all, whatever each has done before.
+    # The store counts arrivals. All n members leave together, so every n-th arrival starts a new rendezvous, whose
+    # number is the same on all of them regardless of what each did before.
     visit = dist.PrefixStore(f"decent_opt {digest}", store).add("visits", 1) - 1
     name = f"decent_opt {digest} {visit // len(members)}"
     here = dist.PrefixStore(name, store)
@@ -114,7 +114,7 @@ def _meet(members: Sequence[int], place: int, patience: float) -> tuple[str, dis
 
 
 def _backends(process_group: dist.ProcessGroup | None) -> dist.Backend:
-    """Return the backends of a group, and gloo for host memory if it has none for that."""
+    """Return the backends of a group, plus gloo if it has none for the CPU."""
     backend = dist.get_backend(process_group)
     by_device = torch_groups.BackendConfig(dist.Backend(backend)).get_device_backend_map()
     if "cpu" in by_device:
@@ -124,7 +124,7 @@ def _backends(process_group: dist.ProcessGroup | None) -> dist.Backend:
 
 @contextmanager
 def _unbound() -> Iterator[None]:
-    """Inside the block new groups get communicators of their own; none is split off the world's."""
+    """Give groups created inside the context their own communicators instead of splitting the world's."""
     world: Any = dist.group.WORLD
     device, world.bound_device_id = world.bound_device_id, None
     try:
@@ -138,14 +138,14 @@ class _Count:
 
 
 def note_drop(owner: object, group: dist.ProcessGroup) -> weakref.finalize[..., Any]:
-    """Note the group when its owner is garbage collected; an owner that is closed calls `detach()` on the result."""
+    """Record the group as dropped when its owner is garbage collected. On closing, call the result's `detach()`."""
     noting = weakref.finalize(owner, _dropped.append, weakref.ref(group))
     noting.atexit = False
     return noting
 
 
 def end_dropped_groups(transport: Transport, group: dist.ProcessGroup) -> None:
-    """Destroy those groups of this transport's ranks that all of them have dropped; collective."""
+    """Destroy the groups of this transport's ranks that all of them have dropped. Collective."""
     existing = torch_groups._world.pg_map
     if collects := len(existing) > _Count.after_collection + _MANY:
         gc.collect()
@@ -160,6 +160,6 @@ def end_dropped_groups(transport: Transport, group: dist.ProcessGroup) -> None:
 
 
 def _ranks_of(group: dist.ProcessGroup) -> list[int] | None:
-    """Its members; None if it was destroyed."""
+    """Return the global ranks of a group, or None if it was destroyed."""
     ranks = torch_groups._world.pg_group_ranks.get(group)
     return None if ranks is None else list(ranks)

@@ -1,7 +1,7 @@
-"""Loopback: n ranks as n threads of one process, for tests, simulation and a first try without a cluster.
+"""Run n ranks as n threads of one process, for tests, simulation and experiments without a cluster.
 
-Messages are copied at `post` and delivered in order for each pair of ranks, exactly as between processes.
-Everything blocks with a time limit; when one thread fails, `LoopbackWorld.abort` wakes all others at once.
+Messages are copied in `post` and delivered in order for each pair of ranks, as between processes. Every wait has a
+timeout. When one thread fails, `LoopbackWorld.abort` wakes all others immediately.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ _ABORT = object()
 
 
 class Turns:
-    """One thread computes at a time, until it waits for the others.
+    """Lets one thread compute at a time, until it waits for the others.
 
-    Threads that all compute hand Python's interpreter lock over at every small operation, which costs several times the
-    work itself. It is a courtesy, not a lock: who has waited for `PATIENCE` seconds goes ahead, so large computations
-    run side by side, and a thread that waits for something else holds nobody up for long.
+    Threads that compute concurrently hand over the GIL at every small operation, which costs several times as much as
+    the work itself. The lock is only advisory: a thread proceeds after waiting for `PATIENCE` seconds, so large
+    computations still run in parallel, and a thread that is blocked on something else does not stall the others.
     """
 
     PATIENCE = 0.2
@@ -39,7 +39,7 @@ class Turns:
         self._mine = threading.local()
 
     def take(self) -> None:
-        """From here on this thread takes part."""
+        """Wait for this thread's turn, for at most `PATIENCE` seconds."""
         self._mine.held = self._free.acquire(timeout=self.PATIENCE)
 
     def leave(self) -> None:
@@ -50,7 +50,7 @@ class Turns:
 
     @contextmanager
     def left(self) -> Iterator[None]:
-        """Leave the turn for the time of a wait; a thread that takes no part changes nothing."""
+        """Give up the turn inside the context. This has no effect in a thread that never called `take`."""
         if not hasattr(self._mine, "held"):
             yield
             return
@@ -62,7 +62,7 @@ class Turns:
 
 
 class LoopbackWorld:
-    """What the threads share: mailboxes for each ordered pair of ranks, and one board for the collectives."""
+    """The state that the threads share: a mailbox for each ordered pair of ranks, and a board for collectives."""
 
     def __init__(self, size: int, timeout: float = 60.0) -> None:
         self.size = size
@@ -76,7 +76,7 @@ class LoopbackWorld:
         self.name = uuid.uuid4().hex[:12]
 
     def mailbox(self, channel: int, sender: int, receiver: int) -> queue.Queue[Any]:
-        """What one rank sends to another on one channel."""
+        """Return the queue of messages from one rank to another on a channel."""
         with self._lock:
             box = self._mailboxes.get((channel, sender, receiver))
             if box is None:
@@ -86,7 +86,7 @@ class LoopbackWorld:
             return box
 
     def abort(self) -> None:
-        """Wake every waiting thread with an error: a rank has failed."""
+        """Wake every waiting thread with an error, after a rank has failed."""
         with self._lock:
             self.aborted = True
             mailboxes = list(self._mailboxes.values())
@@ -96,10 +96,10 @@ class LoopbackWorld:
 
 
 class LoopbackTransport:
-    """One thread's side of a `LoopbackWorld`; the default is a world of one rank.
+    """One thread's transport in a `LoopbackWorld`, by default a world of one rank.
 
-    `timeout`: seconds for a wait, if they are fewer than the world's; the first collective, to which one rank may come
-    late, has the world's.
+    `timeout` is in seconds and is capped by the world's. The first collective uses the world's timeout, because a rank
+    may arrive late.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class LoopbackTransport:
         self.timeout, self._have_met = min(timeout, self.world.timeout), False
 
     def of_its_own(self, timeout: float = math.inf) -> LoopbackTransport:
-        """A transport to the same ranks whose messages do not meet those of others; all ranks ask in the same order."""
+        """Return a transport to the same ranks on a new channel. All ranks must call this in the same order."""
         self._channels += 1
         return LoopbackTransport(self.world, self.rank, self._channels, timeout)
 
@@ -143,10 +143,10 @@ class LoopbackTransport:
         return self._exchange("compare notes", item)
 
     def close(self) -> None:
-        """Nothing is held: the world belongs to whoever made it."""
+        """Do nothing, since the world is owned by its creator."""
 
     def _exchange(self, what: str, item: Any) -> list[Any]:
-        """Put an item on the board and read all of them; two barriers, so that nobody reads a later one."""
+        """All-gather items through the board. The second barrier keeps a rank from reading the next call's items."""
         world = self.world
         world.board[self.rank] = what, item
         limit, self._have_met = self.timeout if self._have_met else world.timeout, True
@@ -157,7 +157,7 @@ class LoopbackTransport:
             why = "another rank failed" if world.aborted else f"a rank did not join within {limit:g} s"
             raise PeerLost(f"rank {self.rank}: a collective failed: {why}", rank=None, round=-1) from None
         calls, items = zip(*world.board, strict=True)
-        # A rank that fails over what it has read breaks this one; the others have read theirs all the same.
+        # A rank that fails on what it has read breaks this barrier, but the others already have their items.
         with suppress(threading.BrokenBarrierError), world.turns.left():
             world.barrier.wait()
         for rank, call in enumerate(calls):
@@ -172,7 +172,7 @@ class LoopbackTransport:
 
 
 class LoopbackPending:
-    """Receives that are taken out of the mailboxes when they are waited for."""
+    """Pending receives, which `wait` takes from the mailboxes."""
 
     def __init__(
         self, transport: LoopbackTransport, sent: dict[int, int], receives: Mapping[int, Tensor], round: int
@@ -181,7 +181,7 @@ class LoopbackPending:
 
     def wait(self) -> Traffic:
         traffic = Traffic(sent=self.sent)
-        if not self.receives:  # who waits for nobody would never let another compute
+        if not self.receives:  # a thread that never waits would starve the others
             with self.transport.world.turns.left():
                 time.sleep(1e-4)
         for peer, buffer in self.receives.items():
@@ -196,7 +196,7 @@ class LoopbackPending:
                     rank=peer,
                     round=self.round,
                 )
-            buffer[: message.numel()].copy_(message)  # a shorter one fills it in part, as between processes
+            buffer[: message.numel()].copy_(message)  # a shorter message fills a prefix, as between processes
         return traffic
 
     def _take(self, peer: int) -> Tensor:

@@ -14,15 +14,16 @@ import torch
 
 _Result = TypeVar("_Result")
 _Calls = SimpleQueue[tuple[Callable[[], Any], Future[Any], int | None] | None]
-LAST_WAIT = 5.0  # seconds that the process waits at its end for calls that are not done, as for neighbours' messages
+LAST_WAIT = 5.0  # seconds to wait at exit for unfinished calls, such as those that receive neighbors' messages
 _open: set[Future[Any]] = set()
 
 
 class MessageThread:
-    """Runs calls one after the other, in a thread that the first one starts. A call from that thread runs at once.
+    """Runs calls in order on a thread that starts with the first call. A call from that thread runs immediately.
 
     Attributes:
-        posts: this thread posts messages, so the main thread must post none: neighbours expect them in one order.
+        posts: Whether this thread posts messages. If so, the main thread must not, because neighbors expect them in a
+            fixed order.
     """
 
     posts = False
@@ -32,17 +33,17 @@ class MessageThread:
         self._thread: threading.Thread | None = None
 
     def __call__(self, call: Callable[[], _Result]) -> Future[_Result]:
-        """Hand over a call; the future's `result()` waits for it, and returns or raises what the call did."""
+        """Queue a call, and return a future of its result or exception."""
         future: Future[_Result] = Future()
         if self._thread is threading.current_thread():
             _do(call, future)
             return future
-        if self._thread is None or not self._thread.is_alive():  # a forked process has none
-            # A daemon: a process that ends must not stay until a lost peer's timeout has passed.
+        if self._thread is None or not self._thread.is_alive():  # threads do not survive a fork
+            # A daemon thread, so that an exiting process does not wait for a lost peer's timeout.
             self._thread = threading.Thread(target=_serve, args=(self._calls,), daemon=True, name="decent_opt messages")
             self._thread.start()
             weakref.finalize(self, self._calls.put, None)
-        if torch.is_inference_mode_enabled():  # which holds for one thread; tensors made in it change in it only
+        if torch.is_inference_mode_enabled():  # thread-local, and required to modify inference tensors
             call = torch.inference_mode()(call)
         _open.add(future)
         future.add_done_callback(_open.discard)
@@ -50,7 +51,7 @@ class MessageThread:
         return future
 
     def close(self) -> None:
-        """Let the thread end when it has run what it was given."""
+        """End the thread after its queued calls."""
         self._calls.put(None)
         self._thread, self._calls = None, SimpleQueue()
 
@@ -58,13 +59,13 @@ class MessageThread:
 def _do(call: Callable[[], _Result], future: Future[_Result], device: int | None = None) -> None:
     try:
         if device is not None:
-            torch.cuda.set_device(device)  # each thread has its own, and begins with the host's first GPU
+            torch.cuda.set_device(device)  # the current device is thread-local and defaults to the first GPU
         future.set_result(call())
-    except BaseException as error:  # for whoever asks for the result
+    except BaseException as error:  # raised again by `future.result()`
         future.set_exception(error)
 
 
-@torch.no_grad()  # which holds for one thread
+@torch.no_grad()  # grad mode is thread-local
 def _serve(calls: _Calls) -> None:
     while (item := calls.get()) is not None:
         call, future, device = item
@@ -74,5 +75,5 @@ def _serve(calls: _Calls) -> None:
 
 @atexit.register
 def _finish() -> None:
-    """A thread that comes back from torch's own code while the interpreter ends would abort the process."""
+    """Wait for unfinished calls, because a thread that returns from torch during shutdown aborts the process."""
     wait(tuple(_open), LAST_WAIT)

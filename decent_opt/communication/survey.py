@@ -1,4 +1,4 @@
-"""Find out what the run's report says about the workers: their hosts, their latency, and who prints."""
+"""Collect what the run's report needs to know about the workers: their hosts, their latency, and who prints."""
 
 from __future__ import annotations
 

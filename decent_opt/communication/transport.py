@@ -1,8 +1,8 @@
-"""Transport: who sends which bytes to whom, and nothing else.
+"""The `Transport` protocol, which moves bytes between ranks.
 
-A transport knows ranks and byte buffers. It does not know parameters, rounds of an algorithm or compressors:
-`round` is only carried along so that an error can name it. Two implementations behave alike:
-`DistributedTransport` (one process per rank) and `LoopbackTransport` (one thread per rank).
+A transport knows only ranks and byte buffers, not parameters, algorithms or compressors. `round` is passed only so that
+errors can name it. `DistributedTransport` (one process per rank) and `LoopbackTransport` (one thread per rank) behave
+identically.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from torch import Tensor
 
 @dataclass
 class Traffic:
-    """What one exchange moved, in bytes of the buffers that were really handed over, and how long it waited."""
+    """The bytes that one exchange sent and received, measured on the actual buffers, and the time it waited."""
 
     sent: dict[int, int] = field(default_factory=dict)  # peer -> bytes
     received: dict[int, int] = field(default_factory=dict)  # peer -> bytes
-    wait_seconds: dict[int, float] = field(default_factory=dict)  # peer -> seconds until its message was there
+    wait_seconds: dict[int, float] = field(default_factory=dict)  # peer -> seconds until its message arrived
     overlapped_seconds: float = 0.0  # further seconds that another thread has waited while training continued
 
     def include(self, other: Traffic) -> None:
-        """Add what another exchange has moved."""
+        """Add the bytes and waiting times of another exchange."""
         for mine, theirs in ((self.sent, other.sent), (self.received, other.received)):
             for peer, nbytes in theirs.items():
                 mine[peer] = mine.get(peer, 0) + nbytes
@@ -34,7 +34,7 @@ class Traffic:
             self.wait_seconds[peer] = self.wait_seconds.get(peer, 0.0) + seconds
 
     def waited_at_most(self, seconds: float) -> None:
-        """Another thread has waited, and the one that trains for so long only."""
+        """Cap the total wait at `seconds`, the time the training thread waited, and count the rest as overlapped."""
         waited = sum(self.wait_seconds.values())
         if waited > seconds:
             self.overlapped_seconds += waited - seconds
@@ -45,22 +45,22 @@ class Pending(Protocol):
     """An exchange that was posted and not waited for yet."""
 
     def wait(self) -> Traffic:
-        """Return when every receive is filled and every send buffer may be reused; raise `PeerLost` in time."""
+        """Wait until all receives are filled and all send buffers may be reused. Raises `PeerLost` on timeout."""
         ...
 
 
 class Transport(Protocol):
-    """One rank's access to the others. Every method but `post` is collective: all ranks call it in the same order."""
+    """One rank's connection to the others. All methods but `post` are collective and must be called in one order."""
 
     rank: int
     size: int
 
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> Pending:
-        """Start to send and to receive contiguous uint8 buffers, one per peer and direction."""
+        """Start sending and receiving contiguous uint8 buffers, one per peer and direction."""
         ...
 
     def average_(self, tensors: Sequence[Tensor]) -> int:
-        """Overwrite each tensor with its exact mean over the ranks, bit-equal on all; return the bytes sent."""
+        """Overwrite each tensor with its exact mean, bit-identical on all ranks, and return the bytes sent."""
         ...
 
     def broadcast_(self, tensors: Sequence[Tensor], source: int = 0) -> None:
@@ -72,7 +72,7 @@ class Transport(Protocol):
         ...
 
     def close(self) -> None:
-        """Release what the transport holds; it cannot be used afterwards."""
+        """Release the transport's resources. It cannot be used afterward."""
         ...
 
 
@@ -84,11 +84,11 @@ def send_and_receive(transport: Transport, sends: Mapping[int, Tensor], receives
 
 
 def global_rank(transport: Transport, rank: int) -> int:
-    """What the launcher calls a rank of a transport: the number by which a user finds its log."""
+    """Return the global rank, as assigned by the launcher and shown in logs, of a transport's rank."""
     names: Sequence[int] = getattr(transport, "in_world", ())
     return names[rank] if 0 <= rank < len(names) else rank
 
 
 def ring_all_reduce_bytes(nbytes: int, size: int) -> int:
-    """Bytes that each of `size` workers sends in a ring all-reduce of a buffer: 2 (n - 1) / n times its length."""
+    """Return the bytes that each of n = `size` workers sends in a ring all-reduce: 2 (n - 1) / n times `nbytes`."""
     return 2 * (size - 1) * nbytes // size

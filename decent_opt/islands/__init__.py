@@ -1,14 +1,14 @@
-"""Machines that find each other, join, leave and die while a run goes on. `docs/machines.md` is the manual.
+"""Elastic training: machines (islands) can join, leave or fail during a run. See `docs/machines.md`.
 
-optimizer = decentralize(model, optimizer, meet="10.0.0.5:29700")     # of decent_opt.integrations.ddp
-hand_over(optimizer, scheduler=scheduler, sampler=sampler)            # a joiner's take on the others' state
+optimizer = decentralize(model, optimizer, meet="10.0.0.5:29700")     # from decent_opt.integrations.ddp
+hand_over(optimizer, scheduler=scheduler, sampler=sampler)            # a joiner loads the members' state
 number, members = shard(optimizer)                                    # for the next epoch's data
 
-views, partitions                                   who is a member of the run, also after a network partition
-link, listener, connections, inbox, serialization   messages, and who may send them
-island, transport                                   both together; the members as workers
-meeting, state, training                            to begin or join a run, what a joiner gets, the rounds
-ranks, sharded                                      an island of several processes
+views, partitions                                   membership, also after a network partition
+link, listener, connections, inbox, serialization   messages and authentication
+island, transport                                   membership and messages combined; the members as a `Transport`
+meeting, state, training                            starting or joining a run, state transfer to joiners, rounds
+ranks, sharded                                      islands with several ranks
 """
 
 from decent_opt.islands.meeting import (

@@ -1,4 +1,4 @@
-"""An island's connections: one to each other member, for control messages, messages of rounds, and joiners' state."""
+"""An island's connections, one per other member, for control messages, round messages and joiners' state."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ from decent_opt.islands.serialization import Message, decode_message, encode_mes
 
 
 class MembersChanging(ConfigError):
-    """The members of the run are just changing, so it takes in nobody; try again in a moment."""
+    """The run cannot admit an island because its membership is changing. Retry shortly."""
 
 
 BROKEN = (OSError, Refused, ValueError, KeyError, TypeError)  # what a broken connection raises
 
 
 class Connections:
-    """One connection to each member, by its name.
+    """One connection to each member, keyed by the member's name.
 
     Args:
-        host, port: where this island listens.
-        most: bytes of the longest message.
-        timeout: seconds to wait for a connection that is still being made.
-        answer: makes the answer to who connects; its `kind` is "welcome" if the connection is to be kept.
-        hear: called with (name, message) for every control message.
-        lose: called with (name, why) when a connection has ended.
+        host, port: The address at which this island listens.
+        most: The maximum size of a message in bytes.
+        timeout: Seconds to wait for a connection that is still being established.
+        answer: Returns the reply to an incoming hello. The connection is kept if the reply's `kind` is "welcome".
+        hear: Called with (name, message) for every control message.
+        lose: Called with (name, reason) when a connection has ended.
 
     Raises:
-        OSError: the address cannot be listened at.
+        OSError: If the address cannot be bound.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Connections:
         return len(self._links)
 
     def send(self, receiver: str, kind: int, view: int, body: bytes | Tensor) -> Future[None]:
-        """See `Link.send`."""
+        """Send a frame to a member, waiting for the connection if needed. See `Link.send`."""
         with self._made:
             self._made.wait_for(lambda: receiver in self._links or receiver in self._gone, self._timeout)
             link = self._links.get(receiver)
@@ -72,7 +72,7 @@ class Connections:
         return failed
 
     def say(self, receiver: str, message: Message) -> None:
-        """Send a control message, as soon as there is a connection."""
+        """Send a control message, or queue it until the connection exists."""
         with self._made:
             if receiver in self._links:
                 self._links[receiver].send(CONTROL, 0, encode_message(message))
@@ -80,15 +80,15 @@ class Connections:
                 self._waiting.setdefault(receiver, []).append(message)
 
     def say_to_all(self, message: Message) -> None:
-        """Send it to everybody who is connected."""
+        """Send a control message to all connected islands."""
         for name in list(self._links):
             self.say(name, message)
 
     def introduce(self, link: Link, hello: Message) -> Message:
-        """Send `hello` over a new link, and keep the link; return the other side's answer.
+        """Send `hello` over a new link, keep the link, and return the peer's reply.
 
         Raises:
-            ConfigError: the other side does not take this island in, or not now (`MembersChanging`).
+            ConfigError: If the peer rejects this island. A temporary rejection raises `MembersChanging`.
         """
         link.send(CONTROL, 0, encode_message(hello))
         try:
@@ -102,7 +102,7 @@ class Connections:
         raise (MembersChanging if answer["kind"] == "changing" else ConfigError)(str(answer["why"]))
 
     def reach(self, name: str, address: str, hello: Message) -> None:
-        """Connect, in a thread, to another joiner, which was taken in before this one or together with it."""
+        """Connect in a thread to another joiner that was admitted before or together with this one."""
 
         def connect() -> None:
             try:
@@ -115,7 +115,7 @@ class Connections:
         threading.Thread(target=connect, daemon=True).start()
 
     def drop(self, names: Collection[str]) -> None:
-        """Close the connections to lost members. What waits to be sent is still sent, and what has come is kept."""
+        """Close the connections to lost members. Queued messages are still sent, and received ones are kept."""
         for name in set(names) - self._gone:
             with self._made:
                 self._gone.add(name)
@@ -127,20 +127,20 @@ class Connections:
             self.inbox.lose(name)
 
     def silent_since(self, when: float) -> list[str]:
-        """The members from whom no byte has come since then, by `time.monotonic()`."""
+        """Return the members from which no byte has arrived since `when`, a value of `time.monotonic()`."""
         return [name for name, link in list(self._links.items()) if link.last_byte < when]
 
     def close(self) -> None:
-        """Close all when what waits has been sent, or after some seconds."""
+        """Close all connections once their queued messages are sent, waiting at most `PATIENCE` seconds."""
         self._listener.close()
         links, until = list(self._links.values()), time.monotonic() + PATIENCE
         for link in links:
             link.finish()
         while any(not link.closed for link in links) and time.monotonic() < until:
-            time.sleep(0.01)  # the other side closes a connection when it has received all
+            time.sleep(0.01)  # the peer closes a connection once it has received everything
 
     def _welcome(self, link: Link) -> None:
-        """Answer who has connected, after the handshake."""
+        """Reply to the hello of an authenticated incoming connection."""
         try:
             hello = decode_message(link.receive().body)
             answer = self._answer(hello)
@@ -149,7 +149,7 @@ class Connections:
                 self._keep(str(hello["member"][0]), link)
                 return
             link.finish()
-            link.receive()  # until it has read the answer, and closes
+            link.receive()  # wait until the peer has read the reply and closes
         except BROKEN:
             pass
         link.close()
@@ -176,7 +176,7 @@ class Connections:
 
 
 def link_to_member(address: str) -> Link:
-    """A link to an island that is a member of the run, or was one a moment ago."""
+    """Open a link to a current or recent member of the run. Raises `MembersChanging` if it is unreachable."""
     try:
         if (link := open_link(address)) is not None:
             return link
@@ -187,10 +187,10 @@ def link_to_member(address: str) -> Link:
 
 
 def ask_status(address: str) -> list[Message]:
-    """Ask an island about its run: the address of each member, the oldest first, and its last report.
+    """Ask an island for the address and latest report of each member of its run, oldest member first.
 
     Raises:
-        ConfigError: no island of a run with this secret answers there.
+        ConfigError: If no island with this secret answers at the address.
     """
     if (link := open_link(address)) is None:
         raise ConfigError(f"No island is listening at {address}")

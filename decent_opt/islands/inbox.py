@@ -1,4 +1,4 @@
-"""Messages from other members, kept until somebody asks for them; one may also ask before they have come."""
+"""Buffer messages from other members until they are requested. A request may precede its message."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Channel(NamedTuple):
-    """Messages of one channel come in the order in which they were sent."""
+    """Identifies a stream of messages, which arrive in the order in which they were sent."""
 
     view: int
     kind: int
@@ -17,11 +17,11 @@ class Channel(NamedTuple):
 
 
 class Gone(Exception):
-    """The message will never come; the text says why."""
+    """A requested message will never arrive."""
 
 
 class Inbox:
-    """The messages of each channel. Waiting for one that will never come fails at once."""
+    """The message queues of all channels. A request for a message that will never arrive fails immediately."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -31,7 +31,7 @@ class Inbox:
         self._first_view = 0
 
     def put(self, channel: Channel, body: bytearray) -> None:
-        """Take in a message that has come."""
+        """Deliver a received message to a waiting request, or buffer it."""
         with self._lock:
             if self._wanted.get(channel):
                 self._wanted[channel].popleft().set_result(body)
@@ -39,7 +39,7 @@ class Inbox:
                 self._came.setdefault(channel, deque()).append(body)
 
     def ask(self, channel: Channel) -> Future[bytearray]:
-        """The next message of a channel; the future fails with `Gone` if none will come."""
+        """Return a future of a channel's next message, which fails with `Gone` if none will arrive."""
         wanted: Future[bytearray] = Future()
         with self._lock:
             if self._came.get(channel):
@@ -51,13 +51,13 @@ class Inbox:
         return wanted
 
     def lose(self, sender: str) -> None:
-        """Nothing more comes from this sender; what has come is kept."""
+        """Mark a sender as lost. Messages that were already received from it are kept."""
         with self._lock:
             self._lost.add(sender)
             self._fail_the_hopeless()
 
     def begin_with(self, view: int) -> None:
-        """Forget the messages of earlier views."""
+        """Discard the messages of views before `view`."""
         with self._lock:
             self._first_view = max(view, self._first_view)
             self._came = {channel: bodies for channel, bodies in self._came.items() if channel.view >= self._first_view}

@@ -1,6 +1,6 @@
-"""One island of a run: its view of the members, and its connections to them.
+"""One island of a run, with its view of the membership and its connections to the other members.
 
-Threads receive what the others send. The main thread asks here, between its steps, whether the members change.
+Background threads receive the other members' messages. Between steps, the main thread checks for membership changes.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from decent_opt.islands.views import Member, Membership, View
 
 logger = logging.getLogger(__name__)
 
-BEAT = 1.0  # seconds between two reports of a member
+BEAT = 1.0  # seconds between heartbeats
 SILENCE = 15.0  # seconds without a byte after which a member counts as lost, if the timeout is not shorter
 
 
 class StateRequest(NamedTuple):
-    """A joiner asks for a share of the state."""
+    """A joiner's request for a share of the state."""
 
     joiner: str
     share: int
@@ -37,22 +37,22 @@ class StateRequest(NamedTuple):
 
 
 class Island:
-    """An island, from its start until it leaves; one that joins again is another.
+    """An island from its start until it leaves. Rejoining creates a new instance.
 
     Args:
-        host, port: where it listens.
-        claims: option or parameter -> what all islands must have alike.
-        timeout: seconds to wait for the others.
-        most: bytes of the longest message.
-        first: does it begin the run? Others are joiners until they are taken in.
+        host, port: The address at which it listens.
+        fingerprint: The options and parameter descriptions that must be equal on all islands.
+        timeout: Seconds to wait for the other islands.
+        most: The maximum size of a message in bytes.
+        first: Whether this island starts the run. Otherwise it is a joiner until it is admitted.
 
     Attributes:
-        report: how the training goes, for the others.
-        connections: to the others.
-        to_join: the address of another side of the run that this one is to join, see `partitions.py`.
+        report: The training progress, which is sent with each heartbeat.
+        connections: The connections to the other islands.
+        to_join: The address of another partition that this island must join, see `partitions.py`.
 
     Raises:
-        OSError: the address cannot be listened at.
+        OSError: If the address cannot be bound.
     """
 
     def __init__(
@@ -61,11 +61,11 @@ class Island:
         self.timeout, self._claims = timeout, dict(fingerprint)
         self._changed, self._closed = threading.Condition(), False
         self._state_requests, self._said = list[StateRequest](), dict[str, Message]()
-        self._steps, self._done = dict[str, int](), set[str]()  # steps and ends of the others
+        self._steps, self._done = dict[str, int](), set[str]()  # the others' step counts, and who has finished
         self.report: Message = {}
         self.to_join: str | None = None
         self._merger, self._left = PartitionMerger(self._own_side, self._join_side), set[str]()
-        with self._changed:  # who connects at once waits until all of this is there
+        with self._changed:  # an early incoming connection waits until construction is complete
             self.connections = Connections(host, port, most, timeout, self._answer, self._hear, self._lose)
             self._members = Membership(Member(uuid.uuid4().hex[:12], self.connections.address), first)
         threading.Thread(target=self._beat, name="decent_opt beat", daemon=True).start()
@@ -73,7 +73,7 @@ class Island:
 
     @property
     def me(self) -> Member:
-        """This island."""
+        """This island's name and address."""
         return self._members.me
 
     @property
@@ -84,7 +84,7 @@ class Island:
     # -- the training side ---------------------------------------------------------------------------------------
 
     def next_view(self, steps: int, working: View) -> View | None:
-        """The view to change to after `steps` steps; None: go on. Waits while the members agree on one."""
+        """Return the view to switch to after `steps` steps, or None. Blocks while the members agree on a view."""
         with self._changed:
             while not self._changed.wait_for(lambda: self._members.may_go_on(steps), 2 * self.timeout):
                 self._lose(self._members.leader, "did not announce the members of the run")
@@ -92,10 +92,10 @@ class Island:
             return view if view.number > working.number and steps >= view.step else None
 
     def view_after(self, working: View, lost: str | None) -> View:
-        """The next view, after a wait that failed because a member was lost, or because the members have changed.
+        """Return the next view after a wait has failed because of a lost member or a membership change.
 
         Raises:
-            PeerLost: there is none.
+            PeerLost: If the members do not agree on a new view in time.
         """
         with self._changed:
             if lost is not None and self._members.view.number == working.number:
@@ -105,16 +105,16 @@ class Island:
             return self._members.view
 
     def has_entered(self, view: View) -> None:
-        """The training has changed to this view."""
+        """Record that training has switched to this view."""
         self.connections.inbox.begin_with(view.number)
         self._tell(lambda members: members.has_entered(view))
 
     def transport(self, view: View) -> IslandTransport:
-        """A transport to the members of a view."""
+        """Return a transport to the members of a view."""
         return IslandTransport(view, self.me.name, self.connections.inbox, self.connections.send, self.timeout)
 
     def state_requests(self) -> list[StateRequest]:
-        """What joiners have asked for since the last call."""
+        """Return the state requests that joiners have sent since the last call."""
         if not self._state_requests:
             return []
         with self._changed:
@@ -122,9 +122,9 @@ class Island:
             return state_requests
 
     def wait_for_the_others(self) -> None:
-        """Call it before the end: wait until the others have finished what all do together, or train on.
+        """Wait until all other members have finished or trained past this island's last step. Call before leaving.
 
-        Else one that is a little behind would lose this island in a collective, and repeat that without it.
+        Otherwise a member that is slightly behind would lose this island during a collective and repeat it without it.
         """
         self.connections.say_to_all({"kind": "done", "view": self.view.as_message()})
 
@@ -136,7 +136,7 @@ class Island:
             self._changed.wait_for(all_are_past_it, self.timeout)
 
     def leave(self) -> None:
-        """Tell the others, and close the connections."""
+        """Announce that this island leaves, and close its connections."""
         with self._changed:
             if self._closed:
                 return
@@ -146,16 +146,16 @@ class Island:
         atexit.unregister(self.leave)
 
     def take_over(self, before: Island) -> None:
-        """Look for the members that `before`, this island until now, has lost."""
+        """Keep searching for the members that `before`, this island's previous instance, had lost."""
         self._merger.take_over(before._merger)
 
-    # -- coming in -----------------------------------------------------------------------------------------------
+    # -- joining -------------------------------------------------------------------------------------------------
 
     def join(self, link: Link) -> View:
-        """Connect to all members, given a link to one. This island becomes a member later, by `belong`.
+        """Connect to all members, given a link to one. The island becomes a member later, in `belong`.
 
         Raises:
-            ConfigError: one of them does not take this island in, or not now (`MembersChanging`).
+            ConfigError: If a member rejects this island. A temporary rejection raises `MembersChanging`.
         """
         answer = self.connections.introduce(link, self._hello())
         view = View.of(answer["view"])
@@ -165,11 +165,11 @@ class Island:
         return view
 
     def belong(self, view: View) -> View:
-        """Ask all members to be taken in; return the first view with this island.
+        """Request admission from all members, and return the first view that includes this island.
 
         Raises:
-            PeerLost: nobody has done so.
-            MembersChanging: they have left meanwhile.
+            PeerLost: If the island is not admitted in time.
+            MembersChanging: If the members have left in the meantime.
         """
         for name in view.names:
             self.connections.say(name, {"kind": "join", "member": list(self.me)})
@@ -184,10 +184,10 @@ class Island:
     def _hello(self, kind: str = "newcomer") -> Message:
         return {"kind": kind, "member": list(self.me), "claims": self._claims}
 
-    # -- what others say -----------------------------------------------------------------------------------------
+    # -- incoming messages ---------------------------------------------------------------------------------------
 
     def _answer(self, hello: Message) -> Message:
-        """The answer to who has connected."""
+        """Return the reply to the hello of an incoming connection."""
         with self._changed:
             if hello["kind"] == "status":
                 return self.status()
@@ -209,7 +209,7 @@ class Island:
         return None
 
     def status(self) -> Message:
-        """The members, the oldest first, with their last reports."""
+        """Return a message that lists the members, oldest first, with their latest reports."""
         said = {**self._said, self.me.name: self.report}
         members = [{"address": m.address, **said.get(m.name, {})} for m in self.view.members]
         return {"kind": "status", "view": self.view.number, "members": members}
@@ -251,7 +251,7 @@ class Island:
         """Pass an event to the membership, send its messages, and act on a new view."""
         with self._changed:
             if self._closed:
-                return  # a joiner that has asked all members, for example, comes too late
+                return  # for example, a joiner's request arrived after this island left
             before, members = self._members.view, self._members
             event(members)
             if members.view.number > before.number:
@@ -264,7 +264,7 @@ class Island:
             self.connections.drop(members.lost)
             if members.view.number > before.number:
                 if members.view.step == 0:
-                    # Who waits for messages of an older view is to change to the new one.
+                    # Fail the waits for messages of older views, so that training switches to the new one.
                     self.connections.inbox.begin_with(members.view.number)
                 for member in members.view.members[: members.view.names.index(self.me.name)]:
                     if member.name not in self.connections:
@@ -275,7 +275,7 @@ class Island:
         return {"names": self.view.names, "steps": self._members.steps, "address": self.me.address}
 
     def _join_side(self, address: str) -> None:
-        """Have all members of this side join another one, each between two of its steps."""
+        """Tell all members of this partition to join another one, each between two of its steps."""
         self.to_join = address
         self.connections.say_to_all({"kind": "to join", "address": address, "view": self.view.as_message()})
 

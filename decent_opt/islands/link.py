@@ -1,17 +1,17 @@
-"""A connection between two islands: who may open one, and frames that nobody can change on their way.
+"""An authenticated connection between two islands. The handshake is:
 
     caller -> listener    magic, version, 32 random bytes a
     listener -> caller    magic, version, 32 random bytes b
     caller -> listener    HMAC(secret, "caller"   a b)
-    listener -> caller    one byte: is it right?   HMAC(secret, "listener" a b)
+    listener -> caller    one byte: accepted or not   HMAC(secret, "listener" a b)
 
-The secret itself never travels. Each direction then has a key of its own, HMAC(secret, direction a b), and a frame is
+The secret itself is never sent. Each direction then has its own key, HMAC(secret, direction a b), and a frame is:
 
     length of the body, kind, view (12 bytes)    body    HMAC(key, number of the frame, header, body)
 
-The length is compared with what is allowed before memory is taken. Frames are authenticated and not encrypted.
+The length is checked against the limit before memory is allocated. Frames are authenticated but not encrypted.
 
-Its threads call nothing of torch's: one that comes back from there while the interpreter ends aborts the process.
+A link's threads never call torch, because a thread that returns from torch during shutdown aborts the process.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-_MAGIC = b"decent-opt islands\x00\x01"  # the last number is the version of what is said here
+_MAGIC = b"decent-opt islands\x00\x01"  # the last byte is the protocol version
 _NONCE = 32
 _MAC = 32
 _HEADER = struct.Struct("!IIi")  # of a frame: length, kind, view
-# With these a thread that waits for a machine that is gone ends after half a minute. Seconds; the last: milliseconds.
+# These end a wait for a dead machine after 30 s. TCP_USER_TIMEOUT is in milliseconds, the other times in seconds.
 _DEAD_AFTER = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": 30_000}
 LONGEST_JSON = 1 << 24  # bytes: a message with an entry for each parameter of a large model
-# Kinds of frames: JSON; the message of a round; of a collective; a joiner's state.
+# Frame kinds: a JSON message, a round's message, a collective's message, and state for a joiner.
 CONTROL, ROUND, COLLECTIVE, STATE = range(4)
 
 
 class Refused(Exception):
-    """The other side is no island of this run, or does not take this one in; the text says why."""
+    """The peer is not an island of this run, or it sent an invalid frame."""
 
 
 class Frame(NamedTuple):
@@ -53,11 +53,11 @@ class Frame(NamedTuple):
 
 
 def handshake(connection: socket.socket, secret: bytes, calls: bool) -> tuple[bytes, bytes]:
-    """Both sides prove that they know the secret; return the keys for sending and for receiving.
+    """Prove mutual knowledge of the secret, and return the keys for sending and for receiving.
 
     Raises:
-        Refused: the other side is no island, has another version, or another secret.
-        OSError: it does not answer in time.
+        Refused: If the peer is not an island, or has a different version or secret.
+        OSError: If the peer does not answer in time.
     """
     mine = os.urandom(_NONCE)
     connection.sendall(_MAGIC + mine)
@@ -95,16 +95,16 @@ def _receive(connection: socket.socket, count: int) -> bytes:
 
 
 class Link:
-    """A connection after the handshake. One thread sends; `receive` is called by another.
+    """A connection after the handshake. It sends from its own thread, and another thread calls `receive`.
 
     Args:
-        connection: closed with the link.
-        keys: what `handshake` returned.
-        most: bytes of the longest body that is accepted.
+        connection: The socket, which is closed with the link.
+        keys: The keys that `handshake` returned.
+        most: The maximum size of a received body in bytes.
 
     Attributes:
-        connection: the socket.
-        last_byte: when it came, by `time.monotonic()`.
+        connection: The socket.
+        last_byte: The `time.monotonic()` at which the last byte arrived.
     """
 
     def __init__(self, connection: socket.socket, keys: tuple[bytes, bytes], most: int = LONGEST_JSON) -> None:
@@ -120,7 +120,7 @@ class Link:
         threading.Thread(target=self._send_all, name="decent_opt sends", daemon=True).start()
 
     def send(self, kind: int, view: int, body: bytes | Tensor) -> Future[None]:
-        """Send a frame. A tensor, of bytes in host memory, may change again when the future is done."""
+        """Queue a frame. A tensor must be uint8 in host memory, and must not change until the future is done."""
         data = memoryview(body.numpy() if isinstance(body, Tensor) else body)  # type: ignore[arg-type]
         sent: Future[None] = Future()
         self._queue.put((_HEADER.pack(data.nbytes, kind, view), data, sent))
@@ -129,10 +129,10 @@ class Link:
         return sent
 
     def receive(self) -> Frame:
-        """The next frame.
+        """Receive the next frame.
 
         Raises:
-            OSError, Refused: the connection has ended, or a frame is too long or was changed.
+            OSError, Refused: If the connection has ended, or if a frame is too long or was modified.
         """
         header = bytearray(_HEADER.size)
         self._fill(memoryview(header))
@@ -148,7 +148,7 @@ class Link:
         return Frame(kind, view, body)
 
     def close(self) -> None:
-        """Close the connection at once, for both sides."""
+        """Close the connection immediately, in both directions."""
         self.closed = True
         with suppress(OSError):
             self.connection.shutdown(socket.SHUT_RDWR)
@@ -156,9 +156,9 @@ class Link:
         self._queue.put(None)
 
     def finish(self) -> None:
-        """Close this direction when all that waits has been sent.
+        """Close the sending direction once all queued frames are sent.
 
-        After `close` the other side might lose what it has not read yet.
+        With `close`, the peer could lose data that it has not read yet.
         """
 
         def end(_: Future[None]) -> None:
@@ -196,7 +196,7 @@ class Link:
             while True:
                 if (item := self._queue.get_nowait()) is not None:
                     item[2].set_exception(ConnectionError("the connection is closed"))
-        self._queue.put(None)  # the one of `close` may just have been taken, and the sending thread waits for it
+        self._queue.put(None)  # the loop may have consumed the sentinel of `close`, which the sending thread needs
 
 
 def _code(key: bytes, number: int, header: bytes | bytearray, body: bytearray | memoryview) -> bytes:

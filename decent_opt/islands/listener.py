@@ -1,4 +1,4 @@
-"""Listening for other islands, and connecting to them. What goes wrong is told in a sentence, within seconds."""
+"""Listen for other islands and connect to them. Failures raise a clear error within seconds."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from ipaddress import ip_address
 from decent_opt.errors import ConfigError
 from decent_opt.islands.link import Link, Refused, handshake
 
-SECRET = "DECENT_OPT_SECRET"  # an environment variable and no flag, because other users see a program's arguments
+SECRET = "DECENT_OPT_SECRET"  # an environment variable, because other users can see command-line arguments
 PATIENCE = 5.0  # seconds for the handshake
-_STRANGERS = 16  # connections at a time whose handshake is not done
+_STRANGERS = 16  # maximum number of concurrent unauthenticated connections
 
 
 def secret() -> bytes:
-    """The secret of this run; empty without one."""
+    """Return the run's secret, which is empty if none is set."""
     return os.environ.get(SECRET, "").encode()
 
 
 def read_address(text: str) -> tuple[str, int]:
-    """The host and port of an address.
+    """Parse an address into its host and port.
 
     Raises:
-        ConfigError: it is no address, or one that needs a secret.
+        ConfigError: If the address is invalid, or is not a loopback address while no secret is set.
     """
     host, _, port = text.rpartition(":") if isinstance(text, str) else ("", "", "")
     host = host.strip("[]")
@@ -50,7 +50,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def check_own(address: str) -> None:
-    """Raise `ConfigError` if this machine knows its own name as a loopback address only, as many do."""
+    """Raise `ConfigError` if a host name resolves to a loopback address here, as a machine's own name often does."""
     host, _ = read_address(address)
     with suppress(OSError):
         if not _is_loopback(host) and _is_loopback(found := socket.gethostbyname(host)):
@@ -61,10 +61,10 @@ def check_own(address: str) -> None:
 
 
 def open_link(address: str, patience: float = PATIENCE) -> Link | None:
-    """Connect to the island that listens there; None where nobody does.
+    """Connect to the island at an address, or return None if the connection is refused.
 
     Raises:
-        ConfigError: what answers is no island of this run, or nothing answers.
+        ConfigError: If the address is unreachable, or the peer is not an island of this run.
     """
     host, port = read_address(address)
     try:
@@ -83,20 +83,20 @@ def open_link(address: str, patience: float = PATIENCE) -> Link | None:
 
 
 def own_address(link: Link) -> str:
-    """This machine's address, as the other side of a link sees it."""
+    """Return this machine's address on a link."""
     host = str(link.connection.getsockname()[0])
     return f"[{host}]" if ":" in host else host
 
 
 class Listener:
-    """Listens, and does the handshake with who connects.
+    """Accepts incoming connections and performs their handshakes.
 
     Args:
-        host, port: 0 takes any port that is free.
-        enter: called with each link after the handshake, in a thread of its own.
+        host, port: The address to listen at. Port 0 selects any free port.
+        enter: Called with each link after the handshake, in a separate thread.
 
     Raises:
-        OSError: the address is no address of this machine, or is taken.
+        OSError: If the address does not belong to this machine or is in use.
     """
 
     def __init__(self, host: str, port: int, enter: Callable[[Link], object]) -> None:

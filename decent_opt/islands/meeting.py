@@ -1,4 +1,4 @@
-"""How an island comes into a run: it begins one, or joins the one that it finds at an address."""
+"""Start a run at an address, or join the run that is already there."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
 VARIABLE = "DECENT_OPT_MEET"
-PAUSES = (1.0, 2.0, 4.0, 8.0, 8.0)  # seconds; the loss of a machine that says nothing is noticed after `island.SILENCE`
+PAUSES = (1.0, 2.0, 4.0, 8.0, 8.0)  # seconds between retries; a silent machine is dropped after `island.SILENCE`
 _MAY_DIFFER = {"timeout", "sync_init", "on_peer_loss", "shard_group_size", "report"}
 
 
 def decentralize(
     model: nn.Module, optimizer: torch.optim.Optimizer, address: str, config: Source, options: dict[str, Any]
 ) -> Decentralized:
-    """Train with the islands that meet at an address; `decentralize` of `integrations.ddp` comes here with `meet`.
+    """Train with the islands that meet at an address. `integrations.ddp.decentralize` calls this for `meet`.
 
     Raises:
-        ConfigError: an option is not allowed, something else answers there, nobody is there, or the run does not take
-            this island in.
+        ConfigError: If an option is not supported, no island answers at the address and the run cannot be started
+            there, or the run rejects this island.
     """
     module = model.module if isinstance(model, DistributedDataParallel) else model
     if not isinstance(optimizer, Decentralized):
@@ -61,19 +61,19 @@ def decentralize(
 
 
 def decentralize_copies(model: nn.Module, optimizer: Decentralized, address: str) -> Decentralized:
-    """The same for an island whose ranks hold copies of a model, and have their gradients averaged by a framework.
+    """Start or join a run as an island whose ranks hold copies of a model, with gradients averaged by a framework.
 
     Args:
-        optimizer: it exchanges with nobody so far; the framework steps it on every rank.
+        optimizer: An optimizer that has no peers yet. The framework steps it on every rank.
 
     Raises:
-        ConfigError: see `decentralize`.
+        ConfigError: See `decentralize`.
     """
     return _meet(model, optimizer, address, None)
 
 
 def _meet(model: nn.Module, optimizer: Decentralized, address: str, group: dist.ProcessGroup | None) -> Decentralized:
-    """For an island whose ranks are those of a group, and hold equal parameters."""
+    """Start or join a run as an island that consists of the ranks of `group`, which hold equal parameters."""
     rounds, several = optimizer.rounds, _are_several()
     check(address, rounds.config, several)
     intra_node: Transport = LoopbackTransport()
@@ -92,10 +92,10 @@ def _are_several() -> bool:
 def decentralize_shards(
     optimizer: torch.optim.Optimizer, whole: GatheredModel, address: str, config: Source, options: dict[str, Any]
 ) -> Decentralized:
-    """The same for an island whose ranks hold shards of a model; the optimizer steps this rank's.
+    """Start or join a run as an island whose ranks hold shards of a model. The optimizer steps this rank's shards.
 
     Raises:
-        ConfigError: see `decentralize`.
+        ConfigError: See `decentralize`.
     """
     own: dict[str, Any] = {"config": config, "transport": LoopbackTransport(), **options}
     sharded = ShardedOptimizer(optimizer, **own)
@@ -113,12 +113,12 @@ def decentralize_shards(
 
 
 def _to_ranks(group: dist.ProcessGroup | None, rounds: Worker) -> DistributedTransport:
-    """A transport to the ranks of this island, with a long timeout: they wait while rank 0 waits for other islands."""
+    """Connect this island's ranks, with a long timeout because they wait while rank 0 waits for other islands."""
     return DistributedTransport(group, 600 + 10 * rounds.config.timeout)
 
 
 def _begin_or_join(model: nn.Module, optimizer: Decentralized, address: str) -> IslandTraining:
-    """Join the run, or begin it; try again while its members are just changing."""
+    """Join or start the run, retrying while its membership is changing."""
     for pause in PAUSES:
         try:
             return _try_to_begin_or_join(model, optimizer, address)
@@ -156,7 +156,7 @@ def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: s
             training = IslandTraining(optimizer, model, make_island, address, None)
             logger.warning("island %s started the run. Other islands can join it at this address.", address)
             return training
-        except OSError:  # not an address of this machine, or another island has begun at the same time
+        except OSError:  # the address is not this machine's, or another island started at the same time
             link = open_link(address)
     if link is None:
         raise ConfigError(
@@ -166,7 +166,7 @@ def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: s
 
 
 def refuse_to_meet(framework: str) -> None:
-    """Raise `ConfigError` if islands are to meet under a framework with which they cannot yet."""
+    """Raise `ConfigError` if `DECENT_OPT_MEET` is set, for a framework that does not support islands yet."""
     if address := os.environ.get(VARIABLE):
         raise ConfigError(
             f"{VARIABLE} must be unset with {framework}, which does not support islands yet, got {address!r}. Use "
@@ -175,13 +175,13 @@ def refuse_to_meet(framework: str) -> None:
 
 
 def hand_over(optimizer: Decentralized, **extra: HasState) -> None:
-    """Name what joiners get the state of besides model and optimizer: a scheduler, a sampler that knows its place.
+    """Register objects whose state joiners receive with the model and optimizer, such as a scheduler or a sampler.
 
-    On an island that has joined a run each of these loads the state that it has on the others at this step. Call it
-    before the first step; where no islands meet it does nothing.
+    On an island that has joined a run, each object loads the state that it has on the other islands at this step. Call
+    this before the first step. It does nothing outside of elastic training.
 
     Raises:
-        ConfigError: one has no `state_dict` and `load_state_dict`, or its state cannot be sent.
+        ConfigError: If an object lacks `state_dict` or `load_state_dict`, or its state cannot be sent.
     """
     ranks = optimizer.rounds.elastic
     if isinstance(ranks, IslandRanks):
@@ -189,20 +189,20 @@ def hand_over(optimizer: Decentralized, **extra: HasState) -> None:
 
 
 def shard(optimizer: Decentralized) -> tuple[int, int]:
-    """(number of this worker, workers) now: which part of the data is its own. Ask at the beginning of each epoch."""
+    """Return this worker's current index and the number of workers. Call this each epoch to shard the data."""
     ranks, transport = optimizer.rounds.elastic, optimizer.rounds.transport
     return ranks.shard() if isinstance(ranks, IslandRanks) else (transport.rank, transport.size)
 
 
 def _claims(rounds: Worker) -> dict[str, str]:
-    """What must be equal on all islands. The first difference is reported, so causes come before their effects."""
+    """Return the fingerprint that all islands must share. Its first difference is reported, so causes come first."""
     fingerprint = {"decent-opt": __version__, "base optimizer": rounds.replica.kind}
     fingerprint |= {n: repr(getattr(rounds.config, n)) for n in DecentConfig.model_fields if n not in _MAY_DIFFER}
     return fingerprint | describe(rounds.replica.parameters())
 
 
 def check(address: str, config: DecentConfig, several: bool) -> None:
-    """Raise `ConfigError` for an address, or an option that islands, or those of several ranks, cannot have."""
+    """Raise `ConfigError` for an invalid address or an unsupported option. `several` means a multi-rank island."""
     read_address(address)
     if config.algorithm == "allreduce":
         raise ConfigError(

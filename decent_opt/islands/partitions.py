@@ -1,11 +1,12 @@
-"""Merging a run after a network partition. Both sides have trained on; then one joins the other, as joiners.
+"""Merge a run after a network partition. Both sides have kept training, and the islands of one rejoin the other.
 
-both have members of one run      the smaller side joins; of equal ones that which is far behind, as after a pause,
-                                  or else that without the oldest member
-they know nothing of each other   the side that has taken fewer steps joins: the machine where the run began may have
-                                  been started again, and have begun another run
+If both sides have members of the same run, the smaller side joins. Between sides of equal size, the one that is far
+behind joins, as after a pause, and otherwise the one without the oldest member.
 
-The two sides exchange what they decide by, so both come to the same answer: if both joined, nobody would be left.
+If the sides do not know each other, the one with fewer steps joins. This happens when the machine that started the run
+is restarted and starts a new run.
+
+The sides exchange the inputs of this decision so that they reach the same result. If both joined, no run would be left.
 """
 
 from __future__ import annotations
@@ -22,28 +23,28 @@ from decent_opt.islands.listener import open_link
 from decent_opt.islands.serialization import Message, decode_message, encode_message
 from decent_opt.islands.views import Member, View
 
-SEEK = 5.0  # seconds between two calls
+SEEK = 5.0  # seconds between attempts to reach a lost member
 PATIENCE = 600.0  # seconds after which a lost member is given up
-# Steps. Not 0: sides of equal speed overtake each other, and two calls at the same time might get opposite answers.
+# In steps. It is not 0, because sides of equal speed overtake each other, so simultaneous calls could disagree.
 FAR_BEHIND = 10
 
 
 class PartitionMerger:
-    """Calls lost members until one answers, and decides which side joins.
+    """Contacts lost members until one answers, and decides which side of the partition joins the other.
 
     Args:
-        own: returns what this side is: {"names", "steps", "address"}.
-        join: called with the address of another side that this one is to join.
+        own: Returns a description of this side, with the keys "names", "steps" and "address".
+        join: Called with the address of the other side if this side must join it.
     """
 
     def __init__(self, own: Callable[[], Message], join: Callable[[str], object]) -> None:
         self._own, self._join = own, join
-        self._known: list[str] = []  # everybody who ever belonged to the run, the oldest first
+        self._known: list[str] = []  # all past and present members, oldest first
         self._missed: dict[str, float] = {}  # address -> when it was lost
         self._next = 0.0
 
     def members_changed(self, view: View, missed: Collection[Member]) -> None:
-        """Call it when the members have changed; `missed`: those that were lost and had not said that they leave."""
+        """Record a membership change. `missed` lists the members that were lost without announcing their exit."""
         self._known += [name for name in view.names if name not in self._known]
         now = time.monotonic()
         self._missed.update({member.address: now for member in missed})
@@ -51,23 +52,23 @@ class PartitionMerger:
             self._missed.pop(member.address, None)
 
     def missed(self) -> dict[str, float]:
-        """Address of each lost member -> seconds. Joiners get it: one may be the last that can look for them."""
+        """Return the seconds since each address was lost. Joiners get this, as one may be the last left to search."""
         now = time.monotonic()
         return {address: now - lost for address, lost in list(self._missed.items())}
 
     def hear_of(self, missed: Mapping[str, float]) -> None:
-        """Take in what another member has missed."""
+        """Add the lost addresses that another member reports."""
         now = time.monotonic()
         for address, seconds in missed.items():
             self._missed.setdefault(address, now - seconds)
 
     def take_over(self, before: PartitionMerger) -> None:
-        """Go on with what this island knew before it joined: the other side may be gone, too."""
+        """Keep what this island knew before it rejoined, in case the other side disappears too."""
         self._known, now = before._known, time.monotonic()
         self._missed = dict.fromkeys(before._missed, now)
 
     def seek(self) -> None:
-        """Call the next lost member, in a thread, if it is time to."""
+        """Contact the next lost member in a thread, at most once per `SEEK` seconds."""
         now = time.monotonic()
         for address, lost in list(self._missed.items()):  # the thread of a call may add one
             if now - lost >= PATIENCE:
@@ -81,7 +82,7 @@ class PartitionMerger:
         threading.Thread(target=self._call, args=(address,), daemon=True).start()
 
     def meet(self, theirs: Message) -> Message:
-        """Answer another side that has called; join it if this side is to."""
+        """Reply to another side's message, and join that side if this one must."""
         mine = self._own_message()
         self._join_if_smaller(mine, theirs)
         return mine
@@ -106,10 +107,10 @@ class PartitionMerger:
 
 
 def joins(mine: Message, theirs: Message) -> bool:
-    """Does the side `mine` join the side `theirs`? Of two sides at most one does."""
+    """Return whether the side `mine` must join the side `theirs`. This is true for at most one of the two."""
     ours, others = set(mine["names"]), set(theirs["names"])
     if ours & others:
-        return False  # the members are just changing
+        return False  # the membership is changing
     if not (others & set(mine["known"]) or ours & set(theirs["known"])):
         return (int(theirs["steps"]), str(theirs["address"])) > (int(mine["steps"]), str(mine["address"]))
     if len(ours) != len(others):

@@ -1,10 +1,10 @@
-"""The ranks of one island. Rank 0 exchanges with the other islands, and the others take over what that has changed.
+"""The ranks of one island. Rank 0 communicates with the other islands, and the other ranks copy its changes.
 
-    before a step    rank 0 changes to the next list of members, if it is time
+    before a step    rank 0 switches to the next view, if one is due
     after a step     rank 0 runs the round
-    after each       rank 0 says whether the parameters were changed; if so, all take rank 0's
+    after either     rank 0 reports whether the parameters changed, and if so, broadcasts them
 
-With DDP the ranks hold the same bits, because their gradients are averaged. An island may also have one rank.
+With DDP, the ranks stay bit-identical because their gradients are averaged. An island may also have a single rank.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ class SharedModel(Protocol):
     """The model of an island's ranks."""
 
     def scatter(self, moments: bool) -> None:
-        """Give all ranks rank 0's parameters and buffers, and with `moments` the base optimizer's state; collective."""
+        """Send rank 0's parameters, buffers and, with `moments`, base optimizer state to all ranks. Collective."""
 
 
 class CopiedModel:
     """A model of which each rank has a copy, as with DDP.
 
     Args:
-        model: this rank's.
-        optimizer: of its parameters.
-        inside: to the ranks.
+        model: This rank's copy.
+        optimizer: The optimizer of its parameters.
+        intra_node: The connection to the ranks of the island.
     """
 
     def __init__(self, model: nn.Module, optimizer: Decentralized, intra_node: DistributedTransport) -> None:
@@ -76,19 +76,19 @@ class CopiedModel:
 
 
 class IslandRanks:
-    """One rank of an island; construction is collective.
+    """One rank of an island. Construction is collective.
 
     Args:
-        optimizer: it exchanges with nobody so far.
-        inside: to the ranks of the island.
-        shared: their model; None: there is one rank.
-        begin_or_join: begins a run or joins one; rank 0 calls it.
+        optimizer: An optimizer that has no peers yet.
+        intra_node: The connection to the ranks of the island.
+        shared: The model of these ranks, or None if there is only one rank.
+        begin_or_join: Starts or joins a run. Only rank 0 calls it.
 
     Attributes:
-        place: (number of the island, islands).
+        place: The index of this island and the number of islands.
 
     Raises:
-        ConfigError: the run does not take this island in; every rank raises.
+        ConfigError: On every rank, if the run rejects this island.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class IslandRanks:
         return nullcontext() if self._training is None else self._training.surviving()
 
     def before_step(self) -> None:
-        """Rank 0 takes in joiners, and all take over what it has changed."""
+        """Admit joiners on rank 0, and copy its changes to the other ranks."""
         self._termination.begin_step()
         if self._training is not None:
             self._training.before_step()
@@ -132,7 +132,7 @@ class IslandRanks:
         self._small_state.hand_over(extra)
 
     def shard(self) -> tuple[int, int]:
-        """(number of this rank, ranks) in all islands, as if each had as many ranks as this one."""
+        """Return this rank's index and the number of ranks, assuming that all islands are the size of this one."""
         (number, islands), intra_node = self.place, self._inside
         return number * intra_node.size + intra_node.rank, islands * intra_node.size
 
@@ -148,20 +148,20 @@ class IslandRanks:
 
     def _end_step(self) -> None:
         if self._agree():
-            self._termination.received = True  # if any rank has got it, all leave together
+            self._termination.received = True  # if any rank received the signal, all leave together
         self._termination.end_step()
 
     def _now(self) -> tuple[Any, ...]:
-        """Another value whenever a round, or a change of members, may have changed the parameters."""
+        """Return a value that changes whenever a round or a membership change may have modified the parameters."""
         group = self._optimizer.param_groups[0]
         return group[ROUND], group[DUE], None if self._training is None else self._training.view.number
 
     def _name(self) -> str:
-        """Changes when the island has joined another part of the run, and has taken over that one's state."""
+        """Return the island's name, which changes when it joins another partition and loads its state."""
         return "" if self._training is None else self._training.island.me.name
 
     def _agree(self) -> bool:
-        """Take over what rank 0 has changed; return whether any rank has got the signal to leave."""
+        """Copy rank 0's changes to all ranks, and return whether any rank received the signal to leave."""
         if self._training is not None:
             self.place = self._training.place
         if self._shared is None:
@@ -178,7 +178,7 @@ class IslandRanks:
         return bool(told_to_leave)
 
     def _tell(self, what: int) -> list[int]:
-        """Rank 0 tells what it has changed, and `place`; every rank tells whether it has got the signal to leave."""
+        """Share what rank 0 changed, its `place`, and whether any rank received the signal to leave."""
         assert isinstance(self._inside, DistributedTransport)
         place = self.place if self._training is not None else (0, 0)
         numbers = torch.tensor([what, int(self._termination.received), *place])
@@ -186,7 +186,7 @@ class IslandRanks:
         return cast("list[int]", numbers.tolist())
 
     def _take_state_of_rank_0(self, shared: SharedModel) -> None:
-        """Rank 0 may have joined a run: take over the model, the moments, the counters and what the user hands over."""
+        """Copy the model, moments, counters and handed-over state from rank 0, which may have joined a run."""
         shared.scatter(moments=True)
         rest = self._inside.gather(None if self._training is None else self._small_state.pack())[0]
         if self._training is None:

@@ -1,7 +1,7 @@
-"""What islands send each other, as JSON and raw tensors. Nothing that comes from another machine is unpickled.
+"""Serialize data between islands as JSON and raw tensors, so that it does not need to be unpickled.
 
-A message is a small dict. A value may also have tuples, dicts with keys of any kind, dtypes, and tensors, which go
-separately.
+A message is a small dict. A serialized value may also contain tuples, dicts with non-string keys, dtypes, and tensors.
+The tensors are sent separately.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ Message: TypeAlias = dict[str, Any]
 
 
 def encode_message(message: Message) -> bytes:
-    """The body of a frame."""
+    """Encode a message as the body of a frame."""
     return json.dumps(message).encode()
 
 
 def decode_message(body: bytearray) -> Message:
-    """The message in the body of a frame.
+    """Decode the message in the body of a frame.
 
     Raises:
-        ValueError: there is none.
+        ValueError: If the body is not a JSON object.
     """
     message = json.loads(body)
     if not isinstance(message, dict):
@@ -35,20 +35,20 @@ def decode_message(body: bytearray) -> Message:
 
 
 def serialize(value: object) -> tuple[str, list[Tensor]]:
-    """The value as text, and its tensors, which stay on their devices and are not copied.
+    """Return a value as JSON text and a list of its tensors, which stay on their devices and are not copied.
 
     Raises:
-        ConfigError: it holds something else.
+        ConfigError: If the value contains an unsupported type.
     """
     tensors: list[Tensor] = []
     return json.dumps(_simple(value, tensors)), tensors
 
 
 def deserialize(text: str, tensors: list[Tensor]) -> Any:
-    """The value that `serialize` was given; a named tuple comes back as a tuple.
+    """Rebuild the value that was passed to `serialize`. Named tuples become plain tuples.
 
     Raises:
-        ValueError: `serialize` has not made this text.
+        ValueError: If the text is not an output of `serialize`.
     """
     try:
         return _full(json.loads(text), tensors)

@@ -1,10 +1,10 @@
-"""An island whose ranks hold one replica in shards. Rank 0 runs the rounds, on a copy of the model in host memory.
+"""An island whose ranks hold shards of one replica. Rank 0 runs the rounds on a full copy in host memory.
 
-    before a step    rank 0 changes to the next list of members, if it is time
-    after a step     if a round is due, rank 0 gets the shards, and runs it
-    after each       if the parameters were changed, each rank gets its shards
+    before a step    rank 0 switches to the next view, if one is due
+    after a step     if a round is due, rank 0 gathers the shards and runs it
+    after either     if the parameters changed, rank 0 scatters the shards
 
-Islands exchange whole parameters, so each may be sharded in its own way, or not at all.
+Islands exchange full parameters, so each island may be sharded differently, or not at all.
 """
 
 from __future__ import annotations
@@ -23,36 +23,36 @@ from decent_opt.islands.training import IslandTraining
 from decent_opt.optim import Decentralized
 from decent_opt.state.param_groups import DUE, PERIOD, STEP, WARMUP, round_is_due
 
-# What rank 0 may ask for while the others wait to be told what it has changed.
+# Requests that rank 0 may send while the other ranks wait in `_tell`.
 GATHER, GATHER_ALL = 3, 4
 
 
 class GatheredModel(SharedModel, Protocol):
-    """A sharded model, and a copy of it without shards on rank 0.
+    """A sharded model with an unsharded copy on rank 0.
 
     Attributes:
-        model: has the parameters and buffers in host memory, under the model's names.
-        optimizer: one like the base optimizer, for these parameters; it never steps.
+        model: Holds the parameters and buffers in host memory, under their original names.
+        optimizer: An optimizer like the base optimizer, for these parameters. It never steps.
     """
 
     model: nn.Module
     optimizer: torch.optim.Optimizer
 
     def gather(self, moments: bool) -> None:
-        """Fill the copy with the values of the shards; `scatter` is the way back. Collective among the ranks."""
+        """Gather the shards into the copy, the inverse of `scatter`. Collective over the island's ranks."""
 
 
 class ShardedIslandRanks(IslandRanks):
-    """One rank of such an island; construction is collective.
+    """One rank of a sharded island. Construction is collective.
 
     Args:
-        optimizer: steps this rank's shards, and exchanges with nobody.
-        inside: to the ranks of the island.
-        whole: the model.
-        begin_or_join: begins a run or joins one, with the gathered model; rank 0 calls it.
+        optimizer: Steps this rank's shards and has no peers.
+        intra_node: The connection to the ranks of the island.
+        whole: The model and its unsharded copy.
+        begin_or_join: Starts or joins a run with the unsharded copy. Only rank 0 calls it.
 
     Raises:
-        ConfigError: the run does not take this island in; every rank raises.
+        ConfigError: On every rank, if the run rejects this island.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class ShardedIslandRanks(IslandRanks):
             _copy_groups(self._training.optimizer, optimizer)
 
     def before_step(self) -> None:
-        """Rank 0 takes in joiners, and all take over what it has changed."""
+        """Admit joiners on rank 0, and copy its changes to the other ranks."""
         self._termination.begin_step()
         if self._training is not None:
             gathered = self._training.optimizer
@@ -81,7 +81,7 @@ class ShardedIslandRanks(IslandRanks):
 
     def _end_step(self) -> None:
         gathered = None if self._training is None else self._training.optimizer
-        # torch.distributed.checkpoint may take a step that counts for nothing, see `is_state_probe`.
+        # torch.distributed.checkpoint may take a step that is not counted, see `is_state_probe`.
         if gathered is not None and self._optimizer.decent_step > gathered.decent_step:
             if _touches_parameters(gathered):
                 self._gather(self._has_weight_like_state)
@@ -90,7 +90,7 @@ class ShardedIslandRanks(IslandRanks):
         super()._end_step()
 
     def _gather(self, moments: bool) -> None:
-        """Called by rank 0 while the others are in `_tell`."""
+        """Gather the shards. Rank 0 calls this while the other ranks wait in `_tell`."""
         super()._tell(GATHER_ALL if moments else GATHER)
         self._whole.gather(moments)
 
@@ -99,7 +99,7 @@ class ShardedIslandRanks(IslandRanks):
             self._whole.gather(answer[0] == GATHER_ALL)
         return answer
 
-    # -- what all ranks call -------------------------------------------------------------------------------------
+    # -- collective methods --------------------------------------------------------------------------------------
 
     def consensus_(self) -> None:
         """See `Decentralized.consensus_`."""
@@ -126,18 +126,18 @@ class ShardedIslandRanks(IslandRanks):
         return float(self._inside.gather(distance)[0])  # type: ignore[arg-type]
 
     def _share_when_ready(self) -> None:
-        """Wait for rank 0 here, where the timeout is long, and not in the framework's collectives."""
+        """Scatter rank 0's result, after waiting for it here, where the timeout is longer than the framework's."""
         self._inside.gather(None)
         self._optimizer.after_change()
 
 
 class ShardedOptimizer(Decentralized):
-    """Steps one rank's shards in an island; `consensus_()` and the like are of whole replicas."""
+    """Steps one rank's shards in an island. `consensus_()` and related methods operate on full replicas."""
 
     ranks: ShardedIslandRanks
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Refused: the gathered model was made from the groups that there were."""
+        """Raise `ConfigError`, because the unsharded copy was built from the existing groups."""
         raise ConfigError(
             "add_param_group must be called before decentralize() for a sharded model with meet, got a group after it"
         )

@@ -1,7 +1,7 @@
-"""Which members an island gives up because nothing comes from them.
+"""Decide which silent members an island treats as lost.
 
-The others believe an island that says it has lost a member. So one that is at fault itself must not blame them one by
-one: each would drop those who were named before it, and the run would fall apart.
+The other members trust an island that reports a lost member. An island that is itself cut off must therefore not report
+them one by one: each would drop those that were reported before it, and the run would fall apart.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from collections import deque
 
 from decent_opt.islands.connections import Connections
 
-TOGETHER = 2.0  # seconds; when this island is cut off, the others' last reports have come so far apart at most
+TOGETHER = 2.0  # seconds; the maximum spread of the others' last heartbeats when this island is cut off
 
 
 class Silence:
-    """Counts silence in this island's own beats, not by the clock: a pause of its process counts as one beat.
+    """Measures silence in this island's own heartbeats, so that a pause of its process counts as a single beat.
 
     Args:
-        limit: seconds without a byte after which a member is lost.
-        beat: seconds between two beats.
+        limit: Seconds without a byte after which a member is lost.
+        beat: Seconds between heartbeats.
     """
 
     def __init__(self, connections: Connections, limit: float, beat: float) -> None:
@@ -30,7 +30,7 @@ class Silence:
         self._together = min(math.ceil(TOGETHER / beat), beats // 3)
 
     def beat(self) -> list[str]:
-        """Count a beat; return the members to give up: the silent ones, and those that fell silent with them."""
+        """Count a heartbeat, and return the members that timed out and those that fell silent with them."""
         self._times.append(time.monotonic())
         if not self._connections.silent_since(self._times[0]):
             return []

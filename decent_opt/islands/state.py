@@ -1,8 +1,8 @@
-"""The state that a joiner gets from the members of a run.
+"""Transfer the state of a run from its members to a joiner.
 
-First come the model and the optimizer's moments. Each member sends a share of them, as they are between two of its
-steps, from a thread, while the training goes on. The small state comes at the step at which the joiner comes in:
-counters, hyperparameters and learning rates, and the state of what the user hands over, such as a scheduler.
+The model and the optimizer's moments come first. Each member copies a share of them between two steps, and sends it
+from a thread while training continues. The small state follows at the step at which the joiner is admitted: counters,
+hyperparameters, learning rates, and the state of the objects passed to `hand_over`, such as a scheduler.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.views import View
 from decent_opt.state.optimizer_state import OF_ROUNDS
 
-CHUNK = 4_000_000  # bytes of a frame; other messages are sent between two frames
+CHUNK = 4_000_000  # bytes per frame, so that other messages can be sent in between
 State: TypeAlias = dict[str, dict[Any, Any]]
 """{"model": name -> tensor, "optimizer": index of the parameter -> entries}"""
 
 
 def share_of(model: nn.Module, optimizer: torch.optim.Optimizer, share: int, shares: int) -> State:
-    """Every n-th tensor of the model, and the moments of every n-th parameter, for n shares."""
+    """Return one of n shares of the state: every n-th model tensor, and the moments of every n-th parameter."""
     saved = optimizer.state_dict()["state"]
     moments = {
         place: {key: value for key, value in saved[place].items() if key not in OF_ROUNDS}
@@ -43,7 +43,7 @@ def share_of(model: nn.Module, optimizer: torch.optim.Optimizer, share: int, sha
 
 
 def send_state(island: Island, request: StateRequest, state: Mapping[str, Any]) -> None:
-    """Send a joiner the share that it has asked for. The tensors may change when this has returned."""
+    """Send a joiner the share that it requested. The tensors may be modified once this returns."""
     text, tensors = serialize(state)
     layouts = [(tuple(tensor.shape), tensor.dtype) for tensor in tensors]
     head = serialize((text, layouts))[0].encode()
@@ -58,13 +58,13 @@ def send_state(island: Island, request: StateRequest, state: Mapping[str, Any]) 
 
 
 def receive_state(island: Island, view: View, progress: Callable[[int], object]) -> State:
-    """Ask each member for a share of the state; where one is lost meanwhile, ask another for its share.
+    """Request a share of the state from each member. If a member is lost, request its share from another.
 
     Args:
-        progress: called with the bytes of each frame.
+        progress: Called with the size in bytes of each frame.
 
     Raises:
-        MembersChanging: no member is left.
+        MembersChanging: If no member is left.
     """
     givers, state = list(view.names), State(model={}, optimizer={})
     shares = len(givers)
@@ -111,28 +111,24 @@ def _bytes_of(tensor: Tensor) -> Tensor:
 
 
 class HasState(Protocol):
-    """A scheduler, a sampler that knows its place in the data, a counter of one's own."""
+    """An object with `state_dict` and `load_state_dict`, such as a scheduler, a stateful sampler or a counter."""
 
     def state_dict(self) -> dict[str, Any]: ...
     def load_state_dict(self, state_dict: dict[str, Any], /) -> object: ...
 
 
 class SmallState:
-    """The entries of an optimizer's groups, and the state of what the user hands over.
-
-    Args:
-        optimizer: has the groups.
-    """
+    """The entries of an optimizer's parameter groups, and the state of the objects passed to `hand_over`."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
         self._extra, self._received = dict[str, HasState](), dict[str, Any]()
 
     def hand_over(self, extra: Mapping[str, HasState]) -> None:
-        """Send the state of these to joiners. If this island is one, load the state that it has received for them.
+        """Register objects whose state is sent to joiners. On a joiner, load the state received for them.
 
         Raises:
-            ConfigError: one has no state, or a state that cannot be sent.
+            ConfigError: If an object has no state, or a state that cannot be sent.
         """
         for name, one in extra.items():
             if not hasattr(one, "state_dict") or not hasattr(one, "load_state_dict"):
@@ -144,7 +140,7 @@ class SmallState:
         self._load_received()
 
     def pack(self) -> tuple[list[dict[str, Any]], str]:
-        """The state as an item for `transport.gather`."""
+        """Return the state as an item for `transport.gather`."""
         groups = [
             {key: _number(value) for key, value in group.items() if key not in ("params", "param_names")}
             for group in self._optimizer.param_groups
@@ -153,7 +149,7 @@ class SmallState:
         return groups, _packed({**self._received, **{name: one.state_dict() for name, one in self._extra.items()}})
 
     def take(self, packed: Any) -> None:
-        """Load what `pack` made on another island."""
+        """Load the state that `pack` returned on another island or rank."""
         groups, extra = packed
         for group, saved in zip(self._optimizer.param_groups, groups, strict=True):
             for key, value in saved.items():
@@ -170,15 +166,15 @@ class SmallState:
 
 
 def _number(value: Any) -> Any:
-    """A learning rate may be a tensor."""
+    """Convert a tensor, such as a learning rate, to a Python number, and return other values unchanged."""
     return value.item() if isinstance(value, Tensor) else value
 
 
 def _packed(extra: Mapping[str, Any]) -> str:
-    """State dicts as text.
+    """Serialize state dicts as base64 text.
 
     Raises:
-        ConfigError: it cannot be loaded without running code.
+        ConfigError: If they cannot be loaded without running code.
     """
     buffer = io.BytesIO()
     torch.save(dict(extra), buffer)

@@ -1,6 +1,6 @@
-"""SIGTERM: finish the step, and leave the run. A machine that is about to be taken away gets it, as does torchrun.
+"""Finish the step and leave the run on SIGTERM, which is sent before preemption and by torchrun.
 
-Afterwards the signal goes to whoever handled it before; by default that ends the process.
+The signal is then passed to the previous handler, which by default ends the process.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from types import FrameType
 
 
 class TerminationSignal:
-    """Handles SIGTERM in the main thread; Python tells no other thread of signals.
+    """Handles SIGTERM if constructed in the main thread, the only one to which Python delivers signals.
 
     Args:
-        leave: tells the other islands, and returns soon.
-        at_once: leave also between two steps; else only at the end of one.
+        leave: Notifies the other islands. It must return quickly.
+        at_once: Whether to also leave between steps. If False, the island leaves only at the end of a step.
 
     Attributes:
-        received: has the signal come, and is still to be acted on?
+        received: Whether a signal has arrived and is still pending.
     """
 
     def __init__(self, leave: Callable[[], object], at_once: bool) -> None:
@@ -31,17 +31,17 @@ class TerminationSignal:
             self._before = signal.signal(signal.SIGTERM, self._receive)
 
     def begin_step(self) -> None:
-        """From here on the signal has to wait."""
+        """Defer the signal until `end_step`."""
         self._busy = True
 
     def end_step(self) -> None:
-        """Leave, if the signal has come."""
+        """Leave the run if a signal is pending."""
         self._busy = False
         if self.received:
             self._act()
 
     def forget(self) -> None:
-        """Restore the handler that there was before."""
+        """Restore the previous signal handler."""
         if self._before is not None and signal.getsignal(signal.SIGTERM) == self._receive:
             signal.signal(signal.SIGTERM, self._before)  # type: ignore[arg-type]
         self._before = None

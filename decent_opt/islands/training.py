@@ -1,7 +1,8 @@
-"""The training of an island: its rounds are with the islands that are members of the run at the time.
+"""The training side of an island, whose rounds involve the current members of the run.
 
-Between two steps it changes to the next view of the members: a new graph, an exact average and new public copies, as
-after a loss. A joiner's own values do not count in that average; it gets the others' counters and hyperparameters.
+The island switches to the next view between two steps, with a new graph, an exact average and new public copies, as
+after a peer loss. A joiner's own values are excluded from that average, and it receives the members' counters and
+hyperparameters.
 """
 
 from __future__ import annotations
@@ -28,29 +29,29 @@ from decent_opt.state.param_groups import STEP
 logger = logging.getLogger(__name__)
 REPORT = 2.0  # seconds between two reports
 MakeIsland: TypeAlias = Callable[[str, bool], Island]
-"""make_island(address, first) listens at an address, or at another port if it is taken; `first`: it begins a run."""
+"""Creates an island from (address, first). `first` starts a run, and a joiner uses another port if its own is taken."""
 
 
 class IslandTraining:
-    """Keeps the rounds of one optimizer among the islands of a run.
+    """Connects one optimizer's rounds to the current members of a run.
 
     Args:
-        optimizer: it exchanges with nobody so far.
-        model: joiners get its state.
-        make_island: see `MakeIsland`.
-        address: where this island is to listen.
-        link: to a member of the run; None: begin one.
+        optimizer: An optimizer that has no peers yet.
+        model: The model whose state joiners receive.
+        make_island: See `MakeIsland`.
+        address: The address at which this island listens.
+        link: A link to a member of the run, or None to start a run.
 
     Attributes:
-        island: this one.
-        small_state: for joiners.
-        view: the members with whom the rounds are.
-        gather: called before the model is read between two steps, with whether the moments are needed, too. For a
-            process that has only a part of the model.
+        island: This island.
+        small_state: The counters and hyperparameters that joiners receive.
+        view: The members that currently take part in the rounds.
+        gather: Called before the model is read between steps, with a flag for whether the moments are needed too.
+            Sharded islands use it to assemble the full model.
 
     Raises:
-        ConfigError: the run does not take this island in.
-        OSError: a run cannot be begun here.
+        ConfigError: If the run rejects this island.
+        OSError: If a run cannot be started at this address.
     """
 
     def __init__(
@@ -66,21 +67,21 @@ class IslandTraining:
 
     @property
     def place(self) -> tuple[int, int]:
-        """(number of this island, islands)."""
+        """The index of this island and the number of islands."""
         return self.view.names.index(self.island.me.name), len(self.view.members)
 
     # -- what `Worker` calls -------------------------------------------------------------------------------------
 
     @contextmanager
     def surviving(self) -> Iterator[None]:
-        """The loss of an island ends the block with an exact average among those who are left, and no error."""
+        """Handle the loss of an island by ending the block with an exact average of the survivors, not an error."""
         try:
             yield
         except PeerLost as error:
             self._change_over(self._after(error, self.view))
 
     def before_step(self) -> None:
-        """Send joiners the state, and change to the next view if it is time."""
+        """Send the state to joiners, and switch to the next view if one is due."""
         self._report()
         if self.island.to_join is not None and self._join_other_side(self.island.to_join):
             return  # the other ranks of this island must get the new state before `gather` asks for theirs
@@ -93,7 +94,7 @@ class IslandTraining:
         self.gather(False)
         with self.surviving():
             self.optimizer.rounds.finish_round()
-        if view.number > self.view.number:  # else a member was lost meanwhile, and `surviving` has done it
+        if view.number > self.view.number:  # otherwise `surviving` has already switched after a loss
             self._change_over(view)
 
     def close(self, at_once: bool = False) -> None:
@@ -102,15 +103,15 @@ class IslandTraining:
             self.island.wait_for_the_others()
         self.island.leave()
 
-    # -- changes -------------------------------------------------------------------------------------------------
+    # -- membership changes --------------------------------------------------------------------------------------
 
     def _begin(self, address: str, first: bool) -> None:
-        """Begin as the only member of a new run, or as a joiner that belongs to none yet."""
+        """Create the island, as the only member of a new run or as a joiner that is not yet a member."""
         self.island = self._make_island(address, first)
         self.view, self._has_state = self.island.view, first
 
     def _join_other_side(self, address: str) -> bool:
-        """As a joiner; this side's steps since the partition are lost. False: the other side is out of reach."""
+        """Join the other partition, discarding this side's steps since the split. Return False if unreachable."""
         own, self.island.to_join = self.island.me.address, None
         try:
             if (link := open_link(address)) is None:
@@ -119,7 +120,7 @@ class IslandTraining:
             logger.warning("island %s: the other partition of the run is unreachable again: %s", own, error)
             return False
         logger.warning("island %s, step %d: joining the other partition of the run at %s", own, self._steps, address)
-        self.gather(True)  # if it fails this island goes on with what it has
+        self.gather(True)  # if joining fails, this island continues from its current state
         self.island.leave()
         self._change_over(self.island.view)
         self._begin_again(own, first=False)
@@ -136,7 +137,7 @@ class IslandTraining:
         self.island.take_over(before)
 
     def _join(self, link: Link) -> None:
-        """Get the run's state while the others train on; then become a member at one of their steps."""
+        """Receive the run's state while the members keep training, then become a member at one of their steps."""
         began, came = time.perf_counter(), 0
 
         def count(nbytes: int) -> None:
@@ -149,7 +150,7 @@ class IslandTraining:
             self._model.load_state_dict(state["model"])
             self.optimizer.load_state_dict({**self.optimizer.base.state_dict(), "state": state["optimizer"]})
             rounds = self.optimizer.rounds
-            rounds.non_optimized.begin(rounds.transport)  # it is what the others have
+            rounds.non_optimized.begin(rounds.transport)  # these tensors now equal the members'
             logger.warning(
                 "island %s received the state of the run, %.3g MB from %d islands in %.1f s",
                 *(self.island.me.address, came / 1e6, len(view.members), time.perf_counter() - began),
@@ -160,11 +161,11 @@ class IslandTraining:
             raise
 
     def _change_over(self, view: View) -> None:
-        """Go on with the members of a view; if one is lost meanwhile, with those of a later view."""
+        """Switch to the members of a view, or of a later view if one of them is lost in the meantime."""
         began, before = time.perf_counter(), {member.address for member in self.view.members}
         old = self.optimizer.rounds.transport
         if isinstance(old, IslandTransport):
-            old.message_thread(int).result()  # wait until its thread has taken in what has come
+            old.message_thread(int).result()  # wait until its thread has processed the received messages
         while True:
             transport = self.island.transport(view)
             try:
@@ -189,7 +190,7 @@ class IslandTraining:
         return self.island.view_after(view, None if error.rank is None else view.names[error.rank])
 
     def _meet(self, transport: IslandTransport) -> None:
-        """Average with the members of a view, and get the small state if this island is new; collective."""
+        """Average with the members of a view, and receive the small state if this island is new. Collective."""
         knowing = [rank for rank, has_state in enumerate(transport.gather(self._has_state)) if has_state]
         transport.counting = knowing or transport.counting
         self.optimizer.rounds.continue_with(transport)

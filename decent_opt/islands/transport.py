@@ -1,7 +1,7 @@
-"""The members of a view as a `Transport`, so that islands run the same rounds as any other workers.
+"""A `Transport` between the members of a view, so that islands run the same rounds as other workers.
 
-For an exact average each member gets one piece of the tensor from all others, sums it up in the order of the members,
-and sends the mean to all: 2 (n - 1) / n of the tensor's bytes, and the same bits everywhere.
+For an exact average, each member receives one slice of the tensor from all others, sums the slices in member order, and
+sends the mean to all. Each sends 2 (n - 1) / n of the tensor's bytes, and the result is bit-identical on all members.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ _Result = TypeVar("_Result")
 
 
 class IslandTransport:
-    """One member's access to the others of a view.
+    """One member's connection to the other members of a view.
 
     Args:
-        view: a member's index in its list is its rank.
-        me: this member's name.
-        inbox: gets what the others send.
-        send: sends a message: (receiver, kind, view, body).
-        timeout: seconds for a wait.
+        view: The members. A member's rank is its index in the view.
+        me: This member's name.
+        inbox: Holds the messages from the other members.
+        send: Called with (receiver, kind, view, body) to send a message.
+        timeout: Seconds to wait for a member.
 
     Attributes:
-        counting: the ranks whose values count in an exact average.
-        through_host, message_thread: as in `DistributedTransport`.
+        counting: The ranks whose values are included in an exact average.
+        through_host, message_thread: See `DistributedTransport`.
     """
 
     through_host = True
@@ -89,14 +89,14 @@ class IslandTransport:
         return [deserialize(pending.came[rank].decode() if rank in own else text, []) for rank in range(self.size)]
 
     def close(self) -> None:
-        """The connections belong to the island."""
+        """End the message thread. The connections are owned by the island and stay open."""
         self.message_thread.close()
 
     def _others(self) -> list[int]:
         return [rank for rank in range(self.size) if rank != self.rank]
 
     def _swap(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> int:
-        """Exchange tensors with others; return the bytes sent. For the own rank nothing is sent or received."""
+        """Exchange tensors with other members, and return the bytes sent. Nothing is received from this rank."""
         buffers = {rank: buffer.view(torch.uint8) for rank, buffer in receives.items() if rank != self.rank}
         traffic = self._post(COLLECTIVE, {rank: t.view(torch.uint8) for rank, t in sends.items()}, buffers, -1).wait()
         return sum(traffic.sent.values())
@@ -111,7 +111,7 @@ class IslandTransport:
 
 
 class IslandPending:
-    """Messages on their way; `came` has them when `wait` has returned."""
+    """Messages in flight. After `wait` returns, `came` holds the received ones."""
 
     def __init__(
         self,
@@ -138,7 +138,7 @@ class IslandPending:
                 if buffer.numel() < len(body):
                     raise self._lost(rank, f"has sent {len(body)} bytes, expected {buffer.numel()}")
                 if body:
-                    # A shorter message fills it in part, as between processes.
+                    # A shorter message fills a prefix of the buffer, as between processes.
                     buffer[: len(body)].copy_(torch.frombuffer(body, dtype=torch.uint8))
         for rank, sent in self._sent.items():
             self._result(sent, rank)

@@ -1,21 +1,20 @@
-"""The members of a run agree on a numbered list of themselves, a *view*, and on when to change to the next one.
+"""The membership protocol: members agree on a numbered list of themselves, a *view*, and on when to switch to it.
 
-Members train in a view, and change to the next one between two rounds. The oldest member that is alive, the leader,
-proposes it. When the leader dies, the next oldest takes its place. The leader is a whole island, not to be confused
-with rank 0 of an island, which runs that island's rounds.
+Members train in one view and switch to the next between two rounds. The leader, which is the oldest live member,
+proposes it. If the leader dies, the next oldest takes over. The leader is a whole island, not to be confused with rank
+0 of an island, which runs that island's rounds. When a member is lost or an island asks to join:
 
-    a member is lost, or an island asks to become one
-    leader -> all      prepare n        n is higher than any number before; urgent after a loss
-    all -> leader      promise n, h     this member does not go beyond h, its next step, before it knows the view
-    leader -> all      view n           the members, and the step after which they change: the largest h, or at once
-                                        after a loss
+    leader -> all      prepare n        n is higher than any earlier number; the request is urgent after a loss
+    all -> leader      promise n, h     the member will not go beyond h, its next step, until it knows the view
+    leader -> all      view n           the members, and the step after which they switch: the largest h, or
+                                        immediately after a loss
 
-Unless it is urgent, members promise only when they have changed to the last view, so no two changes overlap.
+Unless the request is urgent, a member promises only after switching to the latest view, so changes never overlap.
 
-Who loses a member tells the others. They take it as lost, too, unless they have lost the one who says so. Every message
-carries its sender's view, so that a view reaches all its members even if the leader dies while it sends it.
+A member that loses another tells the rest, which also treat it as lost unless they have lost the sender. Every message
+carries its sender's view, so a view reaches all its members even if the leader dies while sending it.
 
-There are no sockets, threads or tensors here: messages come in by `receive`, and go out by `outbox`.
+This module has no sockets, threads or tensors. Messages come in through `receive` and go out through `outbox`.
 """
 
 from __future__ import annotations
@@ -25,15 +24,15 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
 Message: TypeAlias = dict[str, Any]
-"""Ready for JSON."""
+"""A JSON-serializable dict."""
 
 
 class Member(NamedTuple):
-    """An island that is in the run. If it leaves and comes back, it has another name.
+    """An island in the run. An island that leaves and rejoins gets a new name.
 
     Attributes:
-        name: unique.
-        address: where it listens, "host:port".
+        name: A unique name.
+        address: The "host:port" at which it listens.
     """
 
     name: str
@@ -45,9 +44,9 @@ class View:
     """The members of a run.
 
     Attributes:
-        number: grows from one to the next.
-        members: the oldest one first; their indices are the ranks of the workers.
-        step: they change to this view after it; 0: at once, because a member is lost.
+        number: Increases from one view to the next.
+        members: The members, oldest first. Their indices are the workers' ranks.
+        step: The step after which the members switch to this view, or 0 to switch immediately after a loss.
     """
 
     number: int
@@ -56,33 +55,33 @@ class View:
 
     @property
     def names(self) -> list[str]:
-        """In the order of the members."""
+        """The names of the members, oldest first."""
         return [member.name for member in self.members]
 
     def as_message(self) -> Message:
-        """For JSON; `of` reads it."""
+        """Return the view as a JSON-serializable dict."""
         return {"number": self.number, "members": [list(member) for member in self.members], "step": self.step}
 
     @classmethod
     def of(cls, message: Message) -> View:
-        """What `as_message` made."""
+        """Rebuild a view from the result of `as_message`."""
         members = tuple(Member(str(name), str(address)) for name, address in message["members"])
         return cls(int(message["number"]), members, int(message["step"]))
 
 
 class Membership:
-    """One member's side of the protocol.
+    """One member's state in the membership protocol.
 
     Args:
-        me: this member.
-        first: does it begin the run, alone? Else it is a joiner, and proposes nothing before it is a member.
+        me: This member.
+        first: Whether it starts the run alone. Otherwise it is a joiner, which proposes nothing until it is admitted.
 
     Attributes:
-        view: the newest one that this member is in.
-        lost: names of members that are gone or out of reach. They never come back under the same name.
-        outbox: (name of the receiver, message), to be sent in this order.
-        steps: that this member has finished.
-        belongs: is it a member of the run?
+        view: The newest view that includes this member.
+        lost: The names of members that left or are unreachable. They never return under the same name.
+        outbox: Pairs of receiver name and message, to be sent in this order.
+        steps: The number of steps that this member has completed.
+        belongs: Whether it is a member of the run.
     """
 
     def __init__(self, me: Member, first: bool) -> None:
@@ -93,35 +92,35 @@ class Membership:
         self._promised = 0  # the highest number that this member has promised or proposed
         self._hold: int | None = None  # the h of its promise
         self._entered = 0  # the number of the view in which this member trains
-        self._asked: dict[str, tuple[int, bool]] = {}  # who has sent `prepare` -> (number, is it urgent?)
-        self._answers: dict[str, int] | None = None  # member -> h, to this member's own `prepare`
+        self._asked: dict[str, tuple[int, bool]] = {}  # sender of `prepare` -> (number, urgent)
+        self._answers: dict[str, int] | None = None  # member -> h, in reply to this member's own `prepare`
 
     # -- what the training side asks -----------------------------------------------------------------------------
 
     def may_go_on(self, steps: int) -> bool:
-        """After `steps` steps: may the next one begin, or is there a promise to wait for a view?"""
+        """Return whether the step after `steps` may start, or False if this member promised to wait for a view."""
         self.steps = steps
         return self._hold is None or steps < self._hold
 
     def has_entered(self, view: View) -> None:
-        """This member trains in the view from here on."""
+        """Record that this member now trains in the given view."""
         self._entered = view.number
         self._react()
 
     # -- events --------------------------------------------------------------------------------------------------
 
     def take_in(self, joiner: Member) -> None:
-        """A joiner that has the run's state asks to become a member. It asks every member."""
+        """Handle the admission request that a joiner sends to every member once it has the run's state."""
         if joiner.name not in self.lost and joiner.name not in self.view.names:
             self._applicants[joiner.name] = joiner
             self._react()
 
     def lose(self, name: str, tell: bool = True) -> None:
-        """A member is gone, or does not answer; `tell`: tell the others."""
+        """Mark a member as lost. With `tell`, notify the other members."""
         self.lose_all([name], tell)
 
     def lose_all(self, names: Collection[str], tell: bool = True) -> None:
-        """The same for several. Each is told of itself alone: they may still reach each other, and go on together."""
+        """Mark members as lost. Each hears only of its own loss, as they may still continue with each other."""
         if not (gone := [name for name in names if name not in self.lost and name != self.me.name]):
             return
         for name in gone if tell else ():
@@ -133,14 +132,14 @@ class Membership:
         self._react()
 
     def receive(self, sender: str, message: Message) -> None:
-        """Take in a message. Of kinds that are not named here only the view counts."""
+        """Handle a message. For kinds that are not listed here, only the attached view is used."""
         if sender in self.lost:
             return
         kind = message.get("kind")
         self._learn(sender, View.of(message["view"]))
         if kind == "lost":
             if message["who"] == self.me.name:
-                self.lose(sender, tell=False)  # it goes on without this member
+                self.lose(sender, tell=False)  # the sender continues without this member
             else:
                 self.lose(str(message["who"]))
         elif kind == "leave":
@@ -154,7 +153,7 @@ class Membership:
         self._react()
 
     def leave(self) -> None:
-        """Tell the others that this member leaves; from here on it is alone."""
+        """Announce that this member leaves. Afterward it is alone."""
         self._say(self._others(), {"kind": "leave"})
         self.lost.update(self._others())
         self._applicants.clear()
@@ -176,13 +175,13 @@ class Membership:
 
     def _learn(self, sender: str, view: View) -> None:
         if self.belongs and self.me.name in view.names and not set(view.names) & set(self.view.names) - {self.me.name}:
-            self.lose(sender, tell=False)  # after a partition both sides may have taken in a joiner
+            self.lose(sender, tell=False)  # after a partition, both sides may have admitted the same joiner
             return
         if view.number <= self.view.number or sender not in view.names:
             return
         if self.me.name not in view.names:
             if sender in self.view.names:
-                self.lose(sender, tell=False)  # it went on without this member
+                self.lose(sender, tell=False)  # the sender continued without this member
             return
         self._accept(view)
 
@@ -193,7 +192,7 @@ class Membership:
             self._applicants.pop(name, None)
 
     def _react(self) -> None:
-        """Do what follows from an event."""
+        """Advance the protocol after an event."""
         if not self.belongs:
             return
         leader, settled = self.leader, self._entered == self.view.number
