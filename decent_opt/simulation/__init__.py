@@ -1,7 +1,7 @@
-"""All workers in one array: the algorithms written from their formulas, and problems with known answers.
+"""Reference implementations that simulate all workers in one array, and test problems with known solutions.
 
-`PeriodicSimulator` is an independent reference for the distributed code; the two share only W. `BlockSimulator` and
-its subclasses are the references for the m/n block methods, on the finite sums of `finite_sums`.
+`PeriodicSimulator` is an independent reference for the distributed code, with which it shares only the mixing matrix W.
+`BlockSimulator` and its subclasses are the references for the m/n block methods, on the problems in `finite_sums`.
 """
 
 from __future__ import annotations

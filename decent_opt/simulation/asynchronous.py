@@ -1,7 +1,7 @@
-"""The twin of asynchronous ISGD, for any order in which the workers' blocks arrive.
+"""Reference implementation of asynchronous ISGD, for any order of arrival of the workers' messages.
 
-The master takes one message at a time and answers its worker alone, so a slow worker keeps nobody waiting
-(arXiv 1901.09437). An order is a sequence of workers: `arrivals` makes the one of workers that differ in speed.
+The master applies one message at a time and replies only to its sender, so a slow worker blocks no one
+(arXiv 1901.09437). An order is a sequence of worker indices; `arrivals` generates it for workers of different speeds.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from decent_opt.theory import late_weight
 
 
 def arrivals(seconds: Sequence[float]) -> Iterator[int]:
-    """Who comes next, without end: all start at 0, and worker i needs `seconds[i]` for every gradient.
+    """Yield workers forever in their order of arrival, if all start at time 0 and i takes `seconds[i]` per gradient.
 
-    Of those that come at once the first is first. t messages take about t / sum_i (1 / seconds[i]) seconds.
+    Ties go to the lower index. t messages take about t / sum_i (1 / seconds[i]) seconds.
     """
     due = [(duration, worker) for worker, duration in enumerate(seconds)]
     heapq.heapify(due)
@@ -29,24 +29,26 @@ def arrivals(seconds: Sequence[float]) -> Iterator[int]:
 
 
 class AsynchronousISGD:
-    """x <- x - w lr/n (v_i(y_i))_{U_i};  y_i <- x      for the worker i whose blocks arrive.
+    """Simulates asynchronous ISGD. When the blocks of worker i arrive:
 
-    w is `theory.late_weight` of the messages that were taken since i was sent y_i. What i draws has the number of the
-    messages that y_i holds: these never come twice for a worker.
+        x <- x - w lr/n (v_i(y_i))_{U_i};    y_i <- x
+
+    w is the `theory.late_weight` of the number of messages applied since y_i was sent to worker i. The worker's random
+    draws are indexed by the number of messages that y_i includes, which never repeats for a worker.
 
     Args:
-        x0: the start (d,).
-        gradients: the oracle.
+        x0: the initial point, (d,).
+        gradients: the gradient oracle.
         workers: n.
         mask: which blocks are sent.
-        tau: k / m, exactly.
-        lr: the step size, see `theory.asynchronous_step`.
+        tau: the exact value of k / m.
+        lr: the step size; see `theory.asynchronous_step`.
         order: the workers, in the order in which their blocks arrive.
 
     Attributes:
-        x: the master's, (d,).
-        steps: messages taken so far; n of them are worth one step of ISGD.
-        sent: numbers that a worker has sent, on average.
+        x: the master's iterate, (d,).
+        steps: the number of messages applied so far. n of them correspond to one step of ISGD.
+        sent: the mean number of values that a worker has sent.
     """
 
     def __init__(
@@ -68,7 +70,7 @@ class AsynchronousISGD:
         self.held = [0] * workers  # messages in y_i
 
     def step(self) -> None:
-        """Take the next message."""
+        """Apply the next message."""
         i = next(self.order)
         U = self.mask(i, self.held[i]).to(self.x)
         v = self.gradients(self.known[i], self.held[i] + 1)[i]

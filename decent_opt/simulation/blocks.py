@@ -1,8 +1,8 @@
-"""Matrix twins of the m/n block methods without tables: IBCD, ISGD, IASGD and error feedback.
+"""Reference implementations of the m/n block methods without control variates: IBCD, ISGD, IASGD and error feedback.
 
-Row i of every (n, d) array is worker i; (v)_U is v on the blocks U and zero elsewhere. In step t all workers know x,
-worker i draws blocks U_i and sends those of its vector, and the master makes the next x (arXiv 1901.09437). These are
-written from the formulas: with the distributed code they share nothing but the draws.
+Row i of every (n, d) array belongs to worker i, and (v)_U is v on the blocks U and zero elsewhere. In each step, all
+workers know x, worker i samples blocks U_i and sends those blocks of its vector, and the master computes the next x
+(arXiv 1901.09437). The code is written from the formulas, and shares only the random draws with the distributed code.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from decent_opt.sparsification import BlockSampler, Masks
 from decent_opt.theory import NesterovConstants
 
 Gradients = Callable[[Tensor, int], Tensor]
-"""gradients(x, step) -> (n, d): every worker's gradient, exact or not, at the same x (d,); steps counted from 1."""
+"""gradients(x, step) -> (n, d): every worker's exact or stochastic gradient at x (d,); steps are counted from 1."""
 
 Mask = Callable[[int, int], Tensor]
 """mask(worker, step) -> (d,), bool or float: 1 on the blocks that the worker sends; steps counted from 0."""
@@ -31,7 +31,7 @@ LearningRate = float | Callable[[int], float]
 
 
 def mask_of(sampler: BlockSampler, dimension: int) -> Mask:
-    """The draws of a sampler as masks, float64. tau is `sampler.kept / sampler.blocks.count`, exactly."""
+    """Return a sampler's draws as float64 masks. The exact tau is `sampler.kept / sampler.blocks.count`."""
 
     def mask(worker: int, step: int) -> Tensor:
         chosen = sampler.chosen(step, worker)
@@ -43,14 +43,14 @@ def mask_of(sampler: BlockSampler, dimension: int) -> Mask:
 
 
 def coordinate_mask(workers: int, dimension: int, kept: int, *, masks: Masks = "independent", seed: int = 0) -> Mask:
-    """The law of a `BlockSampler` whose blocks are single coordinates, all workers drawn at once: 20 times faster.
+    """Return masks distributed like a `BlockSampler`'s with one coordinate per block, but drawn 20 times faster.
 
     Args:
         workers: n.
         dimension: d = m.
         kept: k.
         masks: see `BlockSampler`.
-        seed: the run's.
+        seed: the random seed.
     """
     turns = (kept * np.arange(workers)[:, None] + np.arange(kept)) % dimension
 
@@ -68,18 +68,18 @@ def coordinate_mask(workers: int, dimension: int, kept: int, *, masks: Masks = "
 
 
 def everything(dimension: int) -> Mask:
-    """The mask of tau = 1."""
+    """Return the mask that selects all coordinates (tau = 1)."""
     ones = torch.ones(dimension, dtype=torch.float64)
     return lambda worker, step: ones
 
 
 def draw_samples(workers: int, count: int, seed: int, step: int) -> Tensor:
-    """One of `count` samples for each worker, uniformly, (n,): a function of seed and step alone."""
+    """Draw one of `count` samples uniformly for each worker, (n,). The result depends only on seed and step."""
     return torch.from_numpy(np.random.default_rng((seed, step)).integers(count, size=workers))
 
 
 def one_sample(problem: FiniteSum, *, shared: bool = False, seed: int = 0) -> Gradients:
-    """The oracle of stochastic gradients: one random sample a worker, of its own data or of everybody's (`shared`)."""
+    """Return a stochastic gradient oracle with one sample per worker, from its own data or, if `shared`, from all."""
     n, own = problem.targets.shape
     first = torch.zeros(n, dtype=torch.int64) if shared else own * torch.arange(n)
     count = n * own if shared else own
@@ -87,17 +87,17 @@ def one_sample(problem: FiniteSum, *, shared: bool = False, seed: int = 0) -> Gr
 
 
 class BlockSimulator(ABC):
-    """n workers and a master, one `step()` at a time.
+    """Simulates n workers and a master, one `step()` at a time.
 
     Args:
-        x0: the start (d,).
+        x0: the initial point, (d,).
         workers: n.
         mask: which blocks are sent.
 
     Attributes:
-        x: the master's, (d,).
-        steps: taken so far.
-        sent: numbers that a worker has sent, on average.
+        x: the master's iterate, (d,).
+        steps: the number of steps taken.
+        sent: the mean number of values that a worker has sent.
     """
 
     def __init__(self, x0: Tensor, workers: int, mask: Mask) -> None:
@@ -108,7 +108,7 @@ class BlockSimulator(ABC):
         self.sent = 0.0
 
     def step(self) -> None:
-        """One step of all workers and the master."""
+        """Run one step of all workers and the master."""
         U = torch.stack([self.mask(i, self.steps) for i in range(self.workers)]).to(self.x)
         self.update(U)
         self.steps += 1
@@ -116,15 +116,17 @@ class BlockSimulator(ABC):
 
     @abstractmethod
     def update(self, U: Tensor) -> None:
-        """What a step does to x, given the masks (n, d); `self.steps` is still the number before it."""
+        """Update x, given the masks U (n, d). `self.steps` does not include this step yet."""
 
 
 class IBCD(BlockSimulator):
-    """x <- x - lr/n sum_i (grad f_i(x))_{U_i}.   By n, not by how many sent a block.
+    """Simulates independent block coordinate descent: x <- x - lr/n sum_i (grad f_i(x))_{U_i}.
+
+    The sum is divided by n, not by the number of workers that sent a block.
 
     Args:
-        x0: the start (d,).
-        gradients: the oracle.
+        x0: the initial point, (d,).
+        gradients: the gradient oracle.
         workers: n.
         mask: which blocks are sent.
         lr: the step size, see `theory.ibcd_step`.
@@ -145,9 +147,12 @@ class ISGD(IBCD):
 
 
 class ErrorFeedback(IBCD):
-    """v_i = g_i + e_i;  send q_i = (v_i)_{U_i}, not scaled;  e_i <- v_i - q_i;  x <- x - lr/n sum_i q_i.
+    """Simulates block sparsification with error feedback.
 
-    What is not sent waits in e_i: nothing is lost, and a block that comes again after 1/tau steps brings all of them.
+        v_i = g_i + e_i;  send q_i = (v_i)_{U_i}, unscaled;  e_i <- v_i - q_i;  x <- x - lr/n sum_i q_i
+
+    Unsent blocks accumulate in the residual e_i, so a block that is sampled again after 1/tau steps carries the
+    gradients of all those steps.
     """
 
     def __init__(self, x0: Tensor, gradients: Gradients, workers: int, mask: Mask, *, lr: LearningRate) -> None:
@@ -163,16 +168,16 @@ class ErrorFeedback(IBCD):
 
 
 class IASGD(BlockSimulator):
-    """Nesterov's accelerated SGD with g = 1/(tau n) sum_i (v_i(z))_{U_i}, under strong growth.
+    """Simulates Nesterov's accelerated SGD under strong growth, with g = 1/(tau n) sum_i (v_i(z))_{U_i}.
 
         z = alpha v + (1 - alpha) x;   x <- z - eta g;   v <- beta v + (1 - beta) z - gamma eta g
 
     Args:
-        x0: the start (d,).
-        gradients: the oracle.
+        x0: the initial point, (d,).
+        gradients: the gradient oracle.
         workers: n.
         mask: which blocks are sent.
-        tau: k / m, exactly.
+        tau: the exact value of k / m.
         constants: see `theory.nesterov_constants`.
     """
 
@@ -194,18 +199,18 @@ class IASGD(BlockSimulator):
 
 
 class Twin(Protocol):
-    """What `steps_until` needs of a twin."""
+    """The interface of a simulator that `steps_until` needs."""
 
     x: Tensor
     steps: int
 
     def step(self) -> None:
-        """One step."""
+        """Run one step."""
         ...
 
 
 def steps_until(twin: Twin, optimum: Tensor, *, below: float, limit: int) -> int | None:
-    """Run until ||x - x*||^2 <= below ||x_0 - x*||^2: how many steps that took, None if `limit` were not enough."""
+    """Run until ||x - x*||^2 <= below ||x_0 - x*||^2, and return the step count, or None after `limit` steps."""
     start = (twin.x - optimum).square().sum()
     while twin.steps < limit:
         twin.step()

@@ -1,13 +1,13 @@
-"""The matrix twin of CPD-SGDM: all workers' rows X and public copies Xhat in one array each.
+"""Reference implementation of CPD-SGDM, with the workers' parameters X and public copies Xhat as matrices.
 
     order "paper":   X <- X + gamma (W - I) Xhat;    outer momentum;    Xhat <- Xhat + Q(X - Xhat)
     order "fresh":   Xhat <- Xhat + Q(X - Xhat);     X <- X + gamma (W - I) Xhat;    outer momentum
 
-Q acts on each row. The copies start at x_0, and again at X where all rows are equal: at the end of the warm-up and
-after an exact average (whose outer step comes after the restart, for only the average is known to all).
+Q acts on each row. The copies start at x_0, and are reset to X when all rows are equal: at the end of the warm-up and
+after an exact average. The reset precedes that round's outer step, because only the average is known to all workers.
 
-`CompressedSimulator` has one matrix Xhat that everybody agrees on. In `ExplicitCopiesSimulator` each worker keeps
-its own copy of each neighbor, and knows nothing else.
+`CompressedSimulator` has one matrix Xhat that all workers share. In `ExplicitCopiesSimulator`, each worker keeps its
+own copy of each neighbor and has no other information.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ Operator = Callable[[int, Tensor, int], Tensor]
 
 
 class CompressedSimulator(PeriodicSimulator):
-    """`PeriodicSimulator` with public copies.
+    """Simulates CPD-SGDM: a `PeriodicSimulator` with public copies.
 
     Args:
-        operator: Q, damping included.
-        gamma: the consensus step size; may be set anew between steps.
+        operator: the compressor Q, including any damping.
+        gamma: the consensus step size; it may be changed between steps.
         order: "paper" or "fresh".
         others: as in `PeriodicSimulator`.
     """
@@ -52,17 +52,17 @@ class CompressedSimulator(PeriodicSimulator):
         super().__init__(x0, gradient, rule, topology, period=period, **others)
         self.operator, self.gamma, self.order = operator, gamma, order
         self.error = 0.0
-        """(1/n) sum_k ||x_k - xhat_k||^2 just before the last message was made."""
+        """(1/n) sum_k ||x_k - xhat_k||^2 just before the last message was encoded."""
         self.restart(self.X)
 
     def step(self) -> None:
-        """One local step of every worker, and the round that is due after it."""
+        """Run one local step on every worker, followed by a round if one is due."""
         super().step()
         if self.steps == self.warmup_steps:
             self.restart(self.X)
 
     def mix(self, W: Tensor) -> None:
-        """One round; an exact average mixes X itself with J."""
+        """Run one round. An exact average mixes X itself with the averaging matrix J."""
         if self.is_exact:
             self.restart(W @ self.X)
             self.arrive(W @ self.X)
@@ -75,7 +75,7 @@ class CompressedSimulator(PeriodicSimulator):
             self.send(self.rounds - 1)
 
     def send(self, round: int) -> None:
-        """Q(X - Xhat), row by row, to all who hold a copy."""
+        """Send each row of Q(X - Xhat) to all workers that hold its copy."""
         differences = self.part(self.X - self.copies, round)
         self.error = float(differences.square().sum(dim=1).mean())
         self.receive(torch.stack([self.operator(k, x, round) for k, x in enumerate(differences)]))
@@ -83,20 +83,20 @@ class CompressedSimulator(PeriodicSimulator):
     # -- the copies --------------------------------------------------------------------------------------------
 
     def restart(self, X: Tensor) -> None:
-        """Xhat <- X."""
+        """Reset the public copies: Xhat <- X."""
         self.copies = X
 
     def pull(self, W: Tensor) -> Tensor:
-        """(W - I) Xhat."""
+        """Return the gossip correction (W - I) Xhat."""
         return W @ self.copies - self.copies
 
     def receive(self, Q: Tensor) -> None:
-        """Xhat <- Xhat + Q."""
+        """Update the public copies: Xhat <- Xhat + Q."""
         self.copies = self.copies + Q
 
 
 class ExplicitCopiesSimulator(CompressedSimulator):
-    """The same with `held[k, j]`: the copy that worker k keeps of worker j, for each j that it hears from."""
+    """Simulates CPD-SGDM with separate copies: `held[k, j]` is worker k's copy of j, for each j it receives from."""
 
     def restart(self, X: Tensor) -> None:
         n = self.topology.size

@@ -1,7 +1,7 @@
-"""Matrix twins of the block methods that learn what the workers' gradients are at the optimum: ISEGA, DIANA, ISAGA.
+"""Reference implementations of the block methods with control variates: ISEGA, DIANA and ISAGA.
 
-IBCD stalls where grad f_i(x*) is not zero. ISEGA and DIANA keep h_i -> grad f_i(x*), one vector a worker, and send
-differences to it; ISAGA keeps a table of the samples' gradients. Conventions are those of `blocks`.
+IBCD stalls if grad f_i(x*) is not zero. ISEGA and DIANA keep one vector h_i per worker that converges to grad f_i(x*),
+and send differences from it. ISAGA keeps a table of per-sample gradients. The notation is that of `blocks`.
 """
 
 from __future__ import annotations
@@ -19,28 +19,30 @@ Prox = Callable[[Tensor, float], Tensor]
 
 
 def no_prox(y: Tensor, lr: float) -> Tensor:
-    """R = 0."""
+    """Apply the proximal operator of R = 0, which is the identity."""
     return y
 
 
 def l1_prox(weight: float) -> Prox:
-    """R = weight ||x||_1: soft thresholding."""
+    """Return the proximal operator of R = weight ||x||_1, which is soft thresholding."""
     return lambda y, lr: y.sign() * (y.abs() - lr * weight).clamp(min=0)
 
 
 class ISEGA(BlockSimulator):
-    """Send D_i = (grad f_i(x) - h_i)_{U_i};  g = hbar + 1/(tau n) sum_i D_i;  x <- prox(x - lr g);  h_i <- h_i + D_i.
+    """Simulates ISEGA, which sends blocks of the difference between a gradient and a control variate h_i.
+
+        send D_i = (grad f_i(x) - h_i)_{U_i};  g = hbar + 1/(tau n) sum_i D_i;  x <- prox(x - lr g);  h_i <- h_i + D_i
 
     g uses hbar = (1/n) sum_i h_i from before the step, and 1/tau multiplies D_i only in g. The h_i start at 0.
 
     Args:
-        x0: the start (d,).
-        gradients: the oracle.
+        x0: the initial point, (d,).
+        gradients: the gradient oracle.
         workers: n.
         mask: which blocks are sent.
-        tau: k / m, exactly.
+        tau: the exact value of k / m.
         lr: the step size, see `theory.isega_step`.
-        prox: of R, which is added to f.
+        prox: the proximal operator of a regularizer R that is added to f.
     """
 
     def __init__(
@@ -67,17 +69,19 @@ class ISEGA(BlockSimulator):
 
 
 class DIANA(BlockSimulator):
-    """Send q_i = Q(grad f_i(x) - h_i);  g = hbar + (1/n) sum_i q_i;  x <- x - lr g;  h_i <- h_i + alpha q_i.
+    """Simulates DIANA, which sends the compressed difference between a gradient and a control variate h_i.
+
+        send q_i = Q(grad f_i(x) - h_i);  g = hbar + (1/n) sum_i q_i;  x <- x - lr g;  h_i <- h_i + alpha q_i
 
     Q is Rand-k, Q(v) = (v)_U / tau: unbiased, with E||Q(v) - v||^2 = omega ||v||^2, omega = 1/tau - 1. With
     alpha = 1 / (1 + omega) = tau this is ISEGA (Mishchenko et al., arXiv 1901.09269).
 
     Args:
-        x0: the start (d,).
-        gradients: the oracle.
+        x0: the initial point, (d,).
+        gradients: the gradient oracle.
         workers: n.
         mask: which blocks are sent.
-        tau: k / m, exactly.
+        tau: the exact value of k / m.
         lr: the step size.
         alpha: the step size of the h_i, at most 1 / (1 + omega).
     """
@@ -97,19 +101,21 @@ class DIANA(BlockSimulator):
 
 
 class ISAGA(BlockSimulator):
-    """v_i = grad f_ij(x) - a_ij + abar_i;  x <- x - lr/n sum_i (v_i)_{U_i};  a_ij <- grad f_ij(x).
+    """Simulates ISAGA with local data and one gradient table per worker.
 
-    Each worker has data of its own, draws j among its l samples, and keeps their last gradients a_ij, with mean abar_i.
-    Converges to x* only if grad f_i(x*) = 0 for all i; the samples' own gradients need not vanish.
+        v_i = grad f_ij(x) - a_ij + abar_i;  x <- x - lr/n sum_i (v_i)_{U_i};  a_ij <- grad f_ij(x)
+
+    Each worker draws j from its own l samples, and stores their latest gradients a_ij, whose mean is abar_i. The method
+    converges to x* only if grad f_i(x*) = 0 for all i; the per-sample gradients need not vanish.
 
     Args:
-        x0: the start (d,).
+        x0: the initial point, (d,).
         problem: the data.
         mask: which blocks are sent.
         lr: the step size, see `theory.isaga_step`.
-        refresh: a_ij is renewed as a whole ("full": the table is local, so this costs no traffic), or only where v_i
-            is sent ("masked").
-        seed: of the samples.
+        refresh: "full" updates all of a_ij, which costs no traffic because the table is local. "masked" updates only
+            the blocks that are sent.
+        seed: the seed for drawing samples.
     """
 
     def __init__(
@@ -138,17 +144,19 @@ class ISAGA(BlockSimulator):
 
 
 class SharedISAGA(BlockSimulator):
-    """v_i = grad f_j(x) - a_j + abar;  x <- x - lr/n sum_i (v_i)_{U_i};  (a_j)_{U_i} <- (grad f_j(x))_{U_i}.
+    """Simulates ISAGA with shared data and a single gradient table.
 
-    All workers see all N samples, worker i draws its j among them, and one table serves all: it learns of a_j only what
-    is sent. Nothing is assumed about the gradients at x*.
+        v_i = grad f_j(x) - a_j + abar;  x <- x - lr/n sum_i (v_i)_{U_i};  (a_j)_{U_i} <- (grad f_j(x))_{U_i}
+
+    Each worker draws j from all N samples. The table updates only the blocks of a_j that are sent. Nothing is assumed
+    about the gradients at x*.
 
     Args:
-        x0: the start (d,).
-        problem: the data; who holds them is of no account.
+        x0: the initial point, (d,).
+        problem: the data. Its partition over workers is ignored.
         mask: which blocks are sent.
         lr: the step size, see `theory.isaga_step`.
-        seed: of the samples.
+        seed: the seed for drawing samples.
     """
 
     def __init__(self, x0: Tensor, problem: FiniteSum, mask: Mask, *, lr: float, seed: int = 0) -> None:
@@ -161,6 +169,6 @@ class SharedISAGA(BlockSimulator):
         G = self.problem.sample_gradients(self.x, drawn)
         V = G - self.table[drawn] + self.table.mean(dim=0)
         self.x = self.x - self.lr * (U * V).mean(dim=0)
-        # Number by number: two workers may have drawn the same sample and sent different blocks of it.
+        # Update elementwise, because two workers may have drawn the same sample and sent different blocks of it.
         worker, coordinate = U.nonzero(as_tuple=True)
         self.table[drawn[worker], coordinate] = G[worker, coordinate]

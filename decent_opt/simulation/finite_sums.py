@@ -1,11 +1,11 @@
-"""Finite sums over workers whose data differ: least squares and logistic regression, with exact answers in float64.
+"""Least squares and logistic regression on heterogeneous worker data, with exact solutions in float64.
 
     f_i(x) = (1/l) sum_j phi(a_ij . x, b_ij) + ridge/2 ||x||^2,       f = (1/n) sum_i f_i,      i in [n], j in [l]
 
     least squares   phi(z, b) = (z - b)^2 / 2
     logistic        phi(z, b) = log(1 + exp(-b z)),   b = -1 or 1
 
-A sample's gradient is one number times its row, phi'(a . x, b) a, plus ridge x.
+A sample's gradient is a scalar times its feature row, phi'(a . x, b) a, plus ridge x.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from torch import Tensor
 
 @dataclass(frozen=True, eq=False)
 class FiniteSum(ABC):
-    """A linear model's loss, spread over workers.
+    """The loss of a linear model whose data is partitioned over workers.
 
     Attributes:
         features: a_ij, (n, l, d), float64.
         targets: b_ij, (n, l), float64.
-        ridge: of the l2 penalty.
+        ridge: the weight of the l2 penalty.
     """
 
     features: Tensor
@@ -39,56 +39,56 @@ class FiniteSum(ABC):
 
     @abstractmethod
     def phi(self, z: Tensor, b: Tensor) -> Tensor:
-        """Elementwise loss."""
+        """Return the elementwise loss."""
 
     @abstractmethod
     def slope(self, z: Tensor, b: Tensor) -> Tensor:
-        """phi', elementwise."""
+        """Return the elementwise first derivative phi'."""
 
     @abstractmethod
     def curvature(self, z: Tensor, b: Tensor) -> Tensor:
-        """phi'', elementwise."""
+        """Return the elementwise second derivative phi''."""
 
     @property
     def workers(self) -> int:
-        """n."""
+        """The number of workers, n."""
         return len(self.features)
 
     def value(self, x: Tensor) -> float:
-        """f(x)."""
+        """Return the objective f(x)."""
         return float(self.phi(self.features @ x, self.targets).mean() + self.ridge / 2 * x.square().sum())
 
     def gradients(self, x: Tensor, step: int = 0) -> Tensor:
-        """grad f_i(x) of all workers, (n, d). Takes a step, and ignores it, to be an oracle of the twins."""
+        """Return grad f_i(x) for all workers, (n, d). `step` is ignored; it makes this a simulator's oracle."""
         slopes = self.slope(self.features @ x, self.targets)
         sums: Tensor = (slopes.unsqueeze(1) @ self.features).squeeze(1)
         return sums / slopes.shape[1] + self.ridge * x
 
     def gradient(self, worker: int, x: Tensor, step: int = 0) -> Tensor:
-        """grad f_worker(x), (d,), in the dtype of x."""
+        """Return one worker's gradient, (d,), in the dtype of x."""
         rows, exact = self.features[worker], x.to(self.features)
         slopes = self.slope(rows @ exact, self.targets[worker])
         return (slopes @ rows / len(rows) + self.ridge * exact).type_as(x)
 
     def sample_gradients(self, x: Tensor, samples: Tensor) -> Tensor:
-        """Gradients of single samples, (k, d); number i l + j is sample j of worker i."""
+        """Return per-sample gradients, (k, d). Index i l + j is sample j of worker i."""
         rows = self.features.flatten(0, 1)[samples]
         slopes = self.slope(rows @ x, self.targets.flatten()[samples])
         return slopes.unsqueeze(1) * rows + self.ridge * x
 
     def hessian(self, x: Tensor) -> Tensor:
-        """Of f, (d, d)."""
+        """Return the Hessian of f, (d, d)."""
         rows, z = self.features.flatten(0, 1), (self.features @ x).flatten()
         weights = self.curvature(z, self.targets.flatten()) / len(rows)
         return (rows.T * weights) @ rows + self.ridge * torch.eye(len(x), dtype=x.dtype)
 
     @cached_property
     def optimum(self) -> Tensor:
-        """x*, (d,), by Newton's method down to rounding."""
+        """The minimizer x*, (d,), computed to machine precision with Newton's method."""
         x = torch.zeros(self.features.shape[2], dtype=self.features.dtype)
         for _ in range(100):
             move = torch.linalg.solve(self.hessian(x), self.gradients(x).mean(dim=0))
-            # Halved until f falls. Near the optimum f cannot tell any more, and the full step is right.
+            # Halve the step until f decreases. Near the optimum, changes in f are below rounding: take the full step.
             while self.value(x - move) > self.value(x) * (1 + 1e-12) + 1e-12:
                 move = move / 2
             x = x - move
@@ -98,29 +98,29 @@ class FiniteSum(ABC):
 
     @cached_property
     def L(self) -> float:
-        """Smoothness of the least smooth f_i."""
+        """The largest smoothness constant of any f_i."""
         gram = self.features.mT @ self.features / self.features.shape[1]
         return self.bend * float(torch.linalg.eigvalsh(gram).max()) + self.ridge
 
     @cached_property
     def sample_L(self) -> float:
-        """Smoothness of the least smooth sample."""
+        """The largest smoothness constant of any single sample's loss."""
         return self.bend * float(self.features.square().sum(dim=2).max()) + self.ridge
 
     @cached_property
     def mean_L(self) -> float:
-        """Smoothness of f itself, at most L."""
+        """The smoothness constant of f, at most L."""
         rows = self.features.flatten(0, 1)
         return self.bend * float(torch.linalg.eigvalsh(rows.T @ rows / len(rows)).max()) + self.ridge
 
     @property
     @abstractmethod
     def mu(self) -> float:
-        """Strong convexity of f."""
+        """The strong convexity constant of f."""
 
 
 class LeastSquares(FiniteSum):
-    """phi(z, b) = (z - b)^2 / 2."""
+    """Least squares regression: phi(z, b) = (z - b)^2 / 2."""
 
     def phi(self, z: Tensor, b: Tensor) -> Tensor:
         return (z - b).square() / 2
@@ -138,7 +138,7 @@ class LeastSquares(FiniteSum):
 
     @cached_property
     def dissimilarity(self) -> float:
-        """B = max_x (1/n) sum_i ||grad f_i(x)||^2 / ||grad f(x)||^2 where all f_i share their minimum."""
+        """B = max_x (1/n) sum_i ||grad f_i(x)||^2 / ||grad f(x)||^2, if all f_i have the same minimizer."""
         _, samples, d = self.features.shape
         each = self.features.mT @ self.features / samples + self.ridge * torch.eye(d, dtype=self.features.dtype)
         inverse = torch.linalg.inv(each.mean(dim=0))
@@ -146,7 +146,7 @@ class LeastSquares(FiniteSum):
 
 
 class Logistic(FiniteSum):
-    """phi(z, b) = log(1 + exp(-b z))."""
+    """Logistic regression: phi(z, b) = log(1 + exp(-b z))."""
 
     bend: ClassVar[float] = 0.25
 
@@ -161,7 +161,7 @@ class Logistic(FiniteSum):
 
     @property
     def mu(self) -> float:
-        """The ridge: no more holds everywhere."""
+        """The ridge weight, which is the only strong convexity that holds globally."""
         return self.ridge
 
 
@@ -176,20 +176,20 @@ def least_squares(
     kappa: float = 1.0,
     seed: int = 0,
 ) -> LeastSquares:
-    """Gaussian rows and targets b_ij = a_ij . x_i + noise, x_i = x* + heterogeneity * normal.
+    """Return a problem with Gaussian features and targets b_ij = a_ij . x_i + noise, x_i = x* + heterogeneity * normal.
 
     With no noise and no heterogeneity the problem is consistent: at the planted x* every sample's gradient vanishes.
 
     Args:
         workers: n.
-        samples: l, of a worker.
+        samples: l, the number of samples per worker.
         dimension: d.
         noise: standard deviation of the targets' noise.
-        orthogonal: take from each worker's noise what its features explain; then grad f_i(x*) = 0, while the samples'
-            own gradients do not vanish. Needs l > d.
-        heterogeneity: how far the workers' own optima are apart, per coordinate.
-        kappa: condition number of the rows' covariance, whose eigenvalues lie evenly on a logarithmic scale.
-        seed: of everything.
+        orthogonal: whether to make each worker's noise orthogonal to its features. Then grad f_i(x*) = 0, but the
+            per-sample gradients do not vanish. Requires l > d.
+        heterogeneity: the standard deviation of the workers' optima, per coordinate.
+        kappa: condition number of the rows' covariance, whose eigenvalues are logarithmically spaced.
+        seed: the random seed.
     """
     rng = np.random.default_rng(seed)
     features = torch.from_numpy(rng.standard_normal((workers, samples, dimension)))
@@ -205,14 +205,14 @@ def least_squares(
 def split(
     features: np.ndarray, labels: np.ndarray, workers: int, *, by: Literal["iid", "label"] = "iid", seed: int = 0
 ) -> tuple[Tensor, Tensor]:
-    """Deal data out to workers: (n, l, d) and (n, l), float64, l = N // n. The few samples left over are dropped.
+    """Partition data over workers as float64 (n, l, d) and (n, l), with l = N // n. Leftover samples are dropped.
 
     Args:
         features: (N, d).
         labels: (N,).
         workers: n.
-        by: "iid" shuffles; "label" sorts after that, so that most workers see one label only.
-        seed: of the shuffle.
+        by: "iid" shuffles; "label" then sorts by label, so that most workers see only one label.
+        seed: the seed for shuffling.
     """
     order = np.random.default_rng(seed).permutation(len(labels))[: len(labels) // workers * workers]
     if by == "label":
@@ -223,7 +223,7 @@ def split(
 
 
 def logistic(features: Tensor, labels: Tensor, kappa: float) -> Logistic:
-    """l2-logistic regression whose ridge makes L / mu = kappa, L that of the least smooth f_i.
+    """Return an l2-regularized logistic regression whose ridge weight gives the condition number L / mu = kappa.
 
     Args:
         features: (n, l, d).
@@ -234,7 +234,7 @@ def logistic(features: Tensor, labels: Tensor, kappa: float) -> Logistic:
 
 
 def breast_cancer() -> tuple[np.ndarray, np.ndarray]:
-    """Standardised features (569, 30) and labels -1 or 1 (569,) of the data set that comes with scikit-learn."""
+    """Return scikit-learn's breast cancer dataset: standardized features (569, 30) and labels -1 or 1 (569,)."""
     from sklearn.datasets import load_breast_cancer
 
     features, labels = load_breast_cancer(return_X_y=True)

@@ -1,13 +1,14 @@
-"""The matrix twin of periodic decentralised training: all workers in one array, X <- W X.
+"""Reference implementation of periodic decentralized training, with all workers in one matrix: X <- W X.
 
-Row k of X, (n, d), is worker k. After every p local steps (PD-SGDM, where the local rule is momentum SGD):
+Row k of X, (n, d), is the model of worker k. A round is due every p steps. With momentum SGD as the rule, this is
+PD-SGDM:
 
     X_{t+1/2} = rule(X_t, G_t)          G_t: each worker's gradient at its own row
     X_{t+1}   = W_r X_{t+1/2}           if a round is due, else X_{t+1/2}
 
-and around it the options: a warm-up of averaged gradients, a change of p, an exact average every H rounds,
-mixing of the moments, and slow momentum over the rounds. This is the oracle of the distributed code: written
-from the formulas, it shares nothing with it but W.
+The options add a warm-up with averaged gradients, a schedule for p, an exact average every H rounds, mixing of the
+optimizer's moments, and outer momentum. Tests compare the distributed code with this file, which is written from the
+formulas and shares only W with that code.
 """
 
 from __future__ import annotations
@@ -26,22 +27,22 @@ Gradient = Callable[[int, Tensor, int], Tensor]
 
 
 class PeriodicSimulator:
-    """n workers on a topology, one `step()` at a time.
+    """Simulates n workers on a topology, one `step()` at a time.
 
     Args:
-        x0: the common start (d,); or one row for each worker (n, d).
+        x0: the initial point of all workers, (d,), or one row per worker, (n, d).
         gradient: the gradient oracle.
-        rule: the local rule, SGDM or AdamW.
-        topology: W of every round.
-        period: p; or segments (from_step, p) of which the first begins at 0.
-        warmup_steps: in these first steps everyone uses the mean of all gradients; rounds begin afterwards.
-        global_every: every H-th round averages exactly, J instead of W.
-        outer_momentum: beta of slow momentum: d = x_prev - x_mixed; v <- beta v + d; x = x_mixed - beta v.
-        momentum_sync: "average" mixes the moments of the rule with the same W.
-        overlap_steps: s; W X is computed at the round, and (W - I) X of then is added to the rows s steps later.
-        refresh_every: the step after every R-th round uses the mean of all gradients, too.
-        parts: P; a round every p / P steps is about one P-th of the columns, in turn, and slow momentum waits for the
-            last. An exact average is about all, and ends every H-th pass.
+        rule: the local optimizer, `SGDM` or `AdamW`.
+        topology: provides the mixing matrix W of each round.
+        period: p, or a schedule of (from_step, p) segments that starts at step 0.
+        warmup_steps: the number of initial steps in which all workers use the mean gradient. Rounds start after them.
+        global_every: every H-th round is an exact average, with the averaging matrix J instead of W.
+        outer_momentum: beta of the outer momentum: d = x_prev - x_mixed; v <- beta v + d; x = x_mixed - beta v.
+        momentum_sync: "average" also mixes the rule's moments with W.
+        overlap_steps: s. The correction (W - I) X is computed in the round, and added to X s steps later.
+        refresh_every: the step after every R-th round also uses the mean gradient.
+        parts: P. Every p / P steps, a round mixes the next 1/P of the columns, and outer momentum is applied after the
+            last fragment. An exact average covers all columns, and ends every H-th pass over the fragments.
     """
 
     def __init__(
@@ -82,7 +83,7 @@ class PeriodicSimulator:
         self.due = 0
 
     def step(self) -> None:
-        """One local step of every worker, and the round that is due after it."""
+        """Run one local step on every worker, followed by a round if one is due."""
         self.steps += 1
         t = self.steps
         G = torch.stack([self.gradient(k, x, t) for k, x in enumerate(self.X)])
@@ -102,13 +103,13 @@ class PeriodicSimulator:
             self.refresh = self.refresh_every is not None and self.rounds % self.refresh_every == 0
 
     def round_is_due(self) -> bool:
-        """(t - start) is a multiple of p, in the last segment with start < t."""
+        """Return whether a round follows step t, using the period of the last segment with start < t."""
         t = self.steps
         start, p = max(segment for segment in self.segments if segment[0] < t)
         return self.topology.size > 1 and t > self.warmup_steps and (t - start) % (p // self.parts) == 0
 
     def next_matrix(self) -> Tensor:
-        """W of the round that is due, or J if it is an exact one; counts the round."""
+        """Count the round that is due, and return its mixing matrix: W, or J for an exact average."""
         n, r = self.topology.size, self.rounds
         self.rounds += 1
         if self.is_exact:
@@ -117,11 +118,11 @@ class PeriodicSimulator:
 
     @property
     def is_exact(self) -> bool:
-        """Is the round that was counted last an exact average?"""
+        """Whether the most recently counted round is an exact average."""
         return self.global_every is not None and self.rounds % (self.global_every * self.parts) == 0
 
     def part(self, X: Tensor, round: int) -> Tensor:
-        """X in the columns that this round is about, 0 elsewhere."""
+        """Return X with zeros outside the columns of this round's fragment."""
         width = -(-X.shape[1] // self.parts)
         begin = round % self.parts * width
         masked = torch.zeros_like(X)
@@ -129,7 +130,7 @@ class PeriodicSimulator:
         return masked
 
     def mix(self, W: Tensor) -> None:
-        """X <- W X, now or `overlap_steps` later. An exact average never waits."""
+        """Apply X <- W X, now or `overlap_steps` later. An exact average is never delayed."""
         if self.is_exact:
             moved = W @ self.X - self.X
         else:
@@ -142,7 +143,7 @@ class PeriodicSimulator:
         self.arrive(self.X + moved)
 
     def arrive(self, X: Tensor) -> None:
-        """The mixed rows, then slow momentum."""
+        """Adopt the mixed parameters, and apply outer momentum after the last fragment."""
         self.pending = None
         if self.rounds % self.parts:
             self.X = X
@@ -152,10 +153,10 @@ class PeriodicSimulator:
 
     @property
     def mean(self) -> Tensor:
-        """The average of the workers, (d,)."""
+        """The average of the workers' parameters, (d,)."""
         return self.X.mean(dim=0)
 
     @property
     def consensus_error(self) -> float:
-        """(1/n) sum_k ||x_k - mean||^2."""
+        """The mean squared distance from the average, (1/n) sum_k ||x_k - mean||^2."""
         return float((self.X - self.mean).square().sum(dim=1).mean())

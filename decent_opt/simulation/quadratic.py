@@ -1,10 +1,10 @@
-"""Noisy quadratics that differ between workers: problems whose every answer is known.
+"""Heterogeneous noisy quadratics: test problems with closed-form solutions.
 
     f_k(x) = 1/2 (x - b_k)^T A_k (x - b_k),     f = (1/n) sum_k f_k,     mu I <= A_k <= L I
     g_k(x) = A_k (x - b_k) + noise,             E||noise||^2 = sigma^2
 
-The noise is a pure function of (seed, worker, step): twin, processes and threads see the same gradients in
-whatever order they ask, and nobody's random state is touched.
+The noise is a pure function of (seed, worker, step), so simulators, processes and threads get the same gradients in any
+order of calls, and no global random state is used.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from torch import Tensor
 
 @dataclass(frozen=True, eq=False)
 class NoisyQuadratics:
-    """One quadratic for each worker.
+    """A problem with one quadratic objective per worker.
 
     Attributes:
         curvature: A_k, (n, d, d), symmetric positive definite.
-        centre: b_k, (n, d), where worker k alone would go.
-        sigma: the size of the gradient noise.
-        seed: of the noise.
+        centre: b_k, (n, d), the minimizer of worker k's objective.
+        sigma: the root mean square norm of the gradient noise.
+        seed: the seed of the noise.
     """
 
     curvature: Tensor
@@ -34,7 +34,7 @@ class NoisyQuadratics:
     seed: int = 0
 
     def gradient(self, worker: int, x: Tensor, step: int) -> Tensor:
-        """g_k(x) in this step, in the dtype of x: an oracle for the twin, or p.grad for a real optimizer."""
+        """Return g_k(x) for this step in the dtype of x, as a simulator's oracle or a real optimizer's `p.grad`."""
         g = self.curvature[worker] @ (x.to(self.centre) - self.centre[worker])
         return (g + self.noise(worker, step)).type_as(x)
 
@@ -44,13 +44,13 @@ class NoisyQuadratics:
         return torch.from_numpy(normal).to(self.centre) * (self.sigma / d**0.5)
 
     def mean_gradient(self, x: Tensor) -> Tensor:
-        """The true gradient of f at one x."""
+        """Return the exact gradient of f at x."""
         total: Tensor = torch.einsum("kij,kj->i", self.curvature, x - self.centre)
         return total / len(self.centre)
 
     @cached_property
     def optimum(self) -> Tensor:
-        """Where the true gradient of f vanishes."""
+        """The minimizer of f."""
         pull = torch.einsum("kij,kj->i", self.curvature, self.centre)
         optimum: Tensor = torch.linalg.solve(self.curvature.sum(dim=0), pull)
         return optimum
@@ -78,19 +78,19 @@ def noisy_quadratics(
     sigma: float = 0.0,
     seed: int = 0,
 ) -> NoisyQuadratics:
-    """Random quadratics, float64, with eigenvalues spread over [mu, L].
+    """Return random float64 quadratics with eigenvalues spread over [mu, L].
 
     Args:
         workers: n.
         dimension: d, at least 2 for both L and mu to be reached.
         L: the largest curvature.
-        mu: the smallest.
-        heterogeneity: root mean square distance of the centres b_k from 0.
+        mu: the smallest curvature.
+        heterogeneity: root mean square distance of the centers b_k from 0.
         common_curvature: the same eigenvectors for all workers, instead of random ones for each. Then the
             gradient of the average is the average of the gradients, and consensus errors cost nothing.
-        geometric: eigenvalues in equal ratios, as in problems that are ill-conditioned, instead of equal steps.
-        sigma: the size of the gradient noise.
-        seed: of the problem and of its noise.
+        geometric: whether eigenvalues are spaced geometrically, as in ill-conditioned problems, instead of linearly.
+        sigma: the root mean square norm of the gradient noise.
+        seed: the seed of the problem and of its noise.
     """
     rng = np.random.default_rng(seed)
     spectrum = (np.geomspace if geometric else np.linspace)(mu, L, dimension)

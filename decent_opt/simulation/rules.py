@@ -1,7 +1,7 @@
-"""Local rules on the array X of all workers, (n, d): SGD with momentum and AdamW, as torch defines them.
+"""Local optimizers on the matrix X of all workers, (n, d): SGD with momentum and AdamW, as torch defines them.
 
-Learning rate and weight decay may be vectors (d,), which is how two parameter groups look here, and may be
-set anew between steps, as a scheduler does. `state` holds the moments, shaped like X.
+The learning rate and weight decay may be vectors (d,), which models parameter groups, and may be changed between steps,
+as a scheduler does. `state` holds the moments, which have the shape of X.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from torch import Tensor
 
 
 class Rule(Protocol):
-    """What every worker does with its gradient. Rows never mix here."""
+    """The local update that every worker applies with its own gradient. It never mixes rows."""
 
     state: dict[str, Tensor]
 
     def step(self, X: Tensor, G: Tensor) -> Tensor:
-        """X after one local step of every worker with its row of G."""
+        """Return X after one local step of every worker with its row of G."""
         ...
 
     def learn(self, G: Tensor, mean: Tensor) -> None:
-        """Called before a step with averaged gradients: the workers' own G, and the mean that they all step with."""
+        """Observe the local gradients G and their mean, before a step in which all workers use the mean."""
 
     def end_warmup(self) -> None:
         """Called once, after the last step of the warm-up."""
@@ -31,9 +31,11 @@ class Rule(Protocol):
 
 @dataclass
 class SGDM:
-    """g <- g + weight_decay x;  m <- momentum m + (1 - dampening) g, at first m = g;  x <- x - lr m.
+    """SGD with momentum.
 
-    Nesterov steps along g + momentum m instead of m.
+        g <- g + weight_decay x;  m <- momentum m + (1 - dampening) g, initially m = g;  x <- x - lr m
+
+    With `nesterov`, the step uses g + momentum m instead of m.
     """
 
     lr: float | Tensor
@@ -60,9 +62,11 @@ class SGDM:
 
 @dataclass
 class AdamW:
-    """m <- b1 m + (1 - b1) g;  v <- b2 v + (1 - b2) g^2;  x <- (1 - lr decay) x - lr m^ / (sqrt(v^) + eps).
+    """Adam with decoupled weight decay.
 
-    m^ = m / (1 - b1^t) and v^ = v / (1 - b2^t).
+        m <- b1 m + (1 - b1) g;  v <- b2 v + (1 - b2) g^2;  x <- (1 - lr decay) x - lr m^ / (sqrt(v^) + eps)
+
+    The bias-corrected moments are m^ = m / (1 - b1^t) and v^ = v / (1 - b2^t).
     """
 
     lr: float | Tensor

@@ -1,6 +1,6 @@
-"""The matrix form of LocalAdamW: the second moment is learned from averaged gradients and kept, or followed.
+"""Reference implementation of `LocalAdamW`, which learns the second moment from averaged gradients in a warm-up.
 
-All squares are elementwise; sums run over the coordinates of one parameter tensor, for each worker (row) by itself.
+All squares are elementwise. Sums run over the coordinates of one parameter tensor, separately for each worker (row).
 
     warm-up:   v as AdamW, from the mean G;   u <- b2 u + (1 - b2) G^2
                s <- b s + (1 - b) sum G^2;    a likewise, from the mean G
@@ -26,7 +26,7 @@ class WarmupMomentAdamW(AdamW):
     """AdamW with a second moment of the averaged gradient.
 
     Attributes:
-        sizes: how many coordinates each parameter tensor has, in order.
+        sizes: the number of elements of each parameter tensor, in order.
         second_moment: "trend", "frozen" or "refreshed".
         level_memory: b.
         floor: f.
@@ -71,9 +71,9 @@ class WarmupMomentAdamW(AdamW):
         self.s = self.level_memory * self.s + (1 - self.level_memory) * self.sums(G**2)
 
     def sums(self, A: Tensor) -> Tensor:
-        """Over each tensor's coordinates: (n, d) -> (n, tensors)."""
+        """Sum over each tensor's coordinates: (n, d) -> (n, tensors)."""
         return torch.stack([part.sum(dim=1) for part in A.split(list(self.sizes), dim=1)], dim=1)
 
     def spread(self, levels: Tensor) -> Tensor:
-        """The other way: (n, tensors) -> (n, d)."""
+        """Broadcast per-tensor values to their coordinates: (n, tensors) -> (n, d)."""
         return levels.repeat_interleave(torch.tensor(list(self.sizes)), dim=1)

@@ -1,11 +1,12 @@
-"""What the papers prove, as functions of a topology and a compressor; and rules for the consensus step size.
+"""Convergence results as functions of the topology and the compressor, step size rules, and the planner's cost model.
 
-`SpeedUp` says with which learning rate, up to which period and from how many steps on n workers are as good as n times
-the samples; `bounds` has the right-hand sides of the convergence theorems. `choco_gamma` and `choco_rate` are the
-theory's step size and rate, `stale_gamma` is what copies bear that are a round old, `late_gamma` what corrections bear
-that are some steps late. `blocks` has the step sizes of the m/n block methods, `asynchronous` those of the one whose
-workers never wait. `time` predicts how long a step takes over a link, `plan` ranks methods by it. `GrowthGuard` and
-`AutoGamma` watch the public copies while training, where the theory is too careful.
+* `SpeedUp` gives the learning rate, the longest period and the fewest steps for which n workers achieve linear speedup.
+  `bounds` has the right-hand sides of the convergence theorems.
+* `choco_gamma` and `choco_rate` are the consensus step size and rate of Choco-Gossip. `stale_gamma` is the step size
+  for public copies that are one round old, and `late_gamma` for corrections that are delayed by some steps.
+* `GrowthGuard` and `AutoGamma` monitor the public copies during training, because the theory is too conservative.
+* `blocks` has the step sizes of the m/n block methods, and `asynchronous` those of asynchronous ISGD.
+* `time` predicts the step time over a given link, and `plan` uses it to rank the methods.
 """
 
 from __future__ import annotations

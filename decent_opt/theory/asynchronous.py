@@ -1,59 +1,61 @@
-"""Step size, rate and noise of asynchronous ISGD: workers send m/n blocks whenever they have them, and nobody waits.
+"""Step size, convergence rate and noise floor of asynchronous ISGD, where workers send m/n blocks without waiting.
 
-    whenever blocks of a worker i come:    x <- x - w lr/n (v_i(y))_{U_i},    y the x that i was sent last
+    when the blocks of worker i arrive:    x <- x - w lr/n (v_i(y))_{U_i},    y the last x that was sent to i
 
-n workers, tau the share of the blocks that is sent, d the delay of a message: how many others came since y. Assumed:
-every f_i is convex and L-smooth, E||v_i(y)||^2 <= 4 L (f_i(y) - f_i(x*)) + 2 sigma^2; all f_i have their minimum at the
-same x*, as where all workers draw from the same data; and who comes when does not depend on what was drawn. With
+n is the number of workers, tau the fraction of blocks sent, and d a message's delay: the number of other messages that
+were applied since y. We assume that every f_i is convex and L-smooth, with
+E||v_i(y)||^2 <= 4 L (f_i(y) - f_i(x*)) + 2 sigma^2; that all f_i have the same minimizer x*, as when all workers sample
+the same data; and that the order of arrival is independent of the random draws. With
 
     lr = n / (4 L (1 + tau (n - 1))),      w = (1 + tau (n - 1)) / (1 + tau max(d, n - 1))
 
-a message that is late counts for less, and the step of the others depends on n alone, not on the slowest worker. If all
-f_i are mu-strongly convex and no delay is above `longest_delay`, every message that counts in full takes the share
-lr tau mu / (4 n) of E||x - x*||^2 away, down to 16 lr sigma^2 / (n mu).
+stale messages are down-weighted, and the step size of the others depends only on n, not on the slowest worker. If all
+f_i are mu-strongly convex and no delay exceeds `longest_delay`, every message with full weight reduces E||x - x*||^2 by
+the fraction lr tau mu / (4 n), down to a floor of 16 lr sigma^2 / (n mu).
 
-Why: s = w lr / n is the step and F = f_i(y) - f_i(x*); x - y is the sum of the d steps between, j = 1..d. Convexity
-and smoothness at y give
+Proof sketch: let s = w lr / n be the step and F = f_i(y) - f_i(x*). x - y is the sum of the d intermediate steps,
+j = 1..d. Convexity and smoothness at y give
 
     E||x+ - x*||^2 <= (1 - s tau mu / 4) ||x - x*||^2 - s tau F + s^2 tau (4 L F + 2 sigma^2)
                       + 3/2 L s tau sum_j s_j^2 (4 L tau (tau d + 2) F_j + 4 tau sigma^2)
 
-and a message lies in the delay of n - 1 others at most, since each worker has one on its way. (That a late message
-should count for less, and the others not, is known of dense gradients: Koloskova, Stich and Jaggi 2022; Mishchenko,
-Bach, Even and Woodworth 2022. Asynchronous ISGD is of arXiv 1901.09437; the constants are derived here.)
+and a message contributes to the delay of at most n - 1 others, because each worker has one message in flight.
+
+Asynchronous ISGD is from arXiv 1901.09437; the constants are derived here. Down-weighting only the stale messages is
+known for dense gradients (Koloskova, Stich and Jaggi 2022; Mishchenko, Bach, Even and Woodworth 2022).
 """
 
 from __future__ import annotations
 
 
 def asynchronous_step(L: float, workers: int, tau: float) -> float:
-    """n / (4 L (1 + tau (n - 1))): the lr of the module.
+    """Return the step size of asynchronous ISGD, n / (4 L (1 + tau (n - 1))).
 
-    Measured on consistent least squares (n = 8, tau = 1/8, one worker up to 100 times slower), 8 times as much is best,
-    and 16 times as much still converges.
+    On consistent least squares (n = 8, tau = 1/8, one worker up to 100 times slower), a step 8 times larger was best,
+    and one 16 times larger still converged.
     """
     return workers / (4 * L * (1 + tau * (workers - 1)))
 
 
 def late_weight(workers: int, tau: float, delay: int) -> float:
-    """w, 1 for messages that at most n - 1 others have overtaken: as many as there are where all are equally fast."""
+    """Return a message's weight w. It is 1 up to a delay of n - 1, the delay when all workers are equally fast."""
     return (1 + tau * (workers - 1)) / (1 + tau * max(delay, workers - 1))
 
 
 def longest_delay(L: float, mu: float, workers: int, tau: float) -> float:
-    """4 L/mu (n - 1 + 1/tau): up to here a delay leaves the rate as it is.
+    """Return the longest delay that does not affect the convergence rate, 4 L/mu (n - 1 + 1/tau).
 
-    A worker that is s times slower than the n - 1 others has the delay s (n - 1). Beyond the bound x still comes no
-    farther from x*, but the rate is not proved.
+    A worker that is s times slower than the other n - 1 has a delay of s (n - 1). With longer delays, x still does not
+    move away from x*, but the rate is not proved.
     """
     return 4 * L / mu * (workers - 1 + 1 / tau)
 
 
 def asynchronous_rate(mu: float, workers: int, tau: float, lr: float) -> float:
-    """1 - lr tau mu / (4 n), the proved contraction of E||x - x*||^2 by a message; n of them are a step of ISGD."""
+    """Return the proved contraction of E||x - x*||^2 per message (1/n of an ISGD step), 1 - lr tau mu / (4 n)."""
     return 1 - lr * tau * mu / (4 * workers)
 
 
 def asynchronous_noise_floor(lr: float, mu: float, variance: float, workers: int) -> float:
-    """16 lr sigma^2 / (n mu): the most that is left of E||x - x*||^2; for `variance` see `isgd_noise_floor`."""
+    """Return the noise floor of E||x - x*||^2, 16 lr sigma^2 / (n mu). For `variance`, see `isgd_noise_floor`."""
     return 16 * lr * variance / (workers * mu)

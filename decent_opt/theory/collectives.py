@@ -1,14 +1,15 @@
-"""How long an all-reduce takes across hosts with several GPUs: rings, and NCCL's trees.
+"""Estimate the time of an all-reduce across multi-GPU hosts, with a ring or with NCCL's trees.
 
-    ring    2 (n - 1) / n S leave a host         2 (H - 1) hops between hosts, one after the other
-    tree    2 S leave it, with two hosts S       2 log2(H) hops
+    ring    each host sends 2 (n - 1) / n S           2 (H - 1) sequential hops between hosts
+    tree    each host sends 2 S, or S if H = 2        2 log2(H) hops
 
-n ranks on H hosts sum S bytes. A ring enters and leaves each host once, however many GPUs are in it. NCCL takes what
-its own model calls faster. That counts `NETWORK` for a hop, so on a link with a long latency it may choose badly.
+n ranks on H hosts sum S bytes. A ring enters and leaves each host once, regardless of its number of GPUs. NCCL selects
+the algorithm with its own cost model, which assumes a latency of `NETWORK` per hop, so it may choose badly on a
+high-latency link.
 
-Sources: `ncclTopoTuneModel` in src/graph/tuning.cc of NCCL 2.30 (hops, latencies, the tree's share of the rate);
-github.com/NVIDIA/nccl-tests/issues/196 (a tree between two hosts). PyTorch-DDP on 128 GPUs slows down by 30 latencies a
-bucket when the latency between 16 hosts is raised by hand (tutorials.baguasys.com/benchmark): a ring.
+Sources: `ncclTopoTuneModel` in src/graph/tuning.cc of NCCL 2.30 (hops, latencies, the tree's bandwidth efficiency);
+github.com/NVIDIA/nccl-tests/issues/196 (a tree between two hosts). When latency is added between 16 hosts, PyTorch DDP
+on 128 GPUs slows down by 30 latencies per bucket (tutorials.baguasys.com/benchmark), which matches a ring.
 """
 
 from __future__ import annotations
@@ -16,43 +17,43 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-NETWORK, INSIDE = 14e-6, 4e-6  # seconds of a hop: between hosts, and between two GPUs of one
-TREE_SHARE = 0.92  # of a ring's rate
+NETWORK, INSIDE = 14e-6, 4e-6  # seconds per hop between hosts, and between two GPUs in a host
+TREE_SHARE = 0.92  # a tree's throughput relative to a ring's
 
 
 class Group(NamedTuple):
-    """The ranks that take part: so many on each of so many hosts."""
+    """The ranks of a collective: the number of hosts, and the number of GPUs per host."""
 
     hosts: int
     gpus: int
 
     @property
     def ring_share(self) -> float:
-        """What a ring sends through every link, over what is summed."""
+        """The bytes that a ring all-reduce sends over each link, relative to the tensor's size."""
         ranks = self.hosts * self.gpus
         return 2 * (ranks - 1) / ranks
 
 
 class Way(NamedTuple):
-    """One algorithm: what it sends over what a ring sends, and its hops."""
+    """An all-reduce algorithm: its traffic relative to a ring's, and its hops between and inside hosts."""
 
     volume: float
     between: float
     inside: float
 
     def seconds(self, sent: float, rate: float, latency: float) -> float:
-        """Until the sum is everywhere."""
+        """Return the time until all ranks have the sum."""
         return self.volume * sent / rate + self.between * max(latency, NETWORK) + self.inside * INSIDE
 
 
 def all_reduce(sent: float, group: Group, rate: float, latency: float, trees: bool) -> float:
-    """Seconds of one all-reduce.
+    """Return the time of one all-reduce in seconds.
 
     Args:
-        sent: bytes that a ring would send through a host's card.
-        rate: bytes per second of the slowest link on the way.
-        latency: seconds of a hop between hosts.
-        trees: may it take a tree?
+        sent: The bytes that a ring would send through a host's network card.
+        rate: The throughput of the slowest link, in bytes per second.
+        latency: The seconds per hop between hosts.
+        trees: Whether the backend may use a tree.
     """
     hosts, gpus = group
     between = 2 * (hosts - 1)

@@ -1,14 +1,14 @@
-"""The consensus step size that is proved to work, and its proved rate (Choco-Gossip, arXiv 1902.00340, Theorem 2).
+"""The provably stable consensus step size and its convergence rate (Choco-Gossip, arXiv 1902.00340, Theorem 2).
 
     rho   = 1 - max(|lambda_2|, |lambda_n|) of W         beta = ||I - W||_2        delta of the compressor
     gamma = rho delta / (16 rho + rho^2 + 4 beta^2 + 2 rho beta^2 - 8 rho delta)
     E e_{r+1} <= (1 - alpha) e_r,   alpha = rho^2 delta / 82,   e = ||X - Xbar||^2 + ||X - Xhat||^2
 
-for rounds of gossip alone, with e taken between sending and mixing: in the order of the paper that is at the end of a
-round. W has to be symmetric, doubly stochastic and the same in every round. Both numbers are far on the safe side:
-measured, gamma may be 30 to 500 times larger (docs/compression.md).
+This holds for gossip without training steps. e is measured between sending and mixing, which with `order="paper"` is
+the end of a round. W must be symmetric, doubly stochastic and the same in every round. Both values are very
+conservative: in experiments, gamma can be 30 to 500 times larger (docs/compression.md).
 
-The order of the paper has a limit of its own, whatever the compressor: see `stale_gamma`.
+`order="paper"` has a further stability limit that does not depend on the compressor; see `stale_gamma`.
 """
 
 from __future__ import annotations
@@ -20,44 +20,45 @@ from decent_opt.topology import Topology, beta, make_topology, spectral_gap
 from decent_opt.topology.validation import is_symmetric
 
 Mixing = Topology | np.ndarray
-"""A topology of one matrix, or the matrix W itself."""
+"""A static topology, or its mixing matrix W."""
 
 
 def choco_gamma(mixing: Mixing, delta: float) -> float:
-    """The gamma of the theorem.
+    """Return the consensus step size gamma for which Choco-Gossip is proved to converge.
 
     Raises:
-        ConfigError: W changes over the rounds, is not symmetric or not a mixing matrix; delta is not in (0, 1].
+        ConfigError: If W is time-varying, asymmetric or not a mixing matrix, or if delta is not in (0, 1].
     """
     rho, b = _rho_and_beta(mixing, delta)
     return rho * delta / (16 * rho + rho**2 + 4 * b**2 + 2 * rho * b**2 - 8 * rho * delta)
 
 
 def choco_rate(mixing: Mixing, delta: float) -> float:
-    """The alpha of the theorem: a round takes this share of the error away, at least and on average.
+    """Return Choco-Gossip's proved rate alpha: each round reduces the expected error by at least this fraction.
 
     Raises:
-        ConfigError: as for `choco_gamma`.
+        ConfigError: In the same cases as `choco_gamma`.
     """
     rho, _ = _rho_and_beta(mixing, delta)
     return rho**2 * delta / 82
 
 
 def stale_gamma(mixing: Mixing) -> float:
-    """The gamma that suits the copies of the last round, which the order of the paper mixes with.
+    """Return the best gamma for `order="paper"`, which mixes with the public copies of the previous round.
 
-    Say that the local steps of a round multiply a worker's distance to the average by m, in a direction where W has
-    the eigenvalue lambda. Copies of the last round know nothing of m, so a round makes of the distance d
+    Suppose that a round's local steps multiply a worker's distance d from the average by m, in a direction where W has
+    the eigenvalue lambda. The previous round's copies do not reflect these steps, so one round gives
 
-        d <- (m - gamma (1 - lambda)) d        where the fresh order makes    m (1 - gamma (1 - lambda)) d
+        d <- (m - gamma (1 - lambda)) d        instead of the fresh order's    m (1 - gamma (1 - lambda)) d
 
-    m is near 1 where the loss is flat and near 0 where the steps have converged. This gamma makes the worst factor
-    over 0 <= m <= 1 smallest; beyond 1 / (1 - lambda_n) workers part in steep directions, ever faster:
+    m is near 1 where the loss is flat, and near 0 where the local steps have converged. For gamma above
+    1 / (1 - lambda_n), workers diverge exponentially in steep directions. The worst factor over 0 <= m <= 1 is
+    minimized by
 
         gamma = 1 / (2 - lambda_2 - lambda_n)
 
     Raises:
-        ConfigError: W changes over the rounds, is not symmetric or not a mixing matrix.
+        ConfigError: If W is time-varying, asymmetric or not a mixing matrix.
     """
     topology = _fixed(mixing)
     if topology.size == 1:
@@ -67,14 +68,15 @@ def stale_gamma(mixing: Mixing) -> float:
 
 
 def late_gamma(topology: Topology, late: float) -> float:
-    """The gamma that suits corrections which arrive after this share of a round's steps, 0 <= late <= 1.
+    """Return the best gamma for corrections that are delayed by the fraction `late` of a round's steps, 0 <= late <= 1.
 
-    The steps until then have multiplied the distance by m^late, those after it by m^(1 - late); as in `stale_gamma`,
+    The steps before the correction multiply the distance by m^late, and those after it by m^(1 - late). As in
+    `stale_gamma`,
 
         d <- (m - gamma (1 - lambda) m^(1 - late)) d
 
-    and this gamma, at most 1, makes the worst factor over 0 <= m <= 1 smallest. It is `stale_gamma` for late = 1. Where
-    W changes or is directed, lambda_2 is taken as 0, and lambda_n as the smallest real part of all.
+    and the result, at most 1, minimizes the worst factor over 0 <= m <= 1. It equals `stale_gamma` for late = 1. If W
+    is time-varying or directed, lambda_2 is taken as 0, and lambda_n as the smallest real part of any eigenvalue.
     """
     if topology.size == 1 or late == 0:
         return 1.0
@@ -84,7 +86,7 @@ def late_gamma(topology: Topology, late: float) -> float:
     second = float(np.linalg.eigvalsh(matrices[0])[-2]) if steady else 0.0
 
     def surplus(gamma: float) -> float:
-        """By how much the slowest factor, at m = 1, is above the one that moves furthest beyond 0."""
+        """Return the slowest factor, at m = 1, minus the magnitude of the most negative one."""
         pull = gamma * (1 - smallest)
         m = min(1.0, (pull * (1 - late)) ** (1 / late))
         return 1 - gamma * (1 - second) - (pull * m ** (1 - late) - m)
@@ -106,7 +108,7 @@ def _rho_and_beta(mixing: Mixing, delta: float) -> tuple[float, float]:
 
 
 def _fixed(mixing: Mixing) -> Topology:
-    """A topology whose W is symmetric and the same in every round."""
+    """Return `mixing` as a topology, after checking that its W is symmetric and the same in every round."""
     topology = make_topology(mixing, len(mixing)) if isinstance(mixing, np.ndarray) else mixing
     if topology.period > 1:
         raise ConfigError(

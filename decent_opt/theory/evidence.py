@@ -1,6 +1,6 @@
-"""What is known about the loss of each method: the runs that were measured, and how far a job is from them.
+"""The measured loss of each method, and how similar a job is to the measured runs.
 
-`studies.json` has them. `python -m benchmarks.studies` makes it from the results of the benchmarks.
+The data is in `studies.json`, which `python -m benchmarks.studies` generates from the benchmark results.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from importlib.resources import files
 from decent_opt.theory.time import Job
 
 FAR = 1.0
-"""A job that is further from the nearest run, see `Study.distance`, gets a range."""
+"""A job whose `Study.distance` from the nearest run exceeds this gets a range instead of a point estimate."""
 
 OTHER = 2.0
-"""How far another optimizer is, or fine-tuning from a new model: they change more than ten times the size does."""
+"""The distance for another optimizer, or for fine-tuning versus pretraining. Each matters more than a 10x size."""
 
 
 @dataclass(frozen=True)
 class Study:
-    """Runs of one method next to DDP's, alike but for their seeds.
+    """A comparison of one method with DDP, over runs that differ only in their seeds.
 
     Attributes:
-        method: as `methods.Method.key` names it.
-        period: steps until all of the model has been exchanged.
-        factor: steps to DDP's loss over DDP's steps.
-        task: in words.
-        source: the file in benchmarks/results.
+        method: The method's `Method.key`.
+        period: The number of steps in which the whole model is exchanged once.
+        factor: The steps needed to reach DDP's loss, relative to DDP.
+        task: A description of the task.
+        source: The file in benchmarks/results.
     """
 
     method: str
@@ -47,33 +47,33 @@ class Study:
     source: str
 
     def distance(self, job: Job, workers: int) -> float:
-        """Factors of ten between the runs and a job: in parameters, steps and workers, and `OTHER`.
+        """Return the distance to a job: the orders of magnitude in parameters, steps and workers, plus `OTHER` terms.
 
         Args:
-            workers: those of the job that mix with each other.
+            workers: The number of replicas that the job synchronizes.
         """
         ratios = job.parameters / self.parameters, job.steps / self.steps, workers / self.workers
         others = (self.optimizer != job.optimizer) + (self.pretrained != job.pretrained)
         return sum(abs(math.log10(ratio)) for ratio in ratios) + OTHER * others
 
     def factor_at(self, period: int, growth: float) -> float:
-        """`factor` for another period; never below 1: no method is trusted to need fewer steps than DDP.
+        """Extrapolate `factor` to another period. The result is at least 1: no method is assumed to beat DDP per step.
 
         Args:
-            growth: of its logarithm, for each further step that an exchange takes.
+            growth: The increase of log(factor) per additional step in the period.
         """
         return max(1.0, max(1.0, self.factor) * math.exp(growth * (period - self.period)))
 
 
 @dataclass(frozen=True)
 class Estimate:
-    """How many steps a method needs to DDP's loss, over DDP's.
+    """The estimated number of steps that a method needs to reach DDP's loss, relative to DDP.
 
     Attributes:
-        factor: by the nearest runs; never below 1.
-        least, most: of all runs of the method; `most` is None where none shows how many more steps it can be.
-        nearest: None for DDP itself, which needs no evidence.
-        distance: of the job from them.
+        factor: The estimate from the nearest study, at least 1.
+        least, most: The range over all studies of the method. `most` is None if they give no upper bound.
+        nearest: The nearest study, or None for DDP itself.
+        distance: The job's distance from that study.
     """
 
     factor: float
@@ -84,23 +84,23 @@ class Estimate:
 
     @property
     def is_far(self) -> bool:
-        """Is the factor no more than a guess?"""
+        """Whether the job is so far from all studies that `factor` is only a guess."""
         return self.distance > FAR
 
 
 ITSELF = Estimate(1.0, 1.0, 1.0, None, 0.0)
-"""DDP's."""
+"""The estimate for DDP itself."""
 
 
 @cache
 def studies() -> tuple[Study, ...]:
-    """All that the package knows of."""
+    """Return all studies in `studies.json`."""
     text = files("decent_opt.theory").joinpath("studies.json").read_text("utf-8")
     return tuple(Study(**row) for row in json.loads(text))
 
 
 def growth(found: Sequence[Study]) -> float | None:
-    """By how much log(factor) grows with the period, by the task where it grows most; None if only one was tried."""
+    """Return the steepest slope of log(factor) against the period in any task, or None if none has two periods."""
     series = defaultdict[tuple[object, ...], list[Study]](list)
     for study in found:
         series[study.task, study.optimizer, study.source].append(study)
@@ -113,14 +113,14 @@ def growth(found: Sequence[Study]) -> float | None:
 
 
 def estimate(job: Job, method: str, period: int, workers: int) -> Estimate | None:
-    """What the measured runs say about a method.
+    """Estimate a method's steps to DDP's loss from the measured runs.
 
-    None where there are none, and for a period that is more than twice as long as what was tried, or the only one of
-    its kind.
+    Returns None if the method has no studies, if the period is more than twice the longest measured one, or if it was
+    not measured and there is no slope to extrapolate with.
 
     Args:
-        period: steps until all of the model has been exchanged.
-        workers: those that mix with each other.
+        period: The number of steps in which the whole model is exchanged once.
+        workers: The number of replicas that the job synchronizes.
     """
     found = [study for study in studies() if study.method == method]
     tried, slope = {study.period for study in found}, growth(found)

@@ -1,16 +1,16 @@
-"""How many bytes a GPU holds, from what the code allocates; `tests/theory/test_memory.py` compares them with it.
+"""Formulas for each method's GPU memory. `tests/theory/test_memory.py` compares them with real allocations.
 
-Of a model that lies in shards on the GPUs of a host each holds its part of all that belongs to parameters.
+If the model is sharded inside a host, each GPU holds only its share of all per-parameter state.
 """
 
 from __future__ import annotations
 
 from decent_opt.theory.time import BUCKET, Job
 
-MOMENTS = {"adamw": 2, "sgd": 1}  # tensors per parameter that the optimizer keeps; SGD with momentum
-LAYERS = 32  # of a model: FSDP2 holds two whole ones at a time
+MOMENTS = {"adamw": 2, "sgd": 1}  # optimizer state tensors per parameter; SGD is assumed to use momentum
+LAYERS = 32  # assumed for every model; FSDP2 holds two unsharded layers at a time
 ROUND = 25e6  # bytes of a round's bucket, `bucket_mb`
-SPARSE_BITS = 0.202  # per element, of `compression.ArgMax`
+SPARSE_BITS = 0.202  # bits per element of `compression.ArgMax`
 
 
 def training(job: Job, sharded: bool, shard_state: bool = False) -> float:
@@ -34,55 +34,59 @@ def unsharded_layers(job: Job) -> float:
 
 
 def signs(held: float, neighbours: int) -> float:
-    """The public copy, the pull, a message out and one in from each neighbour, and room for a bucket.
+    """Return the bytes of `cpd`: the public copy, the correction, its own and each neighbor's message, and a bucket.
 
     Args:
-        held: bytes of the parameters that the GPU holds.
+        held: The bytes of the parameters that the GPU holds.
     """
     return 2 * held + (1 + neighbours) * held / 32 + min(held, ROUND)
 
 
 def common(held: float, workers: int, adam: bool) -> float:
-    """The common model, two messages and room for a bucket.
+    """Return the bytes of `onebit`: the global model, two messages, and scratch memory for one bucket.
 
-    For the n-th of the parameters that it owns a worker keeps what it owes. Two workers owe nothing.
+    Each worker also keeps the error-feedback residual of the 1/n of the parameters that it reduces. Two workers need
+    no residual.
     """
     owned = held / workers
     return held + (workers > 2) * owned + 2 * held / 32 * sign_bits(adam) + min(owned, ROUND)
 
 
 def with_drift(held: float, workers: int) -> float:
-    """As `common` without second moments, and SGD's drift."""
+    """Return the bytes of `onebit` with SGD: `common` without second moments, plus the momentum correction."""
     return common(held, workers, adam=False) + held
 
 
 def with_momentum(held: float, workers: int) -> float:
-    """As `common` without second moments. An owner keeps its momentum, and what it owes also in a pair."""
+    """Return the bytes of `onebit` with outer momentum: the reducer keeps it, and a residual even with two workers."""
     return common(held, workers, adam=False) + (1 + (workers == 2)) * held / workers
 
 
 def sign_bits(adam: bool) -> float:
-    """Per element with a common model: a sign, a scale for 256 and, with Adam, a 64th of v in 8 bits."""
+    """Return the bits per element of `onebit`: a sign, a scale per 256 elements and, with Adam, 1/64 of v in 8 bits."""
     return 1.25 if adam else 1.125
 
 
 def sparse(held: float, workers: int) -> float:
-    """As `common` without second moments, and with shorter messages."""
+    """Return the bytes of sparse `onebit`: `common` without second moments, and with smaller messages."""
     return common(held, workers, adam=False) - 2 * held / 32 * (1.125 - SPARSE_BITS)
 
 
 def parameters(held: float, neighbours: int, momentum: bool) -> float:
-    """Buckets out, in and for the sum; with `LocalAdamW` the second moment's shape and outer momentum's two tensors."""
+    """Return the bytes of blocking `pd`: buckets for sending, receiving and summing.
+
+    With `momentum`, `LocalAdamW` adds the second moment's shape and two tensors for the outer momentum.
+    """
     return (neighbours + 2) * min(held, ROUND) + (3 * held if momentum else 0)
 
 
 def hidden(held: float, neighbours: int, parts: int) -> float:
-    """A part of the parameters as it was, and the neighbours'."""
+    """Return the bytes of overlapped `pd`: a snapshot of one fragment of the parameters, and each neighbor's."""
     return (neighbours + 1) * held / parts + min(held / parts, ROUND)
 
 
 def ddp_buckets(job: Job) -> float:
-    """DDP copies gradients into buckets of its own, unless `gradient_as_bucket_view` is set."""
+    """Return the bytes of the buckets into which DDP copies gradients, unless `gradient_as_bucket_view` is set."""
     return job.gradient_bytes
 
 
@@ -97,5 +101,5 @@ def quantized(held: float, share: float) -> float:
 
 
 def gathered(job: Job, share: float) -> float:
-    """A DDP hook with error feedback: residuals, buckets, and all workers' messages about one of them."""
+    """Return the bytes of a DDP hook with error feedback: residuals, buckets, and all messages for one bucket."""
     return 2 * job.nbytes + job.workers * share * min(job.nbytes, BUCKET)

@@ -23,7 +23,7 @@ FSDP = "FSDP/ZeRO-3"
 BF16_HOOK = "DDP, bf16 hook"
 
 RANK = 4  # of PowerSGD
-TAU = 0.25  # share of the blocks of gradients, as measured
+TAU = 0.25  # the fraction of gradient blocks that was sent in the measured runs
 
 SIGN_CODEC = COPIES["onebit"]
 DENSE_CODEC = COPIES["pd"]
@@ -33,9 +33,9 @@ SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and 
 
 PERIODS = (4, 8, 16, 32, 64, 128, 256)
 PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
-SLOW_FROM = 8  # parts; with fewer the owners' momentum ends higher than the default
+SLOW_FROM = 8  # with fewer parts, outer momentum gives a higher final loss than the default
 
-# Of the steps, where AdamW trains a model from scratch or fine-tunes one (docs/local_adamw.md).
+# The fraction of steps spent in warm-up when AdamW pretrains or fine-tunes a model (docs/local_adamw.md).
 WARMUP, WARMUP_PRETRAINED = 0.3, 0.2
 
 ONE_PEER = "one-peer-exponential"
@@ -61,16 +61,16 @@ FAMILIES = {
 
 @dataclass(frozen=True)
 class Method:
-    """One way to train together.
+    """One variant of a data-parallel training method.
 
     Attributes:
-        exchange: what it sends, and when; after the warm-up, if it has one.
-        memory: bytes that a GPU holds besides parameters, gradients, the base optimizer's state and activations.
-        key: what `evidence` knows its losses by.
-        options: those of `DecentConfig`; empty for what is not ours.
-        period: steps until all of the model has been exchanged.
-        mixes: who a worker is.
-        warmup: share of the steps in which gradients are averaged as under DDP.
+        exchange: What it sends and when, after any warm-up.
+        memory: The bytes per GPU in addition to parameters, gradients, base optimizer state and activations.
+        key: The name under which `evidence` lists its losses.
+        options: Its `DecentConfig` options; empty for baselines and DDP hooks.
+        period: The number of steps in which the whole model is exchanged once.
+        mixes: What holds one replica.
+        warmup: The fraction of steps in which gradients are averaged as in DDP.
     """
 
     name: str
@@ -119,7 +119,7 @@ class Method:
 
     @property
     def shard_state(self) -> bool:
-        """Does each GPU hold the whole model, and a part of the optimizer's state?"""
+        """Whether each GPU holds the whole model but only a shard of the optimizer state."""
         return bool(self.options.get("shard_state"))
 
     def held(self, job: Job) -> float:
@@ -127,28 +127,28 @@ class Method:
         return job.nbytes / (job.gpus_per_host if self.sharded or self.shard_state else 1)
 
     def workers(self, job: Job) -> int:
-        """How many mix with each other."""
+        """Return the number of workers that communicate with each other: ranks or hosts."""
         return job.workers if self.mixes == "ranks" else job.hosts
 
 
 def neighbours(topology: str, workers: int) -> int:
-    """To how many others a worker sends."""
+    """Return the number of neighbors that a worker sends to."""
     return min(MOST_NEIGHBOURS[topology], workers - 1)
 
 
 def leaving(topology: str, workers: int, group: int) -> float:
-    """How many messages leave a host for each one that a worker would send about all of the model.
+    """Return the number of full-model messages that leave a host in one exchange.
 
     Args:
-        group: workers of a host, numbered one after the other.
+        group: The number of workers per host, which have consecutive ranks.
     """
-    if topology == "common":  # to the owners and back
+    if topology == "common":  # to the reducers and back
         return 2 * group * (workers - group) / workers
     if topology == "auto" and workers <= 5:
         return group * (workers - group)
     if workers == 2:
         return 1
-    if topology == ONE_PEER:  # one place ahead, then 2, 4, ...
+    if topology == ONE_PEER:  # to the peer at distance 1, then 2, 4, ...
         hops = [2**power for power in range((workers - 1).bit_length())]
         return sum(min(hop, group, workers - hop) for hop in hops) / len(hops)
     away = [1] if topology == "ring" else [1, round(workers**0.5)]
@@ -156,19 +156,19 @@ def leaving(topology: str, workers: int, group: int) -> float:
 
 
 def methods(job: Job, sign_codec: float = SIGN_CODEC) -> list[Method]:
-    """All variants of all methods, plain DDP first.
+    """Return all variants of all methods, with plain DDP first.
 
     Args:
-        sign_codec: processor time of a round of signs in copies of the model, where it was measured.
+        sign_codec: The compute time of a 1-bit round, in copies of the model. Pass it if it was measured.
     """
     found = [*ddp(job), *gradients(job, sign_codec)]
     if job.trainer:  # it has no option for DDP's communication hooks
         found = [method for method in found if method.key == "ddp"]
     for mixes in ("ranks", "hosts", "shards") if job.gpus_per_host > 1 else ("ranks",):
-        if mixes != "ranks" or job.gpus_per_host == 1:  # it finds the hosts by itself
+        if mixes != "ranks" or job.gpus_per_host == 1:  # the quantized all-reduce detects hosts itself
             found += quantized(job, mixes)
         found += signs(job, mixes, sign_codec)
-        if mixes != "hosts":  # where a host's ranks hold copies, rounds of parameters wait
+        if mixes != "hosts":  # uncompressed rounds always block if each host runs DDP
             found += hidden_parameters(job, mixes)
         found += parameters(job, mixes)
     found = list(_for_trainer(found)) if job.trainer else found
@@ -214,15 +214,15 @@ def ddp(job: Job) -> Iterator[Method]:
     hops = 3 * memory.LAYERS * job.accumulation * (job.hosts - 1)
     collectives = Exchange(everyone.ring_share / 2 * job.fsdp_bytes, hops, 0, "hides", same_backend=True)
     yield Method(FSDP, collectives, 0, "ddp", mixes="world")
-    # Three all-reduces follow one another: vectors, P, Q, of `RANK` columns each, for a matrix. Models differ in the
-    # width d of theirs; here it is that of a typical transformer.
+    # PowerSGD runs three sequential all-reduces: the vectors, and each matrix's factors P and Q with `RANK` columns.
+    # Its compression ratio depends on the matrices' width, for which we assume a typical transformer.
     low_rank = min(1.0, 2 * RANK / ModelShape.typical(job.trained).width)
     compressed = Exchange(low_rank * sent, 3, COPIES["powersgd"], "backward", all_reduce=True)
     yield Method(f"DDP, PowerSGD rank {RANK}", compressed, (2 + low_rank) * buckets, "powersgd")
 
 
 def gradients(job: Job, sign_codec: float) -> Iterator[Method]:
-    """This package's hooks of DDP: each worker's message goes to all others."""
+    """Yield this package's DDP hooks that send each worker's compressed gradient to all other workers."""
     across = job.gpus_per_host * (job.workers - job.gpus_per_host)
     decoding = sign_codec * (job.workers + 1) / 3  # a round on a ring encodes once and decodes two, as measured
     for name, share, codec, key in (
@@ -352,7 +352,7 @@ def parameters(job: Job, mixes: Mixes) -> Iterator[Method]:
 
 
 def averaging(job: Job, mixes: Mixes, codec: float = 0.0, period: int = 1) -> Exchange:
-    """An exact average of parameters, or of gradients in a warm-up. Where ranks hold copies each sends all of them."""
+    """Return an exact average of parameters, or of gradients in a warm-up. If hosts run DDP, each rank sends all."""
     group = _of(job, mixes)[0]
     everyone = Group(job.hosts, group)
     sent = everyone.ring_share * job.nbytes * (job.gpus_per_host if mixes == "hosts" else 1)
@@ -361,7 +361,7 @@ def averaging(job: Job, mixes: Mixes, codec: float = 0.0, period: int = 1) -> Ex
 
 
 def hidden_parameters(job: Job, mixes: Mixes) -> Iterator[Method]:
-    """A part of the parameters at every step, which travels during the next one."""
+    """Yield overlapped `pd`, which sends one fragment of the parameters at every step while the next step computes."""
     group, workers, held = _of(job, mixes)
     for parts in PERIODS:
         yield Method(
@@ -378,14 +378,14 @@ def hidden_parameters(job: Job, mixes: Mixes) -> Iterator[Method]:
 
 
 def _of(job: Job, mixes: Mixes) -> tuple[int, int, float]:
-    """Workers of a host, workers in all, and bytes of the parameters that a GPU holds."""
+    """Return the workers per host, the total number of workers, and the bytes of the parameters that a GPU holds."""
     if mixes == "ranks":
         return job.gpus_per_host, job.workers, job.nbytes
     return 1, job.hosts, job.nbytes / (job.gpus_per_host if mixes == "shards" else 1)
 
 
 def _warmup(job: Job) -> float:
-    """The share of the steps that local steps with Adam need."""
+    """Return the fraction of steps that local steps with Adam need as a warm-up."""
     if job.optimizer != "adamw":
         return 0.0
     return WARMUP_PRETRAINED if job.pretrained else WARMUP

@@ -1,34 +1,36 @@
-"""The linear speed-up: when n workers that mix with neighbours are as good as one with n times the samples.
+"""Conditions for linear speedup, where n gossiping workers converge like one worker with n times the samples.
 
     speedup = SpeedUp(workers=8, rho=spectral_gap(make_topology("ring", 8)), L=1.0, sigma=1.0, zeta=0.01, gap=1.0)
     lr = speedup.lr(steps=100_000)
     period = speedup.largest_period(lr, excess=0.05)
 
-With h = lr / (1 - mu), n workers that average exactly in every step end at E||grad f(xbar)||^2 <= h L sigma^2 / n.
-PD-SGDM and CPD-SGDM end higher, by a share of at most
+With h = lr / (1 - mu), n workers that average exactly at every step reach E||grad f(xbar)||^2 <= h L sigma^2 / n. The
+final error of PD-SGDM and CPD-SGDM is higher by at most the fraction
 
     excess = h L tau (1 + 2 n tau zeta^2 / sigma^2),     tau = p c + (p - 1) / 2
 
-tau says for how many steps a difference between workers lasts; p is the period, rho the spectral gap of W, and
+tau is the number of steps for which a difference between workers persists, p the period, rho the spectral gap of W, and
 
-    c = 1 / rho - 1                 where parameters are sent (PD-SGDM)
-    c = 1 / (gamma rho)             with compressed differences, in the order of the paper (CPD-SGDM)
-    c = 1 / (gamma rho) - 1         ... in the fresh order
+    c = 1 / rho - 1                 with uncompressed parameters (PD-SGDM)
+    c = 1 / (gamma rho)             with compressed differences (CPD-SGDM) and order="paper"
+    c = 1 / (gamma rho) - 1         with compressed differences and order="fresh"
 
-So a compressor counts by the gamma that it bears, and by nothing else. The speed-up is linear as long as the excess is
-small, which it is from some number of steps T on: a longer run takes a smaller lr, the one that makes the sum of
+The compressor therefore matters only through the largest gamma at which it is stable. The speedup is linear while the
+excess is small. That holds beyond some number of steps T, because longer runs use a smaller lr, which minimizes
 
-    2 (f(x_0) - f*) / (h T),  what is left of the start,     and     h L sigma^2 / n,  the noise
+    2 (f(x_0) - f*) / (h T)  (the initial error)     +     h L sigma^2 / n  (the noise)
 
-smallest. Why: worker k is about h tau (grad f - grad f_k) away from the average. Where curvatures differ, by up to L,
-that changes the mean gradient. Away from the optimum it weakens the pull towards it, the first term of the excess; at
-the optimum, where gradients still differ by zeta, it moves the end, the second. This is exact for quadratics to the
-first order in h L tau. Where all workers average every p steps, a quadratic that a single one of them bends reaches
-nearly all of it, and one that half of them bend a half (`tests/theory/test_speedup.py`).
+Derivation: worker k is about h tau (grad f - grad f_k) away from the average. If the workers' curvatures differ, by up
+to L, this biases the mean gradient. Away from the optimum, the bias slows progress, which gives the first term of the
+excess. At the optimum, where gradients still differ by zeta, it shifts the limit point, which gives the second. For
+quadratics this is exact to first order in h L tau. If all workers average every p steps, a quadratic that is curved for
+only one worker nearly attains the bound, and one that is curved for half of them attains half of it
+(`tests/theory/test_speedup.py`).
 
-sigma and zeta are to be of the same directions. Where workers differ in a few directions only, take the noise in these.
+sigma and zeta must refer to the same directions. If workers differ in only a few directions, use the noise in those.
 
-`ProvedSpeedUp` asks the same of the theorems in `bounds`: they hold for all smooth functions, and are far too careful.
+`ProvedSpeedUp` derives the same conditions from the theorems in `bounds`, which hold for all smooth functions but are
+far too conservative.
 """
 
 from __future__ import annotations
@@ -42,23 +44,23 @@ from typing import Literal
 from decent_opt.errors import ConfigError
 from decent_opt.theory.bounds import compressed_consensus_bound, consensus_bound, largest_lr
 
-LONGEST = 2**40  # no longer period is looked at
+LONGEST = 2**40  # the upper limit of the search for a period
 
 
 @dataclass(frozen=True, kw_only=True)
 class SpeedUpConditions(ABC):
-    """What `SpeedUp` and `ProvedSpeedUp` have in common: the answers, and most of what they depend on.
+    """The base class of `SpeedUp` and `ProvedSpeedUp`, with their shared methods and problem constants.
 
     Attributes:
         workers: n, at least 2.
-        rho: the spectral gap of W, `topology.spectral_gap`.
-        L: smoothness of every f_k.
+        rho: The spectral gap of W; see `topology.spectral_gap`.
+        L: The smoothness constant of every f_k.
         sigma: E||g_k(x) - grad f_k(x)||^2 <= sigma^2.
         gap: f(x_0) - f*.
         momentum: mu.
 
     Raises:
-        ConfigError: a number that is not allowed.
+        ConfigError: If a value is out of range.
     """
 
     workers: int
@@ -78,39 +80,39 @@ class SpeedUpConditions(ABC):
 
     @abstractmethod
     def excess(self, lr: float, period: int) -> float:
-        """By what share the error is above that of exact averages in every step. Proportional to lr."""
+        """Return the relative increase in error over exact averaging at every step. It is proportional to lr."""
 
     @property
     @abstractmethod
     def noise(self) -> float:
-        """The error with exact averages, for lr = 1. Proportional to lr as well."""
+        """The noise floor with exact averaging, for lr = 1. The floor is proportional to lr."""
 
     def lr(self, steps: int) -> float:
-        """The learning rate that suits so many steps: it makes the start's and the noise's part of the error equal."""
+        """Return the learning rate for a run of this length, which balances the initial error and the noise."""
         return min(largest_lr(self.L, self.momentum), sqrt(2 * (1 - self.momentum) * self.gap / (steps * self.noise)))
 
     def largest_lr(self, period: int, excess: float = 0.05) -> float:
-        """Up to here the error is at most this share above that of exact averages."""
+        """Return the largest learning rate whose error is at most the fraction `excess` above exact averaging's."""
         limit, slope = largest_lr(self.L, self.momentum), self.excess(1.0, period)
         return min(limit, excess / slope) if slope else limit
 
     def largest_period(self, lr: float, excess: float = 0.05) -> int:
-        """Up to here the error is at most this share above that of exact averages; 0 if it always is."""
+        """Return the longest period whose error is at most the fraction `excess` above exact averaging's, or 0."""
         return bisect_right(range(1, LONGEST), excess, key=lambda period: self.excess(lr, period))
 
     def fewest_steps(self, period: int, excess: float = 0.05) -> int:
-        """T: runs of so many steps or more, with the `lr` that suits them, have the linear speed-up."""
+        """Return the smallest number of steps T at which a run with the learning rate `lr(T)` has linear speedup."""
         return ceil(2 * (1 - self.momentum) * self.gap / (self.noise * self.largest_lr(period, excess) ** 2))
 
 
 @dataclass(frozen=True, kw_only=True)
 class SpeedUp(SpeedUpConditions):
-    """What is to be expected: the formula of the module.
+    """The conditions for linear speedup that can be expected in practice, from the module's first-order formula.
 
     Attributes:
-        zeta: how much the workers' gradients differ at the optimum, (1/n) sum_k ||grad f_k(x*)||^2 = zeta^2.
-        gamma: the consensus step size of CPD-SGDM, such as `choco_gamma(topology, delta)`; None: PD-SGDM.
-        order: of CPD-SGDM.
+        zeta: The gradient heterogeneity at the optimum, (1/n) sum_k ||grad f_k(x*)||^2 = zeta^2.
+        gamma: The consensus step size of CPD-SGDM, such as `choco_gamma(topology, delta)`, or None for PD-SGDM.
+        order: The option `order` of CPD-SGDM.
     """
 
     zeta: float
@@ -124,7 +126,7 @@ class SpeedUp(SpeedUpConditions):
         _check("order", self.order, "'paper' or 'fresh'", self.order in ("paper", "fresh"))
 
     def lag(self, period: int) -> float:
-        """tau: for how many steps a difference between workers lasts."""
+        """Return tau, the number of steps for which a difference between workers persists."""
         copies_are_late = self.gamma is not None and self.order == "paper"
         rounds = 1 / ((self.gamma or 1) * self.rho) - (not copies_are_late)
         return period * rounds + (period - 1) / 2
@@ -142,11 +144,11 @@ class SpeedUp(SpeedUpConditions):
 
 @dataclass(frozen=True, kw_only=True)
 class ProvedSpeedUp(SpeedUpConditions):
-    """What is proved: the terms of `gradient_bound`.
+    """The conditions for linear speedup that are proved, from the terms of `gradient_bound`.
 
     Attributes:
-        G: E||g_k(x)||^2 <= G^2 wherever the workers go, which hides how much they differ.
-        delta: of the compressor, for CPD-SGDM with the gamma of `choco_gamma`; None: PD-SGDM.
+        G: E||g_k(x)||^2 <= G^2 at all iterates. This also bounds the heterogeneity.
+        delta: The compressor's delta for CPD-SGDM with `choco_gamma`, or None for PD-SGDM.
     """
 
     G: float

@@ -1,14 +1,14 @@
-"""The consensus step size gamma while training: a guard that notices when it is too large, and a rule that tunes it.
+"""Monitor and tune the consensus step size gamma during training: `GrowthGuard` and `AutoGamma`.
 
-Both look at the error e_r = ||x - xhat||^2 of the public copies, taken once a round before the message is encoded.
-Below the edge of stability e is fed by the local steps, about lr^2 of it in each round, and forgotten at a fixed rate:
-it settles. Above the edge one mode of (X, Xhat) grows like a power c^r, c > 1. At first nothing shows, because that
-mode starts far below the others, which shrink (top-10 % on a ring: hundreds of rounds); then log e rises on a line.
+Both observe the error e_r = ||x - xhat||^2 of the public copies, measured once per round before the message is encoded.
+With a stable gamma, the local steps add about lr^2 to e in each round and e decays at a fixed rate, so it settles. With
+an unstable gamma, one mode of (X, Xhat) grows as c^r with c > 1. This is invisible at first, because that mode starts
+far below the decaying ones (for hundreds of rounds with top-10% on a ring). After that, log e rises linearly.
 
-    healthy:    log e rises as the copies fall behind at the start, or with lr; it bends and becomes flat
-    unstable:   log e rises, and keeps its slope
+    stable:     log e rises at the start, while the copies fall behind, or with lr; then it flattens
+    unstable:   log e rises with a constant slope
 
-Plain arithmetic on floats: no tensors and no torch.
+This module uses only floats and does not import torch.
 """
 
 from __future__ import annotations
@@ -19,47 +19,48 @@ from itertools import pairwise
 from typing import ClassVar
 
 BLOCK = 8
-"""Rounds in a block. Errors are averaged over blocks, so that one odd round says nothing."""
+"""The number of rounds in a block. Errors are averaged over blocks, so that a single outlier has little effect."""
 
 
 class GrowthGuard:
-    """Tells exponential growth of the error from all other behaviour.
+    """Detects exponential growth of the public copies' error, which means that gamma is too large.
 
-    A window of 4, 8, 16 or 32 blocks is cut into quarters with mean levels q1..q4 of log e. It shows growth if
+    A window of 4, 8, 16 or 32 blocks is split into quarters, in which log e has the means q1..q4. Growth is reported if
 
-        q4 - q1 >= log 6                        the error has grown sixfold at least
-        q3 - q2, q4 - q3 >= 0.8 (q2 - q1)       and has not slowed down
-        q2 - q1 >= 0.5 (q3 - q2), 0.5 (q4 - q3) nor jumped
-        e >= ||x||^2 / 100                      and begins to matter; 1e-6 ||x||^2 for the two longer windows
+        q4 - q1 >= log 6                        the error has grown at least sixfold,
+        q3 - q2, q4 - q3 >= 0.8 (q2 - q1)       has not slowed down,
+        q2 - q1 >= 0.5 (q3 - q2), 0.5 (q4 - q3) has not jumped,
+        e >= ||x||^2 / 100                      and is large enough to matter (1e-6 ||x||^2 for the two longer windows)
 
-    A power r^a whose window has grown sixfold has slowed down below 0.8 for all a <= 4, and so has any error that
-    settles; c^r keeps 1. Short windows notice fast growth, the longest one 0.9 % per round. A small error harms nobody
-    and may jump tenfold, but not steadily over 128 rounds. Since e follows lr^2, the history begins anew when the
-    learning rate rises, or falls by more than a tenth.
+    When polynomial growth r^a with a <= 4 has grown sixfold over a window, its slope ratio is below 0.8, and so is that
+    of any error that settles; c^r keeps a ratio of 1. Short windows detect fast growth, and the longest detects 0.9%
+    per round. A small error is harmless and may jump tenfold, but must not grow steadily over 128 rounds. Because e
+    scales with lr^2, the history is reset when the learning rate rises, or falls by more than 10%.
 
-    Besides, copies that are farther from x than 0 is, e > ||x||^2, are lost if that lasts for four blocks or more while
-    e doubles beyond the rise of lr^2. As long as e does not grow nothing is wrong: parameters whose best values
-    are near 0 move by more than their own size, as in a regression on noise.
+    The guard also reports divergence if e > ||x||^2 for at least four blocks while e doubles beyond the rise of lr^2.
+    A large e that does not grow is not an error: parameters whose optimum is near 0 move by more than their own
+    magnitude, as in a regression on noise.
 
-    The history is a few dozen floats and is not meant to be saved: after a resume it takes four blocks to judge again.
+    The history is a few dozen floats and is not saved, so the guard needs four blocks after a resume.
 
-    On a ring of 8 workers, with e relative to ||x||^2 (`tests/theory` repeats most of it):
+    Measured on a ring of 8 workers, with e relative to ||x||^2 (`tests/theory` reproduces most of this):
 
-    | case | it speaks in round | e then |
+    | case | detected in round | e at detection |
     |---|---|---|
-    | gossip, top-10 % at gamma 0.35 (d = 50 to 200, 9 runs; turn at 135 to 320) | 320 to 650 | 1e-6 to 1e-3 |
-    | gossip, top-10 % at 0.4 / 0.5 (d = 400; turn at 134 / 76) | 280 / 192 | 0.02 / 1 |
-    | training, top-10 % at 0.7 / 1 | 72 / 56 | 0.5 / 3 |
+    | gossip, top-10% at gamma 0.35 (d = 50 to 200, 9 runs; e turns up at 135 to 320) | 320 to 650 | 1e-6 to 1e-3 |
+    | gossip, top-10% at 0.4 / 0.5 (d = 400; e turns up at 134 / 76) | 280 / 192 | 0.02 / 1 |
+    | training, top-10% at 0.7 / 1 | 72 / 56 | 0.5 / 3 |
     | training, blocks of 1/8 at 0.4 / 0.6 / 1 | 96 / 40 / 40 | about 2 |
-    | training, top-1 % at 0.2 / 0.5 | 344 / 70 | 1 / 2 |
-    | ... with a learning-rate warm-up of 100 rounds, the same | 68 to 171; top-1 % at 0.2: 379 | 1 to 3 |
+    | training, top-1% at 0.2 / 0.5 | 344 / 70 | 1 / 2 |
+    | the same with a learning rate warm-up of 100 rounds | 68 to 171; top-1% at 0.2: 379 | 1 to 3 |
 
-    False alarms: 4 in 720 stable runs of 800 rounds (8 compressors and gammas, 12 schedules, both orders, d = 40 and
-    400, the mean and one worker alone): two with five blocks to choose from, two with signs in gossip without training.
-    It needs 32 rounds at least: what explodes at once is at the size of ||x||^2 by then.
+    There were 4 false alarms in 720 stable runs of 800 rounds (8 compressors and gammas, 12 schedules, both orders,
+    d = 40 and 400, the mean and a single worker): two with only five blocks to sample from, and two with sign
+    compression in gossip without training. Detection takes at least 32 rounds, by which time an error that explodes
+    immediately has reached ||x||^2.
     """
 
-    SMALL: ClassVar = {1: 1e-2, 2: 1e-2, 4: 1e-6, 8: 1e-6}  # blocks in a quarter -> least e / ||x||^2 that counts
+    SMALL: ClassVar = {1: 1e-2, 2: 1e-2, 4: 1e-6, 8: 1e-6}  # blocks per quarter -> threshold of e / ||x||^2
     FOLD = 6.0
     KEPT, BEFORE = 0.8, 0.5
 
@@ -71,7 +72,7 @@ class GrowthGuard:
         self._beyond: list[tuple[float, float]] = []  # e and lr since e > ||x||^2: the first block and the last ones
 
     def update(self, error: float, scale: float, lr: float) -> str | None:
-        """One round: e, ||x||^2 and the sum of the learning rates; return what is wrong, if anything is."""
+        """Record one round's e, ||x||^2 and sum of learning rates; return a description of the problem, or None."""
         if not (math.isfinite(error) and math.isfinite(scale)):
             return f"||x - xhat||^2 is {error:g} and ||x||^2 is {scale:g}"
         self._peak = max(self._peak, scale)
@@ -119,40 +120,42 @@ class GrowthGuard:
 
 
 class AutoGamma:
-    """Raises gamma while the error stays where it is, and halves it when the error grows.
+    """Tunes gamma: raises it while the public copies' error is steady, and halves it when the error grows.
 
-    Called after every block with means over its rounds and over all workers, so that all take the same decision. With
-    y = log e, log(1e-6 ||x||^2) at least (below that nothing is worth a reaction), and `usual` following y slowly:
+    It is called after every block with means over the block's rounds and over all workers, so that all workers decide
+    alike. Let y = log e, with a floor of log(1e-6 ||x||^2) below which errors are ignored, and let `usual` track y
+    slowly:
 
-        y > usual + log 4       the error has grown fourfold: gamma <- gamma / 2, which is also the ceiling from now on
-        y <= last + log 1.05    quiet: gamma <- 1.25 gamma, up to the ceiling; but not while e > ||x||^2 / 10
-        else                    wait
+        y > usual + log 4       the error has grown fourfold: gamma <- gamma / 2, which also becomes the ceiling
+        y <= last + log 1.05    quiet: gamma <- 1.25 gamma, up to the ceiling, unless e > ||x||^2 / 10
+        otherwise               keep gamma
 
-    `usual` rises by 1 % per block at most, so that a slow change of the gradients is no growth, and falls by 10 % at
-    most, so that it is no growth when the error comes back to where it was. The ceiling rises by 2 % per block: what
-    was found in a bad moment is tried again. A rising learning rate makes the error rise, so nothing is decided then.
-    Where the copies start from x, at the beginning and after an exact average, the error shoots up while the workers
-    part: nothing is compared until the first quiet block, except with ||x||^2. The start is the floor and has to be
-    safe.
+    `usual` rises by at most 1% per block, so that a slow change in the gradients does not count as growth. It falls by
+    at most 10%, so that a return to an earlier level does not count either. The ceiling rises by 2% per block, so that
+    a gamma that failed during a transient is tried again. No decision is made while the learning rate rises, because
+    that raises the error. When the copies are reset to x, at the start and after an exact average, the error rises
+    sharply as the workers drift apart, so until the first quiet block it is compared only with ||x||^2.
 
-    On a ring of 8 workers, from the theory's gamma, 1500 rounds, order of the paper; errors relative to ||x||^2:
+    Measured on a ring of 8 workers for 1500 rounds with `order="paper"`, starting from the theoretical gamma. Errors
+    are relative to ||x||^2:
 
-    | | sign | top-10 % | blocks, 1/8 | top-1 % |
+    | | sign | top-10% | blocks, 1/8 | top-1% |
     |---|---|---|---|---|
     | training: gamma after 300 rounds / at the end | 1 / 1 | 0.31 / 0.41 | 0.13 / 0.24 | 0.02 / 0.14 |
-    | ... times the theory's | 80 | 230 | 106 | 780 |
-    | ... consensus error; with the theory's gamma | 0.010; 0.55 | 0.045; 0.79 | 0.09; 0.77 | 0.16; 0.85 |
+    | ... relative to the theoretical gamma | 80 | 230 | 106 | 780 |
+    | ... consensus error; with the theoretical gamma | 0.010; 0.55 | 0.045; 0.79 | 0.09; 0.77 | 0.16; 0.85 |
     | ... largest e after round 200 | 0.002 | 0.02 | 0.15 | 0.32 |
-    | gossip alone: gamma at the end | 0.05 (up to 1 on the way) | 0.10 | 0.30 | 0.016 |
-    | ... consensus error; with the theory's gamma | 1e-3; 0.09 | 9e-5; 42 | 2e-9; 32 | 12; 250 |
+    | gossip only: gamma at the end | 0.05 (temporarily up to 1) | 0.10 | 0.30 | 0.016 |
+    | ... consensus error; with the theoretical gamma | 1e-3; 0.09 | 9e-5; 42 | 2e-9; 32 | 12; 250 |
 
-    The fresh order, rings of 3 and 16, the complete graph of 4, learning-rate warm-up, cosine decay and restarts look
-    alike. It ends *at* the edge and touches it now and then: after a warm restart of the learning rate e of the blocks
-    was 2 for a while. For a margin, take half of what it finds as a fixed gamma.
+    Results are similar with `order="fresh"`, rings of 3 and 16, the complete graph of 4, learning rate warm-up, cosine
+    decay and restarts. gamma settles *at* the stability limit and occasionally crosses it: after a warm restart of the
+    learning rate, e was 2 for a while with the block compressor. For a safety margin, use half of the tuned value as a
+    fixed gamma.
 
     Args:
-        start: the first and the smallest gamma.
-        state: `state` of another object, to go on exactly where it stopped.
+        start: The initial and minimum gamma, which must be stable.
+        state: The `state` of another instance, to resume exactly where it stopped.
     """
 
     RAISE = 1.25
@@ -169,11 +172,11 @@ class AutoGamma:
 
     @property
     def state(self) -> str:
-        """All that must survive, as text: gamma;ceiling;usual;last;lr."""
+        """The state to save, as the string "gamma;ceiling;usual;last;lr"."""
         return ";".join(map(repr, (self.gamma, self.ceiling, self.usual, self.last, self.lr)))
 
     def update(self, error: float, scale: float, lr: float) -> float:
-        """One block: mean e, mean ||x||^2, and the sum of the learning rates; return gamma of the next block."""
+        """Record one block's mean e, mean ||x||^2 and sum of learning rates; return the next block's gamma."""
         finite = math.isfinite(error) and math.isfinite(scale)
         y = math.log(max(error, self.SMALL * scale, 1e-300)) if finite else math.inf
         rising, self.lr = lr > self.lr, lr
@@ -192,5 +195,5 @@ class AutoGamma:
         return self.gamma
 
     def restart(self) -> None:
-        """The copies have restarted from x: what comes now cannot be compared with what was."""
+        """Forget the usual error level, because the public copies were reset to x."""
         self.usual = math.inf

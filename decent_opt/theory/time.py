@@ -5,12 +5,13 @@
     a blocking round            t = step + (transfer + codec) / p
     an overlapped round, FSDP   t = max(step, transfer / p) + codec / p
 
-    transfer = bytes / rate + (messages one after the other) latency       of an all-reduce: `collectives`
-    codec    = processor time to encode, decode and mix, counted in copies of the model
+    transfer = bytes / rate + (sequential messages) latency       for an all-reduce, see `collectives`
+    codec    = compute time to encode, decode and mix, counted in copies of the model
 
-Bytes are those that leave a host through its network card, whichever of its ranks sends them. Plain arithmetic on
-floats: no tensors and no torch. "Measured" means: 4 emulated hosts on two cores, 5.0 million float32 parameters, a step
-of 0.275 s whose computation sleeps, links of 100 Mbit/s (1 ms one way) and 1 Gbit/s (0.2 ms); `benchmarks/speed.py`.
+Bytes are those that leave a host through its network card, summed over its ranks. This module uses only floats and does
+not import torch. "Measured" refers to `benchmarks/speed.py`: 4 emulated hosts on two cores, 5.0 million float32
+parameters, 0.275 s of simulated compute (a sleep) per step, and links of 100 Mbit/s (1 ms one way) and 1 Gbit/s
+(0.2 ms).
 """
 
 from __future__ import annotations
@@ -24,11 +25,12 @@ from decent_opt.theory.collectives import Group, all_reduce
 FLOAT32 = 4  # bytes
 BFLOAT16 = 2
 
-# Payload over nominal rate. Headers leave 0.956 (1448 of 1514 bytes); rounds and all-reduces got 0.86 to 0.90 of
-# 100 Mbit/s, measured. So did NCCL of 100 Gbit/s InfiniBand (Oneflow-Inc/DLPerf, BERT on 4 hosts of 8 V100).
+# Payload throughput relative to nominal bandwidth. Headers leave 0.956 (1448 of 1514 bytes), and we measured 0.86 to
+# 0.90 for rounds and all-reduces at 100 Mbit/s. NCCL reaches the same on 100 Gbit/s InfiniBand (Oneflow-Inc/DLPerf,
+# BERT on 4 hosts of 8 V100).
 LINK_SHARE = 0.87
 
-# Bytes per second through a host's sockets, however fast its card is: 16 hosts of 8 V100 on 100 Gbit/s, without RDMA
+# The limit of a host's sockets in bytes per second, with any NIC: 16 hosts of 8 V100 at 100 Gbit/s without RDMA
 # (tutorials.baguasys.com/benchmark, PyTorch-DDP). NCCL_NSOCKS_PERTHREAD and NCCL_SOCKET_NTHREADS can raise it.
 SOCKETS = 2.9e9
 
@@ -37,12 +39,12 @@ SOCKETS = 2.9e9
 BUCKET = 25 * 2**20
 FORWARD = 1 / 3
 
-# Bytes per second at which a model is copied. One core: 5.0 million float32 in 3.8 ms, measured. A GPU: half of the
-# 600 GB/s of its memory (an A10's data sheet; a copy reads and writes), not measured.
+# Copy throughput in bytes per second. CPU: measured on one core, 5.0 million float32 values in 3.8 ms. GPU: not
+# measured; half of the 600 GB/s memory bandwidth in an A10's data sheet, because a copy reads and writes.
 CPU_COPIES, GPU_COPIES = 5.3e9, 300e9
 
-# Steps to DDP's loss double for each of these losses that a method ends above it: what one of 4 workers alone, with a
-# quarter of the data, ends higher is worth two of them (benchmarks/studies.py has it for each task).
+# The gap in final loss that doubles the steps needed to reach DDP's loss. One of 4 workers training alone on a quarter
+# of the data has a gap of two doublings (benchmarks/studies.py computes this for each task).
 PER_DOUBLING = 0.264
 
 
@@ -130,14 +132,14 @@ class Job:
 
 @dataclass(frozen=True)
 class Link:
-    """What connects a host with the others, and the ranks inside it.
+    """The network between hosts, and the interconnect inside a host.
 
     Attributes:
-        rate: bytes of payload per second that it sends while it receives as many.
-        latency: seconds that a short message takes, one way.
-        all_reduce_rate: the same as `rate` in an all-reduce, where that differs.
-        inside: bytes per second between the ranks of a host.
-        trees: may an all-reduce take a tree? NCCL's may, gloo has rings only.
+        rate: The payload throughput in bytes per second, in each direction at once.
+        latency: The one-way latency in seconds.
+        all_reduce_rate: The throughput of an all-reduce, if it differs from `rate`.
+        inside: The throughput between the ranks of a host, in bytes per second.
+        trees: Whether an all-reduce may use a tree. NCCL's may; gloo has only rings.
     """
 
     rate: float
@@ -150,7 +152,7 @@ class Link:
     def nominal(
         cls, bits: float, latency: float, inside: float = math.inf, rdma: bool = False, trees: bool = False
     ) -> Link:
-        """A link that is sold with so many bits per second; with RDMA all-reduces do not go through sockets."""
+        """Return the link for a nominal bandwidth in bits per second. With RDMA, all-reduces bypass the sockets."""
         payload = LINK_SHARE * bits / 8
         sockets = min(payload, SOCKETS)
         return cls(sockets, latency, payload if rdma else sockets, inside, trees)
@@ -158,12 +160,12 @@ class Link:
 
 @dataclass(frozen=True)
 class Processor:
-    """What encodes and decodes.
+    """The device that encodes and decodes messages.
 
     Attributes:
-        copies: bytes per second at which it copies a model.
-        crowd: workers per core, if they are more than one: rounds that wait have all of them compute at once.
-        memory: bytes of a GPU; infinite for a CPU.
+        copies: The copy throughput in bytes per second.
+        crowd: The number of workers per core, at least 1. In a blocking round, all of them compute at once.
+        memory: The GPU's memory in bytes; infinite for a CPU.
     """
 
     copies: float = GPU_COPIES
@@ -178,19 +180,20 @@ class Processor:
 
 @dataclass(frozen=True)
 class Exchange:
-    """What a worker does besides training.
+    """The communication pattern of a method.
 
     Attributes:
-        sent: bytes that leave its host in one exchange; of an all-reduce those of a ring.
-        messages: how many, or how many all-reduces, have to follow one another.
-        codec: processor time, in copies of the model.
-        when: "backward": during DDP's backward pass; "waits": after the step; "hides": during the next steps.
-        period: steps per exchange.
-        all_reduce: is it one?
-        group: of an all-reduce, the ranks that take part; None: all.
-        bucket: bytes of the model that are sent at once, where the next ones wait for them.
-        in_step: workers that begin their steps at the same time, because DDP averages gradients among them.
-        same_backend: whether its messages use the backend of DDP's all-reduce, and with it RDMA, instead of sockets.
+        sent: The bytes that leave a host in one exchange. For an all-reduce, those of a ring.
+        messages: The number of sequential messages or all-reduces.
+        codec: The compute time, in copies of the model.
+        when: "backward" overlaps with DDP's backward pass, "waits" blocks after the step, and "hides" overlaps with the
+            following steps.
+        period: The steps per exchange.
+        all_reduce: Whether the exchange is an all-reduce.
+        group: The ranks that take part in an all-reduce, or None for all.
+        bucket: The bytes of the model per bucket, if buckets are sent sequentially.
+        in_step: The number of workers that run in lockstep because DDP averages gradients among them.
+        same_backend: Whether its messages use the backend of DDP's all-reduce, and with it RDMA, instead of sockets.
     """
 
     sent: float
@@ -206,9 +209,9 @@ class Exchange:
 
 
 def seconds_per_step(job: Job, link: Link, processor: Processor, exchange: Exchange) -> float:
-    """The mean time of a training step; see the formulas above."""
+    """Return the mean time of a training step, using the formulas in the module's docstring."""
     codec = exchange.codec * job.nbytes / processor.copies
-    if exchange.when == "hides":  # workers get out of step with each other, and seldom compute at once
+    if exchange.when == "hides":  # workers drift out of lockstep, so they rarely encode at the same time
         codec *= max(1.0, processor.crowd * exchange.in_step / job.workers)
         return with_rounds(job.step, transfer(job, link, exchange), codec, exchange.period, hides=True)
     codec *= processor.crowd
@@ -222,18 +225,18 @@ def seconds_per_step(job: Job, link: Link, processor: Processor, exchange: Excha
 
 
 def with_rounds(step: float, way: float, codec: float, period: int, hides: bool) -> float:
-    """The mean time of a step where every `period`-th one begins a round.
+    """Return the mean step time if a round starts every `period` steps.
 
     Args:
-        way: seconds that its messages take.
-        codec: seconds that the processor takes for it.
-        hides: do messages travel during the next steps?
+        way: The transfer time of a round in seconds.
+        codec: The compute time of a round in seconds.
+        hides: Whether the transfer overlaps with the following steps.
     """
     return (max(step, way / period) if hides else step + way / period) + codec / period
 
 
 def transfer(job: Job, link: Link, exchange: Exchange, parts: float = 1.0) -> float:
-    """Seconds until a part of an exchange is there."""
+    """Return the transfer time in seconds of one of `parts` equal parts of an exchange."""
     sent = exchange.sent / parts
     if not exchange.all_reduce:
         rate = (link.all_reduce_rate or link.rate) if exchange.same_backend else link.rate
@@ -244,8 +247,8 @@ def transfer(job: Job, link: Link, exchange: Exchange, parts: float = 1.0) -> fl
 
 
 def steps_to_equal_loss(excess: float, per_doubling: float = PER_DOUBLING) -> float:
-    """Steps to DDP's loss over DDP's steps, for a method that ends so much higher after equal steps.
+    """Return the steps to DDP's loss, relative to DDP, of a method whose loss is `excess` higher after equal steps.
 
-    The loss falls with the logarithm of the steps, on the line through DDP and one worker alone.
+    The loss is assumed to fall linearly in the logarithm of the steps, on the line through DDP and a single worker.
     """
     return float(2 ** (excess / per_doubling))
