@@ -549,7 +549,7 @@ def warnings(rank: int) -> list[str]:
 def test_warns_of_what_does_not_pay(ranks: RankPool) -> None:
     (dear,), *others = ranks.run(warnings, 3)
     assert dear.startswith("block_sparse_hook sends ")
-    assert dear.endswith("tau = 0.9 with aggregation 'gather' does not reduce traffic with 3 workers")
+    assert dear.endswith("tau = 0.9 with aggregation 'gather' does not reduce traffic with 3 workers.")
     assert others == [[], []]
 
 
