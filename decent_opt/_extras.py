@@ -1,4 +1,4 @@
-"""Whoever lacks a package that a part of decent_opt needs is told the command that installs it."""
+"""Add the install command to the import error when a module of decent_opt needs a missing optional dependency."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _EXTRAS = {
 
 
 class _Missing(MetaPathFinder):
-    """Stands behind all other finders, so it is asked only for what nobody has found."""
+    """The last finder in `sys.meta_path`, which is consulted only for modules that are not installed."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -38,7 +38,7 @@ class _Missing(MetaPathFinder):
 
 
 def _importer() -> str:
-    """The module whose import statement is running; "" where somebody only asks whether there is such a module."""
+    """Return the name of the importing module, or "" if the caller only checks whether a module exists."""
     frame = sys._getframe(2)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("importlib"):
         if frame.f_globals["__name__"] == "importlib.util":
@@ -48,5 +48,5 @@ def _importer() -> str:
 
 
 def name_missing_extras() -> None:
-    """Called once, when the package is imported."""
+    """Install the import hook. The package calls this once, on import."""
     sys.meta_path.append(_Missing())

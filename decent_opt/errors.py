@@ -1,26 +1,26 @@
-"""The errors that decent_opt raises on purpose. Each message is one sentence a user can act on."""
+"""The exceptions of decent_opt. Each message tells the user what is wrong and what to change."""
 
 from __future__ import annotations
 
 
 class DecentError(RuntimeError):
-    """Base class of everything that decent_opt raises on purpose."""
+    """Base class of all exceptions of decent_opt."""
 
 
 class ConfigError(DecentError, ValueError):
-    """A value that a user gave is not allowed; the message names the field, the value and what is allowed."""
+    """An option or argument is invalid. The message names the field, the accepted values and the given value."""
 
 
 class Disagreement(ConfigError):
-    """The ranks were configured differently, or one of them refused its configuration; raised on every rank."""
+    """The ranks' configurations differ, or one rank's configuration is invalid. It is raised on every rank."""
 
 
 class PeerLost(DecentError):
-    """A peer did not take part in an exchange in time, or what came from it cannot be used.
+    """A peer did not respond in time, or sent an unusable message.
 
     Attributes:
-        rank: the peer's rank in the transport, or None where a collective does not tell who is missing.
-        round: the round in which it was missed.
+        rank: The peer's rank in the transport, or None if a collective does not reveal which rank is missing.
+        round: The round in which the peer was lost.
     """
 
     def __init__(self, message: str, *, rank: int | None, round: int) -> None:
@@ -29,16 +29,16 @@ class PeerLost(DecentError):
         self.round = round
 
     def __reduce__(self) -> tuple[object, ...]:
-        # Exceptions with keyword-only arguments do not pickle by themselves, and errors cross processes in tests.
+        # Exceptions with keyword-only arguments cannot be pickled by default, and errors cross processes in tests.
         return _rebuild_peer_lost, (str(self), self.rank, self.round)
 
 
 class NotFinite(DecentError):
-    """Parameters were infinite or NaN at a round, and `on_nonfinite="raise"` asks to stop there.
+    """A round found infinite or NaN parameters, and `on_nonfinite="raise"` is set.
 
     Attributes:
-        names: of this rank's parameters; empty where it is another rank that has them.
-        round: the round in which it was found.
+        names: The affected parameters of this rank. It is empty if only other ranks are affected.
+        round: The round that found them.
     """
 
     def __init__(self, message: str, names: list[str], round: int) -> None:

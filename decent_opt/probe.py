@@ -1,9 +1,9 @@
-"""Measure the links between hosts and inside them, and the cost of our messages here, and plan with them.
+"""Measure the network between and inside hosts and the cost of compression, and recommend a method.
 
     torchrun --nproc-per-node 4 -m decent_opt.probe --parameters 250M --step 0.5
 
-Start it as the training will be started, on the same machines. Every rank takes part, and the first one prints. It
-takes seconds, and never more than a minute: messages grow until one takes a second, or has 64 MB.
+Launch it like the training job, on the same machines. All ranks take part, and rank 0 prints the result. It usually
+takes seconds and at most a minute: the message size grows until an exchange takes a second or reaches 64 MB.
 """
 
 from __future__ import annotations
@@ -37,23 +37,23 @@ from decent_opt.theory.plan import plan
 from decent_opt.theory.time import Job, Link, Processor
 from decent_opt.topology import make_topology
 
-ALL_IN_ALL = 60.0  # seconds; then the process ends, whatever it waits for
+ALL_IN_ALL = 60.0  # seconds until the process exits, even if it is blocked
 ONE_WAIT = 20.0  # seconds that a rank waits for another
-SMALLEST, LARGEST = 2**14, 2**26  # bytes of a message
-LONG_ENOUGH = 1.0  # seconds of an exchange whose rate is believed
+SMALLEST, LARGEST = 2**14, 2**26  # message sizes in bytes
+LONG_ENOUGH = 1.0  # seconds that an exchange must take for a reliable bandwidth
 SHORT_MESSAGES = 20
-MATRIX = (2048, 2048)  # what is encoded to measure the codec
-COPIES = 10  # one after the other: starting a single one would count for much on a GPU
+MATRIX = (2048, 2048)  # the shape of the tensor on which the codec is timed
+COPIES = 10  # timed together, because launch overhead would dominate a single copy on a GPU
 
 
 @dataclass(frozen=True)
 class Measurement:
-    """What was measured.
+    """The results of the probe.
 
     Attributes:
-        link: between hosts; between ranks where all are on one machine.
-        codec: seconds that a round of signs for `MATRIX` takes the device that trains, waits left out.
-        copy: seconds to copy `MATRIX`.
+        link: The network between hosts, or between ranks if all are on one machine.
+        codec: The seconds of compute on the training device for one 1-bit round of `MATRIX`, excluding waits.
+        copy: The seconds to copy `MATRIX`.
     """
 
     link: Link
@@ -62,10 +62,10 @@ class Measurement:
 
 
 def measure(transport: Transport, device: torch.device, ranks: int = 1) -> Measurement:
-    """Measure the links, then the codec; collective. All ranks get the times of the slowest.
+    """Measure the network and then the codec. This is a collective, and all ranks get the slowest rank's times.
 
     Args:
-        ranks: of a host, numbered one after the other. All of them send at once, each to its counterparts elsewhere.
+        ranks: The number of consecutive ranks per host. They all send at once, to their counterparts on other hosts.
     """
     everyone = Group(transport.size // ranks, ranks)
     host, place = divmod(transport.rank, ranks)
@@ -73,8 +73,8 @@ def measure(transport: Transport, device: torch.device, ranks: int = 1) -> Measu
     senders, receivers = ([peer * ranks + place for peer in side] for side in (peers.receive, peers.send))
 
     def exchange(nbytes: int) -> Callable[[], None]:
-        """What a round does: messages to all neighbours and from them, at once."""
-        outgoing = torch.zeros(nbytes, dtype=torch.uint8)  # in host memory, by which rounds send
+        """Return a function that exchanges messages with all neighbors at once, as a round does."""
+        outgoing = torch.zeros(nbytes, dtype=torch.uint8)  # rounds send from host memory
         incoming = {peer: torch.zeros_like(outgoing) for peer in senders}
 
         def run() -> None:
@@ -86,10 +86,10 @@ def measure(transport: Transport, device: torch.device, ranks: int = 1) -> Measu
         return max(cast(list[float], transport.gather(seconds)))
 
     def timed(run: Callable[[], object], times: int = 1) -> float:
-        """Seconds of one run; of two tries the better, as the first may have to connect."""
+        """Return the seconds per call in the faster of two trials, since the first may have to connect."""
         tries = []
         for _ in range(2):
-            transport.gather(None)  # all begin together
+            transport.gather(None)  # a barrier
             began = time.perf_counter()
             for _ in range(times):
                 run()
@@ -97,7 +97,7 @@ def measure(transport: Transport, device: torch.device, ranks: int = 1) -> Measu
             tries.append(slowest(time.perf_counter() - began) / times)
         return min(tries)
 
-    # A rank sends its next message when it has its neighbours' last one, so each takes the link's latency.
+    # A rank sends a message only after receiving its neighbors' previous ones, so each exchange takes one latency.
     latency = timed(exchange(8), SHORT_MESSAGES)
     nbytes = SMALLEST
     while (seconds := timed(exchange(nbytes))) < LONG_ENOUGH and nbytes < LARGEST:
@@ -116,11 +116,11 @@ def measure(transport: Transport, device: torch.device, ranks: int = 1) -> Measu
 
 
 def _measure_codec(transport: Transport, device: torch.device) -> tuple[float, float]:
-    """Seconds of a round of signs for `MATRIX`, and of a copy of it."""
+    """Return the seconds of one 1-bit round of `MATRIX`, and the seconds to copy it."""
 
     def now() -> float:
         if device.type == "cpu":
-            return time.thread_time()  # stands still while the thread waits
+            return time.thread_time()  # excludes the time that the thread waits
         torch.cuda.current_stream(device).synchronize()
         return time.perf_counter()
 
@@ -129,7 +129,7 @@ def _measure_codec(transport: Transport, device: torch.device) -> tuple[float, f
     gossip = CompressedGossip(transport, make_topology(DEFAULT_EXCHANGE["topology"], transport.size), x.nbytes)
     parts = gossip.cut([Mixable(x, copy, pull, make_compressor("sign"))])
     rounds, copies = [], []
-    for round in range(4):  # the first one warms up, and is never the fastest
+    for round in range(4):  # the first is a warmup and never the fastest
         began = now()
         gossip.send(parts, round)
         sent = now()
@@ -146,7 +146,7 @@ def _measure_codec(transport: Transport, device: torch.device) -> tuple[float, f
 
 
 def _let_arrive(transport: Transport, gossip: CompressedGossip, device: torch.device) -> None:
-    """A GPU's clock goes on while messages travel, so they do it between two of its times."""
+    """On a GPU, wait for the messages outside the timed sections, whose wall-clock times would include the transfer."""
     thread = getattr(transport, "message_thread", None)
     if device.type != "cpu" and thread is not None:
         gossip.receive_in_thread()
@@ -155,16 +155,16 @@ def _let_arrive(transport: Transport, gossip: CompressedGossip, device: torch.de
 
 
 def _finish(device: torch.device) -> None:
-    """Wait until the device has done all that it was given."""
+    """Wait until the device has finished all queued work."""
     if device.type == "cuda":
         torch.cuda.synchronize(device)
 
 
 def _joined() -> torch.device:
-    """Join the others that torchrun has started: over nccl where each rank has a GPU, else over gloo.
+    """Initialize the process group under torchrun, with NCCL if every rank has a GPU and with gloo otherwise.
 
     Raises:
-        ConfigError: there are no others.
+        ConfigError: If there is only one rank, or torchrun did not start it.
     """
     size = os.environ.get("WORLD_SIZE", "1")
     by_torchrun = {"RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys()
@@ -184,19 +184,19 @@ def _joined() -> torch.device:
 
 
 def ranks_of_a_host() -> int:
-    """As torchrun says; 1 where all are on one machine, or hosts differ: then each rank counts as a host."""
+    """Return torchrun's number of ranks per host, or 1 (each rank is a host) for a single machine or unequal hosts."""
     size, here = (int(os.environ.get(name, "1")) for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE"))
     return here if here < size and size % here == 0 else 1
 
 
 def _give_up() -> None:
-    # Some waits of nccl end for no time limit, so the process ends instead of the wait.
+    # Some NCCL waits ignore timeouts, so exit the process instead.
     _complain(f"the measurement timed out after {ALL_IN_ALL:g} s; a worker may be missing, or the link very slow")
     os._exit(1)
 
 
 def _complain(sentence: str) -> None:
-    """One sentence on stderr, as the other commands have it."""
+    """Print an error to stderr in the format of the other commands."""
     typer.echo(f"decent-opt: {sentence}", err=True)
 
 
@@ -218,18 +218,18 @@ def main(
     try:
         numbers, seconds, length = PARAMETERS.read(parameters), STEP.read(step), int(STEPS.read(steps))
         device = _joined()
-        torch.set_num_threads(1)  # a thread's own time does not show what others do for it
+        torch.set_num_threads(1)  # `thread_time` would miss the work of other threads
         transport = connect(timeout=ONE_WAIT)
         found = measure(transport, device, ranks_of_a_host())
         transport.close()
         dist.destroy_process_group()
-    except ConfigError as error:  # the same on all ranks of a machine, where somebody typed it
+    except ConfigError as error:  # all ranks of a machine get the same error, so only one prints it
         if first_here:
             _complain(str(error))
         raise typer.Exit(2) from None
-    except RuntimeError as error:  # what torch.distributed and our transport raise when a peer is missing
+    except RuntimeError as error:  # raised by torch.distributed and the transport when a peer is missing
         _complain(f"not all workers responded: {str(error).strip().partition(chr(10))[0]}")
-        os._exit(1)  # an ordinary end would have nccl wait for the others once more
+        os._exit(1)  # on a normal exit, NCCL would wait for the other ranks again
     deadline.cancel()
     if first:
         size, ranks = int(os.environ["WORLD_SIZE"]), ranks_of_a_host()
@@ -239,7 +239,7 @@ def main(
 
 
 def report(found: Measurement, job: Job, device: torch.device) -> None:
-    """Print what was measured, and the plan that follows from it."""
+    """Print the measurements and the plan that is based on them."""
     link, nbytes, several = found.link, 4 * MATRIX[0] * MATRIX[1], job.gpus_per_host > 1
     hosts = f", {job.hosts} hosts of {job.gpus_per_host}" if several else ""
     typer.echo(f"{job.workers} workers{hosts}, {device.type}; measured on the slowest worker:")

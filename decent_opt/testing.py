@@ -1,7 +1,7 @@
-"""Run one function on n ranks: real ones (processes, gloo) or virtual ones (threads of this process, loopback).
+"""Run a function on n ranks, either as processes (gloo) or as threads of this process (loopback).
 
-def work(rank, steps):              # importable: a function of a module, not a lambda
-    optimizer = PDSGDM(...)         # finds its transport by itself, the same code in both cases
+def work(rank, steps):              # must be importable: a module-level function, not a lambda
+    optimizer = PDSGDM(...)         # detects the transport, so the code is the same for both
     return result
 
 results = run_ranks(work, 4, backend="loopback", args=(10,))
@@ -45,14 +45,14 @@ _rng_lock = threading.Lock()
 
 
 class RankFailed(RuntimeError):
-    """A rank raised, died or did not answer in time.
+    """A rank raised an exception, died or timed out.
 
     Attributes:
-        reports: rank -> traceback as text, of every rank that did not return.
+        reports: The traceback of every rank that did not return, by rank.
     """
 
     def __init__(self, reports: dict[int, str]) -> None:
-        # A rank that lost its peer is a consequence: show causes first.
+        # `PeerLost` is a consequence of another rank's failure, so list the causes first.
         ranks = sorted(reports, key=lambda rank: ("PeerLost" in reports[rank], rank))
         summary = [f"rank {rank}: {reports[rank].strip().splitlines()[-1]}" for rank in ranks]
         details = [f"rank {rank}:\n{reports[rank]}" for rank in ranks]
@@ -68,18 +68,18 @@ def run_ranks(
     timeout: float = 120.0,
     patience: float = 15.0,
 ) -> list[Any]:
-    """Call `function(rank, *args)` on ranks 0 .. n-1 at once and return their results in rank order.
+    """Call `function(rank, *args)` on ranks 0 to n - 1 concurrently and return the results in rank order.
 
     Args:
-        function: for "gloo" it must be importable by name, and its arguments and result picklable.
-        n: number of ranks.
-        backend: "gloo" starts n processes with an initialised default process group; "loopback" starts n threads.
-        timeout: seconds for the whole call.
-        patience: seconds that processes still have when one of them has failed.
+        function: With "gloo", it must be importable by name, and its arguments and result must be picklable.
+        n: The number of ranks.
+        backend: "gloo" starts n processes with an initialized default process group. "loopback" starts n threads.
+        timeout: The time limit of the whole call, in seconds.
+        patience: The seconds that the other processes get to finish after one has failed.
 
     Raises:
-        RankFailed: with the traceback of each rank that failed.
-        ValueError: unknown backend.
+        RankFailed: If a rank fails. It contains the traceback of each failed rank.
+        ValueError: If the backend is unknown.
     """
     if backend == "loopback":
         return _run_threads(function, n, args, timeout)
@@ -119,7 +119,7 @@ def _run_threads(function: Function, n: int, args: Sequence[Any], timeout: float
 
     threads = [threading.Thread(target=work, args=(rank,), daemon=True, name=f"rank {rank}") for rank in range(n)]
     intra_op_threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # n ranks share the cores; one worker process has one as well
+    torch.set_num_threads(1)  # n ranks share the cores; worker processes also use one thread
     try:
         for thread in threads:
             thread.start()
@@ -134,16 +134,16 @@ def _run_threads(function: Function, n: int, args: Sequence[Any], timeout: float
 
 
 class RankPool:
-    """Processes that are started once and run many functions: starting a rank costs seconds, a call milliseconds.
+    """A pool of reusable rank processes. Starting a rank takes seconds, whereas a call takes milliseconds.
 
-    A call on n ranks sees a world of n ranks. When a call fails or runs out of time, the processes are replaced.
+    A call on n ranks sees a world size of n. If a call fails or times out, the processes are replaced.
 
     Args:
-        timeout: seconds for one call, unless it gives its own.
-        preload: modules that ranks are started with; a heavy one is then imported once, not by each rank. Only the
-            first pool of a process can choose.
-        patience: seconds that the others still have when one has failed: they notice it soon or never, unless they
-            are to go on without it.
+        timeout: The default time limit of a call, in seconds.
+        preload: Modules to import once in the fork server instead of in each rank. It only has an effect for the first
+            pool of a process.
+        patience: The seconds that the other ranks get to finish after one has failed. They notice a failure either
+            quickly or never, so raise it only if they should continue training without that rank.
     """
 
     def __init__(self, timeout: float = 120.0, preload: Sequence[str] = (), patience: float = 15.0) -> None:
@@ -172,7 +172,7 @@ class RankPool:
                 pipe.send((function, args, n, self._world[1], limit))
             results, reports = self._collect(n, limit)
         except BaseException:
-            self._stop()  # the answers that are still to come belong to nobody
+            self._stop()  # pending results would be mistaken for those of the next call
             raise
         if reports:
             self._stop()
@@ -195,7 +195,7 @@ class RankPool:
             self._store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         for rank in range(len(self._processes), n):
             ours, theirs = self._context.Pipe()
-            # No daemon, which could not start a DataLoader's workers.
+            # Not a daemon, because daemons cannot start DataLoader workers.
             process = self._context.Process(target=_serve, args=(rank, theirs, self._store.port))
             process.start()
             theirs.close()
@@ -226,12 +226,12 @@ class RankPool:
 
     def _stop(self, patience: float = 0.0) -> None:
         for pipe in self._pipes:
-            pipe.close()  # an idle rank leaves by itself when it reads the end of its pipe
+            pipe.close()  # an idle rank exits when its pipe is closed
         deadline = time.monotonic() + patience
         for process in self._processes:
             process.join(max(0.0, deadline - time.monotonic()))
             process.kill()
-            process.join(60)  # killed, so it ends; on a busy machine not at once
+            process.join(60)  # on a busy machine, a killed process can take a while to exit
             process.close()
         self._processes, self._pipes, self._world = [], [], None
 
@@ -245,10 +245,10 @@ def _serve(rank: int, pipe: Connection, port: int) -> None:
         parent.join()
         os._exit(1)
 
-    # A rank may sit in a wait of gloo when its parent is killed.
+    # A rank may be blocked in gloo when its parent is killed.
     threading.Thread(target=leave_with_parent, daemon=True).start()
     torch.set_num_threads(1)
-    gc.freeze()  # what is imported by now stays; the Trainer collects garbage in every run, and would look through it
+    gc.freeze()  # the Trainer collects garbage in every run, and would otherwise scan all imported modules
     if sys.platform == "linux":
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
@@ -266,7 +266,7 @@ def _serve(rank: int, pipe: Connection, port: int) -> None:
                 prefixed = dist.PrefixStore(f"world{world}", store)
                 limit_delta = timedelta(seconds=limit)
                 dist.init_process_group("gloo", store=prefixed, rank=rank, world_size=size, timeout=limit_delta)
-                # A function may end this world at once; one that is still connecting would take it for a failure.
+                # A function may destroy the group immediately, which would fail ranks that are still connecting.
                 if prefixed.add("connected", 1) == size:
                     prefixed.set("all are connected", "")
                 prefixed.wait(["all are connected"], limit_delta)

@@ -1,6 +1,6 @@
-"""Compressors: vectors to bytes and back. They know of no process, no round and no optimizer.
+"""Compressors, which encode vectors as bytes and decode them, independently of processes, rounds and optimizers.
 
-`make_compressor` turns a name with options into a `Compressor`; `register` adds one.
+`make_compressor` builds a `Compressor` from a name with options, and `register` adds a custom one.
 """
 
 from __future__ import annotations

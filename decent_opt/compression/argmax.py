@@ -1,7 +1,8 @@
-"""Argmax: of every 31 elements the place and the sign of the largest, in 6 bits.
+"""Argmax compression: the index and sign of the largest of every 31 elements, in 6 bits.
 
-It keeps more of a vector for each bit than signs do, and needs no sorting as top-k does. A chunk is read as 31 rows of
-128 columns, and a column is a group: neighbours, which tend to be large together, do not compete.
+It preserves more of a vector per bit than sign compression, and needs no sorting, unlike top-k. A chunk is viewed as 31
+rows of 128 columns, and each column is a group. Adjacent elements, which tend to be large together, thus do not
+compete.
 """
 
 from __future__ import annotations
@@ -22,19 +23,20 @@ from decent_opt.native import cpu
 
 ROWS, COLUMNS = 31, 128  # as in native/kernels.c
 CHUNK = ROWS * COLUMNS
-NOTHING, NEGATIVE = 31, 32  # of a code, which is else a row
+NOTHING, NEGATIVE = 31, 32  # special values of a code, which is otherwise a row index
 
 
 @register
 @dataclass(frozen=True)
 class ArgMax(Compressor):
-    """Q(x) = scale sign(x) at the largest |x| of each column, the first among equals, and 0 elsewhere.
+    """Q(x) = scale sign(x) at the largest |x| of each column (the first in a tie), and 0 elsewhere.
 
-    A column says nothing if its largest is at most half the mean of the chunk's largest ones, so 0 stays 0. The scale
-    is the mean of the others. Contractive: they hold the largest of all and half of the sum, so delta >= 1 / (2 chunk).
+    A column is dropped if its maximum is at most half the mean of the chunk's column maxima, so zeros stay zero. The
+    scale is the mean of the remaining maxima. Q is contractive: they include the overall maximum and half of the sum,
+    so delta >= 1 / (2 chunk).
 
-    Wire: scales, one per chunk, in float32 (float64 for float64), then four codes in three bytes: 0.2 bits per element.
-    The last chunk has as few columns, in fours, as hold it.
+    Wire format: one scale per chunk in float32 (float64 for float64), then four codes per three bytes, which is 0.2
+    bits per element. The last chunk has the smallest multiple of four columns that fits it.
     """
 
     name: ClassVar[str] = "argmax"
@@ -78,7 +80,7 @@ class ArgMax(Compressor):
 
     @property
     def gamma(self) -> float:
-        return 0.06  # that of top-k with this share
+        return 0.06  # the value of top-k at the same density
 
 
 def _sections(numel: int, dtype: torch.dtype) -> tuple[tuple[int, torch.dtype], ...]:
@@ -86,7 +88,7 @@ def _sections(numel: int, dtype: torch.dtype) -> tuple[tuple[int, torch.dtype], 
 
 
 def _cut(message: Tensor, x: Tensor) -> tuple[Tensor, Tensor]:
-    """Scales and bytes. Compiled code would go on behind the end of a short message."""
+    """Split a message into scales and codes. Check its length, since compiled code would read past the end."""
     sections = _sections(len(x), x.dtype)
     if len(message) < (needed := wire.length(*sections)):
         raise DecentError(f"an argmax message must have {needed} bytes for {len(x)} elements, got {len(message)}")
@@ -95,7 +97,7 @@ def _cut(message: Tensor, x: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _pieces(x: Tensor, message: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor, int]]:
-    """(elements, scales, bytes, columns) of all whole chunks, and of the last one if it is shorter."""
+    """Yield (elements, scales, bytes, columns) for all full chunks together, then for a shorter last chunk."""
     scales, packed = _cut(message, x)
     whole = len(x) // CHUNK
     end = whole * COLUMNS // 4 * 3
@@ -106,7 +108,7 @@ def _pieces(x: Tensor, message: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor
 
 
 def _regroup(numbers: Tensor, bits: int, into: int) -> Tensor:
-    """Numbers of so many bits as numbers of another length, the lowest first in each word of 24 bits."""
+    """Repack `bits`-bit integers as `into`-bit integers, least significant first within each 24-bit word."""
     words = (numbers.reshape(-1, 24 // bits) << torch.arange(0, 24, bits, device=numbers.device)).sum(1, keepdim=True)
     return (words >> torch.arange(0, 24, into, device=numbers.device)).bitwise_and_(2**into - 1).view(-1)
 

@@ -1,4 +1,4 @@
-"""Blocks: a flat vector cut into m contiguous pieces, some of which are packed into a message and added elsewhere."""
+"""Partition a flat vector into m contiguous blocks, pack some of them into a message, and add them at the receiver."""
 
 from __future__ import annotations
 
@@ -13,44 +13,44 @@ from decent_opt.compression.base import Key
 
 
 def draw(key: Key, count: int, kept: int) -> Tensor:
-    """`kept` of `count` block numbers, uniformly without replacement, sorted; int64 on the CPU."""
-    # Drawn on the CPU, so that all kinds of devices find the same ones and the host knows them without asking.
+    """Sample `kept` of `count` block indices uniformly without replacement, as a sorted int64 tensor on the CPU."""
+    # Sampling on the CPU gives the same indices for all device types, and the host gets them without a synchronization.
     chosen = torch.zeros(count, dtype=torch.bool)
     chosen[torch.randperm(count, generator=key.generator())[:kept]] = True
     return chosen.nonzero().view(-1)
 
 
 def kept_of(count: int, share: float) -> int:
-    """k = max(1, round(share * m)); 0 where there are no blocks."""
+    """Return the number of blocks to keep, k = max(1, round(share * m)), or 0 if there are no blocks."""
     return min(count, max(1, round(share * count)))
 
 
 class Blocks(ABC):
-    """How a vector is cut. Chosen blocks are given as sorted block numbers, int64, on the CPU."""
+    """A partition of a vector into blocks. `chosen` is always a sorted int64 tensor of block indices on the CPU."""
 
     count: int
-    """m."""
+    """The number of blocks, m."""
 
     @abstractmethod
     def room(self, chosen: Tensor) -> int:
-        """Elements that these blocks take in a message."""
+        """Return the number of elements that the chosen blocks take in a message."""
 
     @abstractmethod
     def pack(self, x: Tensor, chosen: Tensor, out: Tensor) -> None:
-        """The blocks of x, (numel,), one after the other into `out`, (room,), rounded to the dtype of `out`."""
+        """Concatenate the chosen blocks of `x` into `out`, which has shape (room,), casting them to its dtype."""
 
     @abstractmethod
     def add_(self, acc: Tensor, chosen: Tensor, values: Tensor, weight: float = 1.0) -> None:
-        """acc, (numel,), gets weight times what `pack` made, in its place."""
+        """Add `weight` times the packed `values` to the chosen blocks of `acc`, which has shape (numel,)."""
 
 
 @dataclass(frozen=True)
 class EvenBlocks(Blocks):
-    """Blocks of one length; the last may be shorter, and its part of a message is filled up with zeros.
+    """Blocks of equal length. The last may be shorter, and is padded with zeros in a message.
 
     Attributes:
-        numel: elements of the vector.
-        length: of a block.
+        numel: The number of elements in the vector.
+        length: The number of elements per block.
     """
 
     numel: int
@@ -58,7 +58,7 @@ class EvenBlocks(Blocks):
 
     @classmethod
     def at_least(cls, count: int, numel: int, length: int) -> EvenBlocks:
-        """Blocks of this length, or as much shorter as it takes to have so many of them, as far as elements reach."""
+        """Return blocks of `length` elements, shortened (down to 1 element) if needed to get `count` blocks."""
         return cls(numel, max(1, min(length, numel // count)))
 
     @property
@@ -87,7 +87,7 @@ class EvenBlocks(Blocks):
             last.add_(rows[-1, : len(last)], alpha=weight)
 
     def _split(self, x: Tensor, chosen: Tensor) -> tuple[Tensor, Tensor, Tensor | None]:
-        """All full blocks as rows, which of them are chosen, and the short one if it is."""
+        """Return the full blocks as rows, the indices of the chosen ones, and the short last block if it is chosen."""
         full = self.numel // self.length
         end = full * self.length
         short = len(chosen) > 0 and int(chosen[-1]) >= full  # sorted: the short block is the last
@@ -97,10 +97,10 @@ class EvenBlocks(Blocks):
 
 @dataclass(frozen=True)
 class UnevenBlocks(Blocks):
-    """Blocks of given lengths: a block per tensor, or any other partition. For thousands of them use even ones.
+    """Blocks of given lengths, such as one per tensor. For thousands of blocks, use `EvenBlocks`.
 
     Attributes:
-        lengths: in elements, in order.
+        lengths: The number of elements in each block.
     """
 
     lengths: tuple[int, ...]

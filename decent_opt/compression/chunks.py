@@ -1,7 +1,7 @@
-"""How a flat vector is cut: into chunks that share a number (a scale), and these into segments that fit a cache.
+"""Partition a flat vector into chunks that share a scale, and group the chunks into segments that fit in a cache.
 
-Both follow from the layout and the chunk length alone, so they are part of a wire format. How many segments are
-computed at a time depends on the device, and is not.
+Both depend only on the layout and the chunk length, and are part of the wire format. The number of segments that are
+processed at once depends on the device and is not part of it.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from torch import Tensor
 
 from decent_opt.compression.base import Layout
 
-# Elements of a segment: 512 KiB of float32, a quarter of a core's second-level cache or less.
+# Elements of a segment: 512 KiB of float32, a quarter of a core's L2 cache or less.
 SEGMENT = 1 << 17
-# Elements worked on at a time. A CPU's calls are cheap, but not free: four segments halve their share and still mostly
-# stay in the cache. Other devices want few large calls.
+# Elements processed at once. On a CPU, four segments halve the call overhead and still mostly fit in the cache. Other
+# devices are fastest with few large calls.
 AT_ONCE_ON_CPU = 4 * SEGMENT
 AT_ONCE = 1 << 24
 # Signs are packed 32 to a word: a segment of whole words needs no padding.
@@ -26,14 +26,14 @@ WORD = 32
 
 @dataclass(frozen=True)
 class Stretch:
-    """Equal segments that follow one another.
+    """A sequence of consecutive segments of the same shape.
 
     Attributes:
-        start: their first element.
-        chunk: number of their first chunk.
-        segments: how many there are.
-        rows: chunks of a segment.
-        width: elements of a chunk.
+        start: The index of the first element.
+        chunk: The index of the first chunk.
+        segments: The number of segments.
+        rows: The number of chunks per segment.
+        width: The number of elements per chunk.
     """
 
     start: int
@@ -44,25 +44,25 @@ class Stretch:
 
     @property
     def size(self) -> int:
-        """Elements of one segment."""
+        """The number of elements per segment."""
         return self.rows * self.width
 
     @property
     def elements(self) -> slice:
-        """Where they stand in the vector."""
+        """The slice of the vector that the stretch covers."""
         return slice(self.start, self.start + self.segments * self.size)
 
     @property
     def chunks(self) -> slice:
-        """Where their chunks stand among all chunks."""
+        """The slice of all chunks that the stretch covers."""
         return slice(self.chunk, self.chunk + self.segments * self.rows)
 
 
 @lru_cache(maxsize=256)
 def stretches(layout: Layout, chunk: int) -> tuple[Stretch, ...]:
-    """All chunks of a vector: each of `chunk` elements at most, and of whole rows or an equal part of a row.
+    """Partition a vector into chunks of at most `chunk` elements, each of whole rows or an equal part of a row.
 
-    The last chunk of a run may be shorter; it is a stretch of its own.
+    The last chunk of a run may be shorter, and then forms its own stretch.
     """
     found: list[Stretch] = []
     start = number = 0
@@ -79,7 +79,7 @@ def stretches(layout: Layout, chunk: int) -> tuple[Stretch, ...]:
 
 @lru_cache(maxsize=256)
 def pieces(layout: Layout, chunk: int, device: str) -> tuple[Stretch, ...]:
-    """The same stretches, cut to what is worked on at a time; one segment at least."""
+    """Split the stretches into the pieces that are processed at once, each of at least one segment."""
     found: list[Stretch] = []
     for whole in stretches(layout, chunk):
         step = max(1, (AT_ONCE_ON_CPU if device == "cpu" else AT_ONCE) // whole.size)
@@ -97,19 +97,19 @@ def pieces(layout: Layout, chunk: int, device: str) -> tuple[Stretch, ...]:
 
 @lru_cache(maxsize=256)
 def table(layout: Layout, chunk: int) -> Tensor:
-    """The same stretches as numbers, for compiled code: (stretches, 3), int64: segments, rows, width."""
+    """Return the stretches as an int64 table for compiled code, with one row (segments, rows, width) each."""
     rows = [(stretch.segments, stretch.rows, stretch.width) for stretch in stretches(layout, chunk)]
     return torch.tensor(rows, dtype=torch.int64).view(-1, 3)
 
 
 def count(layout: Layout, chunk: int) -> int:
-    """How many chunks there are."""
+    """Return the number of chunks."""
     last = stretches(layout, chunk)[-1:]
     return last[0].chunks.stop if last else 0
 
 
 def longest(layout: Layout, chunk: int) -> int:
-    """Elements of the longest chunk; 1 for an empty vector."""
+    """Return the length of the longest chunk, or 1 for an empty vector."""
     return max((stretch.width for stretch in stretches(layout, chunk)), default=1)
 
 
@@ -117,12 +117,12 @@ def _width(row: int, chunk: int) -> int:
     if row <= chunk:
         return chunk // row * row
     fewest = -(-row // chunk)
-    # A few parts more are let pass for the sake of equal ones; a prime row is cut without regard to its ends.
+    # Accept a few extra parts if that makes them equal. If no such split exists, chunks ignore the row boundaries.
     return next((row // parts for parts in range(fewest, fewest + fewest // 4 + 2) if row % parts == 0), chunk)
 
 
 def _rows(width: int) -> int:
-    """Chunks of a segment: as many as fit, and whole words if that is possible."""
+    """Return the number of chunks per segment: as many as fit, filling whole words if possible."""
     rows = max(1, SEGMENT // width)
     step = next(n for n in (1, 2, 4, 8, 16, 32) if n * width % WORD == 0)
     return rows - rows % step or rows

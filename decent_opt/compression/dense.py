@@ -13,7 +13,7 @@ from decent_opt.compression import wire
 from decent_opt.compression.base import Compressor, Key, Layout, wide
 from decent_opt.compression.registry import register
 
-# Elements that are widened at a time: they stay in the cache, where a mixed-dtype addition would leave the fast path.
+# Elements upcast at once, few enough to stay in the cache. Adding mixed dtypes directly would take a slow path.
 AT_A_TIME = 1 << 18
 
 
@@ -47,7 +47,7 @@ class Identity(Compressor):
 class BFloat16(Compressor):
     """Q(x) = x rounded to bfloat16; 16 bits per element.
 
-    A value is off by 2^-8 of itself at most (half a unit in the last of 8 bits), so delta = 1 - 2^-16; below the
+    The relative error is at most 2^-8 (half a unit in the last of 8 bits), so delta = 1 - 2^-16; below the
     smallest normal of float32 the error is absolute.
     """
 
@@ -77,10 +77,10 @@ class BFloat16(Compressor):
 class Float16(Compressor):
     """Q(x) = s * (x / s rounded to float16), s = max|x| of the message; 16 bits per element and one scale.
 
-    Nothing becomes infinite, whatever its size. A value is off by 2^-11 of itself or, below 2^-14 s, by 2^-25 s; with
-    d elements ||Q(x) - x||^2 <= (2^-22 + d 2^-50) ||x||^2.
+    No value overflows, however large it is. The relative error is at most 2^-11; below 2^-14 s, the absolute error is
+    at most 2^-25 s. With d elements, ||Q(x) - x||^2 <= (2^-22 + d 2^-50) ||x||^2.
 
-    Wire: s in float32 (float64 for float64), then the elements.
+    Wire format: s in float32 (float64 for float64), then the elements.
     """
 
     name: ClassVar[str] = "fp16"
@@ -123,7 +123,7 @@ def _step(x: Tensor) -> int:
 
 
 def _widened(acc: Tensor, narrow: Tensor, dtype: torch.dtype) -> Iterator[tuple[Tensor, Tensor]]:
-    """Pieces of acc, and those of `narrow` in a wider dtype: one buffer, since a fresh one costs its page faults."""
+    """Yield matching pieces of `acc` and of `narrow` upcast to `dtype`. One buffer is reused to avoid page faults."""
     step = _step(acc)
     buffer = torch.empty(min(step, len(acc)), dtype=dtype, device=acc.device)
     for begin in range(0, len(acc), step):

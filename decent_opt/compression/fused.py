@@ -1,7 +1,7 @@
-"""Compressors that have kernels for a GPU: a launch or two for a vector, whatever it is made of.
+"""Compressors with fused GPU kernels, which need one or two launches per vector regardless of its layout.
 
-The same steps in torch are the reference. The first time that a process asks for the kernels of a compressor, both are
-tried on a small vector (`native.gpu.usable`).
+The torch code is the reference implementation. When a process first uses a compressor's kernels, they are compared with
+it on a small vector (`native.gpu.usable`).
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ CHUNK_BLOCK = 256  # elements that a program for one chunk processes at a time, 
 
 
 class Fused(Compressor):
-    """Each chunk of a vector has a scale, and each element a code of 1 to 8 bits. Messages are scales, then codes."""
+    """A compressor with one scale per chunk and 1 to 8 bits per element. A message has the scales, then the codes."""
 
     bits_per_element: ClassVar[int]
     chunk: int
 
     levels: int = 0
-    """Codes are whole numbers from 0 to 2 `levels`; 0: signs."""
+    """Codes are integers from 0 to 2 * `levels`. The value 0 selects sign compression."""
 
     gain: float = 1.0
-    """What the scale of a chunk is multiplied with."""
+    """The factor by which each chunk's scale is multiplied."""
 
     slope: float = 0.0
-    """What the elements of a chunk are multiplied with, over its scale, before they are rounded down."""
+    """Elements are multiplied by `slope` / scale before they are rounded down."""
 
     def encode(self, x: Tensor, layout: Layout, out: Tensor, key: Key) -> None:
         kernels = self.kernels(layout, x.dtype, x.device)
@@ -60,26 +60,26 @@ class Fused(Compressor):
 
     @abstractmethod
     def encode_in_torch(self, x: Tensor, layout: Layout, out: Tensor, key: Key) -> None:
-        """`encode`, the reference."""
+        """The reference implementation of `encode`."""
 
     @abstractmethod
     def decode_add_in_torch_(self, acc: Tensor, layout: Layout, message: Tensor, weight: float) -> None:
-        """`decode_add_`, the reference."""
+        """The reference implementation of `decode_add_`."""
 
     def noise(self, layout: Layout, key: Key, dtype: torch.dtype, device: torch.device) -> Tensor | None:
-        """What is added to the elements of any segment, from its first on, before they are rounded down."""
+        """Return the noise that is added before rounding down. Every segment reads it from the start."""
         return None
 
     def nbytes(self, layout: Layout, dtype: torch.dtype) -> int:
         return wire.length(*self._sections(layout, dtype))
 
     def cut(self, message: Tensor, layout: Layout, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-        """The scales and the codes in a message."""
+        """Split a message into its scales and its codes."""
         scales, codes = wire.cut(message, *self._sections(layout, dtype))
         return scales, codes
 
     def kernels(self, layout: Layout, dtype: torch.dtype, device: torch.device) -> Kernels | None:
-        """None where torch has to do it."""
+        """Return the kernels for this layout, or None if the torch code must be used."""
         if dtype != torch.float32 or not layout.numel or not gpu.usable(device, type(self)._alike):
             return None
         return _kernels(self, layout, device)
@@ -89,7 +89,7 @@ class Fused(Compressor):
         return (scales, torch.promote_types(dtype, torch.float32)), (packed, torch.uint8)
 
     def _bytes(self, elements: int) -> int:
-        """Bytes of the codes of one segment."""
+        """Return the size in bytes of one segment's codes."""
         return -(-elements * self.bits_per_element // 8)
 
     @classmethod
@@ -117,15 +117,15 @@ class Fused(Compressor):
         compressor.decode_add_in_torch_(copy, layout, reference, 0.75)
         compressor.decode_add_in_torch_(pull, layout, reference, 0.25)
         near = [a.isclose(b, rtol=1e-4, atol=1e-5) for a, b in zip(ours, (x, copy, pull), strict=True)]
-        return bool(torch.cat(near).float().mean() > 0.999)  # next to a level rounding decides
+        return bool(torch.cat(near).float().mean() > 0.999)  # values near a level may round either way
 
 
 class Kernels:
     """Launches Triton's kernels on vectors of one layout, which are lists of pieces. No method syncs with the device.
 
     Args:
-        compressor: the compressor Q.
-        layout: the layout of a whole vector.
+        compressor: The compressor Q.
+        layout: The layout of a whole vector.
     """
 
     def __init__(self, compressor: Fused, layout: Layout, device: torch.device) -> None:
@@ -250,14 +250,14 @@ def _segments(layout: Layout, chunk: int, planes: int, device: torch.device) -> 
 
 @gpu.cached_per_stream
 def _cuts(lengths: tuple[int, ...], device: torch.device, /) -> Tensor:
-    """Where each piece ends; then the pieces that hold the elements 0, SPAN, 2 SPAN ... and the last one."""
+    """Return the end of each piece, then the indices of the pieces with elements 0, SPAN, 2 SPAN, ... and the last."""
     ends = torch.tensor(lengths).cumsum(0)
     at = torch.arange(0, int(ends[-1]) + SPAN, SPAN).clamp_(max=int(ends[-1]) - 1)
     return torch.cat([ends, torch.searchsorted(ends, at, right=True)]).to(device, non_blocking=True)
 
 
 def _addresses(pieces: Sequence[Tensor]) -> Tensor:
-    """For each piece the address that element 0 of the vector would have if all lay as it does."""
+    """Return each piece's base address: its own address minus its byte offset in the vector."""
     begins = accumulate(map(Tensor.numel, pieces), initial=0)
     found = tuple(piece.data_ptr() - 4 * begin for piece, begin in zip(pieces, begins, strict=False))
     return gpu.table(found, torch.int64, pieces[0].device)
@@ -265,6 +265,6 @@ def _addresses(pieces: Sequence[Tensor]) -> Tensor:
 
 @lru_cache(maxsize=4096)
 def _lengths(compressor: Fused, layout: Layout) -> tuple[int, int]:
-    """The number of scales, and the bytes of the codes. A round asks a dozen times for each bucket."""
+    """Return the number of scales and the bytes of the codes. A round calls this a dozen times per bucket."""
     packed = sum(s.segments * compressor._bytes(s.size) for s in stretches(layout, compressor.chunk))
     return count(layout, compressor.chunk), packed

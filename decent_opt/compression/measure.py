@@ -1,4 +1,4 @@
-"""How fast a compressor is here, as a ratio to copying the same vector in the same run: 1 is the speed of a copy."""
+"""Measure a compressor's speed on this machine, relative to copying the same vector in the same run."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from decent_opt.compression.base import Compressor, Key, Layout
 
 @dataclass(frozen=True)
 class Speed:
-    """Seconds of the fastest of some interleaved runs over float32 elements.
+    """The best times, in seconds, of several interleaved runs on float32 elements.
 
     Attributes:
-        copy: `Tensor.copy_`, the unit.
-        encode: to bytes.
-        decode: and added to a vector with a weight.
-        nbytes: length of the message.
+        copy: The time of `Tensor.copy_`, which is the baseline.
+        encode: The time to encode.
+        decode: The time to decode and accumulate into a vector.
+        nbytes: The size of the message.
     """
 
     copy: float
@@ -29,12 +29,12 @@ class Speed:
 
     @property
     def encode_ratio(self) -> float:
-        """Speed of encoding; 1: as fast as a copy."""
+        """The encoding speed, where 1 is as fast as a copy."""
         return self.copy / self.encode
 
     @property
     def decode_ratio(self) -> float:
-        """Speed of decode-accumulate."""
+        """The speed of decoding and accumulating, where 1 is as fast as a copy."""
         return self.copy / self.decode
 
 

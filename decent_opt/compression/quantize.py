@@ -1,4 +1,4 @@
-"""Stochastic quantisation to 8, 4 or 2 bits, unbiased, with a scale per chunk."""
+"""Unbiased stochastic quantization to 8, 4 or 2 bits, with one scale per chunk."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from decent_opt.compression.registry import register
 from decent_opt.config.options import whole
 
 NOISE = 1 << 17
-# The largest value is put so many units of rounding below the last level that u and the rounding of sums never lift it
-# over. So Q(x) is unbiased up to a factor of 1 - 2^-21 in float32, which is in the order of its rounding.
+# The largest value is mapped this many machine epsilons below the top level, so that the noise u and rounding errors
+# never push it past that level. Q(x) is thus unbiased up to a factor of 1 - 2^-21 in float32, which is comparable to
+# its rounding error.
 ROOM = 4
 
 
@@ -27,18 +28,18 @@ class _Quantizer(Fused):
     with fraction f has the variance f (1 - f) (m / s)^2, at most a quarter step^2 and at most |x_i| m / s. With
     m <= ||x|| and sum |x_i| <= sqrt(c) ||x||: omega = min(c / (4 s^2), sqrt(c) / s) for chunks of c elements.
 
-    The numbers u of one message are drawn once for 131072 elements and used again for the next as many: that far apart
-    the roundings of two elements are not independent. Each element is unbiased all the same.
+    Each message draws 131072 numbers u and reuses them, so the roundings of elements that far apart are not
+    independent. Each element is still unbiased.
 
-    Wire: scales m, one per chunk, in float32 (float64 for float64), then the levels, packed: byte j of a segment of
-    M bytes holds the elements j, M + j, ... from its low bits up.
+    Wire format: one scale m per chunk in float32 (float64 for float64), then the packed levels. Byte j of a segment of
+    M bytes holds the elements j, M + j, ..., starting at its lowest bits.
     """
 
     def encode_in_torch(self, x: Tensor, layout: Layout, out: Tensor, key: Key) -> None:
         scales, packed = self.cut(out, layout, x.dtype)
         noise = self.noise(layout, key, scales.dtype, x.device)
         levels, limits = self.levels, torch.finfo(scales.dtype)
-        # Levels are sent as whole numbers from 0 on, rounded down by a cast.
+        # Levels are sent as nonnegative integers, so a cast rounds them down.
         noise.add_(levels)
         parts = chunks.pieces(layout, self.chunk, x.device.type)
         room = max((part.segments * part.size for part in parts), default=0)
@@ -49,26 +50,26 @@ class _Quantizer(Fused):
             values = x[part.elements].to(scales.dtype).view(part.segments, part.rows, part.width)
             scale = scales[part.chunks].view(part.segments, part.rows)
             torch.maximum(values.amax(2), -values.amin(2), out=scale)  # ten times as fast as `aminmax` along a dim
-            # A scale that has no reciprocal is zero as far as the dtype can tell.
+            # A scale whose reciprocal would overflow is treated as zero.
             factor = torch.where(scale > levels / limits.max, levels * (1 - ROOM * limits.eps) / scale, 0.0)
             u = noise[: part.size].view(part.rows, part.width)
             size = values.numel()
             torch.addcmul(u, values, factor[:, :, None], out=shifted[:size].view_as(values))
             end = begin + part.segments * self._bytes(part.size)
-            # By way of int32: a cast of floats to bytes is slow.
+            # Cast via int32, because casting floats directly to bytes is slow.
             q = whole[:size].copy_(shifted[:size])
             self._pack(q.view(part.segments, -1), packed[begin:end].view(part.segments, -1))
             begin = end
 
     def noise(self, layout: Layout, key: Key, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """The numbers u, for the elements of any segment from its first on."""
+        """Return the noise u. Every segment reads it from the start."""
         longest = max(NOISE, chunks.longest(layout, self.chunk))
         return key.uniform(min(longest, max(1, layout.numel)), dtype, device)
 
     def decode_add_in_torch_(self, acc: Tensor, layout: Layout, message: Tensor, weight: float) -> None:
         scales, packed = self.cut(message, layout, acc.dtype)
         parts = chunks.pieces(layout, self.chunk, acc.device.type)
-        # One buffer for all: a fresh one costs its page faults.
+        # Reuse one buffer to avoid the page faults of new allocations.
         room = max((part.segments * part.size for part in parts), default=0)
         buffer = torch.empty(room, dtype=scales.dtype, device=acc.device)
         begin = 0
@@ -90,12 +91,12 @@ class _Quantizer(Fused):
 
     @property
     def gamma(self) -> float:
-        """1, and 0.3 with 2 bits: where gossip on a ring of 8 is fastest; all are stable up to 1."""
+        """1, or 0.3 with 2 bits. These are fastest for gossip on a ring of 8, and all values up to 1 are stable."""
         return 1.0 if self.bits_per_element > 2 else 0.3
 
     @property
     def levels(self) -> int:  # type: ignore[override]
-        """s, the levels on each side of zero."""
+        """The number of levels s on each side of zero."""
         return int(2 ** (self.bits_per_element - 1) - 1)
 
     @property
@@ -103,7 +104,7 @@ class _Quantizer(Fused):
         return self.levels * (1 - ROOM * torch.finfo(torch.float32).eps)
 
     def _pack(self, q: Tensor, out: Tensor) -> None:
-        """Levels (segments, elements), int32, into bytes (segments, bytes)."""
+        """Pack int32 levels of shape (segments, elements) into bytes of shape (segments, bytes)."""
         length = out.shape[1]
         out.copy_(q[:, :length])
         for place in range(1, 8 // self.bits_per_element):
@@ -111,7 +112,7 @@ class _Quantizer(Fused):
             out[:, : plane.shape[1]].bitwise_or_(plane << (place * self.bits_per_element))
 
     def _unpack(self, packed: Tensor) -> Tensor:
-        """Bytes (segments, bytes) to levels, uint8 (segments, elements and what fills up the last bytes)."""
+        """Unpack bytes of shape (segments, bytes) into uint8 levels of shape (segments, elements + padding)."""
         per_byte, mask = 8 // self.bits_per_element, 2**self.bits_per_element - 1
         planes = [(packed >> (place * self.bits_per_element)) & mask for place in range(per_byte)]
         return torch.cat(planes, 1) if per_byte > 1 else packed
@@ -120,7 +121,7 @@ class _Quantizer(Fused):
 @register
 @dataclass(frozen=True)
 class Int8(_Quantizer):
-    """8 bits: s = 127."""
+    """Stochastic quantization to 8 bits, with s = 127."""
 
     name: ClassVar[str] = "int8"
     options = (whole("chunk", 1, default=1024),)
@@ -131,7 +132,7 @@ class Int8(_Quantizer):
 @register
 @dataclass(frozen=True)
 class Int4(_Quantizer):
-    """4 bits: s = 7."""
+    """Stochastic quantization to 4 bits, with s = 7."""
 
     name: ClassVar[str] = "int4"
     options = (whole("chunk", 1, default=128),)
@@ -142,7 +143,7 @@ class Int4(_Quantizer):
 @register
 @dataclass(frozen=True)
 class Int2(_Quantizer):
-    """2 bits: s = 1, the signs of some and zeros."""
+    """Stochastic quantization to 2 bits, with s = 1: each element becomes -m, 0 or m."""
 
     name: ClassVar[str] = "int2"
     options = (whole("chunk", 1, default=64),)

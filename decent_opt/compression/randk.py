@@ -1,7 +1,7 @@
-"""Random k: single elements that sender and receivers draw from the same key, so that no index travels.
+"""Random-k sparsification. The sender and the receivers sample elements with the same key, so no indices are sent.
 
-Beside `random-blocks` it moves scattered elements instead of runs: slower, but no two that are kept are neighbours by
-rule, so a tensor whose neighbours are alike is sampled evenly.
+Unlike `random-blocks`, it sends scattered elements instead of contiguous blocks. This is slower, but it samples a
+tensor evenly even if adjacent elements are correlated.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from decent_opt.compression.registry import register
 from decent_opt.config.options import choice, share
 from decent_opt.native import cpu
 
-# Strata that are looked at in one call: their numbers stay in the cache, where new memory for all would cost more.
+# Strata processed per call, few enough to stay in the cache. Allocating memory for all of them would be slower.
 SLAB = 1 << 14
 
 
@@ -27,16 +27,16 @@ SLAB = 1 << 14
 class RandK(Compressor):
     """Q(x) keeps k = max(1, round(share * d)) of the d elements, one from each of k strata.
 
-    Stratum i is [floor(i d / k), floor((i + 1) d / k)) on the vector closed to a circle and turned by a random number
-    of elements, all d turns alike. Stratum i has l_i elements and gives each of them the chance 1 / l_i. It covers a
-    given element in l_i of the d turns, so that element is kept with probability sum_i (l_i / d) (1 / l_i) = k / d,
-    whatever the lengths are: without the turn, elements of longer strata would be kept less often than others.
+    Stratum i is [floor(i d / k), floor((i + 1) d / k)) after a uniformly random cyclic shift of the vector. It has l_i
+    elements and selects each with probability 1 / l_i. It covers a given element in l_i of the d shifts, so that
+    element is kept with probability sum_i (l_i / d) (1 / l_i) = k / d for any lengths. Without the shift, elements of
+    longer strata would be kept less often.
 
-    Contractive, delta = k / d. With unbiased=yes what is kept is scaled by d / k: then E Q(x) = x, omega = d / k - 1.
+    Contractive, delta = k / d. With unbiased=yes the values are scaled by d / k: then E Q(x) = x, omega = d / k - 1.
     Both are equalities, for all vectors.
 
-    Wire: the chosen elements in the dtype of x, in the order of the strata, and nothing else.
-    Bits: share * those of x.
+    Wire format: only the chosen elements, in the dtype of x and in the order of the strata.
+    The message is `share` times the size of x.
     """
 
     name: ClassVar[str] = "randk"
@@ -68,20 +68,20 @@ class RandK(Compressor):
 
     @property
     def gamma(self) -> float:
-        """The law of `random-blocks`, whose delta and bits are the same; measured there, not here."""
+        """The rule of `random-blocks`, which has the same delta and size. It was measured only for that compressor."""
         return 0.8 * self.share if self.share < 1.0 else 1.0
 
     def _share(self, layout: Layout) -> float:
-        """The share of the elements that is kept, exactly."""
+        """Return the exact fraction of the elements that is kept."""
         return self._kept(layout) / layout.numel if layout.numel else 1.0
 
     def _kept(self, layout: Layout) -> int:
         return kept_of(layout.numel, self.share)
 
     def _chosen(self, layout: Layout, key: Key, device: torch.device) -> Tensor:
-        """Places of the elements, in the order of the strata; the host does not wait for the device."""
+        """Return the indices of the chosen elements, in the order of the strata, without a device synchronization."""
         numel, k, generator = layout.numel, self._kept(layout), key.generator()
-        # 62 bits, so that the remainder is as good as uniform.
+        # 62 bits, so that the remainder is practically uniform.
         turn = int(torch.randint(1 << 62, (), generator=generator)) % numel
         if key.draws == MT19937:
             uniform = torch.rand(k, generator=generator).to(device, non_blocking=True)
@@ -95,10 +95,10 @@ class RandK(Compressor):
             part = places[first : first + step]
             numbers = torch.arange(first, first + len(part) + 1, device=device)
             begins = numbers * length
-            if rest:  # i d / k in two terms, so that no product overflows; whole-number division is slow
+            if rest:  # i d / k in two terms, so that no product overflows; integer division is slow
                 begins += (numbers * rest).div_(k, rounding_mode="floor")
             # In float64 the product stays below the length, however long the stratum is.
             within = uniform[first : first + len(part)].double().mul_(begins.diff()).long()
             torch.add(begins[:-1], within, out=part).add_(turn)
-            part.sub_(part.ge(numel) * numel)  # beyond the end the circle begins anew
+            part.sub_(part.ge(numel) * numel)  # wrap around
         return places

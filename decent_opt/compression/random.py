@@ -1,4 +1,4 @@
-"""Random blocks: contiguous blocks that sender and receivers draw from the same key, so that no index travels."""
+"""Random-block sparsification. The sender and the receivers sample blocks with the same key, so no indices are sent."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from decent_opt.config.options import choice, share, whole
 class RandomBlocks(Compressor):
     """Q(x) keeps k = max(1, round(share * m)) of the m blocks of the vector, uniformly without replacement.
 
-    Long blocks are fast, since a jump in memory costs more than the elements behind it; but with few of them a round
-    moves large parts of the vector and leaves others alone for long. So blocks shrink until m >= 32 / share.
+    Long blocks are fast, because contiguous memory access is cheap. With too few blocks, however, a round updates large
+    parts of the vector and leaves others stale for a long time. Blocks are therefore shortened until m >= 32 / share.
 
-    Contractive, delta = k / m. With unbiased=yes what is kept is scaled by m / k: then E Q(x) = x, omega = m / k - 1.
+    Contractive, delta = k / m. With unbiased=yes the values are scaled by m / k: then E Q(x) = x, omega = m / k - 1.
 
-    Wire: the chosen blocks in the dtype of x, and nothing else; the last block of the vector is padded with zeros.
-    Bits: share * those of x.
+    Wire format: only the chosen blocks, in the dtype of x. The last block of the vector is padded with zeros.
+    The message is `share` times the size of x.
     """
 
     name: ClassVar[str] = "random-blocks"
@@ -63,13 +63,13 @@ class RandomBlocks(Compressor):
 
     @property
     def gamma(self) -> float:
-        """Grows with the share: at 1/8 half of the edge that gossip on a ring of 8 has (0.2; `docs/compression.md`)."""
+        """Proportional to `share`. At 1/8 it is half the stable limit on a ring of 8 (0.2; `docs/compression.md`)."""
         return 0.8 * self.share if self.share < 1.0 else 1.0
 
     def _blocks(self, layout: Layout) -> EvenBlocks:
         return EvenBlocks.at_least(math.ceil(32 / self.share), layout.numel, self.block)
 
     def _kept_share(self, layout: Layout) -> float:
-        """The share of the blocks that is kept, exactly."""
+        """Return the exact fraction of the blocks that is kept."""
         count = self._blocks(layout).count
         return kept_of(count, self.share) / count if count else 1.0

@@ -1,4 +1,4 @@
-"""From a name to a compressor: "sign", "topk:share=0.01,block=1024", or one that somebody else has added.
+"""Look up compressors by name: built-in ones ("sign", "topk:share=0.01,block=1024") and registered custom ones.
 
 @register
 @dataclass(frozen=True)
@@ -27,10 +27,10 @@ _Class = TypeVar("_Class", bound=type[Compressor])
 
 
 def register(compressor: _Class) -> _Class:
-    """Add a class under its `name`, as a decorator.
+    """Register a compressor class under its `name`. Use it as a class decorator.
 
     Raises:
-        ConfigError: another class has the name.
+        ConfigError: If another class is registered under that name.
     """
     known = _registry.setdefault(compressor.name, compressor)
     if known is not compressor and (known.__module__, known.__qualname__) != (
@@ -45,15 +45,15 @@ def register(compressor: _Class) -> _Class:
 
 
 def names() -> tuple[str, ...]:
-    """All names, in the order of their registration."""
+    """Return the names of all compressors, in order of registration."""
     return tuple(_registry)
 
 
 def make_compressor(spec: CompressorSpec) -> Compressor:
-    """The compressor that `spec` describes: a name, with options after a colon, or an object, which is returned.
+    """Build a compressor from a name with options after a colon. A `Compressor` is returned unchanged.
 
     Raises:
-        ConfigError: an unknown name, or an option that is not allowed.
+        ConfigError: If the name is unknown or an option is invalid.
     """
     if isinstance(spec, Compressor):
         return spec

@@ -25,7 +25,7 @@ from decent_opt.native import gpu
 BITS = 8  # of a byte
 _VALUES = tuple(2**b for b in range(BITS))
 _SHIFTS = tuple(31 - b for b in range(BITS))
-"""Bring bit b to the sign of a float32. The last bit of its exponent stays 0, so it is finite."""
+"""Shifts that move bit b to the sign bit of a float32. The lowest exponent bit stays 0, so the value is finite."""
 
 
 @register
@@ -37,11 +37,11 @@ class Sign(Fused):
     ||x||_1 >= ||x||, so with gain 1 delta = 1 / c in the worst case; for Gaussian elements it is 2 / pi. Chunks of
     zeros come back as zeros.
 
-    A gain above 1 makes a single message worse and a sequence of them better. Where what a message leaves out is sent
-    later, an element moves by one scale a round, and those that go on in one direction must not fall behind.
+    A gain above 1 increases the error of a single message but helps over a sequence of them. With error feedback, an
+    element moves by one scale per round, and elements that keep moving in one direction must not fall behind.
 
-    Wire: scales, one per chunk, in float32 (float64 for float64), then the bytes of all segments. 1 bit per element
-    + 32 per chunk.
+    Wire format: one scale per chunk in float32 (float64 for float64), then the bytes of all segments. That is 1 bit per
+    element plus 32 bits per chunk.
     """
 
     name: ClassVar[str] = "sign"
@@ -53,7 +53,7 @@ class Sign(Fused):
     gain: float = 1.0
 
     def __repr__(self) -> str:
-        # Saved states are compared by this text, and those from before there was a gain do not name it.
+        # Saved states are compared by this text, and those that predate `gain` do not contain it.
         gain = "" if self.gain == 1 else f", gain={self.gain}"
         return f"Sign(chunk={self.chunk}{gain})"
 
@@ -96,7 +96,7 @@ class Sign(Fused):
             torch.bitwise_left_shift(signs[begin:end].view(part.segments, 1, k), shift, out=planes)
             signed = planes.view(torch.float32).view(part.segments, BITS * k)[:, : part.size]
             signed = signed.reshape(-1, part.width).to(scales.dtype)
-            total = piece.to(scales.dtype).view(-1, part.width)  # the piece itself, if it is wide enough
+            total = piece.to(scales.dtype).view(-1, part.width)  # no copy if the dtypes match
             total.add_(torch.copysign(scales[part.chunks, None], signed, out=signed), alpha=weight)
             if acc.dtype != scales.dtype:
                 piece.copy_(total.view(-1))
@@ -121,10 +121,10 @@ def _signbit(x: Tensor, out: Tensor) -> None:
 
 
 def _bytes(stretch: Stretch) -> int:
-    """K, the bytes of one segment."""
+    """Return K, the size of one segment in bytes."""
     return -(-stretch.size // BITS)
 
 
 def _most(parts: tuple[Stretch, ...]) -> int:
-    """Elements of the longest piece, padding included."""
+    """Return the number of elements in the longest piece, including padding."""
     return max((part.segments * _bytes(part) * BITS for part in parts), default=0)

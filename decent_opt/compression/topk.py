@@ -1,4 +1,4 @@
-"""Top-k per block: the largest elements of each block, with the narrowest index that a place in a block needs."""
+"""Blockwise top-k sparsification: the largest elements of each block, with indices as narrow as the block allows."""
 
 from __future__ import annotations
 
@@ -15,18 +15,19 @@ from decent_opt.compression.registry import register
 from decent_opt.config.options import share, whole
 from decent_opt.errors import ConfigError
 
-# Blocks that are looked at in one call: a few megabytes, so that the magnitudes stay in the cache.
+# Blocks processed per call: a few megabytes, so that the magnitudes stay in the cache.
 ROWS = 1024
 
 
 @register
 @dataclass(frozen=True)
 class TopK(Compressor):
-    """Q(x) keeps the k = max(1, round(share * block)) elements of largest magnitude in each block; the last is shorter.
+    """Q(x) keeps the k = max(1, round(share * block)) elements of largest magnitude in each block.
 
-    Contractive: what is kept is at least the average, so delta = min k / length over the blocks. Among equals any k.
+    The last block may be shorter, and ties are broken arbitrarily. Q is contractive: the kept elements are at least as
+    large as the average, so delta is the minimum of k / length over the blocks.
 
-    Wire: values in the dtype of x, then their places in the block in 1 byte (blocks up to 256) or 2.
+    Wire format: the values in the dtype of x, then their indices in the block, in 1 byte (blocks up to 256) or 2.
     """
 
     name: ClassVar[str] = "topk"
@@ -48,7 +49,7 @@ class TopK(Compressor):
             blocks = x[begin : begin + rows * width].view(rows, width)
             chosen = torch.topk(blocks.abs(), k, dim=1, sorted=False).indices
             torch.gather(blocks, 1, chosen, out=values[at : at + rows * k].view(rows, k))
-            # int16 holds the 2-byte place as it is; the upper half is negative and comes back by the mask.
+            # Indices from 2^15 up wrap to negative int16 values, and the decoder's mask restores them.
             places[at : at + rows * k].copy_(chosen.view(-1))
 
     def decode_add_(self, acc: Tensor, layout: Layout, message: Tensor, weight: float, key: Key) -> None:
@@ -76,7 +77,7 @@ class TopK(Compressor):
         return (kept, dtype), (kept, torch.uint8 if self.block <= 256 else torch.int16)
 
     def _slabs(self, x: Tensor) -> Iterator[tuple[int, int, int, int, int]]:
-        """(first element, blocks, their length, first place in the message, k), slab after slab."""
+        """Yield (first element, number of blocks, block length, offset in the message, k) for each batch of blocks."""
         whole, rest = divmod(x.numel(), self.block)
         step = ROWS if x.device.type == "cpu" else max(1, whole)
         at, k = 0, self._k(self.block)
@@ -89,5 +90,8 @@ class TopK(Compressor):
 
 
 def step_size(share: float) -> float:
-    """gamma: 0.15 at a share of 10 %, 0.03 at 1 %, a power law through them; 0.35 at 10 % explodes on a ring of 8."""
+    """Return gamma from a power law through 0.03 at a share of 1 % and 0.15 at 10 %.
+
+    At 10 %, a gamma of 0.35 diverges on a ring of 8.
+    """
     return min(0.4, 0.03 * (share / 0.01) ** 0.7)

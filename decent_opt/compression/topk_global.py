@@ -1,4 +1,4 @@
-"""Top-k of the whole vector: the largest elements wherever they are, with two bytes for the place of each."""
+"""Global top-k sparsification: the largest elements of the whole vector, with two bytes per index."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from decent_opt.compression.registry import register
 from decent_opt.compression.topk import step_size
 from decent_opt.config.options import share
 
-# Elements that 2 bytes can tell apart.
+# The number of elements that a 2-byte index can address.
 PAGE = 1 << 16
-# Elements that the threshold is estimated from. A vector of twice as many is searched as a whole, which is as fast.
+# The sample size for estimating the threshold. Vectors of up to twice this size are searched fully, which is as fast.
 SAMPLE = 1 << 16
-# How far below its estimate the threshold is put, in standard deviations: one estimate in three millions is too high.
+# Standard deviations by which the threshold is lowered from its estimate. One in three million is still too high.
 SLACK = 5.0
-# Elements compared at a time on a CPU: they stay in the cache. A multiple of 8, for masks are read by words.
+# Elements compared at once on a CPU, to stay in the cache. A multiple of 8, because masks are read as 64-bit words.
 SLAB = 1 << 18
 ALL_SMALL = 0x0101010101010101  # 8 times True
 
@@ -29,13 +29,14 @@ ALL_SMALL = 0x0101010101010101  # 8 times True
 @register
 @dataclass(frozen=True)
 class TopKGlobal(Compressor):
-    """Q(x) keeps the k = max(1, round(share * d)) elements of largest magnitude of all d; among equals any k.
+    """Q(x) keeps the k = max(1, round(share * d)) of all d elements with the largest magnitude.
 
-    Contractive: what is kept is at least the average, so delta = k / d. Beside `topk` it keeps more of ||x||^2 where
-    some tensors of the vector are larger than others, and nothing at all of the smaller ones.
+    Ties are broken arbitrarily. Q is contractive: the kept elements are at least as large as the average, so delta = k
+    / d. If the vector's tensors differ in scale, it keeps more of ||x||^2 than `topk`, but nothing of the tensors with
+    small values.
 
-    Wire: values in the dtype of x by ascending place; the low 16 bits of their places; how many there are in each page
-    of 65536 elements, in 4 bytes. Bits: share * (those of x + 16), and 32 per page.
+    Wire format: the values in the dtype of x by ascending index, the low 16 bits of their indices, and a 4-byte count
+    for each page of 65536 elements. That is share * (bits of x + 16) bits per element, plus 32 per page.
     """
 
     name: ClassVar[str] = "topk-global"
@@ -50,7 +51,7 @@ class TopKGlobal(Compressor):
         values, lows, counts = wire.cut(out, *self._sections(layout, x.dtype))
         places = _largest(x, self._kept(layout), key)
         torch.index_select(x, 0, places, out=values)
-        # int16 holds the low bits as they are; the upper half is negative and comes back by the mask.
+        # Low bits from 2^15 up wrap to negative int16 values, and the decoder's mask restores them.
         lows.copy_(places)
         pages = torch.arange(0, (len(counts) + 1) * PAGE, PAGE, device=x.device)
         counts.copy_(torch.searchsorted(places, pages).diff())
@@ -66,7 +67,7 @@ class TopKGlobal(Compressor):
 
     @property
     def gamma(self) -> float:
-        """The rule of `topk`; measured there, not here."""
+        """The rule of `topk`. It was measured only for that compressor."""
         return step_size(self.share)
 
     def _kept(self, layout: Layout) -> int:
@@ -78,25 +79,25 @@ class TopKGlobal(Compressor):
 
 
 def _largest(x: Tensor, k: int, key: Key) -> Tensor:
-    """Places of the k elements of largest magnitude, ascending."""
+    """Return the indices of the k elements of largest magnitude, in ascending order."""
     if x.device.type != "cpu":
         return torch.topk(x.abs(), k, sorted=False).indices.sort().values
     candidates = _candidates(x, k, key)
     magnitudes = x.abs() if candidates is None else x[candidates].abs_()
     chosen = torch.zeros(len(magnitudes), dtype=torch.bool)
     chosen[torch.topk(magnitudes, k, sorted=False).indices] = True
-    places = chosen.nonzero().view(-1)  # ascending without a sort, which would cost more than the choice itself
+    places = chosen.nonzero().view(-1)  # ascending without a sort, which would cost more than the selection
     return places if candidates is None else candidates[places]
 
 
 def _candidates(x: Tensor, k: int, key: Key) -> Tensor | None:
-    """Ascending places that hold the k largest and few others; None if all elements have to be looked at."""
+    """Return ascending indices that include the k largest elements and few others, or None to search them all."""
     numel = len(x)
     expected = SAMPLE * k / max(1, numel)  # of the k largest in the sample
     rank = round(expected + SLACK * (expected + 1) ** 0.5)
     if numel <= 2 * SAMPLE or not 0 < rank < SAMPLE:
         return None
-    # At random rather than evenly spaced: a step in common with the rows of a matrix would see a few columns only.
+    # Sample at random: a fixed stride that shares a factor with a matrix's row length would see only a few columns.
     sample = x[torch.randint(numel, (SAMPLE,), generator=key.generator())].abs_()
     threshold = float(torch.topk(sample, rank).values[-1])
     found = _at_least(x, threshold) if threshold > 0 else []  # at zero everything is a candidate
@@ -104,14 +105,14 @@ def _candidates(x: Tensor, k: int, key: Key) -> Tensor | None:
 
 
 def _at_least(x: Tensor, threshold: float) -> list[Tensor]:
-    """Ascending places of |x_i| >= threshold and of NaN, which `torch.topk` takes for the largest, slab by slab."""
+    """Return, per slab, the ascending indices of |x_i| >= threshold and of NaN, which `torch.topk` ranks highest."""
     magnitude, small = torch.empty(SLAB, dtype=x.dtype), torch.ones(SLAB, dtype=torch.bool)
     found = []
     for begin in range(0, len(x), SLAB):
         part = x[begin : begin + SLAB]
         small[len(part) :] = True
         torch.lt(torch.abs(part, out=magnitude[: len(part)]), threshold, out=small[: len(part)])
-        # Few of 8 neighbours have a candidate among them, and `nonzero` reads words as fast as single bytes.
+        # Few groups of 8 elements contain a candidate, and `nonzero` scans 64-bit words as fast as single bytes.
         words = small.view(torch.int64).ne(ALL_SMALL).nonzero().view(-1)
         word, within = small.view(-1, 8)[words].logical_not_().nonzero().unbind(1)
         found.append(words[word].mul_(8).add_(within).add_(begin))

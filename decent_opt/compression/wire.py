@@ -1,4 +1,4 @@
-"""What a message is made of: sections of one dtype each, the widest items first, so that none needs padding."""
+"""The layout of a message: sections of one dtype each, ordered by decreasing item size so that none needs padding."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from torch import Tensor
 
 
 def length(*sections: tuple[int, torch.dtype]) -> int:
-    """Bytes of a message with these (count, dtype)."""
+    """Return the size in bytes of a message with these (count, dtype) sections."""
     return sum(count * dtype.itemsize for count, dtype in sections)
 
 
 def cut(message: Tensor, *sections: tuple[int, torch.dtype]) -> list[Tensor]:
-    """Views of a message, one for each (count, dtype), in the order asked for."""
+    """Return a view of the message for each (count, dtype) section, in the order of the arguments."""
     views: list[Tensor] = [message] * len(sections)
     begin = 0
     for i in sorted(range(len(sections)), key=lambda i: -sections[i][1].itemsize):

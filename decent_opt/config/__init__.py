@@ -1,4 +1,4 @@
-"""The options of a run: `DecentConfig`, its sources, and options inside a name ("torus:4x8")."""
+"""The options of a run: `DecentConfig`, its sources, and options that follow a name ("torus:4x8")."""
 
 from decent_opt.config.fields import ALLOWED, BufferRule, DecentConfig, Period, Source
 from decent_opt.config.resolved import resolve

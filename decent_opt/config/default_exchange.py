@@ -1,8 +1,8 @@
-"""How workers exchange where the user gives no option about it.
+"""The presets that apply when the user sets no communication options.
 
-A config that does not replace the default (`fields.py`) gets `DEFAULT_EXCHANGE`; with Adam,
-`DEFAULT_EXCHANGE_WITH_ADAM`; with SGD that has a momentum, `DEFAULT_EXCHANGE_WITH_SGD`. Of all that was measured these
-come nearest to the loss of plain DDP in the shortest time.
+A config that does not replace the default preset (see `fields.py`) gets `DEFAULT_EXCHANGE_WITH_ADAM` with Adam,
+`DEFAULT_EXCHANGE_WITH_SGD` with momentum SGD, and `DEFAULT_EXCHANGE` otherwise. Of all measured settings, these came
+closest to the loss of plain DDP in the shortest time.
 """
 
 from __future__ import annotations
@@ -19,8 +19,11 @@ DEFAULT_EXCHANGE: Mapping[str, Any] = {
     "period": 1,
     "topology": "auto",
 }
-"""Signs at every step, sent while the next step computes. In all four tasks the loss ended higher with gamma 0.4, the
-default of signs elsewhere, and hardly lower with 1, the most that is stable in this order (`theory.stale_gamma`)."""
+"""1-bit gossip at every step, overlapped with the next step's compute.
+
+In all four benchmark tasks, the final loss was higher with gamma 0.4, the sign compressor's usual default, and barely
+lower with 1, the largest stable value for this order (`theory.stale_gamma`).
+"""
 
 DEFAULT_EXCHANGE_WITH_ADAM: Mapping[str, Any] = {
     "algorithm": "cpd",
@@ -31,8 +34,11 @@ DEFAULT_EXCHANGE_WITH_ADAM: Mapping[str, Any] = {
     "averaged_moment": True,
     "momentum_pull": 0.4,
 }
-"""The same with one common model, second moments of the mean gradient, and first moments that stay near their mean.
-Pulls from 0.3 to 0.6 ended alike; with 0.9, which comes a round late, the moments swing."""
+"""1-bit sync with a global model, second moments of the mean gradient, and momentum correction.
+
+Values of `momentum_pull` from 0.3 to 0.6 gave similar losses. With 0.9 the moments oscillate, because the correction is
+one round late.
+"""
 
 DEFAULT_EXCHANGE_WITH_SGD: Mapping[str, Any] = {
     "algorithm": "cpd",
@@ -54,36 +60,41 @@ SPARSE_EXCHANGE: Mapping[str, Any] = {
     "topology": "common",
     "outer_rate": 1.75,
 }
-"""A seventh of these bytes. Earlier releases took it for `period="auto"` on slow links, and their runs go on with it.
-From an outer rate of 2 on, weights that are set by hand after each step would swing for good."""
+"""Sparse messages with a seventh of the bytes of 1-bit sync.
+
+Earlier releases chose this preset for `period="auto"` on slow links, and their runs resume with it. With an outer rate
+of 2 or more, weights that the user overwrites after each step would oscillate indefinitely.
+"""
 
 
 WAITING_ROUNDS, MOST_WAITING_ROUNDS = 64, 256
 
 
 def waiting_rounds(workers: int, pulled: bool) -> int:
-    """How many first rounds about a common model wait for their messages, unless the option says it.
+    """Return the default number of initial rounds that block when training with a global model.
 
-    Adam's steps are large there, and each worker's go elsewhere: short runs end higher if the mean comes a step late,
-    and long ones lose little time by waiting. With moments that are shared and `pulled` a worker's own step is sqrt(n)
-    times as long as the mean one, so many workers wait longer.
+    Adam's first steps are large and differ between workers. Short runs reach a higher final loss if the mean arrives
+    one step late, and long runs lose little time by blocking. With shared second moments and momentum correction
+    (`pulled`), a local step is sqrt(n) times as long as the mean step, so runs with many workers block for longer.
     """
     return min(workers**2, MOST_WAITING_ROUNDS) if pulled and workers**2 > WAITING_ROUNDS else WAITING_ROUNDS
 
 
 LONG_PERIOD, LONG_RATE = 16, 1.3
-MEMORY = 300  # steps that the owners' momentum remembers at most: period / (1 - momentum)
+MEMORY = 300  # the longest horizon of the reducers' momentum in steps: period / (1 - momentum)
 
 
 def slow_exchange(workers: int, period: int) -> dict[str, Any]:
-    """For Adam on links where signs of all of the model take `period` steps; the caller sets period and parts.
+    """Return Adam's preset for links that need `period` steps to send the whole model at 1 bit per parameter.
 
-    Adam's moments stay each worker's own. So its steps are about sqrt(n) times shorter than DDP's, and workers stay
-    close for long. The owners' momentum makes up for it; with 32 workers 0.86 ended higher than 0.75. Short periods
-    bear less of it, since a message is late by a larger share of them.
+    The caller sets `period` and `parts`. Adam's moments stay local, so its steps are about sqrt(n) times shorter than
+    DDP's and the replicas drift apart slowly. The reducers' momentum compensates for the shorter steps; with 32
+    workers, 0.86 gave a higher final loss than 0.75. Short periods tolerate less momentum, because a message's delay is
+    a larger fraction of the period.
 
-    With long periods a momentum remembers hundreds of steps, so a rate, which has no lag, does a part of its work.
-    Signs have no gain then: with both, weights that a mask sets after each step would swing for good.
+    With long periods the momentum would average over hundreds of steps, so an outer rate, which has no lag, replaces
+    part of it. The compressor then has no gain: with both, weights that a mask overwrites after each step would
+    oscillate indefinitely.
     """
     momentum = min(0.75, 1 - workers**-0.6) * period / (period + 1)
     common = {"algorithm": "cpd", "compressor": "sign:chunk=256,gain=1.2", "gamma": 1.0, "period": 1}
@@ -95,12 +106,12 @@ def slow_exchange(workers: int, period: int) -> dict[str, Any]:
 
 
 def has_exchange_options(config: DecentConfig) -> bool:
-    """Does the config replace the default exchange?"""
+    """Return whether the config replaces the default preset."""
     return config.algorithm != "onebit" and replaces_default(config.model_fields_set, config.period)
 
 
 def with_preset(config: DecentConfig, rule: Mapping[str, Any]) -> DecentConfig:
-    """The config with these options besides its own, which win."""
+    """Return the config merged with a preset. Its explicitly set options take precedence."""
     own = {name: getattr(config, name) for name in config.model_fields_set}
     if config.algorithm == "onebit":  # It stands for the preset's algorithm.
         del own["algorithm"]

@@ -1,9 +1,9 @@
-"""Options of something with a name, as text: "torus:4x8", "random-regular:degree=4,seed=1", "topk:share=0.01".
+"""Parse the options that follow a name: "torus:4x8", "random-regular:degree=4,seed=1", "topk:share=0.01".
 
-    name[:option[,option ...]]        option = key=value, or the value alone for the first option of a torus
+    name[:option[,option ...]]        option = key=value, or only the value for the shape of a torus
 
-What cannot be read raises a ConfigError that names the field, the value and what is allowed. An option may hold
-a topology of its own (hierarchical:group=8,outer=base:k=1), which may then have one option.
+Invalid text raises a `ConfigError` that names the field, the value and the accepted values. An option's value may be a
+nested topology with at most one option of its own (hierarchical:group=8,outer=base:k=1).
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ REQUIRED = object()
 
 @dataclass(frozen=True)
 class Option:
-    """One option.
+    """The declaration of one option.
 
     Attributes:
-        key: its name.
-        read: from its text to its value; ValueError if it cannot.
-        allowed: a phrase that says what `read` takes.
-        default: its value where it is not given, or REQUIRED.
-        bare: whether the value may stand without its key.
-        example: a text that `read` takes, for the sentence about an option that is missing.
+        key: The option's name.
+        read: Converts text to the value, or raises `ValueError`.
+        allowed: Describes the accepted values in error messages.
+        default: The value if the option is omitted, or `REQUIRED`.
+        bare: Whether the value may be given without its key.
+        example: A valid value, which is suggested when a required option is missing.
     """
 
     key: str
@@ -40,7 +40,7 @@ class Option:
 
 
 def whole(key: str, least: int, default: Any = REQUIRED) -> Option:
-    """A whole number from `least` on; without a default it has to be given."""
+    """Declare an integer option with the minimum `least`. It is required if it has no default."""
 
     def read(text: str) -> int:
         if not re.fullmatch("[0-9]{1,9}", text) or int(text) < least:
@@ -51,7 +51,7 @@ def whole(key: str, least: int, default: Any = REQUIRED) -> Option:
 
 
 def share(key: str, default: Any = REQUIRED) -> Option:
-    """A share of a whole: above 0, up to 1; without a default it has to be given."""
+    """Declare an option for a fraction in (0, 1]. It is required if it has no default."""
 
     def read(text: str) -> float:
         value = float(text)
@@ -63,7 +63,7 @@ def share(key: str, default: Any = REQUIRED) -> Option:
 
 
 def below(key: str, limit: float, default: Any = REQUIRED) -> Option:
-    """A number above 0 and below a limit."""
+    """Declare an option for a number in (0, `limit`)."""
 
     def read(text: str) -> float:
         value = float(text)
@@ -75,7 +75,7 @@ def below(key: str, limit: float, default: Any = REQUIRED) -> Option:
 
 
 def choice(key: str, values: Sequence[str]) -> Option:
-    """One of these words; the first is the default."""
+    """Declare an option that takes one of `values`. The first is the default."""
 
     def read(text: str) -> str:
         if text not in values:
@@ -86,7 +86,7 @@ def choice(key: str, values: Sequence[str]) -> Option:
 
 
 def shape(key: str) -> Option:
-    """Rows and columns, as in 4x8."""
+    """Declare an option for rows and columns, such as 4x8."""
 
     def read(text: str) -> tuple[int, int]:
         match = re.fullmatch("([1-9][0-9]{0,8})x([1-9][0-9]{0,8})", text)
@@ -98,7 +98,7 @@ def shape(key: str) -> Option:
 
 
 def read_options(field: str, name: str, text: str, options: Sequence[Option]) -> dict[str, Any]:
-    """The value of each option of `name`, given the text after its colon; `field` is who is named in errors."""
+    """Parse the text after the colon into the values of all options of `name`. Errors start with `field`."""
     values: dict[str, Any] = {}
     by_key = {option.key: option for option in options}
     bare = next((option.key for option in options if option.bare), None)

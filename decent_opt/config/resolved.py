@@ -1,4 +1,4 @@
-"""What a run takes where several sources say how it exchanges, and the line about one that is not heard."""
+"""Resolve a run's config from its sources, and warn if the environment variable is overridden."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ logger = logging.getLogger(__name__)
 def resolve(
     config: Source, options: Mapping[str, Any], defaults: Mapping[str, Any] | None = None
 ) -> DecentConfig | ConfigError:
-    """`DecentConfig.load` for code that must tell the other ranks before it raises: an error is returned.
+    """Load a config like `DecentConfig.load`, but return errors, so that the caller can inform the other ranks first.
 
     Args:
-        config: a source; see `DecentConfig.load`.
-        options: keyword arguments, which win.
-        defaults: the caller's own defaults, which the source wins over.
+        config: A source, as in `DecentConfig.load`.
+        options: Keyword arguments, which take precedence over the source.
+        defaults: The caller's defaults, which the source overrides.
     """
     try:
         resolved = DecentConfig._merged(config, options, defaults or {})
@@ -34,19 +34,19 @@ def resolve(
 
 
 def tell_if_unheard(config: Source) -> None:
-    """Log a line, on the first rank, if the environment variable says something else than the config that counts."""
+    """Warn on rank 0 if the environment variable differs from the explicit config that overrides it."""
     variable = os.environ.get(VARIABLE)
     if config is None or not variable or not _is_first_rank():
         return
     try:
         differ = DecentConfig.load(config).to_dict() != DecentConfig.load().to_dict()
-    except ConfigError:  # nobody has had to read the variable yet
+    except ConfigError:  # the variable has not been validated, since it is not used
         differ = True
     if differ:
         _tell(short_repr(os.fspath(config) if isinstance(config, os.PathLike) else config), short_repr(variable))
 
 
-@cache  # once, however many optimizers a script makes
+@cache  # warn once, however many optimizers a script creates
 def _tell(config: str, variable: str) -> None:
     logger.warning(
         "Using the config %s that was passed explicitly and ignoring the environment variable %s=%s, which applies "
@@ -56,5 +56,5 @@ def _tell(config: str, variable: str) -> None:
 
 
 def _is_first_rank() -> bool:
-    """By what a launcher says, since options know of no process group; without one each process speaks for itself."""
+    """Return whether the launcher's variables say rank 0, or are unset. This layer has no access to process groups."""
     return (os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or "0") == "0"

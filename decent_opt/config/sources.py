@@ -1,4 +1,4 @@
-"""Where a configuration comes from: a mapping, a JSON or YAML file, JSON text, the environment; and its sentences."""
+"""Read options from a mapping, a JSON or YAML file, JSON text or the environment, and format errors about them."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from decent_opt.errors import ConfigError
 VARIABLE = "DECENT_OPT_CONFIG"
 ALGORITHMS = ("allreduce", "onebit", "pd", "cpd")  # Each of these names is a configuration by itself.
 _EXPONENT = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
-LARGEST = 2**26  # bytes of a file: the matrices of a thousand workers take a third of it
+LARGEST = 2**26  # the maximum file size in bytes; the matrices of a thousand workers take a third of it
 
 
 def read(source: object, fields: Iterable[str]) -> tuple[dict[str, Any], str]:
-    """Return the values that a source holds, and its name as errors tell it ("" where the caller has it at hand).
+    """Return the options in a source, and the source's name for error messages ("" if it was passed inline).
 
-    None reads what the environment variable names; where it is not set, there are no values.
+    If `source` is None, the environment variable is read. If that is not set either, there are no options.
 
     Raises:
-        ConfigError: it cannot be read, or a key is no text.
+        ConfigError: If the source cannot be read or a key is not a string.
     """
     field = "config"
     if source is None:
@@ -62,7 +62,7 @@ def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
         text = "" if too_large else decode(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{field} must be a readable file, got {short_repr(str(path))}: {error.strerror}") from None
-    except ValueError as error:  # bytes that are no text; a path with a null in it
+    except ValueError as error:  # undecodable bytes, or a null byte in the path
         raise ConfigError(f"{field} must be a Unicode text file, got {short_repr(str(path))}: {error}") from None
     if too_large:
         raise ConfigError(f"{field} must be a file of at most {LARGEST >> 20} MB, got {short_repr(str(path))}")
@@ -70,7 +70,7 @@ def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
 
 
 def _parse_json(field: str, name: str, text: str) -> Mapping[Any, Any]:
-    keys: list[str] = []  # of the last object that ends, which is the whole
+    keys: list[str] = []  # of the last object parsed, which is the top-level one
 
     def options(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         keys[:] = [key for key, _ in pairs]
@@ -80,7 +80,7 @@ def _parse_json(field: str, name: str, text: str) -> Mapping[Any, Any]:
         value = json.loads(text, object_pairs_hook=options)
     except json.JSONDecodeError as error:
         reason = f"{error.msg[:1].lower()}{error.msg[1:]} in line {error.lineno}, column {error.colno}"
-    except (ValueError, RecursionError):  # an integer of thousands of digits; brackets without end
+    except (ValueError, RecursionError):  # an integer with thousands of digits, or very deep nesting
         reason = "a number is too long or the nesting is too deep"
     else:
         return _as_mapping(field, name, value, keys)
@@ -97,13 +97,13 @@ def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
         ) from None
 
     class Loader(yaml.SafeLoader):
-        """Reads 4e-1 as the number that it is in YAML 1.2 and in JSON; PyYAML takes it for text."""
+        """Parses 4e-1 as a number, as YAML 1.2 and JSON do. PyYAML would parse it as a string."""
 
     Loader.add_implicit_resolver("tag:yaml.org,2002:float", _EXPONENT, list("-+.0123456789"))
     try:
         loader = Loader(text)
         node = loader.get_single_node()
-        if node is None or node.value == "":  # nothing, or comments only
+        if node is None or node.value == "":  # empty, or only comments
             return {}
         pairs = node.value if isinstance(node, yaml.MappingNode) else ()
         keys = [key.value for key, _ in pairs if isinstance(key, yaml.ScalarNode)]
@@ -119,7 +119,7 @@ def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
         TypeError,
         OverflowError,
         RecursionError,
-    ):  # impossible dates, too long numbers, endless nesting
+    ):  # invalid dates, overlong numbers, very deep nesting
         reason = "a number or date is invalid or the nesting is too deep"
     else:
         return _as_mapping(field, name, value, keys)
@@ -127,7 +127,7 @@ def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
 
 
 def _as_mapping(field: str, name: str, value: object, keys: Iterable[str]) -> Mapping[Any, Any]:
-    """The value, if it is a mapping in which every key stands once: Python's readers take the last of several."""
+    """Return `value` if it is a mapping without duplicate keys, of which the parsers would silently keep the last."""
     if not isinstance(value, Mapping):
         got = as_written(short_repr(value))
         raise ConfigError(f"{field} must contain a mapping of options at the top level, got {got} in {name}")
@@ -141,13 +141,13 @@ _QUOTED_OR_NAME = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|\b(?:None|T
 
 
 def as_written(sentence: str) -> str:
-    """A sentence about values in the words of JSON and YAML: null, true, false; what is in quotes stays."""
+    """Replace None, True and False outside quotes by their JSON and YAML spellings: null, true and false."""
     words = {"None": "null", "True": "true", "False": "false"}
     return _QUOTED_OR_NAME.sub(lambda found: words.get(found[0], found[0]), sentence)
 
 
 def unknown(name: object, value: object, fields: Iterable[str]) -> str:
-    """The sentence about an option that does not exist."""
+    """Return the error message for an unknown option."""
     fields = list(fields)
     close = difflib.get_close_matches(name, fields, 1) if isinstance(name, str) else []
     hint = f" (did you mean {close[0]}?)" if close else ""
@@ -161,16 +161,16 @@ _repr.maxlevel = _repr.maxlist = _repr.maxtuple = _repr.maxdict = 4
 
 
 def short_repr(value: object) -> str:
-    """`repr` on one line, shortened where it is long."""
+    """Return a shortened `repr` on one line."""
     try:
         text = " ".join(_repr.repr(value).split())
-    except ValueError:  # Python refuses to write integers of thousands of digits
+    except ValueError:  # Python cannot format integers with thousands of digits
         return f"a {type(value).__name__} with a number too long to show"
-    except Exception:  # whatever a stranger's __repr__ does
+    except Exception:  # a user-defined __repr__ may raise anything
         return f"a {type(value).__name__}"
     return text if len(text) <= 200 else f"{text[:197]}..."
 
 
 def drop_none(**options: Any) -> dict[str, Any]:
-    """The options that are not None: those that a caller gave."""
+    """Return the options that are not None, which are those that the caller set."""
     return {name: value for name, value in options.items() if value is not None}

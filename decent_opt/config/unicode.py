@@ -1,4 +1,4 @@
-"""The text in a file's bytes: any Unicode encoding, with a byte-order mark or without one."""
+"""Decode text files in any Unicode encoding, with or without a byte order mark."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ _MARKS = {
 
 
 def decode(data: bytes) -> str:
-    """The text, without its mark; line breaks stay as they are.
+    """Decode bytes and remove the byte order mark. Line endings are preserved.
 
     Raises:
-        ValueError: it is no Unicode text; says why, and in which line.
+        ValueError: If the bytes are not Unicode text. The message gives the reason and the line.
     """
     for mark, encoding in _MARKS.items():
         if data.startswith(mark):
             return _checked(data[len(mark) :], encoding)
-    if b"\0" in data and not _has_stray_zeros(data):  # in UTF-16 and UTF-32 an ASCII character has zeros beside it
+    if b"\0" in data and not _has_stray_zeros(data):  # in UTF-16 and UTF-32 ASCII characters have zero bytes
         for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
             text = data.decode(encoding, "replace")
             # In the wrong byte order these would be U+0A00, U+2000 and U+2200, which hardly any text has.
@@ -33,7 +33,7 @@ def decode(data: bytes) -> str:
 
 
 def _has_stray_zeros(data: bytes) -> bool:
-    """Whether it is UTF-8 with a few zero bytes, which could pass for UTF-16; but there each space has one."""
+    """Return whether the data is UTF-8 with a few zero bytes. Real UTF-16 has a zero byte for every space."""
     if 2 * data.count(0) >= data.count(b" "):
         return False
     try:

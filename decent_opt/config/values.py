@@ -1,4 +1,4 @@
-"""Values that pydantic has no word for, periods and topologies: their JSON schemas, and topologies as plain lists."""
+"""Validation and JSON schemas for periods and topologies, whose types pydantic cannot express."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-# Counts are kept in checkpoints as numbers; far above any training, they must still fit into 64 bits.
+# The limit for counts, which checkpoints store as 64-bit integers. It is far above the length of any run.
 MOST = 10**15
 
 PERIOD_SCHEMA = {
@@ -33,7 +33,7 @@ TOPOLOGY_SCHEMA = {"anyOf": [*_ONE_ROUND, {"type": "array", "minItems": 1, "item
 
 
 def plain_period(value: Any) -> object:
-    """A number, pairs of numbers, or "auto"; ValueError for all else."""
+    """Normalize a period to an integer, a list of integer pairs or an "auto" string, or raise `ValueError`."""
     if isinstance(value, str):
         share_of_pace(value)
         return value
@@ -53,17 +53,17 @@ def plain_period(value: Any) -> object:
 
 
 def periods_of(period: int | list[tuple[int, int]] | str) -> list[int]:
-    """All periods that the option names; "auto" begins with 1."""
+    """Return all periods in a value of the `period` option. "auto" starts with 1."""
     if isinstance(period, str):
         return [1]
     return [period] if isinstance(period, int) else [p for _, p in period]
 
 
 def share_of_pace(period: object) -> float | None:
-    """The share of training time that exchanges may take with "auto"; None where the period is given.
+    """Return the fraction of training time that communication may take with "auto", or None for a fixed period.
 
     Raises:
-        ValueError: it is another text.
+        ValueError: If `period` is any other string.
     """
     if not isinstance(period, str):
         return None
@@ -75,7 +75,7 @@ def share_of_pace(period: object) -> float | None:
 
 
 def plain_topology(value: Any, in_schedule: bool = False) -> object:
-    """Matrices as nested lists, so that configurations can be compared and saved; ValueError if it can be nothing."""
+    """Convert matrices to nested lists, so that configs can be compared and saved. Raise `ValueError` if invalid."""
     if hasattr(value, "detach"):
         value = value.detach().cpu().double().numpy()
     if isinstance(value, np.ndarray):
@@ -86,7 +86,7 @@ def plain_topology(value: Any, in_schedule: bool = False) -> object:
             return _weights(value, (2,) if in_schedule else (2, 3))
         if not in_schedule:
             return [plain_topology(item, in_schedule=True) for item in value]
-    # Names and objects pass: what they mean is for the topologies to say.
+    # Names and objects are validated later, by the topology package.
     if value is None or value == "" or isinstance(value, (bool, int, float, complex, bytes, list, tuple, set, Mapping)):
         raise ValueError
     return value
@@ -95,7 +95,7 @@ def plain_topology(value: Any, in_schedule: bool = False) -> object:
 def _weights(value: list[Any], allowed_dimensions: tuple[int, ...]) -> object:
     try:
         array = np.array(value, dtype=np.float64)
-    except OverflowError:  # an integer beyond float64; pydantic takes ValueError only
+    except OverflowError:  # an integer too large for float64; pydantic only handles ValueError
         raise ValueError from None
     if array.ndim not in allowed_dimensions or not array.size:
         raise ValueError
@@ -103,7 +103,7 @@ def _weights(value: list[Any], allowed_dimensions: tuple[int, ...]) -> object:
 
 
 def _leaves(value: object, depth: int = 3) -> list[object]:
-    """What is not a list, down to a depth where nothing but numbers belongs (YAML can make lists without end)."""
+    """Flatten nested lists up to `depth` levels. The limit is needed because YAML lists can contain themselves."""
     if depth and isinstance(value, (list, tuple)):
         return [leaf for item in value for leaf in _leaves(item, depth - 1)]
     return [value]

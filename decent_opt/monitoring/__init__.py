@@ -1,4 +1,4 @@
-"""Per-round records of bytes, seconds and consensus distance, and where they go."""
+"""Per-round records of bytes, times and consensus distance, and the sinks that export them."""
 
 from decent_opt.monitoring.log import LogSummary
 from decent_opt.monitoring.prometheus import Prometheus

@@ -1,4 +1,4 @@
-"""LogSummary: one line per N rounds through `logging`, for people who watch a run."""
+"""A sink that logs a one-line summary every N rounds."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ logger = logging.getLogger("decent_opt")
 
 
 class LogSummary:
-    """Logs what the last N rounds cost.
+    """Logs the communication cost of the last N rounds.
 
         step 80, round 10: sent 1.3 MB, 0.12 of an all-reduce at every step; waited 4.0 % of the time, longest for
         rank 3 (0.012 s); distance to the average 0.53
 
-    MB, waiting and its share of the wall-clock time cover everything since the last line, averaged gradients too. The
-    distance is that of the last record, estimated as in `RoundRecord`; reading it waits for the accelerator once.
+    The bytes and the waiting time cover everything since the previous line, including gradient averaging. The consensus
+    distance is the last record's estimate (see `RoundRecord`), and reading it synchronizes with the accelerator once.
 
     Args:
-        every: N, rounds per line.
-        level: of `logging`, at which the logger "decent_opt" gets the line.
+        every: The number of rounds per line, N.
+        level: The level at which the line is sent to the logger "decent_opt".
 
     Raises:
-        ConfigError: `every` is no integer >= 1.
+        ConfigError: If `every` is not an integer >= 1.
     """
 
     def __init__(self, every: int = 100, level: int = logging.INFO) -> None:
@@ -35,11 +35,11 @@ class LogSummary:
         self._restart()
 
     def __call__(self, record: RoundRecord) -> None:
-        """Take in a record; log if it completes N rounds."""
+        """Accumulate a record, and log a line if it completes N rounds."""
         if self._step is None:
             self._step = _begin(record)
             if self._step == record.step:
-                return  # a run that goes on: how many steps led to this exchange is not known
+                return  # a resumed run: the number of steps that this exchange covers is unknown
         self._sent += sum(record.bytes_sent.values())
         self._waits.update(record.wait_seconds)
         if record.kind == "gradient" and record.compressor is None:  # a quantized all-reduce counts as a round
@@ -73,7 +73,7 @@ class LogSummary:
 
 
 def _begin(record: RoundRecord) -> int:
-    """The step before which nothing counts, as far as a first record tells."""
+    """Return the step from which to count, judging by the first record."""
     if record.kind == "gradient":
         return record.step - 1
     return 0 if record.round == 0 else record.step

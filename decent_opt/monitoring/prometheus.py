@@ -1,6 +1,6 @@
-"""Prometheus: records as metrics of `prometheus_client`, for runs that are watched from outside.
+"""A sink that exports records as Prometheus metrics, using `prometheus_client`.
 
-start_http_server(9100 + rank)                                          # prometheus_client's own
+start_http_server(9100 + rank)                                          # from prometheus_client
 optimizer = PDSGDM(model.parameters(), sinks=[Prometheus(rank)])
 """
 
@@ -15,27 +15,27 @@ from torch import Tensor
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring.records import RoundRecord
 
-# A registry refuses a metric twice, but several ranks may live in one process, or an optimizer be made anew.
+# A registry rejects duplicate metrics, but a process may hold several ranks or recreate its optimizer.
 _metrics: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 _lock = threading.Lock()
 
 
 class Prometheus:
-    """Counts and measures, labelled by rank; all but the gauges also by the kind of exchange.
+    """Exports metrics that are labeled by rank and, except for the gauges, by the kind of exchange.
 
         decent_opt_exchanges_total, decent_opt_bytes_sent_total, decent_opt_bytes_received_total     counters
         decent_opt_wait_seconds                                                                      histogram
         decent_opt_step, decent_opt_round, decent_opt_consensus_distance                             gauges
 
-    The distance (this worker's, to the average; estimated as in `RoundRecord`) is read from the accelerator only when
-    somebody collects the metrics.
+    This worker's estimated distance to the average (see `RoundRecord`) is read from the accelerator only when the
+    metrics are scraped.
 
     Args:
-        rank: this worker's rank, a label.
-        registry: a `CollectorRegistry`; default prometheus_client's own.
+        rank: This worker's rank, which is used as a label.
+        registry: A `CollectorRegistry`, by default the global one of prometheus_client.
 
     Raises:
-        ConfigError: prometheus_client is not installed.
+        ConfigError: If prometheus_client is not installed.
     """
 
     def __init__(self, rank: int, registry: Any = None) -> None:
@@ -55,7 +55,7 @@ class Prometheus:
         self._of["consensus_distance"].labels(self.rank).set_function(self._read_distance)
 
     def __call__(self, record: RoundRecord) -> None:
-        """Take in a record."""
+        """Update the metrics from a record."""
         labels = self.rank, record.kind
         self._of["exchanges"].labels(*labels).inc()
         self._of["bytes_sent"].labels(*labels).inc(sum(record.bytes_sent.values()))

@@ -11,6 +11,6 @@ _NOTHING = nullcontext()
 
 
 def phase(name: str) -> AbstractContextManager[object]:
-    """Show the block as "decent_opt::<name>" in a profile that is being taken in this thread."""
-    # Without a profiler `record_function` still costs 10 us, which is much for a small bucket; the question 0.3 us.
+    """Label the block as "decent_opt::<name>" if a profiler is active in this thread."""
+    # Without a profiler, `record_function` still costs 10 us, which matters for small buckets. The check costs 0.3 us.
     return record_function(f"decent_opt::{name}") if torch.autograd._profiler_enabled() else _NOTHING

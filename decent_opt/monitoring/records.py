@@ -1,6 +1,6 @@
-"""What every exchange cost: one record per round and per averaged gradient, and running totals.
+"""The cost of communication: one record per round or gradient average, and running totals.
 
-Bytes are lengths of the buffers that were handed to the transport, headers included; nothing is estimated.
+Byte counts are the exact sizes of the buffers that were passed to the transport, including headers.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from decent_opt.monitoring.report import RunReport
 
 @dataclass(frozen=True)
 class RoundRecord:
-    """One exchange of one worker.
+    """The measurements of one exchange on one worker.
 
     Attributes:
-        kind: "gossip" (a round with the neighbours), "average" (an exact average of the parameters in place of a
-            gossip round) or "gradient" (an exact average of gradients: warm-up, refresh of a second moment).
-        step: optimizer steps finished, counting the one that the exchange belongs to.
-        round: number of the round, from 0; -1 for gradients.
-        bytes_sent, bytes_received: bytes per peer; under the key -1 where an exact average does not tell peers.
-        allreduce_bytes: what a ring all-reduce of the same tensors would have sent: 2 (n - 1) / n of their bytes.
-        encode_seconds, decode_seconds: time to fill messages, and to mix what came.
-        wait_seconds: time per peer until its message was there. With NCCL the host does not wait. The quantized
+        kind: "gossip" (a round with the neighbors), "average" (an exact parameter average instead of a gossip round) or
+            "gradient" (a gradient average: the quantized all-reduce, warmup, or a refresh of the second moment).
+        step: The number of completed optimizer steps, including the one that the exchange belongs to.
+        round: The index of the round, starting at 0. It is -1 for gradients.
+        bytes_sent, bytes_received: The bytes per peer. Collectives that do not distinguish peers use the key -1.
+        allreduce_bytes: What a ring all-reduce of the same tensors would have sent: 2 (n - 1) / n of their bytes.
+        encode_seconds, decode_seconds: The time to encode the outgoing messages, and to mix in the received ones.
+        wait_seconds: The time spent waiting for each peer's message. With NCCL the host does not wait. The quantized
             all-reduce then repeats the device's times of a recent step, and other methods have launch times only.
-        distance: estimate of this worker's Euclidean distance to the workers' average before the round, from what
-            was exchanged; exact independence of the workers is assumed (`gossip.exchange.Mixing.spread`).
-        compressor: what the messages were encoded with; None where parameters were sent.
-        gamma: consensus step size of CPD-SGDM, else None.
-        error: CPD-SGDM: ||x - xhat||^2 before the message was made; else None.
-        not_finite: names of this worker's tensors that were infinite or NaN, and that the exchange has replaced.
-        workers: how many mixed their parameters then; 0 where that is not known.
-        overlapped_seconds: time that the messages took in addition to `wait_seconds`, while training continued.
+        distance: This worker's Euclidean distance to the workers' average before the round, estimated from the messages
+            under the assumption that the workers are independent (`Mixing.spread`).
+        compressor: The compressor of the messages, or None if parameters were sent uncompressed.
+        gamma: The consensus step size of CPD-SGDM, otherwise None.
+        error: For CPD-SGDM, ||x - xhat||^2 before the message was encoded, otherwise None.
+        not_finite: The names of this worker's tensors that were infinite or NaN and that the exchange replaced.
+        workers: The number of workers that took part, or 0 if it is unknown.
+        overlapped_seconds: The time that the messages took in addition to `wait_seconds`, while training continued.
     """
 
     kind: str
@@ -60,11 +60,11 @@ class RoundRecord:
 
     @property
     def consensus_distance(self) -> float | None:
-        """`distance` as a number. Reading it waits for the accelerator, so nothing here does it by itself."""
+        """`distance` as a float. Reading it synchronizes with the accelerator, so the monitor never does."""
         return None if self.distance is None else float(self.distance)
 
     def scalars(self) -> dict[str, float]:
-        """What dashboards draw: MB, the ratio to an all-reduce, seconds, and the distance, for which it waits."""
+        """Return the values for dashboards: MB, the ratio to an all-reduce, times, and the distance (which syncs)."""
         sent = sum(self.bytes_sent.values())
         found = {
             "sent_MB": sent / 1e6,
@@ -78,7 +78,7 @@ class RoundRecord:
         return {name: value for name, value in found.items() if value is not None}
 
     def as_dict(self) -> dict[str, Any]:
-        """A flat, JSON-ready copy."""
+        """Return the record as a JSON-serializable dict."""
         values = {name: getattr(self, name) for name in self.__dataclass_fields__ if name != "distance"}
         values["error"] = None if self.error is None else float(self.error)
         return {**values, "consensus_distance": self.consensus_distance}
@@ -86,7 +86,7 @@ class RoundRecord:
 
 @dataclass
 class Totals:
-    """Sums over all records of one kind, this worker's own side."""
+    """This worker's sums over all records of one kind."""
 
     exchanges: int = 0
     bytes_sent: int = 0
@@ -96,11 +96,11 @@ class Totals:
 
 
 class Monitor:
-    """Keeps the last records in memory, adds up all of them, and passes each one on to sinks.
+    """Keeps the latest records in memory, accumulates totals, and forwards each record to the sinks.
 
     Args:
-        sinks: called with every record, on the training thread. An error in one is the caller's and is raised.
-        keep: how many records stay in memory.
+        sinks: Callables that receive every record on the training thread. Their exceptions propagate.
+        keep: The number of records to keep in memory.
     """
 
     def __init__(self, sinks: Iterable[Callable[[RoundRecord], object]] = (), keep: int = 10_000) -> None:

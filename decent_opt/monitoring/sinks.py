@@ -1,4 +1,4 @@
-"""Where records go besides memory. A sink is any callable that takes a `RoundRecord`."""
+"""The JSON Lines sink, and helpers for sinks. A sink is any callable that takes a `RoundRecord`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class JsonLines:
         optimizer = PDSGDM(model.parameters(), lr=0.1, sinks=[JsonLines(f"rounds.{rank}.jsonl")])
 
     Args:
-        path: the file; give each rank its own, for example ``f"rounds.{rank}.jsonl"``. Folders are made.
+        path: The output file. Give each rank its own, as in the example. Missing folders are created.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -28,7 +28,7 @@ class JsonLines:
 
 
 def checked_every(every: int) -> int:
-    """Return it if a sink can write every so many records."""
+    """Return `every` if it is a positive integer, or raise `ConfigError`."""
     if isinstance(every, bool) or not isinstance(every, int) or every < 1:
         raise ConfigError(f"every must be an integer >= 1, got {every!r}")
     return every

@@ -1,4 +1,4 @@
-"""TensorBoard: records as scalars, with `torch.utils.tensorboard`."""
+"""A sink that writes records as TensorBoard scalars, using `torch.utils.tensorboard`."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ from decent_opt.monitoring.sinks import checked_every
 
 
 class TensorBoard:
-    """Writes scalars "decent_opt/<kind>/...", by training step: MB sent and received, the ratio to an all-reduce,
-    seconds of encoding, waiting and decoding, and the distance to the average.
+    """Writes the scalars "decent_opt/<kind>/..." by training step.
+
+    They are the MB sent and received, the ratio to an all-reduce, the seconds spent encoding, waiting and decoding, and
+    the distance to the average.
 
     Args:
-        writer: a `SummaryWriter`, or the folder for one (then `close` it); give each rank its own folder.
-        every: write every so many records of a kind. Each that is written has its distance read, which waits for the
+        writer: A `SummaryWriter`, or a folder in which to create one (then call `close`). Give each rank its own.
+        every: Write every N-th record of each kind. Writing a record reads its distance, which synchronizes with the
             accelerator.
 
     Raises:
-        ConfigError: a folder is given, and the package tensorboard is not installed; `every` is not allowed.
+        ConfigError: If `every` is invalid, or if a folder is given and tensorboard is not installed.
     """
 
     def __init__(self, writer: Any, every: int = 1) -> None:
@@ -46,6 +48,6 @@ class TensorBoard:
             self.writer.add_scalar(f"decent_opt/{record.kind}/{name}", value, record.step)
 
     def close(self) -> None:
-        """Close the writer, if this sink has made it."""
+        """Close the writer, if this sink created it."""
         if self._own:
             self.writer.close()

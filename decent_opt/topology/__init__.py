@@ -1,9 +1,9 @@
-"""Topologies: who mixes with whom, with which weights, in which round. Pure data and linear algebra.
+"""Communication topologies: which workers mix in each round, and with which weights.
 
-    x_k <- sum_j W[k, j] x_j        row k of W = the receiver k
+    x_k <- sum_j W[k, j] x_j        row k of W holds the weights of receiver k
 
-`make_topology` turns a name, a matrix, a graph or a user's own object into a `Topology`; the rest of the package reads
-W, peers and period from there. Nothing here knows of processes, devices or messages.
+`make_topology` converts a name, a matrix, a graph or a custom object to a `Topology`, which provides W, the peers and
+the period. This package is only data and linear algebra, independent of processes, devices and messages.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""What a topology is: a sequence of mixing matrices that repeats.
+"""The `Topology` protocol: a repeating sequence of mixing matrices.
 
     round r:   x_k <- sum_j W_r[k, j] x_j,      W_r = matrices[r mod period]
 
-A graph that never changes is a cycle of one matrix. Each W_r is doubly stochastic, so a round keeps the
-average of the workers; over the rounds everyone hears from everyone, so that all are led to that average.
+A static graph is a cycle of one matrix. Each W_r is doubly stochastic, so a round preserves the workers' average. Over
+several rounds every worker influences every other, so all converge to that average.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from decent_opt.topology.validation import check_consensus, check_doubly_stochas
 
 @dataclass(frozen=True)
 class Peers:
-    """One worker's part in one round.
+    """The neighbors and weights of worker k in one round.
 
     Attributes:
         self_weight: W[k, k], the weight of worker k's own parameters.
-        receive: whom k hears from: the ranks j != k with W[k, j] > 0 in order, each with that weight.
-        send: who hears from k: the ranks i != k with W[i, k] > 0 in order.
+        receive: The ranks j != k with W[k, j] > 0, in ascending order, with their weights.
+        send: The ranks i != k with W[i, k] > 0, in ascending order.
     """
 
     self_weight: float
@@ -33,49 +33,49 @@ class Peers:
     send: tuple[int, ...]
 
     def damped(self, gamma: float) -> Peers:
-        """The same for (1 - gamma) I + gamma W."""
+        """Return the peers and weights for the matrix (1 - gamma) I + gamma W."""
         if gamma == 1.0:
-            return self  # to the bit
+            return self  # keeps the weights bit-exact
         weights = {peer: gamma * weight for peer, weight in self.receive.items()}
         return Peers(1.0 - gamma * (1.0 - self.self_weight), weights, self.send)
 
 
 class Topology(Protocol):
-    """Who mixes with whom in each round; the schedule repeats after `period` rounds."""
+    """A schedule of mixing matrices that repeats after `period` rounds."""
 
     name: str
     size: int
     period: int
 
     def matrix(self, round: int) -> np.ndarray:
-        """W of this round: (n, n), float64, doubly stochastic; row = receiver."""
+        """Return the round's doubly stochastic float64 matrix W of shape (n, n). Rows are receivers."""
         ...
 
     def peers(self, rank: int, round: int) -> Peers:
-        """Whom worker `rank` hears from and sends to in this round."""
+        """Return the workers that `rank` receives from and sends to in this round."""
         ...
 
 
 class CyclicTopology:
-    """The topology of a cycle of matrices, one a round. What cannot work is refused at construction."""
+    """A topology that cycles through matrices, one per round. The constructor validates them."""
 
     def __init__(self, matrices: Sequence[np.ndarray], name: str) -> None:
         self._matrices = tuple(np.array(W, dtype=np.float64) for W in matrices)
         check_doubly_stochastic(self._matrices)
         check_consensus(self._matrices)
         for W in self._matrices:
-            W.flags.writeable = False  # `matrix` hands out the array itself
+            W.flags.writeable = False  # `matrix` returns the array itself
         self.name = name
         self.size = len(self._matrices[0])
         self.period = len(self._matrices)
         self._peers: dict[tuple[int, int], Peers] = {}
 
     def matrix(self, round: int) -> np.ndarray:
-        """W of this round, read-only."""
+        """Return the round's matrix W, which is read-only."""
         return self._matrices[round % self.period]
 
     def peers(self, rank: int, round: int) -> Peers:
-        """Row `rank` of W says whom to hear from, column `rank` whom to send to; read once, then kept."""
+        """Return the senders (row `rank` of W) and the receivers (column `rank`). The result is cached."""
         key = rank, round % self.period
         if key not in self._peers:
             self._peers[key] = self._read_peers(*key)

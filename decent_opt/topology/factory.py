@@ -1,4 +1,4 @@
-"""From what a user writes to a topology: a name, a matrix, a graph, a schedule of them, or an object of their own.
+"""Build a topology from a name, a matrix, a graph, a schedule of these, or a custom object.
 
 make_topology("ring", 8)
 make_topology("random-regular:degree=4,seed=1", 32)
@@ -23,7 +23,7 @@ from decent_opt.topology.base import CyclicTopology, Topology
 from decent_opt.topology.hierarchical import hierarchical
 from decent_opt.topology.weights import graph_weights, metropolis_hastings, uniform_weights
 
-# networkx.Graph is one of them too; the name stands in no annotation, so that nobody needs networkx for it
+# A networkx.Graph is accepted too. It is left out of annotations so that they do not require networkx.
 TopologySpec: TypeAlias = "str | ArrayLike | Topology | Sequence[Any]"
 
 MAX_WORKERS = 8192
@@ -34,12 +34,12 @@ _WEIGHTS = {"metropolis": metropolis_hastings, "uniform": uniform_weights}
 
 @dataclass(frozen=True)
 class Named:
-    """A topology with a name.
+    """A built-in topology.
 
     Attributes:
-        build: from the number of workers and the options to the matrices of one cycle.
-        about: what it is and for which sizes, in a line.
-        options: what may stand after the colon.
+        build: Returns the matrices of one cycle, given the number of workers and the options.
+        about: A one-line description, including the supported sizes.
+        options: The options that may follow the colon.
     """
 
     build: Callable[..., Sequence[np.ndarray]]
@@ -48,7 +48,7 @@ class Named:
 
 
 def _graph(make: Callable[..., Any], about: str, *options: Option) -> Named:
-    """A topology that never changes: an undirected graph with the weights of one's choice."""
+    """Declare a static topology: an undirected graph with a `weights` option."""
 
     def build(size: int, weights: str, **others: Any) -> list[np.ndarray]:
         return [_WEIGHTS[weights](make(size, **others))]
@@ -117,15 +117,20 @@ NAMES = tuple(NAMED)
 
 
 def make_topology(spec: TopologySpec, size: int) -> CyclicTopology:
-    """The topology that `spec` describes, for `size` workers.
+    """Build the topology that `spec` describes for `size` workers.
+
+    Peers are always derived from the matrices, so workers cannot disagree about who sends to whom.
 
     Args:
-        spec: one of `NAMES`, with options after a colon ("torus:4x8", "base:k=2"); or W as an array, tensor or nested
-            list (n, n); or an undirected networkx.Graph on the nodes 0 ... n-1, with the weights of its edges or else
-            Metropolis-Hastings; or a schedule, one round after the other: an array (period, n, n) or a list of
-            matrices, graphs and names; or an object with `name`, `size`, `period` and `matrix(round)`, read over one
-            period. Peers follow from the matrices, so that no two workers disagree about who sends to whom.
-        size: how many workers there are, at most `MAX_WORKERS`.
+        spec: One of the following.
+
+            - A name in `NAMES`, with options after a colon ("torus:4x8", "base:k=2").
+            - The matrix W as an array, a tensor or a nested list of shape (n, n).
+            - An undirected networkx.Graph on the nodes 0 to n - 1. Its edge weights are used if it has any, and
+                Metropolis-Hastings weights otherwise.
+            - A schedule of rounds: an array of shape (period, n, n), or a list of matrices, graphs and names.
+            - An object with `name`, `size`, `period` and `matrix(round)`, of which one period is read.
+        size: The number of workers, at most `MAX_WORKERS`.
     """
     if isinstance(size, bool) or not isinstance(size, int) or size < 1:
         raise ConfigError(f"size (the number of workers) must be a positive integer, got {size!r}")
@@ -150,7 +155,7 @@ def _name(spec: Any) -> str:
 
 
 def _matrices(spec: Any, size: int) -> list[np.ndarray]:
-    """The matrices of one cycle, not yet checked."""
+    """Return the matrices of one cycle without validating them."""
     if isinstance(spec, str):
         return _named(spec, size)
     if hasattr(spec, "matrix"):
@@ -165,7 +170,7 @@ def _matrices(spec: Any, size: int) -> list[np.ndarray]:
 
 
 def check_names(spec: Any) -> None:
-    """Raise `ConfigError` for a name or an option that is none, for whatever number of workers; the rest passes."""
+    """Raise `ConfigError` for an unknown name or an invalid option. Checks that need the size are skipped."""
     for name in [spec] if isinstance(spec, str) else spec if isinstance(spec, list) else []:
         if isinstance(name, str):
             _, values = _read(name)
@@ -185,19 +190,19 @@ def _named(spec: str, size: int) -> list[np.ndarray]:
 
 
 def _is_graph(spec: Any) -> bool:
-    networkx = sys.modules.get("networkx")  # whoever holds a graph has imported it
+    networkx = sys.modules.get("networkx")  # a caller that has a graph has imported it
     return networkx is not None and isinstance(spec, networkx.Graph)
 
 
 def _is_a_round(element: Any) -> bool:
-    """Whether an element of a list is a whole round, rather than a row of nested lists."""
+    """Return whether a list element describes a whole round, as opposed to a row of a matrix."""
     return (
         isinstance(element, str) or _is_graph(element) or hasattr(element, "matrix") or getattr(element, "ndim", 0) == 2
     )
 
 
 def _as_matrices(spec: Any) -> list[np.ndarray]:
-    if hasattr(spec, "detach"):  # a tensor, on whatever device and of whatever type
+    if hasattr(spec, "detach"):  # a tensor on any device and of any dtype
         spec = spec.detach().cpu().double()
     try:
         array = np.asarray(spec, dtype=np.float64)

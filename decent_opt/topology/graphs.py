@@ -1,9 +1,10 @@
-"""Undirected graphs by name. Their weights are another matter: `weights`.
+"""The built-in undirected graphs. `weights.py` assigns their mixing weights.
 
-A ring, a path or a torus goes by rank. torchrun numbers the ranks host by host, so neighbours in rank are mostly
-neighbours on one machine: a ring over h hosts crosses between machines h times, whatever the number of workers.
-A graph is an array (n, n) of bool, true where two workers are linked. Only `random_regular` needs networkx, whose
-import costs a tenth of a second and 11 MB in every process.
+Rings, paths and tori follow the rank order. torchrun numbers ranks host by host, so adjacent ranks are mostly on the
+same machine: a ring over h hosts has h edges between machines, for any number of workers.
+
+A graph is a boolean adjacency matrix of shape (n, n). Only `random_regular` needs networkx, whose import costs 0.1 s
+and 11 MB per process.
 """
 
 from __future__ import annotations
@@ -18,32 +19,32 @@ from decent_opt.errors import ConfigError
 
 
 def ring(size: int) -> np.ndarray:
-    """Everyone between two neighbours; two workers are a pair, one is alone."""
+    """Return a ring, in which each worker has two neighbors. Two workers share one edge, and one worker has none."""
     return _linked(size, ((k, (k + 1) % size) for k in range(size)))
 
 
 def chords(size: int) -> np.ndarray:
-    """A ring whose workers are also linked to those about sqrt(size) places away; up to 5 workers that is everyone."""
+    """Return a ring with extra edges between ranks about sqrt(size) apart. It is complete for up to 5 workers."""
     return _linked(size, ((k, (k + step) % size) for k in range(size) for step in (1, round(size**0.5))))
 
 
 def path(size: int) -> np.ndarray:
-    """A ring that is cut open between the last worker and worker 0."""
+    """Return a ring without the edge between the last worker and worker 0."""
     return _linked(size, ((k, k + 1) for k in range(size - 1)))
 
 
 def star(size: int) -> np.ndarray:
-    """Everyone with worker 0 only."""
+    """Return a star, in which every worker is connected only to worker 0."""
     return _linked(size, ((0, k) for k in range(1, size)))
 
 
 def torus(size: int, shape: tuple[int, int] | None = None) -> np.ndarray:
-    """Worker r * columns + c stands in row r and column c; each row and each column is a ring.
+    """Return a torus, whose rows and columns are rings. Worker r * columns + c is in row r and column c.
 
     Args:
-        size: how many workers there are.
-        shape: rows and columns; if not given, as square as the size allows. Prime sizes are refused, since they
-            would silently be a ring, from 5 on: up to 3 workers that is everyone with everyone anyway.
+        size: The number of workers.
+        shape: The rows and columns, by default as square as the size allows. Without a shape, prime sizes of 5 or more
+            are rejected because they would silently give a ring. Up to 3 workers form a complete graph anyway.
     """
     if shape is None:
         rows = next(rows for rows in range(isqrt(size), 0, -1) if size % rows == 0)
@@ -64,13 +65,13 @@ def torus(size: int, shape: tuple[int, int] | None = None) -> np.ndarray:
 
 
 def hypercube(size: int) -> np.ndarray:
-    """Neighbours differ in one binary digit of their rank."""
+    """Return a hypercube, in which the ranks of neighbors differ in one bit."""
     dimensions = check_power_of_two("hypercube", size)
     return _linked(size, ((k, k ^ 2**i) for k in range(size) for i in range(dimensions)))
 
 
 def check_power_of_two(name: str, size: int) -> int:
-    """log2 of the size, or a ConfigError that says which sizes there are."""
+    """Return log2 of the size, or raise a `ConfigError` that suggests the nearest powers of two."""
     dimensions = size.bit_length() - 1
     if size != 2**dimensions:
         raise ConfigError(
@@ -81,10 +82,10 @@ def check_power_of_two(name: str, size: int) -> int:
 
 
 def random_regular(size: int, degree: int | None = None, seed: int = 0) -> np.ndarray:
-    """A connected graph drawn among those where everyone has `degree` neighbours.
+    """Return a random connected graph in which every worker has `degree` neighbors.
 
-    A pure function of its arguments, so that all workers draw the same one: graphs are drawn from a generator of its
-    own until one is connected. Without a degree it is 4, or everyone in a world of less than 6.
+    The result depends only on the arguments, so all workers get the same graph: it is resampled from a private
+    generator until it is connected. The default degree is 4, or size - 1 with fewer than 6 workers.
     """
     import networkx as nx
 
@@ -108,7 +109,7 @@ def random_regular(size: int, degree: int | None = None, seed: int = 0) -> np.nd
 
 
 def _linked(size: int, pairs: Iterable[tuple[int, int]]) -> np.ndarray:
-    """The graph with these edges; who is its own neighbour has none."""
+    """Return the adjacency matrix of these edges, without self-loops."""
     edges = np.zeros((size, size), dtype=bool)
     for k, j in pairs:
         edges[k, j] = edges[j, k] = k != j

@@ -1,13 +1,13 @@
-"""Hosts of g workers: dense inside a host, a thin graph between hosts.
+"""A two-level topology for hosts of g workers: a dense graph inside each host and a sparse one between hosts.
 
-    W = (W_inner in every host  +  W_outer between the speakers of the hosts) / 2
+    W = (W_inner in every host  +  W_outer between the hosts' gateways) / 2
       = (I (x) W_inner + W_outer (x) S + I (x) (I - S)) / 2
 
-Worker i of host h is rank h g + i, as torchrun numbers them. The workers i < links of each host speak for it: S is
-the identity on them and 0 elsewhere, and the speakers i of all hosts mix by W_outer among themselves. Only they send
-to other machines, one model for each speaker and neighbouring host. For doubly stochastic W_inner and W_outer so is
-W: the second term is W_outer on speakers and the identity on the others. One host is just W_inner, one worker per
-host just W_outer. More links mix the hosts faster and cost that many more bytes between machines.
+Worker i of host h is rank h g + i, as in torchrun. The workers i < links of each host are its gateways (`speakers`): S
+is the identity on them and 0 elsewhere, and the i-th gateways of all hosts mix with W_outer. Only gateways send to
+other machines, one model per gateway and neighboring host. W is doubly stochastic if W_inner and W_outer are, since the
+second half is W_outer on the gateways and the identity on the other workers. With one host W is W_inner, and with one
+worker per host it is W_outer. More links mix the hosts faster and send proportionally more bytes between them.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ def hierarchical(
     outer: Callable[[int], Sequence[np.ndarray]],
     links: int = 1,
 ) -> list[np.ndarray]:
-    """The matrices of one cycle; it is as long as it takes the inner and the outer schedule to meet again.
+    """Return the matrices of one cycle, whose length is the least common multiple of the inner and outer periods.
 
     Args:
-        size: how many workers there are, a multiple of `group`.
-        group: how many of them are on each host.
-        inner: from a number of workers to the matrices of a cycle, used inside each host.
-        outer: the same for the hosts.
-        links: how many workers of a host speak with other hosts.
+        size: The number of workers, a multiple of `group`.
+        group: The number of workers per host.
+        inner: Returns the matrices of one cycle inside a host, given its number of workers.
+        outer: Returns the matrices of one cycle between hosts, given their number.
+        links: The number of workers per host that communicate with other hosts.
     """
     if size % group:
         raise ConfigError(

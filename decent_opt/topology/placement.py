@@ -1,8 +1,8 @@
-"""Which worker takes which place in a graph.
+"""Assign workers to the nodes of a graph.
 
-Graphs are written for ranks that are numbered host by host, as torchrun does: then a ring, a path, a torus by rows
-and a hierarchy keep most of their edges inside a machine, and nothing is to be done. A launcher that deals ranks out
-in turns (rank r on host r mod h, as `mpirun --map-by node` does) breaks that; `permute` puts it right:
+The graphs assume that ranks are numbered host by host, as in torchrun. Rings, paths, the rows of a torus and
+hierarchical graphs then keep most edges inside a machine. If a launcher assigns ranks round-robin (rank r on host r mod
+h, as `mpirun --map-by node` does), `permute` restores this locality:
 
     order = sorted(range(n), key=lambda rank: (host_of[rank], rank))
     permute(make_topology("ring", n), order)
@@ -19,7 +19,7 @@ from decent_opt.topology.base import CyclicTopology, Topology
 
 
 def permute(topology: Topology, order: Sequence[int]) -> CyclicTopology:
-    """The same graph with worker `order[i]` in place i. The spectral gap stays, only who is whose neighbour changes."""
+    """Return the same graph with worker `order[i]` at node i. The spectral gap does not change."""
     places = [int(rank) for rank in order]
     if sorted(places) != list(range(topology.size)):
         raise ConfigError(

@@ -1,10 +1,10 @@
-"""How fast a topology brings its workers together: the two numbers that the theory asks of W.
+"""How fast a topology reaches consensus: the two properties of W that the convergence theory uses.
 
     rho  = 1 - ||W - J||_2      spectral gap: a round shrinks the distance to the average by 1 - rho
     beta = ||I - W||_2          how far a round can move a worker; sets the step size of compressed gossip
 
-J = 11^T / n, and the 2-norm is the largest singular value, for directed graphs too. A schedule is judged by
-its whole period, since one round of one-peer exponential hardly contracts while log2 n of them are exact:
+J = 11^T / n, and the 2-norm is the largest singular value, also for directed graphs. A schedule is evaluated over its
+whole period, since one round of the one-peer exponential graph barely contracts, whereas log2 n rounds are exact:
 
     1 - rho = ||prod_r (W_r - J)||_2 ^ (1 / period)
 """
@@ -17,18 +17,18 @@ import numpy as np
 
 from decent_opt.topology.base import Topology
 
-# A period that is exact in theory misses J by about 1e-16 in float64. The root of that must not be taken for
-# slow mixing: (1e-16)^(1/7) = 0.005.
+# A period that is exact in theory differs from J by about 1e-16 in float64. Its root must not be mistaken for slow
+# mixing: (1e-16)^(1/7) = 0.005.
 _ROUNDING = 1e-13
 
 
 def spectral_gap(topology: Topology) -> float:
-    """rho: 1.0 if a period of rounds is an exact average, near 0 if the workers mix slowly."""
+    """Return the spectral gap rho, which is 1.0 if one period averages exactly and near 0 if mixing is slow."""
     return 1.0 - consensus_factor(topology)
 
 
 def consensus_factor(topology: Topology) -> float:
-    """1 - rho: by how much a round shrinks the distance to the average, at worst, over a period of rounds."""
+    """Return 1 - rho, the worst-case contraction per round of the distance to the average, taken over one period."""
     J = np.full((topology.size, topology.size), 1 / topology.size)
     deviations = (topology.matrix(round) - J for round in range(topology.period))
     over_a_period = float(np.linalg.norm(reduce(lambda product, D: D @ product, deviations), 2))
@@ -36,16 +36,16 @@ def consensus_factor(topology: Topology) -> float:
 
 
 def beta(topology: Topology) -> float:
-    """||I - W||_2, in the round where it is largest."""
+    """Return the maximum of ||I - W||_2 over the rounds."""
     identity = np.eye(topology.size)
     return max(float(np.linalg.norm(identity - topology.matrix(r), 2)) for r in range(topology.period))
 
 
 def rounds_to_reduce(topology: Topology, factor: float = 100.0) -> int:
-    """The first round after which any disagreement has shrunk by `factor`, wherever the workers started.
+    """Return the number of rounds after which the consensus distance has shrunk by `factor`, from any starting point.
 
-    ||prod_r (W_r - J)||_2 never grows with the rounds, so whole periods are found by halving: the powers 1, 2, 4, ...
-    of a period's product that are not yet enough, the largest first; then single rounds.
+    ||prod_r (W_r - J)||_2 never increases, so a binary search over the powers 1, 2, 4, ... of one period's product
+    finds the number of whole periods. The remaining rounds are then added one at a time.
     """
     J = np.full((topology.size, topology.size), 1 / topology.size)
     deviations = [topology.matrix(round) - J for round in range(topology.period)]

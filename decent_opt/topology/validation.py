@@ -1,10 +1,10 @@
-"""What a cycle of mixing matrices must satisfy, and the sentence that a user reads where it does not.
+"""Validate a cycle of mixing matrices.
 
-1. Each W is doubly stochastic: no negative weight, every row and every column sums to 1. Then a round neither
-   moves the average of the workers (columns) nor scales what they agree on (rows).
-2. Repeated rounds reach consensus: the product of enough W's has no zero entry left. For doubly stochastic
-   matrices this is the same as convergence to J = 11^T / n (Perron-Frobenius), and it only asks which entries
-   are positive: it is decided here exactly, without eigenvalues and their tolerances.
+1. Each W must be doubly stochastic: no weight is negative, and every row and column sums to 1. A round then preserves
+   the workers' average (columns) and does not rescale parameters on which they agree (rows).
+2. Repeated rounds must reach consensus: the product of enough matrices has no zero entry. For doubly stochastic
+   matrices this is equivalent to convergence to J = 11^T / n (Perron-Frobenius). It depends only on which entries are
+   positive, so it is checked exactly, without eigenvalues or tolerances.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ import numpy as np
 
 from decent_opt.errors import ConfigError
 
-# Sums of float64 weights are right to 1e-15. A row that sums to 1 + e scales the model by (1 + e)^rounds: at
-# e = 1e-8 by 1 % over a million. Float32 weights (thrice 1/3 is 1 + 3e-8) and rounded ones do not pass.
+# Sums of float64 weights are accurate to 1e-15. A row that sums to 1 + e scales the model by (1 + e)^rounds, which for
+# e = 1e-8 is 1 % after a million rounds. Rounded weights and float32 weights (3 * 1/3 is 1 + 3e-8) are rejected.
 SUM_TOLERANCE = 1e-8
 
 
 def check_doubly_stochastic(matrices: Sequence[np.ndarray]) -> None:
-    """Raise a ConfigError that names the first matrix, row, column or entry that is not allowed."""
+    """Raise a `ConfigError` that names the first invalid matrix, row, column or entry."""
     if not matrices:
         raise ConfigError("topology must have at least one round, got no matrices")
     for round, W in enumerate(matrices):
@@ -48,12 +48,12 @@ def check_doubly_stochastic(matrices: Sequence[np.ndarray]) -> None:
 
 
 def is_symmetric(W: np.ndarray) -> bool:
-    """Does every worker give what it gets, up to the tolerance of the sums?"""
+    """Return whether W is symmetric within `SUM_TOLERANCE`."""
     return bool(np.allclose(W, W.T, rtol=0, atol=SUM_TOLERANCE))
 
 
 def check_consensus(matrices: Sequence[np.ndarray]) -> None:
-    """Raise a ConfigError if no number of rounds brings the workers of these matrices together."""
+    """Raise a `ConfigError` if these matrices never lead to consensus."""
     linked = reduce(np.logical_or, (W > 0 for W in matrices))
     unreached = np.flatnonzero(~_reached_from_worker_0(linked))
     if len(unreached):
@@ -61,7 +61,7 @@ def check_consensus(matrices: Sequence[np.ndarray]) -> None:
             f"topology must be connected, got no path between worker 0 and worker {unreached[0]} "
             f"({len(unreached)} of {len(linked)} workers are unreachable)"
         )
-    everyone_keeps_a_share = all(W.diagonal().all() for W in matrices)  # then connected is enough
+    everyone_keeps_a_share = all(W.diagonal().all() for W in matrices)  # then connectivity is sufficient
     if not everyone_keeps_a_share and not _fills_up(matrices):
         raise ConfigError(
             "topology must converge to consensus, got one that circulates parameters without ever mixing all of them; "
@@ -70,10 +70,10 @@ def check_consensus(matrices: Sequence[np.ndarray]) -> None:
 
 
 def _reached_from_worker_0(linked: np.ndarray) -> np.ndarray:
-    """Whom a walk along the links reaches.
+    """Return a mask of the workers that are reachable from worker 0.
 
-    One direction is enough: as much weight flows into any group of workers as out of it, so what a walk can
-    leave it can enter again.
+    One direction is sufficient: the weight that flows into any set of workers equals the weight that flows out, so
+    reachability is mutual.
     """
     reached: np.ndarray = np.arange(len(linked)) == 0
     frontier = reached
@@ -84,9 +84,9 @@ def _reached_from_worker_0(linked: np.ndarray) -> np.ndarray:
 
 
 def _fills_up(matrices: Sequence[np.ndarray]) -> bool:
-    """Whether some power of the product over a period is positive everywhere.
+    """Return whether some power of one period's product has only positive entries.
 
-    Power n^2 - 2n + 2 decides (Wielandt 1950) and so does any larger one: square it 2 log2 n times.
+    It is sufficient to test the power n^2 - 2n + 2 (Wielandt 1950) or any larger one, so square 2 log2 n times.
     """
     product = reduce(lambda product, W: _pattern(W @ product), matrices, np.eye(len(matrices[0])))
     for _ in range(2 * len(product).bit_length()):
@@ -95,5 +95,5 @@ def _fills_up(matrices: Sequence[np.ndarray]) -> bool:
 
 
 def _pattern(W: np.ndarray) -> np.ndarray:
-    """1.0 where W is positive: products of patterns never underflow."""
+    """Return 1.0 where W is positive and 0.0 elsewhere. Products of such patterns never underflow."""
     return np.where(W > 0, 1.0, 0.0)

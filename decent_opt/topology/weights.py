@@ -1,16 +1,16 @@
-"""Mixing weights of an undirected graph: who counts how much with whom.
+"""Mixing weights for undirected graphs.
 
-    Metropolis     W[k, j] = 1 / (1 + max(deg k, deg j))        for neighbours k, j
+    Metropolis     W[k, j] = 1 / (1 + max(deg k, deg j))        for neighbors k, j
     uniform        W[k, j] = 1 / (1 + max over all deg)
     user           W[k, j] = "weight" of the edge
     fastest        the W[k, j] >= 0 that make ||W - J||_2 smallest
 
-and W[k, k] = 1 - sum_j W[k, j]. Each W is symmetric, so that a row that sums to 1 makes it doubly stochastic. On a
-regular graph Metropolis and uniform are the same 1 / (degree + 1); elsewhere Metropolis lets two workers of small
-degree mix faster than the busiest allows. Plain 1 / (deg k + 1) is not doubly stochastic and is not offered.
-Sources: Xiao, Boyd and Kim, "Distributed average consensus with least-mean-square deviation" (2007); Boyd, Diaconis
-and Xiao, "Fastest mixing Markov chain on a graph" (2004).
-networkx is imported inside the functions, so that `import decent_opt` stays quick.
+and W[k, k] = 1 - sum_j W[k, j]. Each W is symmetric with rows that sum to 1, and thus doubly stochastic. On a regular
+graph, Metropolis and uniform weights are both 1 / (degree + 1). On other graphs, Metropolis lets two low-degree workers
+mix faster than the maximum degree would allow. 1 / (deg k + 1) is not doubly stochastic and is not offered.
+Sources: Xiao, Boyd and Kim, "Distributed average consensus with least-mean-square deviation" (2007); Boyd, Diaconis and
+Xiao, "Fastest mixing Markov chain on a graph" (2004).
+networkx is imported lazily to keep `import decent_opt` fast.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
 
 def metropolis_hastings(graph: nx.Graph | np.ndarray) -> np.ndarray:
-    """The Metropolis-Hastings matrix of an undirected graph; worker k is the k-th node in sorted order.
+    """Return the Metropolis-Hastings matrix of an undirected graph. Worker k is the k-th node in sorted order.
 
-    A graph may also be an array (n, n) of bool: true where two different workers are linked.
+    The graph may also be a boolean adjacency matrix of shape (n, n) without self-loops.
     """
     edges = _edges(graph)
     degree = edges.sum(axis=1)
@@ -36,15 +36,15 @@ def metropolis_hastings(graph: nx.Graph | np.ndarray) -> np.ndarray:
 
 
 def uniform_weights(graph: nx.Graph | np.ndarray) -> np.ndarray:
-    """The same weight 1 / (1 + largest degree) on every edge of such a graph."""
+    """Return the mixing matrix with the weight 1 / (1 + maximum degree) on every edge of an undirected graph."""
     edges = _edges(graph)
     return _with_self_weights(edges / (1.0 + edges.sum(axis=1).max()))
 
 
 def graph_weights(graph: nx.Graph) -> np.ndarray:
-    """W of a user's graph on the nodes 0 ... n-1: the "weight" of its edges if they have one, else Metropolis.
+    """Return W for a graph on the nodes 0 to n - 1, from its edges' "weight" or else by the Metropolis rule.
 
-    Loops carry no weight of their own: what the edges of a worker leave of 1 is its weight for itself.
+    Self-loops are ignored. A worker's self-weight is 1 minus the sum of its edge weights.
     """
     import networkx as nx
 
@@ -72,9 +72,9 @@ def graph_weights(graph: nx.Graph) -> np.ndarray:
 
 
 def fastest_mixing(graph: nx.Graph) -> np.ndarray:
-    """The symmetric weights on this graph with the largest spectral gap: a semidefinite program, solved offline.
+    """Return the symmetric weights with the largest spectral gap on this graph, by solving a semidefinite program.
 
-    Needs cvxpy. Solvers differ in the last digits: compute W once, save it, and give the same matrix to all workers.
+    It requires cvxpy. Solvers differ in the last digits, so compute W once, save it, and pass it to all workers.
     """
     try:
         import cvxpy as cp
@@ -98,11 +98,11 @@ def fastest_mixing(graph: nx.Graph) -> np.ndarray:
     weights = np.zeros((size, size))
     weights[pairs[:, 0], pairs[:, 1]] = np.maximum(w.value, 0.0)
     weights += weights.T
-    return _with_self_weights(weights / max(1.0, weights.sum(axis=1).max()))  # the solver is right to 1e-6 or so
+    return _with_self_weights(weights / max(1.0, weights.sum(axis=1).max()))  # the solver is accurate to about 1e-6
 
 
 def _edges(graph: nx.Graph | np.ndarray) -> np.ndarray:
-    """True where two different workers are linked."""
+    """Return the boolean adjacency matrix without self-loops."""
     if isinstance(graph, np.ndarray):
         return graph
     import networkx as nx
@@ -118,7 +118,7 @@ def _edges(graph: nx.Graph | np.ndarray) -> np.ndarray:
 def _with_self_weights(weights: np.ndarray) -> np.ndarray:
     W = weights.copy()
     left = 1.0 - W.sum(axis=1)
-    left[np.abs(left) < 1e-12] = 0.0  # twenty weights of 1/20 leave -2e-16, which is no weight
+    left[np.abs(left) < 1e-12] = 0.0  # twenty weights of 1/20 leave -2e-16, which is not a valid weight
     np.fill_diagonal(W, left)
     return W
 
