@@ -32,7 +32,7 @@ class RoundRecord:
         wait_seconds: The time spent waiting for each peer's message. With NCCL the host does not wait. The quantized
             all-reduce then repeats the device's times of a recent step, and other methods have launch times only.
         distance: This worker's Euclidean distance to the workers' average before the round, estimated from the messages
-            under the assumption that the workers are independent (`Mixing.spread`).
+            under the assumption that the workers are independent (see `estimate_spread`).
         compressor: The compressor of the messages, or None if parameters were sent uncompressed.
         gamma: The consensus step size of CPD-SGDM, otherwise None.
         error: For CPD-SGDM, ||x - xhat||^2 before the message was encoded, otherwise None.
