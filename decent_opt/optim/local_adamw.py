@@ -107,7 +107,7 @@ class WarmupMomentAdamW(torch.optim.AdamW):
         if self._rule != "local" and not config.warmup_steps:
             raise ConfigError(
                 "warmup_steps must be positive because the second moment is learned in the warm-up, got "
-                f'{config.warmup_steps}. Set it to 20 to 30 % of all steps, or use second_moment="local".'
+                f'{config.warmup_steps}; set it to 20 to 30 % of all steps, or use second_moment="local"'
             )
         if type(every) is not int or every < 1:
             raise ConfigError(f"refresh_every must be a positive integer, got {every!r}")

@@ -341,7 +341,7 @@ def test_an_adam_without_a_warmup_in_any_source() -> None:
     for options in ({}, {"config": {"period": 4}}, {"config": {"warmup_steps": 5}, "warmup_steps": 0}):
         message = sentence_of(lambda options=options: LocalAdamW(nn.Linear(2, 1).parameters(), **options))  # type: ignore[misc]
         assert message.startswith(
-            "warmup_steps must be positive because the second moment is learned in the warm-up, got 0. Set it "
+            "warmup_steps must be positive because the second moment is learned in the warm-up, got 0; set it "
         )
 
 
