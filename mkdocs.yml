@@ -1,6 +1,6 @@
 # `make docs` builds the site into site/. Pages keep their places in the repository: docs/site.py says how.
 site_name: decent-opt
-site_description: Decentralised, communication-efficient training for PyTorch
+site_description: Data-parallel training over slow networks for PyTorch
 docs_dir: docs
 site_dir: site
 strict: true

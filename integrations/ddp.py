@@ -2,11 +2,11 @@
 
 `decentralize` takes the DDP model and the optimizer, and returns the optimizer to step:
 
-    optimizer = decentralize(ddp_model, optimizer, period=8, topology="ring")
+    optimizer = decentralize(ddp_model, optimizer, algorithm="pd", period=8, topology="ring")
 
 `gossip_hook` is a communication hook, for code that can register a hook but cannot replace the optimizer:
 
-    ddp_model.register_comm_hook(GossipState(optimizer, ddp=ddp_model, period=8), gossip_hook)
+    ddp_model.register_comm_hook(GossipState(optimizer, ddp=ddp_model, algorithm="pd", period=8), gossip_hook)
 
 With `algorithm="allreduce"`, `decentralize` instead registers `quantized_hook` and leaves the rest of DDP as it is.
 """

@@ -7,7 +7,7 @@ The quantized all-reduce keeps `hvd.DistributedOptimizer` and bit-identical repl
 
 `decentralize` replaces `hvd.DistributedOptimizer` and `hvd.broadcast_parameters`, and offers all algorithms:
 
-    optimizer = decentralize(model, optimizer, period=8, topology="ring")
+    optimizer = decentralize(model, optimizer, algorithm="pd", period=8, topology="ring")
 
 `SharedCompression` and `gather_compressed` apply the other compressors to gradients:
 

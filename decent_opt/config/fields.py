@@ -145,7 +145,7 @@ def _implied_options(options: Mapping[str, Any]) -> dict[str, Any]:
 class DecentConfig(BaseModel):
     """Options of `Decentralized` and of everything built on it.
 
-        optimizer = Decentralized(optimizer, config=DecentConfig(period=8, topology="ring"))
+        optimizer = Decentralized(optimizer, config=DecentConfig(algorithm="pd", period=8, topology="ring"))
 
     Raises:
         ConfigError: If an option is invalid. The message names the field, the accepted values and the given value.

@@ -43,7 +43,7 @@ _COMMUNICATING = {"ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "_Distribu
 class Decentralized(torch.optim.Optimizer):
     """Wrap a torch optimizer so that it takes local steps and runs a communication round every `period` steps.
 
-        optimizer = Decentralized(torch.optim.AdamW(model.parameters()), period=8, topology="ring")
+        optimizer = Decentralized(torch.optim.AdamW(model.parameters()), algorithm="pd", period=8, topology="ring")
 
     Construction is collective: it compares the configuration across ranks and broadcasts the parameters of rank 0. With
     a single rank, the wrapper behaves exactly like the base optimizer.

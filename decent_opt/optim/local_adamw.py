@@ -247,7 +247,7 @@ class WarmupMomentAdamW(torch.optim.AdamW):
 class LocalAdamW(Decentralized):
     """AdamW with local steps and a second moment learned from averaged gradients.
 
-        optimizer = LocalAdamW(model.parameters(), lr=1e-3, warmup_steps=300, period=8)
+        optimizer = LocalAdamW(model.parameters(), lr=1e-3, warmup_steps=300, algorithm="pd", period=8)
 
     With a single rank, it behaves like `torch.optim.AdamW`.
 
