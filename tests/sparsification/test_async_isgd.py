@@ -65,12 +65,12 @@ def test_it_is_the_twin_for_an_order_of_arrivals(ranks: RankPool, backend: str, 
 
 
 def arrive(rank: int, seconds: list[float]) -> tuple[int, float]:
-    """Descend on f_i = ||x||^2 / 2, for 100 steps of all: how many of them are this worker's, and when x arrives."""
+    """Descend on f_i = ||x||^2 / 2, for 200 steps of all: how many of them are this worker's, and when x arrives."""
     x, steps, spent = parameter(1.0), 0, float("inf")
     optimizer = AsynchronousISGD([x], 0.5, tau=0.25, block=1)
     connect().gather(None)  # begin together
     began = time.perf_counter()
-    while optimizer.messages < 100:
+    while optimizer.messages < 200:  # enough to last until the test's time limit, whatever the order of arrivals
         time.sleep(seconds[rank])
         x.grad = x.detach().clone()
         optimizer.step()

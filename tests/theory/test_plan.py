@@ -67,7 +67,7 @@ def test_7b_on_64_gpus(gbit: float, plain: bool) -> None:
     assert first_other.seconds < 1.05 * LARGE.step  # little time is lost to communication
     assert best.to_loss <= first_other.to_loss
     whole = next(row for row in others if row.method.name == DDP)
-    assert "in shards" in whole.too_large and whole.needs > 80e9
+    assert "the model sharded" in whole.too_large and whole.needs > 80e9
 
 
 def test_70b_on_512_gpus_waits_for_bytes_and_not_for_latencies() -> None:
