@@ -15,10 +15,10 @@ x, short = torch.ones(100), torch.ones(60)
 
 @pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")
 def test_a_vector_that_is_too_short_is_refused() -> None:
-    with pytest.raises(DecentError, match=r"lengths, \[100\], got \[60\]"):
+    with pytest.raises(DecentError, match=r"lengths of its parameters, \[100\], got \[60\]"):
         cpu.mix_([x], [short], 0.5, [x], 3.0, 2.0)
     scales, bits, stretches = torch.empty(1), torch.empty(13, dtype=torch.uint8), torch.tensor([[1, 1, 100]])
-    with pytest.raises(DecentError, match=r"lengths, \[100\], got \[60\]"):
+    with pytest.raises(DecentError, match=r"lengths of its parameters, \[100\], got \[60\]"):
         cpu.signs_encode(stretches, [x], [short], scales, bits)
 
 
