@@ -182,7 +182,7 @@ def test_the_mean_inside_a_host_is_summed_in_rank_order(dtype: torch.dtype) -> N
 
 @pytest.mark.parametrize(
     ("architecture", "dtype", "bits"),
-    quick([(80, "bfloat16", 3), (90, "float32", 4)], product((80, 90), ("float32", "bfloat16", "float16"), BITS)),
+    list(product((80, 90), ("float32", "bfloat16", "float16"), BITS)),
 )
 def test_the_kernels_compile_for_nvidia_gpus(architecture: int, dtype: str, bits: int, tmp_path: Path) -> None:
     done = subprocess.run(

@@ -217,7 +217,7 @@ KERNELS = {
 }
 
 
-@pytest.mark.parametrize("kind", quick(["sign"], KERNELS))
+@pytest.mark.parametrize("kind", KERNELS)
 def test_they_compile_for_gpus_that_are_not_here(kind: str, tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tests.gpu.compile_kernels", kind, "80", "90"],
