@@ -1,4 +1,4 @@
-"""docs/layouts.md: each row has a test on 4 or 8 ranks; and what a GPU holds is what the planner says."""
+"""Every tested cell of the support matrix names its test, and the memory figures match the planner."""
 
 from __future__ import annotations
 
@@ -9,41 +9,88 @@ import pytest
 
 from decent_opt.theory import memory
 from decent_opt.theory.time import Job
+from tests.integrations.hugging_face import section
 
-ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "layouts.md").read_text("utf-8")
+TESTS_FOLDER = Path(__file__).resolve().parents[1]
 
-# How a row begins -> where it is tested.
-TESTS = {
-    "on one GPU": "integrations/test_ddp.py::test_complete_graph_at_period_one_and_the_warmup_equal_ddp",
-    "on each GPU of a host": "integrations/test_hosts.py::test_two_by_two_equals_the_twin_of_two_hosts",
-    "the same, with the optimizer's": "integrations/test_shard_state.py::test_it_changes_no_value",
-    "sharded by FSDP2 inside": "integrations/test_fsdp_layouts.py::test_a_model_over_replicas_and_shards_trains_as_one",
-    "sharded by FSDP2, with Muon": "integrations/test_fsdp_muon.py::test_shards_train_as_whole_replicas",
-    "cut by tensor": "integrations/test_fsdp_layouts.py::test_tensor_parallelism_inside_a_replica",
-    "sharded by FSDP2 over all": "integrations/test_fsdp_layouts.py::test_what_has_no_replicas_is_told_which_mesh",
-    "sharded by FSDP2 with `CPUOffloadPolicy`": "integrations/test_fsdp.py::test_what_cannot_work_is_refused",
-    "sharded by ZeRO": "integrations/test_deepspeed.py::test_offloading_to_host_memory_changes_nothing",
-    "offloaded by ZeRO": "integrations/test_deepspeed_docs.py::test_every_row_of_the_table_is_refused",
-    "a pipeline of stages": "integrations/test_pipeline.py::test_stages_train_as_whole_replicas_do",
-    "a pipeline of DeepSpeed": "integrations/test_deepspeed_docs.py::test_every_row_of_the_table_is_refused",
-    "dense, with an expert": "integrations/test_fsdp_experts.py::test_what_is_sharded_over_all_ranks",
-    "quantised": "integrations/test_quantized.py::test_adapters_train",
+FSDP_REFUSALS = "integrations/test_fsdp.py::test_what_cannot_work_is_refused"
+FSDP_QUANTIZED = "integrations/test_fsdp_allreduce.py::test_gradients_are_identical_across_replicas"
+DEEPSPEED_REFUSALS = "integrations/test_deepspeed_docs.py::test_every_row_of_the_table_is_refused"
+DEEPSPEED_QUANTIZED = "integrations/test_deepspeed_allreduce.py::test_replicas_apply_the_same_clipped_mean_gradient"
+
+# The start of each row -> its tests with the quantized all-reduce and with local steps. Every "yes" needs one.
+TESTS: dict[str, tuple[str | None, str | None]] = {
+    "[DDP]": (
+        "integrations/test_ddp_quantized.py::test_all_ranks_get_the_same_gradient",
+        "integrations/test_ddp.py::test_complete_graph_at_period_one_and_the_warmup_equal_ddp",
+    ),
+    "DDP with [several GPUs": (
+        "integrations/test_ddp_quantized.py::test_hosts_are_detected",
+        "integrations/test_hosts.py::test_two_by_two_equals_the_twin_of_two_hosts",
+    ),
+    "DDP with [`shard_state`": (None, "integrations/test_shard_state.py::test_it_changes_no_value"),
+    "DDP with `ZeroRedundancyOptimizer`": (
+        "integrations/unchanged/test_run.py::test_a_ddp_script_gets_the_quantized_hook",
+        None,
+    ),
+    "[Trainer]": (
+        "integrations/test_trainer_allreduce.py::test_it_equals_a_plain_trainer_with_the_hook",
+        "integrations/test_trainer.py::test_the_trainer_equals_the_loopback_run",
+    ),
+    "[Accelerate]": (
+        "integrations/test_accelerate_allreduce.py::test_it_equals_plain_accelerate_with_the_hook",
+        "integrations/test_accelerate.py::test_the_loop_equals_the_loopback_run",
+    ),
+    "[Horovod]": (
+        "horovod/test_quantized.py::test_all_ranks_get_the_same_estimate_of_the_mean",
+        "horovod/test_gossip.py::test_pd_equals_the_twin",
+    ),
+    "[FSDP2]": (
+        FSDP_QUANTIZED,
+        "integrations/test_fsdp_layouts.py::test_a_model_over_replicas_and_shards_trains_as_one",
+    ),
+    "FSDP2 with Muon": (
+        "integrations/test_fsdp_allreduce.py::test_replicas_stay_bit_identical_and_train_like_hsdp",
+        "integrations/test_fsdp_muon.py::test_shards_train_as_whole_replicas",
+    ),
+    "FSDP2 with tensor": (
+        "integrations/test_fsdp_allreduce.py::test_tensor_parallelism_inside_a_replica",
+        "integrations/test_fsdp_layouts.py::test_tensor_parallelism_inside_a_replica",
+    ),
+    "FSDP2 with expert": (
+        "integrations/test_fsdp_allreduce.py::test_a_module_that_is_sharded_over_all_ranks",
+        "integrations/test_fsdp_experts.py::test_what_is_sharded_over_all_ranks",
+    ),
+    "FSDP2 with CPU offloading": (FSDP_QUANTIZED, FSDP_REFUSALS),
+    "FSDP2 with one replica": (None, "integrations/test_fsdp_layouts.py::test_what_has_no_replicas_is_told_which_mesh"),
+    "FSDP1": (None, FSDP_REFUSALS),
+    "[DeepSpeed]": (DEEPSPEED_QUANTIZED, "integrations/test_deepspeed.py::test_four_ranks_equal_the_twin"),
+    "ZeRO with CPU offloading": (
+        DEEPSPEED_QUANTIZED,
+        "integrations/test_deepspeed.py::test_offloading_to_host_memory_changes_nothing",
+    ),
+    "DeepSpeed pipelines": (None, DEEPSPEED_REFUSALS),
+    "Pipeline stages": (None, "integrations/test_pipeline.py::test_stages_train_as_whole_replicas_do"),
+    "QLoRA": (None, "integrations/test_quantized.py::test_adapters_train"),
 }
 
 
 def test_every_row_has_a_test() -> None:
-    rows = re.findall(r"^\| (.+?) \| (?:yes|no) \|", PAGE, re.MULTILINE)
-    assert len(rows) == len(TESTS)
-    for row, (beginning, place) in zip(rows, TESTS.items(), strict=True):
+    lines = section("support.md", "Support matrix").splitlines()
+    rows = [line.strip("| ").split(" | ") for line in lines if line.startswith("|")][2:]
+    for (row, *cells), (beginning, places) in zip(rows, TESTS.items(), strict=True):
         assert row.startswith(beginning)
-        file, name = place.split("::")
-        assert f"def {name}" in (ROOT / "tests" / file).read_text("utf-8"), place
+        assert any(places), row
+        for cell, place in zip(cells[:2], places, strict=True):
+            assert cell in (("yes", "no") if place else ("no", "untested")), row
+            if place:
+                file, name = place.split("::")
+                assert f"def {name}" in (TESTS_FOLDER / file).read_text("utf-8"), place
 
 
 @pytest.mark.parametrize(("model", "gpus", "parameters"), [("7B", 8, 7e9), ("70B", 32, 70e9)])
 def test_memory_is_what_the_planner_says(model: str, gpus: int, parameters: float) -> None:
-    (line,) = re.findall(rf"^\| {model} \| {gpus} \| (.+) \|$", PAGE, re.MULTILINE)
+    (line,) = re.findall(rf"^\| {model} \| {gpus} \| (.+) \|$", section("sharding.md", "Memory"), re.MULTILINE)
     job = Job(2 * gpus, parameters, 1.0, gpus)
     held = job.nbytes / gpus
     exchanges = [memory.common(held, replicas, adam=True) for replicas in (2, 8)]
@@ -55,4 +102,5 @@ def test_memory_is_what_the_planner_says(model: str, gpus: int, parameters: floa
 def test_memory_with_the_state_in_shards() -> None:
     parameters = 1e9
     sharded, whole = (8 / gpus + memory.common(4 * parameters / gpus, 2, adam=True) / parameters for gpus in (8, 1))
-    assert f"{sharded:.1f} bytes a parameter beside model, gradients and DDP's buckets, in place of {whole:.1f}" in PAGE
+    text = section("ddp.md", "Sharded optimizer state")
+    assert f"{sharded:.1f} bytes of state per parameter instead of {whole:.1f}" in text

@@ -71,11 +71,18 @@ def flat(model: nn.Module) -> Tensor:
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()]).clone()
 
 
-def diff_of(page: str) -> list[str]:
-    """The lines of the first diff in a page of the docs."""
-    found = re.search(r"```diff\n(.*?)```", (DOCS / page).read_text("utf-8"), re.DOTALL)
-    assert found is not None
-    return found[1].splitlines()
+def section(page: str, heading: str) -> str:
+    """Return the text under a heading of a page of the docs, including its subsections."""
+    text = (DOCS / page).read_text("utf-8")
+    start = re.search(rf"^(##+) {re.escape(heading)}\n", text, re.MULTILINE)
+    assert start is not None, f"docs/{page} has no heading {heading!r}"
+    return re.split(rf"^#{{2,{len(start[1])}}} ", text[start.end() :], maxsplit=1, flags=re.MULTILINE)[0]
+
+
+def diff_of(page: str, heading: str, index: int = 0) -> list[str]:
+    """Return the lines of a diff in a section of the docs, by default the first."""
+    diffs: list[str] = re.findall(r"```diff\n(.*?)```", section(page, heading), re.DOTALL)
+    return diffs[index].splitlines()
 
 
 def side(diff: list[str], sign: str) -> str:
@@ -83,11 +90,10 @@ def side(diff: list[str], sign: str) -> str:
     return "\n".join(line[1:] for line in diff if not line or line[0] in (" ", sign))
 
 
-def table(page: str) -> dict[str, list[str]]:
-    """The table below the heading "What is refused" of a page: first column -> what is code in the second."""
-    text = (DOCS / page).read_text("utf-8").partition("## What is refused")[2]
-    lines = [line.strip("|").split(" | ") for line in text.splitlines() if line.startswith("|")][2:]
-    return {first.strip().strip("`"): re.findall("`([^`]+)`", second) for first, second in lines}
+def table(page: str, heading: str) -> dict[str, list[str]]:
+    """Return the two-column table in a section of the docs, as a map from a row's first cell to its second's code."""
+    rows = [line.strip("| ").split(" | ") for line in section(page, heading).splitlines() if line.startswith("|")][2:]
+    return {first: re.findall("`([^`]+)`", second) for first, second in rows}
 
 
 def wait_for(path: Path) -> None:

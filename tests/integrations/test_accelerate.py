@@ -126,14 +126,14 @@ def example(rank: int, folder: str) -> tuple[float, float, int]:
         names: dict[str, Any] = {"net": net, "points": Points(40 * dist.get_world_size()).points}
         with launched():
             torch.manual_seed(1)
-            program = side(diff_of("accelerate.md"), sign).replace('"out"', repr(folder))
-            exec(compile(program, "docs/accelerate.md", "exec"), names)
+            program = side(diff_of("trainer.md", "Accelerate"), sign).replace('"out"', repr(folder))
+            exec(compile(program, "docs/trainer.md", "exec"), names)
         losses.append(float(names["loss"]))
     return losses[0], losses[1], names["optimizer"].optimizer.decent_round
 
 
 def test_a_plain_loop_changes_by_at_most_three_lines_and_trains(ranks: RankPool, tmp_path: Path) -> None:
-    assert sum(line.startswith("+") for line in diff_of("accelerate.md")) <= 3
+    assert sum(line.startswith("+") for line in diff_of("trainer.md", "Accelerate")) <= 3
     results = ranks.run(example, 2, (str(tmp_path),))
     for before, after, rounds in results:
         assert rounds == 2
@@ -366,18 +366,18 @@ def refusals() -> dict[str, Refusal]:
         return on({"shard_group_size": 1}, distributed_type=DistributedType.FSDP, fsdp_plugin=plugin, **found)
 
     return {
-        "several processes on CPUs that Accelerate has not been told of": lambda _: on(num_processes=1),
+        "several CPU processes that Accelerate does not detect": lambda _: on(num_processes=1),
         "FSDP1": lambda _: sharded(1),
         "Megatron-LM or XLA": lambda _: on(distributed_type=DistributedType.MEGATRON_LM),
-        "ParallelismConfig` with tensor, context or sequence parallelism": lambda _: on(
+        "tensor, context or sequence parallelism": lambda _: on(
             parallelism_config=ParallelismConfig(tp_size=dist.get_world_size())
         ),
-        'mixed_precision="fp8"': lambda _: on(_mixed_precision="fp8"),
-        "DistributedDataParallelKwargs(comm_hook=...)": lambda _: ours(Accelerator(kwargs_handlers=[hook])),
-        "an optimizer that is prepared already": twice,
-        'local steps: FSDP2 with `mixed_precision="fp16"': lambda _: sharded(2, _mixed_precision="fp16"),
-        "local steps: `dispatch_batches=True`, also the default for an `IterableDataset": dispatched,
-        "local steps or DeepSpeed: several models or optimizers in one call": lambda _: ours(Accelerator(), pairs=2),
+        '`mixed_precision="fp8"`': lambda _: on(_mixed_precision="fp8"),
+        "`DistributedDataParallelKwargs(comm_hook=...)`": lambda _: ours(Accelerator(kwargs_handlers=[hook])),
+        "an already prepared optimizer": twice,
+        "local steps: FSDP2 with fp16": lambda _: sharded(2, _mixed_precision="fp16"),
+        "local steps: `dispatch_batches=True`, the default for an `IterableDataset`": dispatched,
+        "local steps: several models or optimizers in one call": lambda _: ours(Accelerator(), pairs=2),
         "local steps: `load_state` of a plain checkpoint": foreign,
     }
 
@@ -396,10 +396,12 @@ def refused(rank: int, folder: str) -> dict[str, str]:
 def test_what_cannot_work_is_refused_with_what_to_use_instead(ranks: RankPool, tmp_path: Path) -> None:
     messages, others = ranks.run(refused, 2, (str(tmp_path),))
     assert messages == others
-    advice = table("accelerate.md")
+    advice = table("support.md", "Accelerate")
     assert list(messages) == list(advice)
     for name, message in messages.items():
         assert all(part in message for part in advice[name]), (name, message)
+        if name.startswith("local steps:") and "several models" not in name:
+            assert 'algorithm="allreduce"' in message, (name, message)
 
 
 def test_one_process_trains_as_without_us() -> None:

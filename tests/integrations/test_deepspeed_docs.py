@@ -1,10 +1,11 @@
-"""docs/deepspeed.md: its diffs are programs, and what it says is refused is refused, with its advice."""
+"""DeepSpeed in the docs: the diffs of sharding.md run, and the settings in support.md raise with their advice."""
 
 from __future__ import annotations
 
 import json
 import re
 from collections.abc import Callable
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -15,20 +16,12 @@ from torch import Tensor, nn
 from decent_opt import PDSGDM, ConfigError
 from decent_opt.testing import RankPool
 from tests.integrations import small_deepspeed as small
-from tests.integrations.hugging_face import DOCS, side
+from tests.integrations.hugging_face import diff_of, side, table
 from tests.integrations.small_deepspeed import Cell
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)
-TEXT = (DOCS / "deepspeed.md").read_text("utf-8")
-ROWS: list[tuple[str, str]] = [
-    (first.strip(), re.findall("`([^`]+)`", second)[0])
-    for first, second in (
-        line.strip("|").split(" | ")
-        for line in TEXT.partition("## What is refused")[2].partition("## Launching")[0].splitlines()
-        if line.startswith("|") and not line.startswith(("|---", "| with "))
-    )
-]
+ROWS = [(first, advice[0]) for first, advice in table("support.md", "DeepSpeed").items()]
 
 
 # -- the diffs -----------------------------------------------------------------------------------------------------
@@ -36,8 +29,7 @@ ROWS: list[tuple[str, str]] = [
 
 def follow(rank: int, sign: str, folder: str) -> tuple[Tensor, int]:
     """Run the program before ("-") or after ("+") the diff; the weights, and rounds."""
-    diffs = re.findall(r"```diff\n(.*?)```", TEXT, re.DOTALL)
-    settings, program = (side(diff.splitlines(), sign) for diff in diffs[:2])
+    settings, program = (side(diff_of("sharding.md", "1-bit sync with DeepSpeed", index), sign) for index in (0, 1))
     small.ready()
     Path(folder, f"{rank}.json").write_text(settings, "utf-8")
     scope: dict[str, Any] = {"model": small.net(), "batches": range(9), "loss": lambda e, i: small.loss(e, rank, i)}
@@ -59,6 +51,30 @@ def test_the_programs_before_and_after_the_diff(deepspeed_ranks: RankPool, tmp_p
 
 
 # -- the table -----------------------------------------------------------------------------------------------------
+
+
+# The start of a setting's path -> the other settings that it needs to take effect.
+CONTEXT: dict[str, dict[str, Any]] = {
+    "zero_optimization.offload_optimizer.device": {"zero_optimization": {"stage": 2}},
+    "zero_optimization.offload_optimizer.ratio": {
+        "zero_optimization": {"stage": 3, "offload_optimizer": {"device": "cpu"}}
+    },
+    "zero_optimization.zenflow": {"zero_optimization": {"stage": 2}},
+    "zero_optimization": {"zero_optimization": {"stage": 3}},
+    "data_types": {"bf16": {"enabled": True}, "zero_optimization": {"stage": 1}},
+    "decent_opt.dense": {"decent_opt": {"algorithm": "cpd", "shard_group_size": 2}, "zero_optimization": {"stage": 1}},
+}
+
+
+def settings_with(path: str, value: str) -> dict[str, Any]:
+    """Return the settings for a row that reads `path=value`."""
+    settings = deepcopy(next((more for start, more in CONTEXT.items() if path.startswith(start)), {}))
+    *parents, key = path.split(".")
+    inner = settings
+    for parent in parents:
+        inner = inner.setdefault(parent, {})
+    inner[key] = json.loads(value)
+    return settings
 
 
 def with_settings(more: dict[str, Any]) -> object:
@@ -90,12 +106,14 @@ def ways() -> dict[str, Callable[[], object]]:
 
     return {
         "a `PipelineModule`": lambda: with_arguments(model=empty(PipelineModule)),
-        "a model with `MoE` layers": lambda: with_arguments(model=nn.Sequential(empty(MoE))),
-        "`PDSGDM`, `LocalAdamW` or `Decentralized` as optimizer": lambda: with_arguments(
-            optimizer=PDSGDM(small.net().parameters())
+        "`MoE` layers": lambda: with_arguments(model=nn.Sequential(empty(MoE))),
+        "a decent-opt optimizer": lambda: with_arguments(optimizer=PDSGDM(small.net().parameters())),
+        "a custom `mpu`": lambda: with_arguments(mpu=object()),
+        "Muon with ZeRO and the quantized all-reduce": lambda: small.engine_of(
+            Cell(2),
+            {**small.settings(Cell(2), {"algorithm": "allreduce"}), "optimizer": {"type": "Muon", "params": {}}},
+            client=False,
         ),
-        "an `mpu` of your own": lambda: with_arguments(mpu=object()),
-        "no optimizer": lambda: with_arguments(optimizer=None),
     }
 
 
@@ -103,10 +121,9 @@ def refuse(rank: int) -> list[tuple[str, str]]:
     """Each row, and what came of it."""
     found = []
     for first, _ in ROWS:
-        code = first[1:].partition("`")[0]
         try:
-            if code.startswith("{"):
-                with_settings(json.loads(code))
+            if setting := re.search(r"`([\w.]+)=([^`]+)`", first):
+                with_settings(settings_with(*setting.groups()))
             else:
                 ways()[first]()
             found.append((first, "nothing"))
@@ -127,5 +144,5 @@ def test_the_table_has_all_that_is_looked_for() -> None:
 
     written = " ".join(first for first, _ in ROWS)
     for path, _, _ in deepspeed_checks._SETTINGS:
-        assert f'"{path.split(".")[0]}"' in written
-        assert f'"{path.split(".")[1 if "." in path else 0]}"' in written
+        assert f"`{path}=" in written
+        assert (f"local steps: `{path}=" in written) == (path in deepspeed_checks._ONLY_WITH_ROUNDS)

@@ -485,24 +485,24 @@ def test_what_cannot_work_is_refused_on_every_rank(ranks: RankPool, case: str) -
         assert REFUSED[case] in answer
 
 
-# A row of the table in docs/fsdp.md, by what it begins with -> the case that runs into it.
+# The start of each row of the FSDP2 table in docs/support.md -> the case that triggers it.
 ROWS: dict[str, str] = {
-    "one mesh over all ranks": "no mesh",
-    "a parameter that is not sharded": "layers only",
+    "`decentralize` with one replica": "no mesh",
+    "a mesh that is unnamed": "names",
     "FSDP1": "fsdp1",
-    "DistributedDataParallel": "ddp",
-    "a mesh without": "names",
-    "parameters on another device": "meta",
-    "Adafactor": "adafactor",
-    "an optimizer of decent_opt": "mixes already",
-    "GradScaler": "scaler",
-    "on_peer_loss": "on_peer_loss",
+    "a `DistributedDataParallel` model": "ddp",
+    "parameters on the meta device": "meta",
+    "a constructed decent-opt optimizer": "mixes already",
+    "`on_peer_loss": "on_peer_loss",
     "copying": "pickle",
+    "local steps: unsharded parameters": "layers only",
+    "local steps: Adafactor": "adafactor",
+    "local steps: `GradScaler`": "scaler",
 }
 
 
 def test_the_table_says_what_is_refused_and_what_to_use(ranks: RankPool) -> None:
-    for (beginning, case), (row, advice) in zip(ROWS.items(), table("fsdp.md").items(), strict=True):
+    for (beginning, case), (row, advice) in zip(ROWS.items(), table("support.md", "FSDP2").items(), strict=True):
         assert row.startswith(beginning)
         for answer in ranks.run(refused, 4, (case,)):
             # A rank that hears of another one's error is told which it was.
@@ -540,7 +540,7 @@ class Layered(nn.Module):
         return Output((self.last(y) - x.mean(1, keepdim=True)).square().mean())
 
 
-def program(rank: int) -> tuple[list[float], int]:
+def program(rank: int, heading: str) -> tuple[list[float], int]:
     """The program of the docs, before and after its diff, on the same data."""
     losses: list[float] = []
     for sign in "-+":
@@ -549,18 +549,27 @@ def program(rank: int) -> tuple[list[float], int]:
             "hosts": HOSTS, "gpus": PER_HOST, "data": [rows(rank, step) for step in range(20)],
             "evaluate": lambda model: losses.append(model(rows(99, 0, 32)).loss.item()),
         }  # fmt: skip
-        exec(side(diff_of("fsdp.md"), sign).replace('"cuda"', '"cpu"'), names)
+        exec(side(diff_of("sharding.md", heading), sign).replace('"cuda"', '"cpu"'), names)
     names["optimizer"].close()
     return losses, names["optimizer"].decent_round
 
 
 @pytest.mark.long
 def test_the_program_of_the_docs_trains_before_and_after_its_diff(ranks: RankPool) -> None:
-    results = ranks.run(program, 4)
+    results = ranks.run(program, 4, ("1-bit sync with FSDP2",))
     (before, after), rounds = results[0]
     assert rounds == 20  # one at every step
     assert after == pytest.approx(before, rel=0.1)  # twenty small steps from the same start
     assert results == [results[0]] * 4  # the average is the same model on all ranks
+
+
+@pytest.mark.long
+def test_the_quantized_program_of_the_docs_trains_like_hsdp(ranks: RankPool) -> None:
+    results = ranks.run(program, 4, ("Quantized all-reduce with FSDP2",))
+    (before, after), _ = results[0]
+    assert after != before
+    assert after == pytest.approx(before, rel=0.02)
+    assert results == [results[0]] * 4
 
 
 @pytest.mark.parametrize("compiled", quick([False], [False, True]))

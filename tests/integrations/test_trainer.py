@@ -484,14 +484,14 @@ def program(rank: int, folder: str) -> tuple[float, float, int, int]:
         given = [*flags.split(), *(["--decent_opt", json.dumps({"period": PERIOD})] if sign == "+" else [])]
         names: dict[str, Any] = {"flags": given, "model": gpt2(), "texts": Texts(64)}
         with launched():
-            exec(compile(side(diff_of("trainer.md"), sign), "docs/trainer.md", "exec"), names)
+            exec(compile(side(diff_of("trainer.md", "Trainer"), sign), "docs/trainer.md", "exec"), names)
         losses.append(names["loss"])
     inner = names["trainer"].optimizer.optimizer
     return *losses, inner.param_groups[0]["period"], inner.decent_round
 
 
 def test_the_trainer_example_changes_by_at_most_three_lines_and_trains(ranks: RankPool, tmp_path: Path) -> None:
-    diff = diff_of("trainer.md")
+    diff = diff_of("trainer.md", "Trainer")
     assert max(sum(line.startswith(sign) for line in diff) for sign in "+-") <= 3
     results = ranks.run(program, 2, (str(tmp_path),))
     for before, after, period, rounds in results:
@@ -654,23 +654,27 @@ def refusals(folder: str) -> dict[str, Callable[[], object]]:
             return self.optimizer
 
     return {
-        "a model sharded when it was loaded (`distributed_config`, `tp_plan`)": lambda: on(
+        "a model sharded by `distributed_config` or `tp_plan`": lambda: on(
             lambda t: setattr(t, "is_distributed_loading_by_transformers", True)
         ),
-        "several GPUs in one process (`nn.DataParallel`)": lambda: on(lambda t: setattr(t.args, "_n_gpu", 2)),
-        'optim="lomo"`, `"adalomo"` or a `..._layerwise` one': lambda: trainer_of(folder, optim="lomo"),
-        'optim="schedule_free_..."': lambda: trainer_of(folder, optim="schedule_free_adamw"),
-        'optim="galore_..."` or `"apollo_..."` with checkpoints': lambda: trainer_of(
+        "several GPUs in one process": lambda: on(lambda t: setattr(t.args, "_n_gpu", 2)),
+        '`optim="lomo"`, `"adalomo"` or `"..._layerwise"`': lambda: trainer_of(folder, optim="lomo"),
+        'local steps: `optim="schedule_free_..."`': lambda: trainer_of(folder, optim="schedule_free_adamw"),
+        "local steps: GaLore or APOLLO with checkpoints": lambda: trainer_of(
             folder, optim="galore_adamw", save_strategy="steps"
         ),
-        "auto_find_batch_size": lambda: trainer_of(folder, auto_find_batch_size=True),
-        **({"enable_jit_checkpoint": lambda: trainer_of(folder, enable_jit_checkpoint=True)} if NEW else {}),
-        "include_num_input_tokens_seen": lambda: trainer_of(folder, include_num_input_tokens_seen="all"),
-        "dispatch_batches=True`, also the default for an `IterableDataset": lambda: DecentTrainer(
+        "local steps: `auto_find_batch_size`": lambda: trainer_of(folder, auto_find_batch_size=True),
+        **(
+            {"local steps: `enable_jit_checkpoint`": lambda: trainer_of(folder, enable_jit_checkpoint=True)}
+            if NEW
+            else {}
+        ),
+        "local steps: `include_num_input_tokens_seen`": lambda: trainer_of(folder, include_num_input_tokens_seen="all"),
+        "local steps: `dispatch_batches=True`, the default for an `IterableDataset`": lambda: DecentTrainer(
             gpt2(), arguments(folder), train_dataset=Stream()
         ),
-        "create_optimizer` that returns another optimizer": lambda: trainer_of(folder, kind=Own).train(),
-        "decent_opt` given, and an optimizer of decent_opt too": lambda: trainer_of(
+        "local steps: `create_optimizer` returning another optimizer": lambda: trainer_of(folder, kind=Own).train(),
+        "both `decent_opt` and a decent-opt optimizer": lambda: trainer_of(
             folder, optimizer_cls_and_kwargs=(PDSGDM, {"lr": 0.1})
         ).train(),
     }
@@ -690,9 +694,11 @@ def refused(rank: int, folder: str) -> dict[str, str]:
 def test_what_cannot_work_is_refused_with_what_to_use_instead(ranks: RankPool, tmp_path: Path) -> None:
     messages, others = ranks.run(refused, 2, (str(tmp_path),))
     assert messages == others
-    advice = table("trainer.md")
+    advice = table("support.md", "Trainer")
     if not NEW:
-        del advice["enable_jit_checkpoint"]
+        del advice["local steps: `enable_jit_checkpoint`"]
     assert list(messages) == list(advice)
     for name, message in messages.items():
         assert all(part in message for part in advice[name]), (name, message)
+        if name.startswith("local steps:"):
+            assert 'algorithm="allreduce"' in message, (name, message)
