@@ -567,8 +567,7 @@ def test_the_program_of_the_docs_trains_before_and_after_its_diff(ranks: RankPoo
 def test_the_quantized_program_of_the_docs_trains_like_hsdp(ranks: RankPool) -> None:
     results = ranks.run(program, 4, ("Quantized all-reduce with FSDP2",))
     (before, after), _ = results[0]
-    assert after != before
-    assert after == pytest.approx(before, rel=0.02)
+    assert after == pytest.approx(before, rel=1e-6)  # matrices this small are sent unquantized
     assert results == [results[0]] * 4
 
 
