@@ -34,12 +34,13 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 demo: $(STAMP)  ## compare DDP, allreduce and onebit on a small GPT-2 with 4 workers
 	$(BIN)/python -m decent_opt.recipes.demo
 
-# Results are cached in benchmarks/results and not measured again. Running all links, tasks and seeds takes hours:
-# make bench BENCH=--full
-bench: $(STAMP)  ## tabulate and plot each method's loss over time on a slow link (needs root and an idle machine)
-	$(BIN)/python -m benchmarks.speed $(BENCH)
-	$(BIN)/python -m benchmarks.loss $(BENCH)
-	$(BIN)/python -m benchmarks.time_to_loss
+# Stored results are printed, not measured again. `make bench RESULTS=runs/bench` measures everything on this machine,
+# which needs root, an idle machine and about two hours.
+RESULTS ?= benchmarks/results
+
+bench: $(STAMP)  ## print the README's benchmark; with RESULTS=FOLDER, measure it (needs root and about two hours)
+	$(BIN)/python -m benchmarks.time_to_loss --results $(RESULTS)
+	$(BIN)/python -m benchmarks.sharded_trainer --output $(RESULTS)/sharded_trainer.jsonl
 
 # Many tests spend their time waiting, so three pytest workers share two cores. Each has its own pool of ranks.
 test: $(STAMP)  ## run all tests except the long ones and the Horovod tests

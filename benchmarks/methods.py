@@ -1,19 +1,14 @@
-"""The methods that speed.py and loss.py compare: DDP, this package, and what others offer.
+"""The methods that the benchmarks compare: DDP, torch's communication hooks and model averager, and decent-opt.
 
-A method is a name, with options behind it: `averager:period=4,lr=0.3`. It makes of a model and its optimizer what a
-training loop trains with:
+A method is given as a name with optional settings, such as `averager:period=4`:
 
     trained = find("averager:period=4").make(model, optimizer)
-    loss = trained.model(batch).loss ...
+    trained.model(batch).loss.backward()
     trained.optimizer.step()
-
-`lr` is the learning rate, which the loop sets; all other options are the method's own.
 """
 
 # No `from __future__ import annotations` here: DDP compares a hook's annotations with the classes themselves.
 
-import importlib.util
-import inspect
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -33,206 +28,113 @@ from decent_opt.integrations.ddp import decentralize
 
 @dataclass(frozen=True)
 class Trained:
-    """What a loop trains with; after `period` steps the same messages are sent again."""
+    """The model and optimizer for the training loop. Their communication repeats every `period` steps."""
 
     model: nn.Module
     optimizer: torch.optim.Optimizer
     period: int = 1
 
 
-def ours(model: nn.Module, optimizer: torch.optim.Optimizer, **options: Any) -> Trained:
-    """Gossip with the options given."""
-    gossip = decentralize(model, optimizer, **options)
-    return Trained(model, gossip, max(periods_of(gossip.rounds.config.period)))
+def local_steps(model: nn.Module, optimizer: torch.optim.Optimizer, **options: Any) -> Trained:
+    """Set up the 1-bit sync, PD-SGDM or CPD-SGDM, with the options of `decentralize`."""
+    wrapped = decentralize(model, optimizer, **options)
+    return Trained(model, wrapped, max(periods_of(wrapped.rounds.config.period)))
 
 
 def ddp(model: nn.Module, optimizer: torch.optim.Optimizer, **options: Any) -> Trained:
-    """Gradients are averaged at every step, in float32."""
+    """Set up plain DDP, which averages float32 gradients."""
     return Trained(DistributedDataParallel(model, **options), optimizer)
 
 
 def ddp_bf16(model: nn.Module, optimizer: torch.optim.Optimizer, **options: Any) -> Trained:
-    """DDP with messages of half the size."""
+    """Set up DDP with torch's bf16 hook."""
     replica = DistributedDataParallel(model, **options)
     replica.register_comm_hook(None, bf16_hook)
     return Trained(replica, optimizer)
 
 
 def bf16_hook(state: None, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
-    """torch's own, which DDP refuses by its name unless the backend is NCCL. Gloo reduces bf16 as well."""
+    """Call torch's bf16 hook under another name. DDP rejects that name without NCCL, although gloo can reduce bf16."""
     return default_hooks.bf16_compress_hook(state, bucket)
 
 
 def quantized(model: nn.Module, optimizer: torch.optim.Optimizer, bits: int, **options: Any) -> Trained:
-    """DDP with the quantized all-reduce. Every rank is a worker, because emulated hosts share one hostname."""
+    """Set up DDP with the quantized all-reduce. Every rank is a worker, because emulated hosts share one hostname."""
     replica = DistributedDataParallel(model, **options)
     replica.register_comm_hook(QuantizedState(bits, host_size=1), quantized_hook)
     return Trained(replica, optimizer)
 
 
 def power_sgd(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, **options: Any) -> Trained:
-    """DDP whose gradients are compressed to a low rank, from the third step on."""
+    """Set up DDP with torch's PowerSGD hook, which compresses from the third step on."""
     replica = DistributedDataParallel(model, **options)
     state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=2)
-    replica.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    pending: list[torch.futures.Future[Tensor]] = []
+
+    def hook(state: powerSGD_hook.PowerSGDState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+        # The hook starts collectives in callbacks. On gloo, those of two buckets can interleave differently on each
+        # rank and deadlock, so a bucket starts after the previous one has finished.
+        if pending:
+            pending.pop().wait()
+        pending.append(powerSGD_hook.powerSGD_hook(state, bucket))
+        return pending[0]
+
+    replica.register_comm_hook(state, hook)
     return Trained(replica, optimizer)
 
 
 def averager(model: nn.Module, optimizer: torch.optim.Optimizer, period: int) -> Trained:
-    """torch's PeriodicModelAverager: parameters are averaged over all workers after every `period` steps."""
-    # It counts from 0, and would average the models before they differ.
+    """Set up torch's `PeriodicModelAverager`, which averages the parameters after every `period` steps."""
+    # Without the warm-up, it would average at step 0, before the models differ.
     periodic = PeriodicModelAverager(period=period, warmup_steps=period - 1)
     optimizer.register_step_post_hook(lambda *_: periodic.average_parameters(model.parameters()))
     return Trained(model, optimizer, period)
 
 
-class Quorum:
-    """What torchft's algorithms ask their manager for, where nobody joins or leaves: an average.
-
-    The real one also asks a server, once a round, who is there. That costs time, which torchft is spared here.
-    """
-
-    _use_async_quorum = False
-
-    def __init__(self) -> None:
-        self.rounds = 0
-
-    def allreduce(self, tensor: Tensor, **_: Any) -> dist.Work | None:
-        return dist.all_reduce(tensor.div_(dist.get_world_size()), async_op=True)
-
-    def should_commit(self) -> bool:
-        self.rounds += 1
-        return True
-
-    def current_step(self) -> int:
-        return self.rounds
-
-    def _nothing(self, *_: Any) -> None: ...
-
-    start_quorum = register_state_dict_fn = allow_state_dict_read = disallow_state_dict_read = _nothing
-
-
-def torchft_local_sgd(model: nn.Module, optimizer: torch.optim.Optimizer, period: int) -> Trained:
-    """torchft's LocalSGD."""
-    from torchft.local_sgd import LocalSGD
-
-    LocalSGD(Quorum(), model, optimizer, period).__enter__()  # hooks on the optimizer hold it
-    return Trained(model, optimizer, period)
-
-
-def torchft_diloco(
-    model: nn.Module, optimizer: torch.optim.Optimizer, period: int, outer_lr: float, outer_momentum: float
-) -> Trained:
-    """torchft's DiLoCo: what the workers moved since the last round is a gradient for an outer optimizer."""
-    from torchft.local_sgd import DiLoCo
-
-    outer = torch.optim.SGD(model.parameters(), outer_lr, outer_momentum, nesterov=outer_momentum > 0)
-    DiLoCo(Quorum(), [model], optimizer, outer, period).__enter__()
-    return Trained(model, optimizer, period)
-
-
-def decent_dp(model: nn.Module, optimizer: torch.optim.Optimizer, topology: str, clip: float) -> Trained:
-    """Decent-DP: neighbours average parameters at every step, while the next one runs.
-
-    It steps optimizers of its own in the backward pass, so it also has to clip gradients by itself. These optimizers
-    are like the one given, which is left without gradients but keeps the loop's learning rate.
-    """
-    from decent_dp.ddp import DecentralizedDataParallel
-
-    accepted = inspect.signature(type(optimizer)).parameters
-    options = {name: value for name, value in optimizer.defaults.items() if name in accepted}
-
-    def like_given(named: list[tuple[str, Tensor]]) -> torch.optim.Optimizer:
-        own = type(optimizer)([parameter for _, parameter in named], **options)
-
-        def follow(*_: Any) -> None:
-            own.param_groups[0]["lr"] = optimizer.param_groups[0]["lr"]
-
-        own.register_step_pre_hook(follow)
-        return own
-
-    replica = DecentralizedDataParallel(model, like_given, topology=topology, grad_clip_norm=clip, _local_world_size=1)
-    return Trained(replica, optimizer)
-
-
 Make = Callable[..., Trained]
-SIGNS = {"algorithm": "cpd", "compressor": "sign", "period": 1}
 METHODS: dict[str, tuple[Make, dict[str, Any]]] = {
     "ddp": (ddp, {}),
     "ddp-bf16": (ddp_bf16, {}),
-    "allreduce": (quantized, {"bits": 4}),
-    "onebit": (ours, {"algorithm": "onebit"}),
-    "quantized-4bit": (quantized, {"bits": 4}),
-    "quantized-2bit": (quantized, {"bits": 2}),
     "powersgd": (power_sgd, {"rank": 4}),
     "averager": (averager, {"period": 8}),
-    "torchft-local-sgd": (torchft_local_sgd, {"period": 8}),
-    "torchft-diloco": (torchft_diloco, {"period": 8, "outer_lr": 0.7, "outer_momentum": 0.9}),
-    "decent-dp": (decent_dp, {"topology": "ring", "clip": 1.0}),
-    "ours": (ours, {}),
-    "ours-ring": (ours, {"period": 8, "topology": "ring"}),
-    "ours-average": (ours, {"period": 8, "global_every": 1}),
-    "ours-signs-paper": (ours, {**SIGNS, "order": "paper"}),
-    "ours-signs-fresh": (ours, {**SIGNS, "order": "fresh"}),
+    "allreduce": (quantized, {"bits": 4}),
+    "onebit": (local_steps, {"algorithm": "onebit"}),
+    "pd": (local_steps, {"algorithm": "pd", "period": 8, "topology": "ring"}),
+    "cpd": (local_steps, {"algorithm": "cpd", "gamma": 0.8, "period": 1, "topology": "auto"}),
 }
-# Modules that a method needs, and what to install. With later versions of opentelemetry torchft 0.2.0 does not start.
-TORCHFT = ("torchft", "torchft 'opentelemetry-sdk==1.39.*'")
-PACKAGES = {"torchft-local-sgd": TORCHFT, "torchft-diloco": TORCHFT, "decent-dp": ("decent_dp", "decent-dp")}
 
 
 @dataclass(frozen=True)
 class Method:
-    """A method with its options; `lr` is None where the loop keeps its own."""
+    """A method with its options."""
 
     function: Make
     options: dict[str, Any]
-    lr: float | None = None
 
     def make(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> Trained:
-        """What to train with; collective."""
+        """Apply the method to a model and its optimizer. Collective."""
         return self.function(model, optimizer, **self.options)
 
 
 def find(name: str) -> Method:
-    """The method of a name such as `averager:period=4,lr=0.3`.
+    """Return the method for a name such as `averager:period=4`.
 
     Raises:
-        ValueError: there is no such method, or an option has no value.
+        ValueError: If there is no such method, or an option has no value.
     """
     base, _, text = name.partition(":")
     if base not in METHODS:
-        raise ValueError(f"method: allowed are {', '.join(METHODS)}, with options as in ours:period=4; got {name!r}")
+        raise ValueError(f"method must be one of {', '.join(METHODS)}, with options as in pd:period=4, got {name!r}")
     function, defaults = METHODS[base]
-    options = defaults | dict(option(part) for part in text.split(",") if part)
-    lr = options.pop("lr", None)
-    return Method(function, options, lr)
+    return Method(function, defaults | dict(option(part) for part in text.split(",") if part))
 
 
 def option(text: str) -> tuple[str, Any]:
-    """`period=4` as ("period", 4); what is no JSON is text."""
+    """Parse `period=4` into `("period", 4)`. A value that is not JSON stays a string."""
     name, equals, value = text.partition("=")
     if not equals:
-        raise ValueError(f"option: needed is NAME=VALUE, got {text!r}")
+        raise ValueError(f"option must be NAME=VALUE, got {text!r}")
     try:
         return name, json.loads(value)
     except json.JSONDecodeError:
         return name, value
-
-
-def without_lr(name: str) -> str:
-    """The name that speed is measured by: a step takes as long at any learning rate."""
-    base, _, text = name.partition(":")
-    options = ",".join(part for part in text.split(",") if not part.startswith("lr="))
-    return f"{base}:{options}" if options else base
-
-
-def installed(names: list[str]) -> list[str]:
-    """Those whose packages are there; says how to install what the others need."""
-    there = []
-    for name in names:
-        module, packages = PACKAGES.get(name.partition(":")[0], ("torch", ""))
-        if importlib.util.find_spec(module):
-            there.append(name)
-        else:
-            print(f"{name}: left out, needs `pip install {packages}`", flush=True)
-    return there

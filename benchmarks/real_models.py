@@ -34,6 +34,7 @@ from decent_opt.testing import run_ranks
 RESULTS = jsonl.RESULTS / "real_models.jsonl"
 METHODS = ("ddp", "allreduce", "onebit")
 NO_DROPOUT = {"attn_pdrop": 0.0, "embd_pdrop": 0.0, "resid_pdrop": 0.0}  # so that only the method differs between runs
+VOCABULARY = 2048  # of the tokenizer that is trained for a new model
 TIME_LIMIT = 8 * 3600.0
 
 
@@ -75,7 +76,9 @@ TASKS = {
 
 def corpus_of(task: Task) -> Corpus:
     """Return the text in the tokens of the task's model."""
-    return load_corpus(tokenizer=AutoTokenizer.from_pretrained(task.pretrained) if task.pretrained else None)
+    if task.pretrained:
+        return load_corpus(tokenizer=AutoTokenizer.from_pretrained(task.pretrained))
+    return load_corpus(vocabulary=VOCABULARY)
 
 
 def model_of(task: Task, vocabulary: int) -> GPT2LMHeadModel:

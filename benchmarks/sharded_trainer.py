@@ -1,8 +1,8 @@
 """Step time and final loss of one unchanged Trainer script with ZeRO-3 and FSDP2, with and without `decent-opt run`.
 
-    python -m benchmarks.sharded_trainer                                two hosts of two ranks at 100 Mbit/s
+    python -m benchmarks.sharded_trainer                                two hosts of two ranks, at two bandwidths
     python -m benchmarks.sharded_trainer --methods plain allreduce onebit --seeds 0 1 2
-    python -m benchmarks.sharded_trainer --shardings fsdp2 --tokens 256 --link 1000
+    python -m benchmarks.sharded_trainer --shardings fsdp2 --tokens 256 --links 1000
 
 The script trains a small Llama in float32 on the bytes of a text. Each cell appends a row to
 `benchmarks/results/sharded_trainer.jsonl`, and cells that are there are not measured again. `seconds` is the mean time
@@ -102,7 +102,8 @@ def comparison(rows: list[jsonl.Row], cell: jsonl.Row) -> str | None:
     if ours is None or plain is None or ours is plain:
         return None
     return (
-        f"{cell['sharding']}, {cell['method']}, seed {cell['seed']}: a step takes {ours['seconds']:.2f} s instead of "
+        f"{cell['sharding']}, {cell['method']}, {cell['mbit']} Mbit/s, seed {cell['seed']}: "
+        f"a step takes {ours['seconds']:.2f} s instead of "
         f"{plain['seconds']:.2f} s ({plain['seconds'] / ours['seconds']:.1f} times as fast) and sends "
         f"{ours['bytes'] / 1e6:.1f} MB instead of {plain['bytes'] / 1e6:.1f} MB; the final loss is {ours['loss']:.4f} "
         f"instead of {plain['loss']:.4f} ({ours['loss'] / plain['loss'] - 1:+.2%})"
@@ -113,7 +114,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shardings", nargs="+", choices=SHARDINGS, default=SHARDINGS)
     parser.add_argument("--methods", nargs="+", default=["plain", "allreduce"], help="plain, or a value of --config")
-    parser.add_argument("--link", type=int, choices=LINKS, default=100, help="Mbit/s")
+    parser.add_argument("--links", nargs="+", type=int, choices=LINKS, default=[100, 1000], help="Mbit/s")
     parser.add_argument("--width", type=int, default=384, help="the model's hidden size")
     parser.add_argument("--tokens", type=int, default=64, help="tokens per rank and step")
     parser.add_argument("--steps", type=int, default=25)
@@ -123,21 +124,22 @@ def main() -> None:
     options = parser.parse_args()
     if options.steps < 4:
         parser.error(f"--steps must be at least 4, got {options.steps}")
-    if (reason := why_not()) is not None:
-        raise SystemExit(f"sharded_trainer: {reason}")
     for end in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(end, lambda number, _: sys.exit(128 + number))  # An exception, so that the cluster is removed.
 
-    shared = {"mbit": options.link, "width": options.width, "tokens": options.tokens, "steps": options.steps}
+    shared = {"width": options.width, "tokens": options.tokens, "steps": options.steps}
     cells = [
-        {"sharding": sharding, "method": method, **shared, "seed": seed}
+        {"sharding": sharding, "method": method, "mbit": mbit, **shared, "seed": seed}
         for seed in options.seeds
+        for mbit in options.links
         for sharding in options.shardings
         for method in options.methods
     ]
     for cell in cells:
         if jsonl.has(options.output, cell):
             continue
+        if (reason := why_not()) is not None:
+            raise SystemExit(f"sharded_trainer: {reason}")
         numbers = measure(cell, options.limit)
         if numbers is None:
             raise SystemExit(f"sharded_trainer: {cell} failed, or took longer than {options.limit:g} s")

@@ -1,15 +1,13 @@
-"""Seconds and bytes per step by method, link, model and step, on emulated hosts with slow links.
+"""Step time and traffic of each method on emulated hosts. `decent-opt plan` is checked against these results.
 
     python -m benchmarks.speed                                     every method at 100 Mbit/s, 5M parameters
-    python -m benchmarks.speed --full                              all links
-    python -m benchmarks.speed --links 20 1000 --methods ddp ours:period=4 --millions 20 --hosts 8
-    python -m benchmarks.speed --optimizer adamw --window 65 160   after the rounds that wait with a common model
-    python -m benchmarks.speed --methods ddp-bf16 quantized-4bit quantized-2bit --output new.jsonl
+    python -m benchmarks.speed --links 20 1000 --methods ddp pd:period=4 --millions 20 --hosts 8
+    python -m benchmarks.speed --methods onebit --optimizer adamw --window 65 160      after the blocking rounds
 
-A row a cell goes to `benchmarks/results/speed.jsonl`; what is there is not measured again. `seconds` are those of a
-step, `alone` those of a step without an exchange, `processor` those that all threads of a worker compute in a step,
-`bytes` what a host sends per step by its interface's counter. Needs root and iproute2, see cluster.py, and a machine
-that does nothing else.
+Each cell appends a row to `benchmarks/results/speed.jsonl`, and cells that are there are not measured again. `seconds`
+is the step time, `alone` the step time without communication, `processor` a worker's CPU time per step, and `bytes`
+what a host sends per step, read from its network interface. Needs root, iproute2 and an otherwise idle machine; see
+cluster.py.
 """
 
 from __future__ import annotations
@@ -21,13 +19,13 @@ import os
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks import jsonl
 from benchmarks.cluster import Cluster, wait_for, why_not
-from benchmarks.methods import METHODS, find, installed, without_lr
+from benchmarks.methods import METHODS, find
 from benchmarks.step_time import OPTIMIZERS
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -37,9 +35,9 @@ LINKS = {20: 1000.0, 100: 1000.0, 1000: 200.0}  # Mbit/s -> microseconds of dela
 
 @contextmanager
 def cluster_of(hosts: int, mbit: int) -> Iterator[Cluster]:
-    """A cluster that is gone after the block, however it ends.
+    """Create emulated hosts, and remove them after the block.
 
-    One at a time on a machine: two measurements would disturb each other. What a killed one has left is removed first.
+    A lock prevents concurrent measurements, which would disturb each other. A killed run's hosts are removed first.
     """
     with open(Path(tempfile.gettempdir(), "decent-opt-speed.lock"), "w") as lock:
         try:
@@ -52,8 +50,8 @@ def cluster_of(hosts: int, mbit: int) -> Iterator[Cluster]:
 
 
 def measure(cluster: Cluster, cell: jsonl.Row, seconds: float, limit: float) -> jsonl.Row | None:
-    """The numbers of step_time.py, which runs on each host; None if it failed or took longer than `limit` seconds."""
-    arguments = {name: cell.get(name) for name in ("method", "millions", "compute", "optimizer", "window")}
+    """Run step_time.py on each host and return its numbers, or None if it failed or took over `limit` seconds."""
+    arguments = {name: value for name, value in cell.items() if name not in ("mbit", "hosts")}
     arguments |= {"seconds": seconds}
     path = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])
     with tempfile.TemporaryDirectory() as folder:
@@ -63,46 +61,50 @@ def measure(cluster: Cluster, cell: jsonl.Row, seconds: float, limit: float) -> 
         return None if any(codes) else json.loads(output.read_text("utf-8"))
 
 
+def measure_missing(cells: Sequence[jsonl.Row], output: Path, seconds: float = 30.0, limit: float = 600.0) -> None:
+    """Measure the cells that `output` does not have yet, and append them to it."""
+    missing = [cell for cell in cells if not jsonl.has(output, cell)]
+    if missing and (reason := why_not()) is not None:
+        raise SystemExit(f"speed: {reason}")
+    for end in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(end, lambda number, _: sys.exit(128 + number))  # An exception, so that the cluster is removed.
+    for cell in missing:
+        with cluster_of(cell["hosts"], cell["mbit"]) as cluster:
+            numbers = measure(cluster, cell, seconds, limit)
+        if numbers is None:
+            raise SystemExit(f"speed: {cell} failed, or took longer than {limit:g} s")
+        jsonl.append(output, cell | numbers)
+        print(json.dumps(cell | numbers), flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--methods", nargs="+", default=list(METHODS), metavar="NAME", help=f"of {', '.join(METHODS)}")
     parser.add_argument("--links", nargs="+", type=int, choices=LINKS, default=[100], help="Mbit/s")
     parser.add_argument("--millions", nargs="+", type=float, default=[5.0], help="parameters of the model, in millions")
-    parser.add_argument("--compute", nargs="+", type=float, default=[0.25], help="seconds a step without a network")
+    parser.add_argument("--compute", nargs="+", type=float, default=[0.25], help="seconds of compute per step")
     parser.add_argument("--hosts", type=int, default=4)
     parser.add_argument("--optimizer", choices=OPTIMIZERS, default="sgd")
     parser.add_argument("--seconds", type=float, default=30.0, help="how long a cell is measured, after its warm-up")
     parser.add_argument("--window", nargs=2, type=int, metavar=("FIRST", "LAST"), help="measure these steps instead")
     parser.add_argument("--limit", type=float, default=600.0, help="seconds after which a cell is given up")
     parser.add_argument("--output", type=Path, default=RESULTS, help="a new file measures all cells again")
-    parser.add_argument("--full", action="store_true", help="all links")
     options = parser.parse_args()
     if options.window and not 1 <= options.window[0] <= options.window[1]:
-        parser.error(f"--window: allowed is 1 <= FIRST <= LAST, got {options.window}")
-    if (reason := why_not()) is not None:
-        raise SystemExit(f"speed: {reason}")
+        parser.error(f"--window must satisfy 1 <= FIRST <= LAST, got {options.window}")
     for name in options.methods:
-        find(name)  # a wrong name is told now, not in an hour
-    methods = list(dict.fromkeys(map(without_lr, installed(options.methods))))
-    for end in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(end, lambda number, _: sys.exit(128 + number))  # an exception, so that the cluster goes
+        find(name)  # Report a wrong name now, not in an hour.
 
-    for mbit in LINKS if options.full else options.links:
-        shared = {"mbit": mbit, "hosts": options.hosts, "optimizer": options.optimizer}
-        shared |= {"window": options.window} if options.window else {}
-        jobs = [{"millions": size, **shared, "compute": step} for step in options.compute for size in options.millions]
-        cells = [{"method": method, **job} for job in jobs for method in methods]
-        cells = [cell for cell in cells if not jsonl.has(options.output, cell)]
-        if not cells:
-            continue
-        with cluster_of(options.hosts, mbit) as cluster:
-            for cell in cells:
-                numbers = measure(cluster, cell, options.seconds, options.limit)
-                if numbers is None:
-                    print(cell, f"failed, or took longer than {options.limit:g} s", flush=True)
-                    continue
-                jsonl.append(options.output, cell | numbers)
-                print(json.dumps(cell | numbers), flush=True)
+    shared = {"hosts": options.hosts, "optimizer": options.optimizer}
+    shared |= {"window": options.window} if options.window else {}
+    cells = [
+        {"method": method, "millions": millions, "mbit": mbit, **shared, "compute": compute}
+        for mbit in options.links
+        for compute in options.compute
+        for millions in options.millions
+        for method in options.methods
+    ]
+    measure_missing(cells, options.output, options.seconds, options.limit)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
-"""Seconds and bytes that a step takes with a method, on the ranks that torch.distributed knows.
+"""Measure the step time and traffic of one method. speed.py starts this module on each emulated host.
 
-speed.py starts this file on each of its hosts. The model computes without the processor: where a GPU would be busy it
-sleeps, in the backward pass layer by layer, so that DDP's messages travel meanwhile. So the processor is there for the
-methods' own work, and the network is what is measured.
+The models sleep where a GPU would compute, layer by layer in the backward pass, so that DDP can overlap communication.
+This leaves the CPU to the optimizer, the compression and the communication.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ from torch import Tensor, nn
 from benchmarks.methods import find
 
 LAYERS = 10
-ALONE = 6  # first steps without an exchange, which are slower and not measured; as many at least follow
+WARM_UP = 6  # steps without communication that are not timed; at least as many are timed after them
 
 
 class Pause(torch.autograd.Function):
-    """Passes everything on, and sleeps in the backward pass."""
+    """An identity function that sleeps in the backward pass."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, seconds: float) -> Tensor:
@@ -47,7 +46,8 @@ class Sleeper(nn.Module):
 
     def __init__(self, parameters: float, seconds: float) -> None:
         super().__init__()
-        self.seconds, self.width = seconds, round((parameters / LAYERS) ** 0.5)
+        self.seconds = seconds
+        self.width = round((parameters / LAYERS) ** 0.5)
         self.layers = nn.ModuleList(nn.Linear(self.width, self.width, bias=False) for _ in range(LAYERS))
 
     def forward(self, x: Tensor) -> Tensor:
@@ -55,6 +55,32 @@ class Sleeper(nn.Module):
         for layer in self.layers:
             x = Pause.apply(layer(x), self.seconds * 2 / 3 / LAYERS)
         return x
+
+    def batch(self, generator: torch.Generator) -> Tensor:
+        """Return one random sample."""
+        return torch.randn(1, self.width, generator=generator)
+
+
+class SleepingGPT(nn.Module):
+    """The GPT that real_models.py trains from scratch, on a few tokens, with the same pauses as `Sleeper`."""
+
+    def __init__(self, seconds: float) -> None:
+        from benchmarks import real_models  # Only this model needs transformers, which is slow to import.
+
+        super().__init__()
+        task = real_models.TASKS["scratch"]
+        self.seconds = seconds
+        self.gpt = real_models.model_of(task, real_models.VOCABULARY)
+        for block in self.gpt.transformer.h:
+            block.mlp.register_forward_hook(lambda _, __, output: Pause.apply(output, seconds * 2 / 3 / task.layers))
+
+    def forward(self, ids: Tensor) -> Tensor:
+        time.sleep(self.seconds / 3)
+        return self.gpt(ids).logits
+
+    def batch(self, generator: torch.Generator) -> Tensor:
+        """Return one sequence of two random tokens."""
+        return torch.randint(self.gpt.config.vocab_size, (1, 2), generator=generator)
 
 
 OPTIMIZERS = {
@@ -66,25 +92,27 @@ OPTIMIZERS = {
 def measure(
     rank: int,
     method: str,
-    millions: float,
-    compute: float,
+    millions: float = 5.0,
+    compute: float = 0.25,
     seconds: float = 10.0,
     optimizer: str = "sgd",
     window: list[int] | None = None,
+    model: str = "linear",
 ) -> dict[str, float]:
     """Train for about `seconds`, in whole periods of the method. Collective; the numbers are equal on all ranks.
 
     Args:
-        method: a name of methods.py.
-        millions: parameters of the model, in millions.
-        compute: seconds that the computation of a step takes.
-        optimizer: a name of `OPTIMIZERS`.
-        window: the first and the last step that are measured, counted from 1, however long they take.
+        method: A name from methods.py.
+        millions: The parameters of the linear model, in millions.
+        compute: The seconds of simulated compute per step.
+        optimizer: A key of `OPTIMIZERS`.
+        window: The first and the last step to measure, counted from 1. It overrides `seconds`.
+        model: "linear" for `Sleeper`, or "gpt" for `SleepingGPT`.
     """
     torch.manual_seed(0)
-    model = Sleeper(1e6 * millions, compute)
-    base = OPTIMIZERS[optimizer](model.parameters())
-    batch = torch.randn(1, model.width, generator=torch.Generator().manual_seed(rank))
+    module = SleepingGPT(compute) if model == "gpt" else Sleeper(1e6 * millions, compute)
+    base = OPTIMIZERS[optimizer](module.parameters())
+    batch = module.batch(torch.Generator().manual_seed(rank))
 
     def steps(count: int, replica: nn.Module, stepped: torch.optim.Optimizer) -> list[float]:
         times = [time.perf_counter()]
@@ -95,9 +123,9 @@ def measure(
             times.append(time.perf_counter())
         return [end - start for start, end in itertools.pairwise(times)]
 
-    count = max(ALONE, round(seconds / 2 / largest(min(steps(ALONE, model, base)))))
-    alone = statistics.mean(steps(count, model, base))
-    trained = find(method).make(model, base)
+    count = max(WARM_UP, round(seconds / 2 / largest(min(steps(WARM_UP, module, base)))))
+    alone = statistics.mean(steps(count, module, base))
+    trained = find(method).make(module, base)
     if window:
         steps(window[0] - 1, trained.model, trained.optimizer)
         count = window[1] - window[0] + 1
@@ -105,14 +133,17 @@ def measure(
         steps(max(3, trained.period), trained.model, trained.optimizer)  # PowerSGD compresses from step 3 on
         dist.barrier()
         one = largest(sum(steps(trained.period, trained.model, trained.optimizer)))
-        # A hidden round ends in the next one: of three, at least one was sent whole after the clock started.
+        # An overlapped round ends during the next one, so three periods contain at least one complete round.
         count = trained.period * max(3, round(seconds / one))
 
     dist.barrier()
-    sent, began, busy = bytes_sent(), time.perf_counter(), time.process_time()
+    sent = bytes_sent()
+    began = time.perf_counter()
+    busy = time.process_time()
     steps(count, trained.model, trained.optimizer)
-    # No wait for messages that are under way: as many were when the clock started.
-    step, sent = (time.perf_counter() - began) / count, bytes_sent() - sent
+    # Messages in flight are not awaited, because as many were in flight when the clock started.
+    step = (time.perf_counter() - began) / count
+    sent = bytes_sent() - sent
     busy = (time.process_time() - busy) / count
     dist.barrier()
     if hasattr(trained.optimizer, "close"):
@@ -122,14 +153,14 @@ def measure(
 
 
 def largest(value: float) -> float:
-    """The largest of all ranks' values: the slowest one holds up the others."""
+    """Return the maximum over all ranks, because the slowest rank sets the pace."""
     tensor = torch.tensor(value, dtype=torch.float64)
     dist.all_reduce(tensor, dist.ReduceOp.MAX)
     return float(tensor)
 
 
 def bytes_sent() -> int:
-    """What the network interface has sent so far, with headers."""
+    """Return the bytes that the network interface has sent so far, including headers."""
     interface = os.environ.get("GLOO_SOCKET_IFNAME", "lo")
     return int(Path(f"/sys/class/net/{interface}/statistics/tx_bytes").read_text())
 

@@ -25,6 +25,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import jsonl
+from benchmarks.methods import averager, find
 from benchmarks.simulator.task import SIZES as SIMULATOR_SIZES
 from benchmarks.workers import ALLREDUCE, RATES, Case
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
@@ -76,19 +77,20 @@ def method_of(options: dict[str, Any]) -> tuple[str, int] | None:
         return ("hidden", period) if options["overlap_steps"] == 1 and parts == period else None
     graphs = {"ring": "parameters", "one-peer-exponential": "one peer"}
     graph = graphs.get(options.get("topology", "ring"))
-    return (graph, period) if graph and options.keys() <= {"period", "topology"} else None
+    return (graph, period) if graph and options.keys() <= {"algorithm", "period", "topology"} else None
 
 
 def recipes() -> Iterator[Run]:
-    """`loss.py`: the recipe causal_lm with SGD."""
-    names = {"ddp": (DDP, 1), "ddp-bf16": ("bf16", 1), "powersgd": ("powersgd", 1), "ours": ("common", 1)}
+    """Yield the runs of `loss.py`: the recipe causal_lm with SGD."""
+    names = {"ddp": (DDP, 1), "ddp-bf16": ("bf16", 1), "powersgd": ("powersgd", 1), "onebit": ("common", 1)}
     for row in jsonl.read(jsonl.RESULTS / "loss.jsonl"):
-        base, _, text = row["method"].partition(":")
-        options = {name: number(value) for name, value in (part.split("=") for part in text.split(",") if part)}
-        known = method_of(options) if base == "ours" and options else names.get(row["method"])
-        if base == "averager":
-            known = "average", options.get("period", 8)
-        if row["task"] == "causal_lm" and known:
+        method = find(row["method"])
+        known = names.get(row["method"])
+        if method.function is averager:
+            known = "average", method.options["period"]
+        elif method.options.get("algorithm") in ("pd", "cpd"):
+            known = method_of(method.options)
+        if known:
             steps, loss = row["curve"][-1]
             task = Task(TEXT, "sgd", False, SIZES["causal_lm"], steps, row["workers"])
             yield Run(task, *known, row["seed"], loss, "loss.jsonl")
@@ -169,14 +171,6 @@ def blocks() -> Iterator[Run]:
         if row["base"] in bases and row["method"] in names:
             task = Task(TEXT, bases[row["base"]], False, SIZES["causal_lm"], 600, 4)
             yield Run(task, names[row["method"]], 1, row["seed"], row["loss"], "blocks_transformer.jsonl")
-
-
-def number(text: str) -> Any:
-    """4 for "4"; what is no number stays text."""
-    try:
-        return json.loads(text)
-    except json.JSONDecodeError:
-        return text
 
 
 def fitted(runs: list[Run]) -> list[Study]:

@@ -1,203 +1,175 @@
-"""Loss against time by method and link, from what speed.py and loss.py have measured.
+"""Time until each method reaches DDP's loss with AdamW, at 100 Mbit/s and 1 Gbit/s. This is the README's benchmark.
 
-    python -m benchmarks.time_to_loss                              tables, and benchmarks/results/time_to_loss.svg
-    python -m benchmarks.time_to_loss --workers 8 --millions 20 --all
-    python -m benchmarks.time_to_loss --tasks gpt2 --millions 124.4 --compute 1 --optimizer adamw
+    python -m benchmarks.time_to_loss                         print the stored results, and measure what is missing
+    python -m benchmarks.time_to_loss --results runs/bench    measure everything again, which takes about 90 minutes
 
-A step of loss.py's runs is taken to last as long as speed.py measured it, for the model and the computation there. The
-time to DDP's loss is the time until the loss is within 0.5 % of the one that DDP ends with, both as means of the seeds
-that the method was run with. Of a method that was run with several options the best at each link is shown, and ours
-without an option; with `--all` each.
+The time is the number of steps multiplied by the step time, both for the same GPT on four workers:
+
+1. real_models.py trains the model from scratch with each method. The target is 0.5 % above DDP's final loss.
+2. speed.py times each method on emulated hosts. The forward and backward passes sleep for 0.25 s in total, in place of
+   a GPU, while the optimizer, the compression and the communication really run.
+
+Measuring needs root, iproute2 and an otherwise idle machine; see cluster.py.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
-import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from matplotlib.backends.backend_svg import FigureCanvasSVG
 from matplotlib.figure import Figure
-from matplotlib.lines import Line2D
 
-from benchmarks import jsonl, loss, speed, step_time
-from benchmarks.methods import without_lr
-from decent_opt.recipes.picture import COLOURS, STYLES
+from benchmarks import jsonl, real_models, speed
+from decent_opt.recipes.picture import COLOURS
 
-WITHIN = 0.005
-PICTURE = jsonl.RESULTS / "time_to_loss.svg"
-HEAD = (
-    "method",
-    "seeds",
-    "loss at the end",
-    "to DDP's",
-    "s per step",
-    "computes",
-    "MB per step",
-    "time to DDP's loss",
-    "DDP = 1",
-)
+LABELS = {
+    "ddp": "DDP",
+    "ddp-bf16": "DDP with the bf16 hook",
+    "powersgd:rank=16": "DDP with PowerSGD, rank 16",
+    "allreduce": "quantized all-reduce, 4 bits",
+    "allreduce:bits=2": "quantized all-reduce, 2 bits",
+    "onebit": "1-bit sync",
+}
+LINKS = {100: "100 Mbit/s", 1000: "1 Gbit/s"}
+TASK = "scratch"
+TOLERANCE = 0.005
+JOB = {"model": "gpt", "hosts": real_models.TASKS[TASK].workers, "optimizer": "adamw", "compute": 0.25}
+# With DDP's default of 25 MiB, this model would fit into one bucket, and DDP could not overlap as it usually does.
+BUCKET_MIB = 4
+# The 1-bit sync blocks at first and overlaps later, so its two phases are timed separately.
+ONEBIT_PHASES = ([1, 64], [65, 160])
+
+Curve = Sequence[Sequence[float]]
 
 
 @dataclass(frozen=True)
-class Line:
-    """A method on a link, with the mean of its seeds.
+class Result:
+    """One method on one link.
 
     Attributes:
-        curve: (seconds, loss).
-        excess: the last loss over DDP's, less 1.
-        reached: seconds until the loss is within 0.5 % of DDP's last; None: never.
-        computes: share of a step in which it computes.
-        sent: bytes that a host sends per step.
+        curve: The validation loss over time, as (seconds, loss).
+        step_seconds: The step time in the last phase of training.
+        bytes_per_step: What one host sends per step in that phase.
     """
 
-    task: str
-    mbit: int
-    method: str
-    seeds: int
-    curve: list[tuple[float, float]]
-    excess: float
-    reached: float | None
-    step: float
-    computes: float
-    sent: float
+    curve: Curve
+    step_seconds: float
+    bytes_per_step: float
 
 
-def join(speeds: Sequence[jsonl.Row], losses: Sequence[jsonl.Row]) -> list[Line]:
-    """All methods that both have measured, for every task and link where DDP is among them.
-
-    Args:
-        speeds, losses: rows of one size of the model and one number of workers.
-    """
-    lines = []
-    for task in dict.fromkeys(row["task"] for row in losses):
-        runs: dict[str, dict[int, list[tuple[int, float]]]] = {}
-        for row in losses:
-            if row["task"] == task:
-                runs.setdefault(row["method"], {})[row["seed"]] = row["curve"]
-        base = runs.get("ddp", {})
-        paired = {method: [seed for seed in curves if seed in base] for method, curves in runs.items()}
-        for mbit in sorted({row["mbit"] for row in speeds}):
-            timed = {row["method"]: row for row in speeds if row["mbit"] == mbit}
-            for method, seeds in paired.items():
-                if not seeds or (row := timed.get(without_lr(method))) is None:
-                    continue
-                curve = mean([runs[method][seed] for seed in seeds])
-                end = mean([base[seed] for seed in seeds])[-1][1]
-                seconds = [(step * row["seconds"], value) for step, value in curve]
-                share = row["alone"] / row["seconds"]
-                reached, excess = first_below(seconds, end * (1 + WITHIN)), curve[-1][1] / end - 1
-                numbers = row["seconds"], share, row["bytes"]
-                lines.append(Line(task, mbit, method, len(seeds), seconds, excess, reached, *numbers))
-    return lines
+Results = dict[tuple[str, int], Result]
 
 
-def mean(curves: Sequence[Sequence[tuple[int, float]]]) -> list[tuple[int, float]]:
-    """The mean curve of several seeds."""
-    return [(points[0][0], statistics.mean(loss for _, loss in points)) for points in zip(*curves, strict=True)]
+def speed_cells(method: str, mbit: int) -> list[jsonl.Row]:
+    """Return the measurements that time a method on a link, one for each phase of training."""
+    if method == "onebit":
+        return [{"method": method, "mbit": mbit, **JOB, "window": window} for window in ONEBIT_PHASES]
+    separator = "," if ":" in method else ":"
+    return [{"method": f"{method}{separator}bucket_cap_mb={BUCKET_MIB}", "mbit": mbit, **JOB}]
 
 
-def first_below(curve: Sequence[tuple[float, float]], goal: float) -> float | None:
-    """When the curve first comes down to the goal, on a straight line between two points."""
+def elapsed(steps: float, phases: Sequence[jsonl.Row]) -> float:
+    """Return the seconds that the first `steps` steps take. The last phase lasts until the end of training."""
+    starts = [0, *(phase["window"][1] for phase in phases[:-1])]
+    ends = [*starts[1:], steps]
+    lengths = [max(0, min(steps, end) - start) for start, end in zip(starts, ends, strict=True)]
+    return sum(length * phase["seconds"] for length, phase in zip(lengths, phases, strict=True))
+
+
+def combine(losses: Sequence[jsonl.Row], speeds: Sequence[jsonl.Row]) -> Results:
+    """Turn the loss over steps into the loss over time, for each method and link."""
+    results = {}
+    for method, mbit in itertools.product(LABELS, LINKS):
+        run = jsonl.find(losses, {"task": TASK, "method": method, "seed": 0})
+        phases = [jsonl.find(speeds, cell) for cell in speed_cells(method, mbit)]
+        curve = [(elapsed(step, phases), loss) for step, loss in run["curve"]]
+        results[method, mbit] = Result(curve, phases[-1]["seconds"], phases[-1]["bytes"])
+    return results
+
+
+def time_to(target: float, curve: Curve) -> float | None:
+    """Return when the loss first falls to `target`, interpolated between evaluations, or None if it never does."""
     for (start, before), (end, after) in itertools.pairwise(curve):
-        if after <= goal:
-            return start + (end - start) * max(0.0, (before - goal) / (before - after)) if before > goal else start
+        if before > target >= after:
+            return start + (end - start) * (before - target) / (before - after)
     return None
 
 
-def best(lines: Sequence[Line]) -> list[Line]:
-    """Of each method, on each link, the options with which it is soonest at DDP's loss, or nearest to it at the end."""
-    chosen: dict[tuple[str, int, str], Line] = {}
-    for line in sorted(lines, key=rank):
-        chosen.setdefault((line.task, line.mbit, line.method.partition(":")[0]), line)
-        if line.method == "ours" and line not in chosen.values():  # what users get without an option
-            chosen[line.task, line.mbit, ""] = line
-    return list(chosen.values())
+def final_loss(results: Results, method: str) -> float:
+    """Return the loss after the last step, which does not depend on the link."""
+    return results[method, min(LINKS)].curve[-1][1]
 
 
-def rank(line: Line) -> tuple[float, float]:
-    """Sorts the soonest first, and those that never arrive by their last loss."""
-    return (float("inf") if line.reached is None else line.reached, line.excess)
+def target_loss(results: Results) -> float:
+    """Return the loss that counts as reaching DDP's."""
+    return final_loss(results, "ddp") * (1 + TOLERANCE)
 
 
-def is_ddp(line: Line) -> bool:
-    """Whether the others are compared with it."""
-    return line.method.partition(":")[0] == "ddp"
+def summary_table(results: Results) -> list[str]:
+    """Return a Markdown table of the final losses, and of the times to the target with their speed-ups over DDP."""
+    rows = [["method", "final loss vs. DDP", *(f"time at {link}" for link in LINKS.values())]]
+    times = {key: time_to(target_loss(results), result.curve) for key, result in results.items()}
+    for method, label in LABELS.items():
+        gap = final_loss(results, method) / final_loss(results, "ddp") - 1
+        row = [label, "" if method == "ddp" else f"{100 * gap:+.2f} %"]
+        for mbit in LINKS:
+            seconds = times[method, mbit]
+            baseline = times["ddp", mbit]
+            row.append(f"{seconds:.0f} s ({baseline / seconds:.1f}x)" if seconds and baseline else "not reached")
+        rows.append(row)
+    return markdown(rows)
 
 
-def table(lines: Sequence[Line]) -> list[str]:
-    """Markdown, a table for each task and link."""
-    text = []
-    for task, mbit in dict.fromkeys((line.task, line.mbit) for line in lines):
-        shown = sorted((line for line in lines if (line.task, line.mbit) == (task, mbit)), key=rank)
-        base = next(line.reached for line in shown if is_ddp(line))
-        text += ["", f"**{task}, {mbit} Mbit/s**", "", f"| {' | '.join(HEAD)} |", "|---" * len(HEAD) + "|"]
-        for line in shown:
-            time, ratio = "never", ""
-            if line.reached is not None and base:
-                time, ratio = f"{line.reached:.0f} s", f"{line.reached / base:.3f}"
-            cells = [line.method, str(line.seeds), f"{line.curve[-1][1]:.3f}", f"{100 * line.excess:+.1f} %"]
-            cells += [f"{line.step:.3f}", f"{100 * line.computes:.0f} %", f"{line.sent / 1e6:.2f}", time, ratio]
-            text.append(f"| {' | '.join(cells)} |")
-    return text[1:]
+def step_table(results: Results) -> list[str]:
+    """Return a Markdown table of the traffic and the step times."""
+    rows = [["method", "MB per host and step", *(f"step at {link}" for link in LINKS.values())]]
+    for method, label in LABELS.items():
+        sent = results[method, min(LINKS)].bytes_per_step
+        rows.append([label, f"{sent / 1e6:.1f}", *(f"{results[method, mbit].step_seconds:.2f} s" for mbit in LINKS)])
+    return markdown(rows)
 
 
-def draw(lines: Sequence[Line], path: Path) -> None:
-    """Save the picture: a row for each task, a column for each link; the dashed line is where DDP ends."""
-    tasks, links = (list(dict.fromkeys(values)) for values in zip(*((x.task, x.mbit) for x in lines), strict=True))
-    names = sorted({line.method for line in lines})
-    looks = {
-        name: {"color": COLOURS[i % len(COLOURS)], "linestyle": STYLES[1:][i // len(COLOURS) % 3], "linewidth": 1.6}
-        for i, name in enumerate(names)
-    }
-    figure = Figure(figsize=(1.5 + 4 * max(2, len(links)), 1 + 3.6 * len(tasks)), layout="constrained")
-    FigureCanvasSVG(figure)
-    panels = figure.subplots(len(tasks), len(links), sharey="row", squeeze=False)
-    for task, row in zip(tasks, panels, strict=True):
-        for mbit, axes in zip(links, row, strict=True):
-            here = [line for line in lines if (line.task, line.mbit) == (task, mbit)]
-            for line in here:
-                # What is before the first evaluation would hide the rest, and has no place on a logarithmic axis.
-                seconds, values = zip(*(point for point in line.curve if point[0] > 0), strict=True)
-                axes.plot(seconds, values, **looks[line.method])
-            end = next(line.curve[-1][1] for line in here if is_ddp(line))
-            axes.axhline(end, color="#666666", linestyle="--", linewidth=0.8)
-            axes.set(xscale="log", xlabel="seconds (log scale)", title=f"{task}, {mbit} Mbit/s")
-            axes.xaxis.set_major_formatter("{x:g}")
-            axes.grid(True, which="major", color="#dddddd", linewidth=0.6)
-            axes.spines[["top", "right"]].set_visible(False)
-        row[0].set_ylabel("test loss")
-    handles = [Line2D([], [], label=name, **look) for name, look in looks.items()]
-    figure.legend(handles=handles, loc="outside lower center", ncols=4, frameon=False)
-    path.parent.mkdir(parents=True, exist_ok=True)
+def markdown(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return the lines of a table whose first row is the header."""
+    header, *body = (f"| {' | '.join(row)} |" for row in rows)
+    return [header, "|---" * len(rows[0]) + "|", *body]
+
+
+def draw(results: Results, path: Path) -> None:
+    """Plot the loss over time, with one panel for each link."""
+    figure = Figure(figsize=(9.5, 4.2), layout="constrained")
+    panels = figure.subplots(1, len(LINKS), sharey=True)
+    for axes, (mbit, link) in zip(panels, LINKS.items(), strict=True):
+        for (method, label), color in zip(LABELS.items(), COLOURS, strict=False):
+            points = results[method, mbit].curve[1:]  # The untrained model's loss would flatten the rest.
+            style = "--" if label.startswith("DDP") else "-"
+            axes.plot(
+                [seconds / 60 for seconds, _ in points], [loss for _, loss in points], style, c=color, label=label
+            )
+        axes.axhline(target_loss(results), c="#666666", ls=":", lw=1, label="target: DDP's final loss + 0.5 %")
+        axes.set(title=f"{link} between {JOB['hosts']} hosts", xlabel="training time (minutes)", xlim=0)
+        axes.grid(color="#dddddd", linewidth=0.6)
+        axes.spines[["top", "right"]].set_visible(False)
+    panels[0].set_ylabel("validation loss")
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False)
     figure.savefig(path, metadata={"Date": None})
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--workers", type=int, default=4)
-    parser.add_argument("--millions", type=float, default=5.0, help="parameters of the model whose speed counts")
-    parser.add_argument("--compute", type=float, default=0.25, help="seconds that the computation of its steps takes")
-    parser.add_argument("--optimizer", choices=step_time.OPTIMIZERS, default="sgd", help="of these steps")
-    parser.add_argument("--tasks", nargs="+", choices=loss.TASKS | loss.PRETRAINED, default=list(loss.TASKS))
-    parser.add_argument("--all", action="store_true", help="every set of options, not only the best of each method")
-    parser.add_argument("--picture", type=Path, help="default: time_to_loss.svg; with --tasks none")
-    options = parser.parse_args()
-    job = {"hosts": options.workers, **{name: getattr(options, name) for name in ("millions", "compute", "optimizer")}}
-    speeds = [row for row in jsonl.read(speed.RESULTS) if job.items() <= row.items()]
-    losses = [r for r in jsonl.read(loss.RESULTS) if r["workers"] == options.workers and r["task"] in options.tasks]
-    lines = join(speeds, losses)
-    if not lines:
-        raise SystemExit("time_to_loss: nothing was measured with DDP; run speed.py and loss.py first")
-    lines = lines if options.all else best(lines)
-    print("\n".join(table(lines)))
-    picture = options.picture or (PICTURE if options.tasks == list(loss.TASKS) else None)
-    if picture:
-        draw(lines, picture)
-        print(f"\n{picture}")
+    parser.add_argument("--results", type=Path, default=jsonl.RESULTS, help="the folder of the results and the plot")
+    folder = parser.parse_args().results
+    speeds = folder / "time_to_loss.jsonl"
+    losses = folder / real_models.RESULTS.name
+    speed.measure_missing([cell for mbit in LINKS for method in LABELS for cell in speed_cells(method, mbit)], speeds)
+    real_models.measure([TASK], list(LABELS), [0], losses)
+    results = combine(jsonl.read(losses), jsonl.read(speeds))
+    picture = folder / "time_to_loss.svg"
+    draw(results, picture)
+    print(*summary_table(results), "", *step_table(results), "", picture, sep="\n")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Both recipes train with a method of the benchmark, and their curves are of the workers' average."""
+"""The loss benchmarks train with each method, and evaluate the replicas' average."""
 
 from __future__ import annotations
 
@@ -6,33 +6,30 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.loss import train
+from benchmarks import loss, real_models
 from decent_opt.testing import RankPool
-from tests.combinations import quick
-from tests.recipes.toys import pairs, write_csv, write_text
+from tests.recipes.toys import write_text
 
-pytestmark = pytest.mark.long  # these check a benchmark script, not the package
+pytestmark = pytest.mark.long  # these check benchmark scripts, not the package
 
 CAUSAL_LM = {"layers": 1, "width": 32, "heads": 2, "context": 16, "batch": 2, "vocabulary": 300, "steps": 40}
-SEQ2SEQ = {"layers": 1, "width": 32, "length": 12, "steps": 40}
 
 
-@pytest.mark.parametrize("method", ["ddp", "ours:period=3", "averager:period=3,lr=0.2"])
+@pytest.mark.parametrize("method", ["ddp", "pd:period=3", "averager:period=3"])
 def test_causal_lm(ranks: RankPool, tmp_path: Path, method: str) -> None:
     changes = CAUSAL_LM | {"data": (write_text(tmp_path),), "cache": tmp_path, "eval_sample": 512, "eval_tokens": 512}
-    check(*ranks.run(train, 2, ("causal_lm", method, 0, changes)), steps=[0, 20, 40])
-
-
-@pytest.mark.parametrize("method", quick(["ours:period=3"], ["ddp", "ours:period=3", "averager:period=3,lr=0.005"]))
-def test_seq2seq(ranks: RankPool, tmp_path: Path, method: str) -> None:
-    columns = ("source", "target")
-    files = {"data": write_csv(tmp_path / "train.csv", columns, pairs(64, 1))}
-    files["test"] = write_csv(tmp_path / "test.csv", columns, pairs(32, 2))
-    changes = SEQ2SEQ | files | {"output_dir": tmp_path / "t5"}
-    check(*ranks.run(train, 2, ("seq2seq", method, 0, changes)), steps=[20, 40])
-
-
-def check(one: list[tuple[int, float]], two: list[tuple[int, float]], steps: list[int]) -> None:
-    assert one == two  # each evaluates its share of the data: the sum is the same only if the models are
-    assert [step for step, _ in one] == steps
+    one, two = ranks.run(loss.train, 2, (method, 0, changes))
+    assert one == two
+    assert [step for step, _ in one] == [0, 20, 40]
     assert one[-1][1] < one[0][1]
+
+
+@pytest.mark.parametrize("method", real_models.METHODS)
+def test_real_models_follow_ddp(ranks: RankPool, method: str) -> None:
+    task = real_models.Task(2, 20, 3e-3, sequences=2, context=16, eval_every=10, eval_tokens=512, width=32, layers=1)
+    one, two = ranks.run(real_models.train, 2, (task, method, 0))
+    ddp = ranks.run(real_models.train, 2, (task, "ddp", 0))[0]["curve"]
+    assert one == two
+    assert [step for step, _ in one["curve"]] == [0, 10, 20]
+    assert ddp[-1][1] < ddp[0][1] - 0.3
+    assert one["curve"][-1][1] == pytest.approx(ddp[-1][1], rel=0.02)

@@ -96,12 +96,11 @@ def test_steps_to_equal_loss_are_those_of_ddp_and_of_one_worker_alone_at_the_end
 
 SPEEDS = Path(__file__).parents[2] / "benchmarks" / "results" / "speed.jsonl"
 BENCHMARKED = {
-    "ours": "onebit",
-    "ours:algorithm=cpd,gamma=0.8,period=1,topology=auto": "cpd",
-    "ours:algorithm=cpd,period=2,parts=2,topology=auto": "cpd, period 2",
-    "ours:algorithm=cpd,gamma=0.8,period=2,parts=2,topology=auto": "cpd, period 2",
-    "ours:algorithm=cpd,gamma=0.8,period=4,parts=4,topology=auto": "cpd, period 4",
-    "ours-ring": "pd, period 8",
+    "onebit": "onebit",
+    "cpd": "cpd",
+    "cpd:period=2,parts=2": "cpd, period 2",
+    "cpd:period=4,parts=4": "cpd, period 4",
+    "pd": "pd, period 8",
     "ddp": DDP,
     "ddp-bf16": "DDP, bf16 hook",
     "powersgd": POWERSGD,
