@@ -1,12 +1,12 @@
-"""How far local AdamW is behind DDP's AdamW, by the rule for the second moment: what LocalAdamW's defaults rest on.
+"""Compare the loss of local AdamW with DDP's for each second-moment rule. LocalAdamW's defaults are based on this.
 
     python benchmarks/adam_gap.py run [--seeds 0 1 2] [--only GROUP ...]   appends to benchmarks/results/adam_gap.jsonl
-    python benchmarks/adam_gap.py table                                    prints it
+    python benchmarks/adam_gap.py table                                    prints the results
 
-n virtual workers (loopback) on a ring train a GPT-2 on their own shards of the embedded text, period 8, 160 steps of 4
-or 8 windows of 64 tokens, AdamW with a cosine schedule at a peak learning rate of 6e-3, the best for DDP of 6e-3, 8e-3
-and 1e-2 at n = 4. The loss is that of the workers' average on 32768 validation tokens. Every run that is in the file
-already is skipped.
+n virtual workers (loopback) on a ring with period 8 train a GPT-2 on their own shards of the embedded text, for 160
+steps of 4 or 8 windows of 64 tokens. AdamW has a cosine schedule with a peak learning rate of 6e-3, which was better
+than 8e-3 and 1e-2 for DDP at n = 4. The loss is that of the workers' average on 32768 validation tokens. Runs that are
+already in the file are skipped.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Case:
 
 
 def cases(seed: int) -> Iterator[tuple[str, Case]]:
-    """(group, case): the groups can be run one by one."""
+    """Yield the cases of one seed, each with the name of its group. `--only` selects groups."""
     for windows in (4, 8):
         for n in (4, 8, 2, 16):
             group = f"n{n} b{windows}"
@@ -93,7 +93,7 @@ def work(rank: int, case: Case, corpus: Corpus) -> dict[str, float]:
 
 
 def make(case: Case, model: nn.Module) -> Decentralized:
-    """The optimizer of a case. A warm-up that never ends is DDP."""
+    """Create the optimizer of a case. DDP is emulated by a warm-up that lasts for the whole run."""
     parameters: Any = model.parameters()
     if case.rule in ("ddp", "plain"):
         base = torch.optim.AdamW(parameters, lr=RUN.lr)
@@ -106,14 +106,14 @@ def make(case: Case, model: nn.Module) -> Decentralized:
 
 @torch.no_grad()
 def evaluate(model: nn.Module, corpus: Corpus) -> float:
-    """Mean loss over evenly spread validation windows."""
+    """Return the mean loss over evenly spaced validation windows."""
     windows = corpus.validation_windows(CONTEXT, VALIDATION_TOKENS)
     parts = [(float(model(input_ids=w, labels=w, use_cache=False).loss), len(w)) for w in windows.split(32)]
     return sum(loss * count for loss, count in parts) / len(windows)
 
 
 def run(seeds: list[int], only: list[str]) -> None:
-    """Run what is not in the file yet."""
+    """Run the cases that are not in the results file yet."""
     corpus = load_corpus()
     done = {tuple(asdict(case).values()) for case, _ in load()}
     RESULTS.parent.mkdir(exist_ok=True)
@@ -131,7 +131,7 @@ def run(seeds: list[int], only: list[str]) -> None:
 
 
 def load() -> list[tuple[Case, dict[str, float]]]:
-    """The runs in the file."""
+    """Return the cases in the results file, each with its measurements."""
     if not RESULTS.exists():
         return []
     rows = [json.loads(line) for line in RESULTS.read_text("utf-8").splitlines()]
@@ -140,7 +140,7 @@ def load() -> list[tuple[Case, dict[str, float]]]:
 
 
 def table() -> None:
-    """Print, for each setting, the loss behind DDP in percent: mean over the seeds, and its standard error."""
+    """Print how much higher each setting's loss is than DDP's in percent, as a mean with its standard error."""
     rows = load()
     ddp = {(c.n, c.batch, c.seed): r["loss"] for c, r in rows if c.rule == "ddp"}
     gaps: dict[tuple[Any, ...], list[float]] = defaultdict(list)
@@ -163,7 +163,7 @@ def table() -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     commands = parser.add_subparsers(dest="command", required=True)
-    runner = commands.add_parser("run", help="run what is missing")
+    runner = commands.add_parser("run", help="run the cases that have no result yet")
     runner.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     runner.add_argument("--only", nargs="+", default=[], help='groups such as "n8 b4" or "grid n8"')
     commands.add_parser("table", help="print the results")

@@ -1,10 +1,10 @@
-"""m/n blocks of gradients on a small transformer: the DDP hook next to DDP's all-reduce, on 4 ranks of this machine.
+"""Compare the DDP hook for m/n blocks with DDP's all-reduce on a small transformer, with 4 ranks on this machine.
 
-    python benchmarks/blocks_transformer.py run [--seeds 1 2 3]   # skips what is in results/blocks_transformer.jsonl
-    python benchmarks/blocks_transformer.py table                 # the table of docs/compressed_gradients.md
+    python benchmarks/blocks_transformer.py run [--seeds 1 2 3]   # skips the runs in results/blocks_transformer.jsonl
+    python benchmarks/blocks_transformer.py table                 # prints the figures in docs/papers.md
 
-The demo's GPT-2 and text, tau = 1/4, 600 steps of 2 x 64 tokens per worker, so that the noise of a worker's gradient
-matters and averaging it pays.
+The runs use the demo's GPT-2 and text, tau = 1/4, and 600 steps of 2 x 64 tokens per worker. The batch is small so that
+a worker's gradient is noisy and averaging it lowers the loss.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ BASES = {
 
 
 def rows(seed: int) -> Iterator[Row]:
-    """All runs with one seed."""
+    """Yield all runs for one seed."""
     for name, base in BASES.items():
         base = replace(base, seed=seed)
         blocks = replace(base, method="blocks", tau=0.25)
@@ -47,7 +47,7 @@ def rows(seed: int) -> Iterator[Row]:
 
 
 def run(seeds: list[int]) -> None:
-    """Train what is not in the results yet."""
+    """Train the runs that are not in the results file yet."""
     load_corpus()
     lines = RESULTS.read_text("utf-8").splitlines() if RESULTS.exists() else []
     done = {(line["base"], line["method"], line["seed"]) for line in map(json.loads, lines)}
@@ -61,7 +61,7 @@ def run(seeds: list[int]) -> None:
 
 
 def table() -> None:
-    """Means over the seeds."""
+    """Print the results, averaged over the seeds."""
     found: dict[str, dict[str, list[dict[str, float]]]] = {}
     for line in map(json.loads, RESULTS.read_text("utf-8").splitlines()):
         found.setdefault(line["base"], {}).setdefault(line["method"], []).append(line)

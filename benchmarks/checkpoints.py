@@ -1,12 +1,12 @@
-"""Size of a checkpoint, and the time to write it, beside the plain Trainer's.
+"""Compare the size of a checkpoint, and the time to write it, with the plain Trainer's.
 
     python -m benchmarks.checkpoints --workers 2
     python -m benchmarks.checkpoints --layers 1 --width 64        a small model
 
-Workers train a GPT-2 of distilgpt2's size (82 million parameters, drawn at random) for three steps on a few tokens, on
-CPUs and one disk, and save after the second. The time is that from the call of `_save_checkpoint` to its end on the
-first worker, average included. A row a way goes to `benchmarks/results/checkpoints.jsonl`, and what is there is not run
-again.
+The workers train a randomly initialized GPT-2 of distilgpt2's size (82 million parameters) on a few tokens, on CPUs
+that share one disk, and save after the second step. The time is the duration of `_save_checkpoint` on rank 0, including
+the averaging. Each kind of checkpoint adds a row to `benchmarks/results/checkpoints.jsonl`, and is skipped if it
+already has one.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ WAYS: dict[str, str | None] = {"plain": None, "exact": "{}", "average": '{"exact
 
 
 class Tokens(Dataset[dict[str, torch.Tensor]]):
-    """Eight tokens, again and again."""
+    """A dataset of sequences of eight consecutive token IDs."""
 
     def __len__(self) -> int:
         return 64
@@ -40,7 +40,7 @@ class Tokens(Dataset[dict[str, torch.Tensor]]):
 
 
 def save(rank: int, folder: str, options: str | None, layers: int, width: int) -> float:
-    """Seconds that a save takes."""
+    """Train until the first checkpoint, and return the seconds that saving it takes."""
     from transformers import GPT2Config, GPT2LMHeadModel, Trainer
 
     from decent_opt.integrations.transformers import DecentTrainer, DecentTrainingArguments
@@ -73,13 +73,13 @@ def save(rank: int, folder: str, options: str | None, layers: int, width: int) -
 
 
 def main() -> None:
-    """Measure all ways."""
+    """Measure each kind of checkpoint and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--layers", type=int, default=6)
     parser.add_argument("--width", type=int, default=768)
     given = parser.parse_args()
-    # What torchrun would say; the ranks find each other by themselves.
+    # Set the variables that torchrun would set. The pool creates the process group itself.
     os.environ.update(ACCELERATE_USE_CPU="true", LOCAL_WORLD_SIZE=str(given.workers), OMP_NUM_THREADS="1")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="29500")
     preload = ["torch._dynamo", "transformers.models.gpt2.modeling_gpt2", "transformers.trainer"]

@@ -1,13 +1,13 @@
-"""Hosts on one machine: network namespaces, joined by links of a chosen rate and delay that can be cut.
+"""Emulate a cluster on one machine, with network namespaces as hosts and links of a given bandwidth and latency.
 
     python benchmarks/cluster.py up --hosts 8 --rate 100mbit --delay 1ms
     python benchmarks/cluster.py run -- python train.py        one process per host; RANK, WORLD_SIZE, ... are set
-    python benchmarks/cluster.py link 3 down
+    python benchmarks/cluster.py link 3 down                   disconnects host 3
     python benchmarks/cluster.py down
 
-Host i is the namespace `do<i>` with the address 10.77.0.<i+1> on eth0; nothing leaves the subnet. Needs root and
-iproute2. Without a delay the links are veth pairs on a bridge, shaped by the kernel. With one the kernel's netem is
-used where there is one, else a switch of our own (`switch.c`, needs gcc).
+Host i is the namespace `do<i>`, with the address 10.77.0.<i+1> on eth0. No traffic leaves the subnet. The script needs
+root and iproute2. The links are veth pairs on a bridge, shaped by the kernel. A delay uses the kernel's netem if it is
+available, and otherwise a user-space switch (`switch.c`, which needs gcc).
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from typing import Annotated, NoReturn
 import typer
 
 SUBNET = "10.77.0."
-QUEUE = 1 << 20  # bytes that may wait at a switch's port
+QUEUE = 1 << 20  # queue size of a switch port, in bytes
 UNITS = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "us": 1.0, "ms": 1e3, "s": 1e6}
 
 
 class ClusterError(RuntimeError):
-    """A command of the system failed, or a value is not allowed."""
+    """A system command failed, or an argument is invalid."""
 
 
 def shell(command: str) -> str:
-    """Run it and return what it prints.
+    """Run a command and return its standard output.
 
     Raises:
-        ClusterError: it failed; the text is what it said.
+        ClusterError: The command failed. The message includes its standard error.
     """
     done = subprocess.run(command.split(), capture_output=True, text=True)
     if done.returncode:
@@ -49,7 +49,7 @@ def shell(command: str) -> str:
 
 
 def why_not() -> str | None:
-    """Why no cluster can be made here, or None."""
+    """Return the reason why this machine cannot create a cluster, or None if it can."""
     if shutil.which("ip") is None or shutil.which("tc") is None:
         return "needs ip and tc (iproute2)"
     probe = f"do-probe-{os.getpid()}"
@@ -65,13 +65,13 @@ def why_not() -> str | None:
 
 @dataclass(frozen=True)
 class Cluster:
-    """A cluster that is up, or can be brought up.
+    """An emulated cluster, which may or may not be running.
 
     Args:
-        hosts: how many.
-        rate: bits per second of each link, both ways; 0 is no limit.
-        delay: microseconds, one way.
-        name: begins the names of its namespaces; two clusters of different names do not see each other.
+        hosts: The number of hosts.
+        rate: The bandwidth of each link in bits per second, in each direction. 0 means unlimited.
+        delay: The one-way latency in microseconds.
+        name: The prefix of the namespaces' names. Clusters with different names are isolated from each other.
     """
 
     hosts: int
@@ -81,7 +81,7 @@ class Cluster:
 
     @property
     def folder(self) -> Path:
-        """What outlives the command that made the cluster."""
+        """The folder that keeps the cluster's state between commands."""
         return Path(tempfile.gettempdir()) / f"cluster-{self.name}"
 
     def namespace(self, host: int) -> str:
@@ -92,15 +92,15 @@ class Cluster:
 
     @classmethod
     def found(cls, name: str = "do") -> Cluster:
-        """The cluster that an earlier command brought up.
+        """Return the cluster that a previous command started.
 
         Raises:
-            ClusterError: there is none.
+            ClusterError: No cluster with this name is running.
         """
         try:
             return cls(**json.loads((cls(0, name=name).folder / "cluster.json").read_text()))
         except FileNotFoundError:
-            raise ClusterError(f"no cluster {name!r} is up") from None
+            raise ClusterError(f"no cluster {name!r} is running; start it with `up`") from None
 
     def __enter__(self) -> Cluster:
         try:
@@ -114,16 +114,16 @@ class Cluster:
         self.down()
 
     def up(self) -> None:
-        """Make namespaces and links.
+        """Create the namespaces and links.
 
         Raises:
-            ClusterError: it is up, the number of hosts is not 1 .. 64, or the system refused.
+            ClusterError: The cluster is already running, `hosts` is not between 1 and 64, or a system command failed.
         """
         if not 1 <= self.hosts <= 64:
-            raise ClusterError(f"hosts: allowed is 1 .. 64, got {self.hosts}")
+            raise ClusterError(f"hosts must be between 1 and 64, got {self.hosts}")
         self.folder.mkdir(exist_ok=True)
         if (self.folder / "cluster.json").exists():
-            raise ClusterError(f"cluster {self.name!r} is up; run down first")
+            raise ClusterError(f"cluster {self.name!r} is already running; remove it with `down` first")
         (self.folder / "cluster.json").write_text(json.dumps(asdict(self)))
         for host in range(self.hosts):
             shell(f"ip netns add {self.namespace(host)}")
@@ -139,13 +139,13 @@ class Cluster:
             shell(f"ip -n {inside} link set lo up")
             shell(f"ip -n {inside} link set eth0 mtu 1500 txqueuelen 2000 up")
             shell(f"ip -n {inside} addr add {self.address(host)}/24 dev eth0")
-            self._limit(inside, "eth0", 4 << 20)  # deep: TCP itself keeps it short
+            self._limit(inside, "eth0", 4 << 20)  # a large limit, since TCP itself keeps this queue short
             if netem:
                 where = "parent 1:1" if self.rate else "root"
                 shell(f"tc -n {inside} qdisc add dev eth0 {where} netem delay {self.delay}us limit 100000")
 
     def down(self) -> None:
-        """Remove everything; also what is left of a cluster that did not come up."""
+        """Remove the cluster, including the remains of one that failed to start."""
         if (pid := self._switch()) is not None:
             os.kill(pid, signal.SIGTERM)
         names = [line.split()[0] for line in shell("ip netns list").splitlines() if line.strip()]
@@ -156,11 +156,11 @@ class Cluster:
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def link(self, host: int, up: bool) -> None:
-        """Cut a host's link, or join it again."""
+        """Disconnect or reconnect a host's link."""
         shell(f"ip -n {self.namespace(host)} link set eth0 {'up' if up else 'down'}")
 
     def environment(self, host: int, port: int = 29500) -> dict[str, str]:
-        """What torch.distributed's `env://` start reads, for one rank per host."""
+        """Return the variables for torch.distributed's `env://` initialization, with one rank per host."""
         return {
             "RANK": str(host),
             "LOCAL_RANK": "0",
@@ -172,18 +172,18 @@ class Cluster:
         }
 
     def start(self, host: int, command: list[str], **more: str) -> subprocess.Popen[bytes]:
-        """Start a command on a host, in a session of its own; `more` goes into its environment."""
+        """Start a command on a host in a new session, with `more` as additional environment variables."""
         environment = {**os.environ, **self.environment(host), **more}
         inside = ["ip", "netns", "exec", self.namespace(host)]
         return subprocess.Popen([*inside, *command], env=environment, start_new_session=True)
 
     def sent(self, host: int) -> int:
-        """Bytes that a host has sent, with headers, from the counters of its device."""
+        """Return the bytes that a host has sent, including headers, from its network device's counters."""
         text = shell(f"ip -n {self.namespace(host)} -s -j link show eth0")
         return int(json.loads(text)[0]["stats64"]["tx"]["bytes"])
 
     def _name_hosts(self, host: int) -> None:
-        # `ip netns exec` lays these over /etc: names are found without a question to the outside.
+        # `ip netns exec` mounts these files over those in /etc, so host names resolve without a DNS query.
         folder = Path("/etc/netns", self.namespace(host))
         folder.mkdir(parents=True, exist_ok=True)
         lines = ["127.0.0.1 localhost", f"{self.address(host)} {os.uname().nodename}"]
@@ -203,7 +203,7 @@ class Cluster:
 
     def _limit(self, namespace: str, device: str, queue: int) -> None:
         if self.rate:
-            burst = max(16384, self.rate // 8 // 500)  # 2 ms: exact, and little work for the timer
+            burst = max(16384, self.rate // 8 // 500)  # 2 ms keeps the rate accurate with few timer events
             shaper = f"tbf rate {self.rate}bit burst {burst} limit {max(queue, 2 * burst)}"
             shell(f"tc -n {namespace} qdisc add dev {device} root handle 1: {shaper}")
 
@@ -221,7 +221,7 @@ class Cluster:
     def _start_switch(self) -> None:
         program = self.folder / "switch"
         if shutil.which("gcc") is None:
-            raise ClusterError("delay: this kernel has no netem, and without gcc our own switch cannot be built")
+            raise ClusterError("a delay needs the kernel's netem, or gcc to build switch.c, but neither is available")
         shell(f"gcc -O2 -o {program} {Path(__file__).with_name('switch.c')}")
         names = [self.namespace(host) for host in range(self.hosts)]
         command = [str(program), str(self.delay), str(self.rate), str(QUEUE), *names]
@@ -241,7 +241,7 @@ class Cluster:
 
 
 def wait_for(processes: list[subprocess.Popen[bytes]], timeout: float) -> list[int]:
-    """Wait for all and return their exit codes; -9 for those that were still running at the timeout."""
+    """Wait for the processes and return their exit codes. Those that exceed the timeout are killed and get -9."""
     end = time.monotonic() + timeout
     try:
         for process in processes:
@@ -256,33 +256,33 @@ def wait_for(processes: list[subprocess.Popen[bytes]], timeout: float) -> list[i
 
 
 def quantity(text: str, field: str, pattern: str) -> float:
-    """A number with a unit: `100mbit` in bits per second, `1ms` in microseconds; `0` is none.
+    """Parse a rate such as `100mbit` into bits per second, or a delay such as `1ms` into microseconds.
 
     Raises:
-        ClusterError: it is none.
+        ClusterError: The text is not `0` and does not match the pattern.
     """
     match = re.fullmatch(pattern, text)
     if text == "0" or match is None:
         if text != "0":
-            raise ClusterError(f"{field}: allowed are 0 and numbers like 100mbit or 1ms, got {text!r}")
+            raise ClusterError(f"{field} must be 0 or a number with a unit, such as 100mbit or 1ms, got {text!r}")
         return 0.0
     return float(match[1]) * UNITS[match[2]]
 
 
 app = typer.Typer(help=(__doc__ or "").splitlines()[0], no_args_is_help=True)
-Name = Annotated[str, typer.Option(help="tells clusters apart")]
+Name = Annotated[str, typer.Option(help="the cluster's name, to run several at once")]
 
 
 @app.command()
 def up(hosts: int = 8, rate: str = "0", delay: str = "0", name: Name = "do") -> None:
-    """Bring a cluster up; the delay is one way."""
+    """Start a cluster. The delay is the one-way latency."""
     bits = int(quantity(rate, "rate", r"([\d.]+)([kmg]?)bit"))
     Cluster(hosts, bits, quantity(delay, "delay", r"([\d.]+)(us|ms|s)"), name).up()
 
 
 @app.command()
 def run(command: list[str], timeout: float = 300.0, name: Name = "do") -> None:
-    """Run a command on every host; prints seconds, exit codes and bytes sent by each."""
+    """Run a command on every host, and print the elapsed seconds and each host's exit code and bytes sent."""
     cluster = Cluster.found(name)
     before = [cluster.sent(host) for host in range(cluster.hosts)]
     began = time.monotonic()
@@ -295,9 +295,9 @@ def run(command: list[str], timeout: float = 300.0, name: Name = "do") -> None:
 
 @app.command()
 def link(host: int, state: str, name: Name = "do") -> None:
-    """Cut a host's link (down) or join it again (up)."""
+    """Disconnect a host's link (down) or reconnect it (up)."""
     if state not in ("up", "down"):
-        raise ClusterError(f"state: allowed are up and down, got {state!r}")
+        raise ClusterError(f"state must be 'up' or 'down', got {state!r}")
     Cluster.found(name).link(host, state == "up")
 
 

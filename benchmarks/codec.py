@@ -1,11 +1,11 @@
-"""Processor time of a round, in copies of the model: what encoding, decoding and mixing take beside `y.copy_(x)`.
+"""Measure the CPU time of encoding, decoding and mixing in one round, in multiples of one model copy (`y.copy_(x)`).
 
     python benchmarks/codec.py [--rounds 15]
 
-A ring, so two neighbours; 5M float32 parameters in ten layers. What the transport itself takes is left out. `all` is
-the time of all threads of the process, `training thread` that of the one that calls `optimizer.step()`.
+The worker has two neighbors on a ring, and 5M float32 parameters in ten layers. The transport's own time is excluded.
+The column `all` counts all threads of the process, and `training thread` only the one that calls `optimizer.step()`.
 
-A second table has the codec of the quantized all-reduce: encoding one message for the same tensors, and decoding it.
+A second table shows the time that the quantized all-reduce takes to encode and decode a message for the same tensors.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ Clock = Callable[[], float]
 
 
 class Echo(LoopbackTransport):
-    """Neighbours that send what this worker sends; counts what that takes."""
+    """A transport whose neighbors send this worker's messages back. It records its own CPU time in `spent`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -60,7 +60,7 @@ class Echo(LoopbackTransport):
 
 
 def signs(x: list[Tensor], transport: Echo) -> Callable[[int], None]:
-    """CPD-SGDM in the paper's order."""
+    """Return a function that runs one round of CPD-SGDM with sign compression and `order="paper"`."""
     gossip = CompressedGossip(transport, make_topology("ring", WORKERS), BUCKET_BYTES)
     state = [Mixable(p, p + 0.01 * torch.randn_like(p), torch.zeros_like(p), make_compressor("sign")) for p in x]
     parts = gossip.cut(state)
@@ -71,18 +71,18 @@ def signs(x: list[Tensor], transport: Echo) -> Callable[[int], None]:
             gossip.run_in_thread(parts, round, gamma=0.4)
         else:
             gossip.send(parts, round, gamma=0.4)
-        transport.message_thread(int).result()  # waits for what the thread was given: its time counts for this round
+        transport.message_thread(int).result()  # wait for the message thread, whose time belongs to this round
 
     return run
 
 
 def parameters(x: list[Tensor], transport: Echo) -> Callable[[int], None]:
-    """PD-SGDM."""
+    """Return a function that runs one round of PD-SGDM."""
     gossip = PeriodicGossip(transport, make_topology("ring", WORKERS), BUCKET_BYTES)
 
     def run(round: int) -> None:
         gossip.start(x, round)
-        gossip.finish()  # by then the thread has looked at all messages
+        gossip.finish()  # returns after the message thread has checked all messages
 
     return run
 
@@ -90,7 +90,7 @@ def parameters(x: list[Tensor], transport: Echo) -> Callable[[int], None]:
 def copies_of_the_model(
     make: Callable[[list[Tensor], Echo], Callable[[int], None]], rounds: int, clock: Clock
 ) -> float:
-    """Median time of a round over the median time of a copy, timed in turn."""
+    """Return the median time of a round divided by that of a model copy. The two are timed alternately."""
     x, transport = [torch.randn(shape) for shape in SHAPES], Echo()
     flat = torch.cat([p.view(-1) for p in x])
     target, run = torch.empty_like(flat), make(x, transport)
@@ -139,9 +139,9 @@ def implementations() -> Iterator[str]:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the measurements and print both tables."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=15, help="timed rounds per number")
+    parser.add_argument("--rounds", type=int, default=15, help="timed rounds per measurement")
     rounds = parser.parse_args().rounds
     torch.set_num_threads(1)
     torch.manual_seed(0)

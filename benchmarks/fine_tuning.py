@@ -1,10 +1,10 @@
-"""Does gossip cost accuracy when a transformer is fine-tuned? DDP, PD and CPD at equal steps, several seeds.
+"""Compare the accuracy of DDP, PD-SGDM and CPD-SGDM when training a transformer for equal steps, with several seeds.
 
     python benchmarks/fine_tuning.py text                 # MiniLM on Reuters R8
     python benchmarks/fine_tuning.py images               # a small ViT on Fashion-MNIST
-    python benchmarks/fine_tuning.py text --show          # the table of what was measured before
+    python benchmarks/fine_tuning.py text --show          # only print the stored results
 
-Results go to `benchmarks/results/fine_tuning_TASK.json` run by run; what is there already is not run again.
+Each run is added to `benchmarks/results/fine_tuning_TASK.json`. Runs that are already in the file are skipped.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ METHODS: dict[str, dict[str, Any]] = {
 
 
 def run_one(rank: int, task: str, changes: dict[str, Any]) -> Run:
-    """One rank's part of a run."""
+    """Train one rank of a run."""
     size = os.environ.get("WORLD_SIZE", "1")
     os.environ |= {"ACCELERATE_USE_CPU": "true", "LOCAL_WORLD_SIZE": size, "OMP_NUM_THREADS": "1"}
-    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}  # Accelerate reads them; the group is there
+    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}  # for Accelerate; the group already exists
     recipe = importlib.import_module(RECIPES[task])
     settings = replace(recipe.Settings(), shards=WORKERS, eval_every=0, device="cpu", **changes)
     run: Run = recipe.train(settings, progress=False)
@@ -46,7 +46,7 @@ def run_one(rank: int, task: str, changes: dict[str, Any]) -> Run:
 
 
 def measure(task: str, seeds: int, results: Path) -> None:
-    """Run what is missing; one line of numbers per run."""
+    """Train the runs that are not in the results file yet, and print one line for each."""
     done: list[dict[str, Any]] = json.loads(results.read_text()) if results.exists() else []
     for seed in range(seeds):
         for name, changes in METHODS.items():
@@ -62,7 +62,7 @@ def measure(task: str, seeds: int, results: Path) -> None:
 
 
 def show(task: str, results: Path) -> None:
-    """The table: means, and paired differences to DDP in points with their standard errors."""
+    """Print the means, and the paired differences from DDP in percentage points with their standard errors."""
     rows = json.loads(results.read_text())
     seeds = sorted({row["seed"] for row in rows})
     table = Table(title=f"{task}: {WORKERS} workers, {rows[0]['steps']} steps, {len(seeds)} seeds")

@@ -1,13 +1,18 @@
-"""Seconds and bytes per step where several ranks share a host's network card, next to what `decent-opt plan` says.
+"""Measure the time and traffic per step when ranks share a host's network card, and compare with `decent-opt plan`.
 
-    python -m benchmarks.hosts                         12 clusters: 2 hosts of 4 ranks, 4 of 2; each for minutes
+    python -m benchmarks.hosts                         12 clusters (2 hosts of 4 ranks, or 4 of 2), minutes for each
     python -m benchmarks.hosts --millions 5 --mbit 1000
-    python -m benchmarks.hosts table                   what was measured, and how far the planner is from it
+    python -m benchmarks.hosts table                   print the stored results and the planner's error
 
-Emulated hosts as in speed.py, whose models compute without the processor. A row a method goes to
-`benchmarks/results/hosts.jsonl`; what is there is not measured again. `alone` is a step without an exchange, `host` one
-in which DDP averages inside each host, `inside` the bytes per second of that, `busy` the share of the cores that others
-had just before. Needs root and iproute2. 8 processes share the cores, so rows above `QUIET` are measured anew.
+The hosts are emulated as in speed.py, and the model sleeps instead of computing. The script needs root and iproute2.
+Each method adds a row to `benchmarks/results/hosts.jsonl`, with these reference measurements:
+
+    alone    Seconds per step without communication.
+    host     Seconds per step when DDP averages only within each host.
+    inside   The bandwidth of an all-reduce within a host, in bytes per second.
+    busy     The fraction of CPU time that other processes used just before the measurement.
+
+Stored rows are skipped, unless `busy` exceeds `QUIET`: the 8 ranks share the cores, so other load distorts their times.
 """
 
 from __future__ import annotations
@@ -45,10 +50,10 @@ from decent_opt.theory.time import CPU_COPIES, Job, Link, Processor, seconds_per
 
 RESULTS = jsonl.RESULTS / "hosts.jsonl"
 PERIOD = 8
-QUIET = 0.2  # of the cores' time that others may take
+QUIET = 0.2  # the largest fraction of CPU time that other processes may use
 COMMON = {**DEFAULT_EXCHANGE_WITH_ADAM, "averaged_moment": False, "momentum_pull": 0.0}
 
-# What is measured, and the planner's name for it.
+# Each measured method, with its name in the planner and whether its workers are ranks or hosts.
 PLANNED = {
     "ddp": (DDP, "ranks"),
     "parameters": (f"pd, period {PERIOD}", "hosts"),
@@ -60,7 +65,7 @@ PLANNED = {
 
 @dataclass(frozen=True)
 class Cell:
-    """A cluster, its links and what is trained on it."""
+    """One benchmark setting: the cluster, its bandwidth, the model size and the compute time per step."""
 
     hosts: int
     ranks: int
@@ -78,7 +83,7 @@ CELLS = [
 
 
 def steps(count: int, model: nn.Module, optimizer: Any, batch: torch.Tensor) -> float:
-    """Train; seconds of a step."""
+    """Train for `count` steps and return the mean seconds per step."""
     began = time.perf_counter()
     for _ in range(count):
         model(batch).square().mean().backward()
@@ -88,7 +93,7 @@ def steps(count: int, model: nn.Module, optimizer: Any, batch: torch.Tensor) -> 
 
 
 def trained(method: str, model: nn.Module, hosts: Hosts) -> tuple[nn.Module, Any, int]:
-    """What a loop trains with, and after how many steps the same messages are sent again."""
+    """Return the model and optimizer for a method, and its communication period in steps."""
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4, momentum=0.9)
     if method == "ddp":
         return DistributedDataParallel(model), optimizer, 1
@@ -102,7 +107,10 @@ def trained(method: str, model: nn.Module, hosts: Hosts) -> tuple[nn.Module, Any
 
 
 def measure(cell: Cell, wanted: list[str], seconds: float) -> Iterator[jsonl.Row]:
-    """Train with each method for about so long, in whole periods; collective, the numbers are equal on all ranks."""
+    """Train with each method for about `seconds`, in whole periods, and yield a row for each.
+
+    All ranks must call this function, and they all get the same rows.
+    """
     hosts, batch = host_groups(cell.ranks), torch.randn(1, Sleeper(1e6 * cell.millions, 0).width)
 
     def make() -> nn.Module:
@@ -114,7 +122,7 @@ def measure(cell: Cell, wanted: list[str], seconds: float) -> Iterator[jsonl.Row
     steps(1, plain, optimizer, batch)
     alone = largest(statistics.median(steps(1, plain, optimizer, batch) for _ in range(3)))
     inside = DistributedDataParallel(plain, process_group=hosts.intra_node)
-    steps(2, inside, optimizer, batch)  # DDP cuts its buckets anew after the first
+    steps(2, inside, optimizer, batch)  # DDP rebuilds its buckets after the first step
     host = largest(statistics.median(steps(1, inside, optimizer, batch) for _ in range(3)))
     numbers = torch.zeros(2**21)  # 8 MB
     dist.all_reduce(numbers, group=hosts.intra_node)
@@ -123,7 +131,7 @@ def measure(cell: Cell, wanted: list[str], seconds: float) -> Iterator[jsonl.Row
     ring = 2 * (cell.ranks - 1) / cell.ranks * numbers.nbytes
     shared = {"alone": alone, "host": host, "inside": ring / largest(time.perf_counter() - began)}
     del plain, inside, optimizer
-    gc.collect()  # DDP refers to itself, and 8 ranks share the memory
+    gc.collect()  # DDP has reference cycles, and 8 ranks share the memory
 
     for method in wanted:
         model, optimizer, period = trained(method, make(), hosts)
@@ -138,13 +146,13 @@ def measure(cell: Cell, wanted: list[str], seconds: float) -> Iterator[jsonl.Row
         dist.barrier()
         if hasattr(optimizer, "close"):
             optimizer.close()
-        del model, optimizer  # before the next ones are made
+        del model, optimizer  # free them before the next ones are created
         gc.collect()
         yield {"method": method, "seconds": step, **shared, "bytes": largest(sent / count), "steps": count}
 
 
 def run(cluster: Cluster, cell: Cell, wanted: list[str], seconds: float, limit: float, output: Path = RESULTS) -> bool:
-    """Measure on the cluster; False if it failed or took longer than `limit` seconds."""
+    """Measure a cell on the cluster. Return False if a rank failed or took longer than `limit` seconds."""
     given = asdict(cell) | {"busy": busy()}
     path = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])
     command = [
@@ -164,7 +172,7 @@ def run(cluster: Cluster, cell: Cell, wanted: list[str], seconds: float, limit: 
 
 
 def work(arguments: str) -> None:
-    """One rank; the first appends what was measured, method by method."""
+    """Run one rank. Rank 0 appends a row to the results file after each method."""
     given, wanted, seconds, output = json.loads(arguments)
     dist.init_process_group("gloo", timeout=timedelta(minutes=10))
     cell = Cell(**{name: given[name] for name in Cell.__dataclass_fields__})
@@ -177,7 +185,7 @@ def work(arguments: str) -> None:
 
 
 def busy(seconds: float = 2.0) -> float:
-    """The share of the cores' time that is taken, while this process waits."""
+    """Return the fraction of CPU time that other processes use while this one sleeps."""
 
     def times() -> list[int]:
         return [int(word) for word in Path("/proc/stat").read_text("ascii").splitlines()[0].split()[1:9]]
@@ -185,16 +193,16 @@ def busy(seconds: float = 2.0) -> float:
     before = times()
     time.sleep(seconds)
     spent = [now - then for now, then in zip(times(), before, strict=True)]
-    return 1 - (spent[3] + spent[4]) / max(1, sum(spent))  # idle, and waiting for disks
+    return 1 - (spent[3] + spent[4]) / max(1, sum(spent))  # idle and iowait
 
 
 def quiet() -> list[jsonl.Row]:
-    """The rows of a machine that did nothing else."""
+    """Return the stored rows that were measured on an otherwise idle machine."""
     return [row for row in jsonl.read(RESULTS) if row.get("busy", 1.0) <= QUIET]
 
 
 def as_planned(row: jsonl.Row) -> tuple[Job, Method]:
-    """What the planner calls a measured row."""
+    """Return the planner's job and method for a measured row."""
     name, mixes = PLANNED[row["method"]]
     step = row["host"] if mixes == "hosts" else row["alone"]
     job = Job(row["hosts"] * row["ranks"], 1e6 * row["millions"], step, row["ranks"], optimizer="sgd")
@@ -202,24 +210,24 @@ def as_planned(row: jsonl.Row) -> tuple[Job, Method]:
 
 
 def planned(row: jsonl.Row) -> float:
-    """Seconds of a step by the formulas of `decent-opt plan`, for a measured row."""
+    """Return the seconds per step that `decent-opt plan` predicts for a measured row."""
     job, method = as_planned(row)
     link = Link.nominal(1e6 * row["mbit"], 1e-6 * LINKS[row["mbit"]], row["inside"])
     return seconds_per_step(job, link, Processor(CPU_COPIES, crowd=job.workers / CORES), method.exchange)
 
 
 def steps_to_loss(row: jsonl.Row) -> float:
-    """Steps to DDP's loss over DDP's, as the planner knows them."""
+    """Return the planner's estimate of the steps needed to reach DDP's loss, relative to DDP."""
     job, method = as_planned(row)
     known = estimate(job, method.key, method.period, method.workers(job))
     return known.factor if known else 1.0
 
 
-CORES = 2  # of the machine that the results are from
+CORES = 2  # of the machine that produced the stored results
 
 
 def table() -> Table:
-    """Each cell and method, as measured and as planned."""
+    """Return a table of the measured and predicted step times for each cell and method."""
     shown = Table(
         "hosts", "ranks", "Mbit/s", "M", "step", "method", "s/step", "planned", "off", "MB sent by a host", "busy"
     )
@@ -247,13 +255,13 @@ def main() -> None:
     parser.add_argument("--millions", nargs="+", type=float, default=[5.0, 50.0])
     parser.add_argument("--mbit", nargs="+", type=int, choices=[100, 1000], default=[100, 1000])
     parser.add_argument("--hosts", nargs="+", type=int, choices=[2, 4], default=[2, 4])
-    parser.add_argument("--seconds", type=float, default=10.0, help="how long a method is measured, after its warm-up")
-    parser.add_argument("--limit", type=float, default=900.0, help="seconds after which a cell is given up")
+    parser.add_argument("--seconds", type=float, default=10.0, help="seconds to measure each method after its warm-up")
+    parser.add_argument("--limit", type=float, default=900.0, help="seconds after which a cell is aborted")
     asked = parser.parse_args()
     if asked.what == "run":
         if (reason := why_not()) is not None:
             raise SystemExit(f"hosts: {reason}")
-        signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the cluster goes
+        signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the cluster is removed
         for cell in CELLS:
             done = [row["method"] for row in quiet() if asdict(cell).items() <= row.items()]
             wanted = [method for method in PLANNED if method not in done]

@@ -1,9 +1,10 @@
-"""Workers are killed, and the others go on: how long they stand still, and what the loss is in the end.
+"""Kill workers during training, and measure how long the survivors stall and what final loss they reach.
 
     python benchmarks/peer_loss.py [--ranks 8]
 
-Each rank of 8 is killed in turn, then two one after the other; next to it an undisturbed run of those who are left,
-with their data. The learning rate falls to 0 in the second half, so that both losses are near that of the noise, 0.01.
+Each rank is killed in one run, and a last run kills two ranks one after the other. The baseline is a run of only the
+survivors, on the same data and without failures. The learning rate decays to 0 in the second half, so that both losses
+end near the noise floor of 0.01.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ STEPS, LR = 400, 0.05
 
 
 def problem(rank: int, step: int, rows: int = 16) -> tuple[Tensor, Tensor]:
-    """Noisy linear targets; every rank has the same truth and inputs of its own."""
+    """Return a batch with noisy linear targets. All ranks share the true weights, but have different inputs."""
     generator = torch.Generator().manual_seed(1000 * step + rank)
     x = torch.randn(rows, 8, generator=generator)
     truth = torch.linspace(-1, 1, 8)
@@ -42,9 +43,10 @@ def problem(rank: int, step: int, rows: int = 16) -> tuple[Tensor, Tensor]:
 def train(
     rank: int, folder: str, deaths: dict[int, int], options: dict[str, Any], data: Sequence[int] | None = None
 ) -> None:
-    """deaths: rank -> the step in which it is killed, or -step: stopped. The others write down how it went.
+    """Train one rank, and write its results to `folder` if it survives.
 
-    data: whose data each rank has, if not its own.
+    `deaths` maps a rank to the step in which it is killed. A negative step freezes the rank with SIGSTOP instead.
+    `data` maps each rank to the rank whose batches it trains on. By default, a rank uses its own.
     """
     torch.set_num_threads(1)
     with seeded(0):
@@ -79,7 +81,7 @@ def train(
 
 
 def told(folder: str, ranks: range) -> list[dict[str, Any]]:
-    """What the ranks that are left have written down, in their order."""
+    """Return the results that the surviving ranks have written, in rank order."""
     files = [Path(folder, f"{rank}.json") for rank in ranks]
     return [json.loads(file.read_text()) for file in files if file.exists()]
 

@@ -1,13 +1,14 @@
 """Measure the recipes with PD-SGDM and CPD-SGDM, changing one option at a time, and with the library's default.
 
-    python benchmarks/recipe_defaults.py seq2seq lora                          # what is in the file is not run again
+    python benchmarks/recipe_defaults.py seq2seq lora                          # skips the runs that are already stored
     python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --defaults     # DDP, pd and cpd, three seeds
-    python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --unasked      # the 1-bit sync next to DDP
-    python benchmarks/recipe_defaults.py lora --seeds 3 --show                 # means of the stored runs alone
-    python benchmarks/recipe_defaults.py                                       # the table of what was measured
+    python benchmarks/recipe_defaults.py seq2seq lora --seeds 3 --unasked      # the 1-bit sync and DDP
+    python benchmarks/recipe_defaults.py lora --seeds 3 --show                 # only print the means of stored runs
+    python benchmarks/recipe_defaults.py                                       # print the table of all stored runs
 
-4 workers on CPUs, each recipe's own data and steps. Results go to `benchmarks/results/recipe_defaults.jsonl`, a line a
-run. Differences are paired: to the same seed's run of the same method with the recipe's defaults.
+Each recipe trains on 4 CPU workers, with its own data and number of steps. Each run adds a line to
+`benchmarks/results/recipe_defaults.jsonl`. Differences are paired: a run is compared with the run of the same method
+and seed that uses the recipe's defaults.
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ SIGNS: Change = {
     "algorithm": "cpd",
     "compressor": "sign",
     "order": "fresh",
-}  # what CPD's other options are changed from
+}  # the baseline to which the changes for CPD-SGDM are applied
 
 
 class Task(NamedTuple):
-    """What is tried for a recipe besides `PD` and `CPD`, and in how many steps; 0: the recipe's own."""
+    """The changes to try for a recipe in addition to `PD` and `CPD`. With `steps=0`, the recipe sets the steps."""
 
     pd: list[Change]
     cpd: list[Change]
@@ -56,11 +57,11 @@ class Task(NamedTuple):
 
 PD: list[Change] = [{"period": 4}, {"period": 16}, {"topology": "one-peer-exponential"}, {"topology": "complete"}]
 CPD: list[Change] = [{"compressor": "int8"}, {"compressor": "topk:share=0.05"}, {"gamma": 0.2}, {"gamma": 0.8}]
-# What the library does without an option; the second with Adam, the third with SGD.
+# The library's default presets: the general one, the one for Adam, and the one for SGD.
 UNASKED: Change = {"order": "paper", **{name: DEFAULT_EXCHANGE[name] for name in ("gamma", "period", "topology")}}
 UNASKED_ADAM: Change = {"order": "paper", **{k: v for k, v in DEFAULT_EXCHANGE_WITH_ADAM.items() if k != "algorithm"}}
 UNASKED_SGD: Change = {"order": "paper", **{k: v for k, v in DEFAULT_EXCHANGE_WITH_SGD.items() if k != "algorithm"}}
-NO_WARMUP: Change = {**UNASKED_ADAM, "warmup_steps": 0}  # for a recipe that has one
+NO_WARMUP: Change = {**UNASKED_ADAM, "warmup_steps": 0}  # for recipes that have a warm-up by default
 EVERY_STEP: list[Change] = [
     UNASKED,
     {**UNASKED, "gamma": 0.4},
@@ -82,23 +83,23 @@ TASKS = {
 
 
 def cases(task: str) -> list[tuple[str, Change]]:
-    """(method, what differs from the recipe's defaults)."""
+    """Return the cases of a task, each as a method and its changes to the recipe's defaults."""
     pd = [("pd", change) for change in ({}, *PD, *TASKS[task].pd)]
     return [("ddp", {}), *pd, *(("cpd", change) for change in ({}, *CPD, *EVERY_STEP, *TASKS[task].cpd))]
 
 
 def as_under_torchrun() -> None:
-    """Prepare a rank of a pool for a run of a recipe."""
+    """Prepare a pool's rank to run a recipe as if torchrun had started it."""
     from accelerate.state import AcceleratorState, GradientState
 
     os.environ |= {"ACCELERATE_USE_CPU": "true", "LOCAL_WORLD_SIZE": os.environ["WORLD_SIZE"], "OMP_NUM_THREADS": "1"}
-    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}  # Accelerate reads them; the group is there
-    AcceleratorState._reset_state(True)  # it keeps what it has found for the whole process
+    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}  # for Accelerate; the group already exists
+    AcceleratorState._reset_state(True)  # Accelerate caches its state for the whole process
     GradientState._reset_state()
 
 
 def run_one(rank: int, task: str, method: str, change: Change, seed: int) -> Run:
-    """One rank's part of a run."""
+    """Train one rank of a run."""
     as_under_torchrun()
     recipe = import_module(f"decent_opt.recipes.{task}")
     if task == "plain_loop":
@@ -108,7 +109,7 @@ def run_one(rank: int, task: str, method: str, change: Change, seed: int) -> Run
 
 
 def plain_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
-    """It names no option, so those that are compared with stand here; its seed, 0, stands in the code."""
+    """Run the recipe plain_loop. It sets no options and hard-codes seed 0, so both are patched in."""
     given = {"period": 8, "topology": "ring"} | (SIGNS if method == "cpd" else {})
     reported: list[Run] = []
     draw, seeded = recipe.batch, torch.manual_seed
@@ -119,11 +120,11 @@ def plain_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
         mock.patch.object(recipe, "report", lambda runs, folder: reported.extend(runs)),
     ):
         recipe.main(recipe.Settings(method="ddp" if method == "ddp" else "pd"))
-    return reported[0] if reported else Run("", "", WORKERS, 0, 0)  # the first rank reports
+    return reported[0] if reported else Run("", "", WORKERS, 0, 0)  # only rank 0 reports
 
 
 def with_trainer(recipe: Any, method: str, change: Change, seed: int) -> Run:
-    """Options of gossip stand in the file that the recipe is started with."""
+    """Run a Trainer recipe with the options of its configuration file, overridden by `change`."""
     from decent_opt.recipes.trainer_report import parse_flags
 
     options = DecentConfig.load(CONFIGS / "decent.yaml").model_dump(exclude_unset=True)
@@ -135,7 +136,7 @@ def with_trainer(recipe: Any, method: str, change: Change, seed: int) -> Run:
 
 
 def with_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
-    """Options of gossip are flags; those that the recipe has no flag for come from the environment."""
+    """Run a recipe that has its own training loop. Options without a flag are passed in `DECENT_OPT_CONFIG`."""
     if "optimizer" in change:
         rest = {name: value for name, value in change.items() if name != "optimizer"}
         with mock.patch.object(recipe, "decentralize", local_adamw):
@@ -160,26 +161,26 @@ def with_loop(recipe: Any, method: str, change: Change, seed: int) -> Run:
 
 
 def local_adamw(replica: nn.Module, adamw: torch.optim.AdamW, **gossip: Any) -> torch.optim.Optimizer:
-    """`LocalAdamW` where a recipe wraps AdamW."""
+    """Replace a recipe's call of `decentralize`, so that it trains with `LocalAdamW` instead of AdamW."""
     own = {name: adamw.defaults[name] for name in ("lr", "weight_decay")}
     return decentralize(replica, LocalAdamW(replica.parameters(), **own, **gossip))
 
 
 def around_adamw(parameters: Any, lr: float, weight_decay: float, second_moment: str, **gossip: Any) -> Decentralized:
-    """Torch's AdamW where a recipe has `LocalAdamW`, whose moments a common model leaves alone."""
+    """Replace a recipe's `LocalAdamW`, whose moments the 1-bit sync does not correct, with torch's AdamW."""
     return Decentralized(torch.optim.AdamW(parameters, lr=lr, weight_decay=weight_decay), **gossip)
 
 
 def measured(task: str) -> list[dict[str, Any]]:
-    """The runs of a task that are in the file."""
+    """Return the stored runs of a task."""
     lines = RESULTS.read_text("utf-8").splitlines() if RESULTS.exists() else []
     return [row for row in map(json.loads, lines) if row["task"] == task]
 
 
 def measure(task: str, seeds: int, only: list[tuple[str, Change]] | None = None) -> None:
-    """Run what is missing of all cases, or of these."""
-    if task in ("image_classification", "plain_loop") and not FASHION.is_dir():  # the recipes would take other images
-        raise SystemExit(f"{task}: the stored runs are on Fashion-MNIST; `apt install dataset-fashion-mnist` brings it")
+    """Run the cases that have no stored result yet. `only` restricts the run to the given cases."""
+    if task in ("image_classification", "plain_loop") and not FASHION.is_dir():  # the recipes would use other images
+        raise SystemExit(f"{task} needs Fashion-MNIST to match the stored runs: `apt install dataset-fashion-mnist`")
     done = [(row["method"], row["change"], row["seed"]) for row in measured(task)]
     with RankPool(timeout=1800) as pool:
         for seed in range(seeds):
@@ -197,7 +198,7 @@ def measure(task: str, seeds: int, only: list[tuple[str, Change]] | None = None)
 
 
 def means(task: str, seeds: int, only: list[tuple[str, Change]] | None = None) -> list[str]:
-    """A line for each stored case, of all or of these: test loss and accuracy, as means of the first seeds."""
+    """Return a line for each stored case with its test loss and accuracy, averaged over the first `seeds` seeds."""
     stored = [row for row in measured(task) if row["seed"] < seeds]
     lines = []
     for method, change in only or cases(task):
@@ -212,7 +213,7 @@ def means(task: str, seeds: int, only: list[tuple[str, Change]] | None = None) -
 
 
 def table() -> list[str]:
-    """Markdown: test losses, and paired differences to the defaults with their standard errors."""
+    """Return a Markdown table of test losses, and of paired differences from the defaults with standard errors."""
     names = {"ddp": "all-reduce", "pd": "PD", "cpd": "CPD"}
     cells: dict[str, dict[str, str]] = {}
     for task in TASKS:
@@ -237,7 +238,7 @@ def table() -> list[str]:
 
 
 def label(option: str, value: Any, steps: int) -> str:
-    """An option as the table names it: a warm-up as a share of the steps."""
+    """Return an option's label for the table. A warm-up is shown as a percentage of the steps."""
     if option.startswith("warmup"):
         return f"warm-up {100 * value / (steps if option == 'warmup_steps' else 1):.0f} %"
     return f"{option.replace('_', ' ')} {value}"
@@ -246,10 +247,10 @@ def label(option: str, value: Any, steps: int) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
-        "tasks", nargs="*", choices=[[], *TASKS], help="what is measured; without any the table is shown"
+        "tasks", nargs="*", choices=[[], *TASKS], help="recipes to measure; omit them to print the table"
     )
     parser.add_argument("--seeds", type=int, default=1)
-    parser.add_argument("--show", action="store_true", help="only print the means of what is stored")
+    parser.add_argument("--show", action="store_true", help="only print the means of the stored runs")
     some = parser.add_mutually_exclusive_group()
     some.add_argument("--defaults", action="store_true", help="only DDP, and pd and cpd with the recipes' options")
     some.add_argument("--unasked", action="store_true", help="only DDP and the 1-bit sync")

@@ -1,10 +1,10 @@
-"""A long run with random faults: does memory grow, is a thread, a file or a group left over?
+"""Check that a long run with random faults leaks no memory, threads, files or process groups.
 
     python benchmarks/soak.py [--steps 3000] [--ranks 4]
 
-CPD-SGDM on a tiny model, under a GradScaler that is switched on and off; overflows, gradients that are not finite,
-empty batches and unused parameters on random ranks; an exact average and a checkpoint now and then. What is compared
-is the state after a fifth of the steps with that at the end.
+CPD-SGDM trains a tiny model, with a GradScaler that is switched on and off. Random ranks get overflows, non-finite
+gradients, empty batches and unused parameters. Every 200 steps, the workers average exactly and save a checkpoint. The
+resources in use after a fifth of the steps are compared with those at the end.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from decent_opt.testing import run_ranks
 
 @dataclass(frozen=True)
 class Held:
-    """What a process holds."""
+    """The resources that a process holds."""
 
     resident: int
     files: int
@@ -41,7 +41,7 @@ class Held:
 
     @classmethod
     def now(cls) -> Held:
-        """Of this process; resident memory in bytes."""
+        """Return the current resources of this process, with resident memory in bytes."""
         pages = int(Path("/proc/self/statm").read_text().split()[1])
         return cls(
             pages * os.sysconf("SC_PAGE_SIZE"),
@@ -53,7 +53,7 @@ class Held:
 
 
 def soak(rank: int, steps: int, folder: str) -> tuple[Held, Held, int, bool]:
-    """(held after a fifth of the steps, held at the end, faults, are all parameters finite)."""
+    """Train one rank. Return its early and final resources, its fault count, and whether its parameters are finite."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(16, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 4))
@@ -82,7 +82,7 @@ def soak(rank: int, steps: int, folder: str) -> tuple[Held, Held, int, bool]:
             optimizer.consensus_()
             checkpoint.async_save(f"{folder}/{step}", model=model, optimizer=optimizer).result()
             shutil.rmtree(f"{folder}/{step}/rank-{rank}-of-{dist.get_world_size()}")
-        if step == max(steps // 5, 200):  # after the first checkpoint, whose thread stays
+        if step == max(steps // 5, 200):  # after the first checkpoint, which starts a permanent thread
             early = Held.now()
     late = Held.now()
     optimizer.consensus_()

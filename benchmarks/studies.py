@@ -1,13 +1,14 @@
-"""What the measured losses mean for `decent-opt plan`: steps to DDP's loss over DDP's, by method and task.
+"""Convert the measured losses into the data of `decent-opt plan`: each method's steps to DDP's loss, relative to DDP.
 
     python -m benchmarks.studies          writes decent_opt/theory/studies.json from benchmarks/results, and prints it
 
-A method that ends higher than DDP after equal steps is given more of them. How many a loss is worth follows from what
-one worker alone ends at, which has seen a part of the data: with n times the steps it would be where DDP is.
+A method whose loss is higher than DDP's after equal steps needs more steps. The conversion from loss to steps is
+calibrated with a single worker, which sees 1/n of the data and is assumed to need n times the steps to match DDP.
 
-What `decent-opt plan` prints changes with it, and an example in docs/choose.md: `tests/cli/test_plan.py` compares them.
-A study stays in the file until the results have newer runs of it. Those of a common model with 16 and 32 workers, 2000
-steps or a period above 1 are of commit 28e33ba: without them the planner would not know that these cost loss.
+New data changes the output of `decent-opt plan`, which `tests/cli/test_plan.py` compares with the example in
+docs/choose.md. A study stays in the file until newer runs replace it. The studies of the 1-bit sync with 16 and 32
+workers, 2000 steps or a period above 1 are from commit 28e33ba. The planner needs them to know that these settings
+raise the loss.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ DDP, ALONE = "ddp", "alone"
 
 
 class Task(NamedTuple):
-    """What all runs of a study share."""
+    """The settings that all runs of a study share."""
 
     task: str
     optimizer: str
@@ -49,7 +50,7 @@ class Task(NamedTuple):
 
 
 class Run(NamedTuple):
-    """One run; the period is that of the whole model."""
+    """One run. `period` is the number of steps in which the whole model is exchanged once."""
 
     task: Task
     method: str
@@ -64,7 +65,7 @@ SIZES = {"causal_lm": 426_624, "workers": 416_000, "adam_gap": 240_000}
 
 
 def method_of(options: dict[str, Any]) -> tuple[str, int] | None:
-    """The method that these options of `decentralize` stand for, and its period; None for what the planner has not."""
+    """Return the planner's method and period for options of `decentralize`, or None if it has no such method."""
     period, parts = options.get("period", 8), options.get("parts", 1)
     if options.get("algorithm") == "cpd":
         usual = options.get("gamma", DEFAULT_EXCHANGE["gamma"]) == DEFAULT_EXCHANGE["gamma"] and parts == period
@@ -97,7 +98,7 @@ def recipes() -> Iterator[Run]:
 
 
 def defaults() -> Iterator[Run]:
-    """`recipe_defaults.py`: the recipes by themselves."""
+    """Yield the runs of `recipe_defaults.py`: the recipes causal_lm and text_classification."""
     tasks = {
         "causal_lm": Task(TEXT, "sgd", False, SIZES["causal_lm"], 240, 4),
         "text_classification": Task(TOPICS, "adamw", True, 22_716_296, 240, 4),
@@ -114,7 +115,7 @@ def defaults() -> Iterator[Run]:
 
 
 def fine_tuning() -> Iterator[Run]:
-    """`fine_tuning.py`: three seeds with AdamW, and one worker alone."""
+    """Yield the runs of `fine_tuning.py`: three seeds with AdamW, including the single-worker baseline."""
     names = {"DDP all-reduce": (DDP, 1), "PD, ring, p=8": ("parameters", 8)}
     for name, task, pretrained in (("text", TOPICS, True), ("images", PICTURES, False)):
         file = f"fine_tuning_{name}.json"
@@ -123,12 +124,12 @@ def fine_tuning() -> Iterator[Run]:
             if known:
                 shared = Task(task, "adamw", pretrained, row["parameters"], row["steps"], 4)
                 yield Run(shared, *known, row["seed"], row["loss"], file)
-                if known[0] == DDP and name == "text":  # the same recipe: there DDP was run with seed 0 only
+                if known[0] == DDP and name == "text":  # recipe_defaults.py ran this recipe's DDP only with seed 0
                     yield Run(shared, *known, row["seed"], row["loss"], "recipe_defaults.jsonl")
 
 
 def virtual_workers() -> Iterator[Run]:
-    """`workers.py` and `adam_gap.py`: small GPTs."""
+    """Yield the runs of `workers.py` and `adam_gap.py`, which train small GPTs."""
     for row in jsonl.read(jsonl.RESULTS / "workers.jsonl"):
         if row["clip"] != 1 or row["lr"] != RATES[row["optimizer"]]:
             continue
@@ -142,7 +143,7 @@ def virtual_workers() -> Iterator[Run]:
             task = Task(TEXT, row["optimizer"], False, SIZES["workers"], row["steps"], row["workers"])
             yield Run(task, *known, row["seed"], row["loss"], "workers.jsonl")
     for row in jsonl.read(jsonl.RESULTS / "adam_gap.jsonl"):
-        usual = row["rule"] == "trend" and (row["warmup"], row["outer"]) == (0.3, 0.5)  # LocalAdamW as docs advise it
+        usual = row["rule"] == "trend" and (row["warmup"], row["outer"]) == (0.3, 0.5)  # as docs/papers.md advises
         if row["batch"] == 8 and (usual or row["rule"] == "ddp"):
             task = Task(TEXT, "adamw", False, SIZES["adam_gap"], 160, row["n"])
             known = ("parameters", 8) if usual else (DDP, 1)
@@ -164,7 +165,7 @@ def quantized() -> Iterator[Run]:
 
 
 def blocks() -> Iterator[Run]:
-    """`blocks_transformer.py`: a share of the gradients, and one worker alone."""
+    """Yield the runs of `blocks_transformer.py`: m/n blocks, DDP and the single-worker baseline."""
     names = {"all-reduce": DDP, "error feedback": "blocks", "one worker alone": ALONE}
     bases = {"SGD, momentum 0.9, lr 0.1": "sgd", "AdamW, lr 0.002": "adamw"}
     for row in jsonl.read(jsonl.RESULTS / "blocks_transformer.jsonl"):
@@ -174,11 +175,11 @@ def blocks() -> Iterator[Run]:
 
 
 def fitted(runs: list[Run]) -> list[Study]:
-    """A study for each method and task, compared seed by seed with DDP's runs in the same file."""
+    """Return a study for each method and task, comparing each run with DDP's run of the same seed and results file."""
     losses = defaultdict[tuple[Task, str, str, int], dict[int, float]](dict)
     for run in runs:
         losses[run.task, run.source, run.method, run.period][run.seed] = run.loss
-    worth = {}  # what a doubling of the steps is worth, by task and optimizer
+    worth = {}  # the decrease in loss per doubling of the steps, by task and optimizer
     for (task, source, method, _), alone in losses.items():
         if method == ALONE:
             together = losses[task, source, DDP, 1]
@@ -195,7 +196,7 @@ def fitted(runs: list[Run]) -> list[Study]:
 
 
 def merged(earlier: Sequence[Study], newer: Sequence[Study]) -> list[Study]:
-    """Both, in the file's order; of two about the same runs the newer one."""
+    """Merge two lists of studies in the data file's order. A newer study replaces an older one of its setting."""
     found = {replace(study, factor=0, seeds=0): study for study in (*earlier, *newer)}
     return sorted(found.values(), key=lambda study: (study.method, study.period, study.source, study.workers))
 

@@ -1,15 +1,17 @@
-"""Loss and traffic against the number of workers: the package itself, on virtual workers of this machine.
+"""Measure loss and traffic against the number of workers, by running the package on virtual workers on this machine.
 
-    python -m benchmarks.workers --workers 4 8 --steps 400 --seeds 0 1 2    a common model, next to DDP
-    python -m benchmarks.workers --options '{"period": 8}'                  another way to exchange
+    python -m benchmarks.workers --workers 4 8 --steps 400 --seeds 0 1 2    the 1-bit sync and DDP
+    python -m benchmarks.workers --options '{"period": 8}'                  other options of `Decentralized`
     python -m benchmarks.workers --options allreduce:bits=4                 the quantized all-reduce
     python -m benchmarks.workers table
 
-Each worker trains a small GPT (416 thousand parameters) on its own part of the King James text, 6 windows of 64 tokens
-a step, with torch's AdamW (betas 0.9 and 0.999, cosine schedule), SGD or Muon. Losses are those of the workers'
-average on 32768 tokens of other text; bits are all that a worker sends, per parameter and step. DDP is one model that
-sees the windows of all workers, which is the same up to rounding, and its bits are those of a ring all-reduce in
-float32. A row a run goes to `benchmarks/results/workers.jsonl`, and what is there is not run again.
+Each worker trains a small GPT (416 thousand parameters) on its own shard of the King James text, with 6 windows of 64
+tokens per step and torch's AdamW (betas 0.9 and 0.999, cosine schedule), SGD or Muon. The loss is that of the workers'
+average on 32768 held-out tokens. The bits count everything that a worker sends, per parameter and step.
+
+DDP is emulated by one model that trains on the windows of all workers, which is equivalent up to rounding. Its bits are
+those of a ring all-reduce in float32. Each run adds a row to `benchmarks/results/workers.jsonl`, and runs that are
+already in the file are skipped.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ COMMON = json.dumps(dict(DEFAULT_EXCHANGE_WITH_ADAM))
 
 
 class Case(NamedTuple):
-    """One run; `options` as JSON, "ddp", or "allreduce:bits=4"."""
+    """One run. `options` is either JSON for `Decentralized`, "ddp", or a string such as "allreduce:bits=4"."""
 
     options: str
     workers: int
@@ -56,11 +58,11 @@ class Case(NamedTuple):
     seed: int
     optimizer: str
     lr: float
-    clip: float  # the norm of the mean gradient at which it is clipped; 0: not at all
+    clip: float  # the maximum norm of the mean gradient; 0 disables clipping
 
 
 class Block(nn.Module):
-    """Attention and a feed-forward network, both after a normalisation."""
+    """A pre-norm transformer block with attention and a feed-forward network."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -77,7 +79,7 @@ class Block(nn.Module):
 
 
 class Model(nn.Module):
-    """A GPT that takes little time beside its arithmetic; the loss of (windows, tokens)."""
+    """A GPT with little framework overhead. It takes token IDs of shape (windows, tokens) and returns the loss."""
 
     def __init__(self, words: int) -> None:
         super().__init__()
@@ -119,12 +121,12 @@ class Muon(torch.optim.AdamW):
 
 
 def rate(step: int, steps: int) -> float:
-    """Of the peak: a ramp over a tenth of the steps, and half a cosine down to a twentieth."""
+    """Return the learning rate as a fraction of its peak: a warm-up over 10% of the steps and a cosine decay to 5%."""
     return min(1.0, (step + 1) / (0.1 * steps)) * (0.05 + 0.475 * (1 + math.cos(math.pi * step / steps)))
 
 
 def setup(case: Case, words: int) -> tuple[Model, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]:
-    """What all workers begin with."""
+    """Create the model, optimizer and schedule, which are initially identical on all workers."""
     with seeded(case.seed):
         model = Model(words)
     if case.optimizer == "muon":
@@ -142,7 +144,7 @@ def ddp(case: Case, corpus: Corpus) -> dict[str, float]:
     shards = [corpus.shard(rank, case.workers) for rank in range(case.workers)]
     for step in range(case.steps):
         windows = [batch(shard, case.seed, rank, step, WINDOWS, CONTEXT) for rank, shard in enumerate(shards)]
-        for some in torch.cat(windows).split(4 * WINDOWS):  # as many as the processor's cache holds
+        for some in torch.cat(windows).split(4 * WINDOWS):  # micro-batches that fit into the CPU cache
             (model(some) * len(some) / (case.workers * WINDOWS)).backward()
         if case.clip:
             nn.utils.clip_grad_norm_(model.parameters(), case.clip)
@@ -189,13 +191,13 @@ def work_quantized(rank: int, case: Case, corpus: Corpus) -> dict[str, float]:
 
 @torch.no_grad()
 def validation_loss(model: Model, corpus: Corpus) -> float:
-    """On text that no worker trains on."""
+    """Return the mean loss on held-out text."""
     windows = corpus.validation_windows(CONTEXT, TOKENS)
     return sum(float(model(some)) * len(some) for some in windows.split(64)) / len(windows)
 
 
 def sent_bits(optimizer: Decentralized) -> float:
-    """All that this worker has sent, per parameter."""
+    """Return the total bits per parameter that this worker has sent."""
     return bits_per_parameter(optimizer.monitor, optimizer)
 
 
@@ -206,7 +208,7 @@ def bits_per_parameter(monitor: Monitor, optimizer: torch.optim.Optimizer) -> fl
 
 
 def run(cases: list[Case]) -> None:
-    """Run what is not in the file yet."""
+    """Run the cases that are not in the results file yet."""
     corpus = load_corpus()
     for case in cases:
         if jsonl.has(RESULTS, case._asdict()):
@@ -223,7 +225,7 @@ def run(cases: list[Case]) -> None:
 
 
 def table(results: Path = RESULTS) -> Table:
-    """Each way to exchange next to DDP: means over the seeds, and what DDP's runs of the same seeds had."""
+    """Return a table of each method's mean loss over the seeds, compared with DDP's runs with the same seeds."""
     losses, bits = defaultdict[tuple[Any, ...], dict[int, float]](dict), dict[tuple[Any, ...], float]()
     for row in jsonl.read(results):
         setting = tuple(row[name] for name in ("optimizer", "workers", "steps", "lr", "clip"))
@@ -247,9 +249,14 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     parser.add_argument("--optimizer", choices=list(RATES), default="adamw")
     parser.add_argument("--lr", type=float, nargs="+", help="peak learning rates; default 0.003, with SGD 0.5")
-    parser.add_argument("--clip", type=float, nargs="+", default=[1.0], help="gradients at this norm; 0: not at all")
     parser.add_argument(
-        "--options", nargs="+", default=[COMMON], help=f"to compare with DDP: Decentralized's as JSON, or {ALLREDUCE}4"
+        "--clip", type=float, nargs="+", default=[1.0], help="maximum gradient norms; 0 disables clipping"
+    )
+    parser.add_argument(
+        "--options",
+        nargs="+",
+        default=[COMMON],
+        help=f"methods to compare: Decentralized's options as JSON, or {ALLREDUCE}4",
     )
     asked = parser.parse_args()
     torch.set_flush_denormal(True)  # the moments of rare words decay to denormal numbers, which are slow

@@ -1,7 +1,7 @@
-"""Hooks of mkdocs: the site of `make docs` is made of README.md, the pages of docs/ and a reference of the package.
+"""MkDocs hooks that build the site of `make docs` from README.md, the pages in docs/ and an API reference.
 
-Every page keeps its place in the repository, so a link that works there works on the site. The reference has a page for
-each module with a list `__all__`, and on it the names of that list.
+Every page keeps its path in the repository, so relative links work in both places. The reference has a page for each
+module that defines `__all__`, which documents the names in that list.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ LOCAL_LINK = re.compile(r"\]\(([^)#:\s]+)[^):\s]*\)")
 
 
 def modules(module: griffe.Module) -> Iterator[griffe.Module]:
-    """A module and all below it."""
+    """Yield a module and all of its submodules, recursively."""
     yield module
     for _, inner in sorted(module.modules.items()):
         if not inner.is_alias:
@@ -30,10 +30,10 @@ def modules(module: griffe.Module) -> Iterator[griffe.Module]:
 
 @cache
 def reference() -> dict[str, str]:
-    """Module -> the text of its page. A name has its entry on the first page that has it, and is a link on others."""
+    """Return each module's reference page. A name is documented on its first page, and later pages link to it."""
     package = griffe.load("decent_opt", search_paths=[ROOT], resolve_aliases=True)
     pages: dict[str, str] = {}
-    entries: dict[str, str] = {}  # where a name is defined -> its entry
+    entries: dict[str, str] = {}  # maps the path of a definition to the path under which it is documented
     for module in modules(package):
         if module.path == "decent_opt.cli":  # `decent-opt --help` is its reference
             continue
@@ -41,7 +41,7 @@ def reference() -> dict[str, str]:
         for name in map(str, module.exports or []):
             try:
                 defined = module[name].canonical_path
-            except griffe.AliasResolutionError:  # another package's
+            except griffe.AliasResolutionError:  # the name belongs to another package
                 continue
             path = f"{module.path}.{name}"
             if defined in entries:
@@ -61,7 +61,7 @@ def on_config(config: Any) -> None:
 
 
 def on_files(files: Files, config: Any) -> None:
-    """Take the pages, and whatever they link to, from where they are in the repository."""
+    """Add the pages and the files that they link to, under their paths in the repository, and the reference pages."""
     for file in [file for file in files if file.src_dir == config.docs_dir]:
         files.remove(file)
     pages = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", *sorted(ROOT.glob("docs/*.md"))]
@@ -70,4 +70,4 @@ def on_files(files: Files, config: Any) -> None:
         files.append(File(str(path.relative_to(ROOT)), str(ROOT), config.site_dir, config.use_directory_urls))
     for module, text in reference().items():
         files.append(File.generated(config, f"reference/{module}.md", content=text))
-    files.append(File.generated(config, "wide.css", content=".md-grid { max-width: 84rem }"))  # for lines of code
+    files.append(File.generated(config, "wide.css", content=".md-grid { max-width: 84rem }"))  # fits long code lines

@@ -1,13 +1,14 @@
-"""Loss against bits and workers, with all workers as rows of one array: 2 ms for a worker's step on one core.
+"""Simulate loss against traffic and the number of workers. Each worker is one row of a shared tensor.
 
     python -m benchmarks.simulator --workers 2 4 8 16 32 64 --steps 400 2000 --seeds 0 1 2
     python -m benchmarks.simulator --steps 4000 --methods slow:period=40 sparseloco:H=32
     python -m benchmarks.simulator --workers 4 16 --methods allreduce:bits=4 allreduce:bits=2
     python -m benchmarks.simulator table
 
-The task is in task.py, with the schedule of benchmarks/workers.py, which runs the package itself. Methods are in
-ours.py, allreduce.py and rivals.py, and take their arguments after a colon; `default` is `decentralize`'s default.
-A row a run goes to `benchmarks/results/simulator.jsonl`, and what is there is not run again.
+A worker's step takes 2 ms on one core. The task is defined in task.py, and the learning rate schedule is that of
+benchmarks/workers.py, which runs the package itself. The methods are in ours.py, allreduce.py and rivals.py, and take
+their arguments after a colon. `default` is the default of `decentralize`. Each run adds a row to
+`benchmarks/results/simulator.jsonl`, and runs that are already in the file are skipped.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ METHODS = {
 
 
 def make(case: Case, start: torch.Tensor) -> Workers:
-    """The workers of a method, such as `diloco:H=32,eta=0.7`."""
+    """Create the workers for a case's method, such as `diloco:H=32,eta=0.7`."""
     name, _, text = case.options.partition(":")
     if name == DDP:
         return Workers(start, 1, case.optimizer)
@@ -52,7 +53,7 @@ def make(case: Case, start: torch.Tensor) -> Workers:
 
 
 def train(case: Case) -> dict[str, float]:
-    """The validation loss of the workers' average, and bits per parameter and step."""
+    """Train a case, and return the validation loss of the workers' average and the bits per parameter and step."""
     task = Task(case.workers, case.seed)
     workers = make(case, task.start)
     for step in range(case.steps):
@@ -64,7 +65,7 @@ def train(case: Case) -> dict[str, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", nargs="?", choices=["run", "table"], default="run")
-    parser.add_argument("--methods", nargs="*", default=["default"], help=f"beside DDP; of {', '.join(METHODS)}")
+    parser.add_argument("--methods", nargs="*", default=["default"], help=f"to compare with DDP: {', '.join(METHODS)}")
     parser.add_argument("--workers", type=int, nargs="+", default=[8])
     parser.add_argument("--steps", type=int, nargs="+", default=[400])
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
@@ -73,8 +74,8 @@ def main() -> None:
     asked = parser.parse_args()
     for method in asked.methods:
         if method.partition(":")[0] not in METHODS:
-            parser.error(f"--methods: allowed are {', '.join(METHODS)}, got {method!r}")
-    torch.set_flush_denormal(True)  # moments of rare words decay to them, and would slow all down
+            parser.error(f"--methods must be among {', '.join(METHODS)}, got {method!r}")
+    torch.set_flush_denormal(True)  # the moments of rare words decay to denormal numbers, which are slow
     grid = asked.seeds, asked.steps, asked.workers, asked.lr or [RATES[asked.optimizer]], [DDP, *asked.methods]
     for seed, steps, workers, lr, method in itertools.product(*grid) if asked.what == "run" else ():
         case = Case(method, workers, steps, seed, asked.optimizer, lr, 1.0)

@@ -1,4 +1,4 @@
-"""Workers that step their rows of X, and exchange nothing; with one row that is DDP."""
+"""The base class of all methods: workers that update their rows of X without communicating. A single row is DDP."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from torch import Tensor
 
 from benchmarks.simulator.task import HIDDEN, tensors
 
-B1, B2, DECAY = 0.9, 0.999, 0.01  # as torch's AdamW has them
+B1, B2, DECAY = 0.9, 0.999, 0.01  # the defaults of torch's AdamW
 
 
 class Workers:
-    """Gradients are clipped at a norm of 1. "muon" has AdamW for what is not a hidden layer.
+    """Independent workers that clip their gradients to a norm of 1. "muon" uses AdamW outside the hidden layers.
 
     Attributes:
-        X, m, a: (workers, parameters): the models, and the first and second moments of their own gradients.
-        bits: what a worker has sent so far, per parameter, without headers.
+        X, m, a: The models, and the first and second moments of their local gradients, of shape (workers, parameters).
+        bits: The bits per parameter that a worker has sent so far, without headers.
     """
 
     def __init__(self, start: Tensor, workers: int, optimizer: str) -> None:
@@ -45,17 +45,17 @@ class Workers:
         return G.norm(dim=1, keepdim=True)
 
     def before_step(self, G: Tensor) -> None:
-        """With the gradients that it will take."""
+        """Update the method's state from the clipped gradients, before the optimizer step. Subclasses override this."""
 
     def exchange(self) -> None:
-        """After each step."""
+        """Communicate after each optimizer step. Subclasses override this."""
 
     def average(self) -> Tensor:
         return self.X.mean(dim=0)
 
 
 def orthogonal(M: Tensor) -> Tensor:
-    """Five steps of Newton-Schulz on a batch of matrices, scaled to AdamW's usual step (arXiv 2502.16982)."""
+    """Orthogonalize matrices with five Newton-Schulz steps, and scale them like AdamW's update (arXiv 2502.16982)."""
     if M.shape[1] > M.shape[2]:
         return orthogonal(M.mT).mT
     M = M / M.norm(dim=(1, 2), keepdim=True).clamp(min=1e-7)

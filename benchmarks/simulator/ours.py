@@ -1,4 +1,4 @@
-"""The package's exchanges on all rows at once; `tests/benchmarks/test_simulator.py` compares the two.
+"""The package's methods, vectorized over workers. `tests/benchmarks/test_simulator.py` compares them with the package.
 
 Compressors and constants are the package's; the weights of the second-moment estimate are those of the reference
 implementation. There are no buckets, and second moments are sent without rounding.
@@ -46,13 +46,13 @@ CHUNK = 256
 
 
 def signs(D: Tensor, chunk: int = CHUNK) -> Tensor:
-    """With the mean size of each chunk."""
+    """Compress each element to its sign, scaled by the mean magnitude of its chunk."""
     chunks = D.reshape(-1, chunk)
     return chunks.abs().mean(dim=1, keepdim=True).copysign(chunks).view_as(D)
 
 
 class Neighbours(Workers):
-    """CPD-SGDM with signs: no option, with optimizers other than Adam and SGD."""
+    """CPD-SGDM with sign compression, the default for optimizers other than Adam and SGD."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -66,7 +66,7 @@ class Neighbours(Workers):
 
 
 class Sparse(Workers):
-    """A common model and argmax; a part of the model at each step, all of it in `period` steps."""
+    """A global model with argmax compression. Each step sends one of `period` parts of the model."""
 
     gain, momentum, order, waiting = 1.0, 0.0, "paper", WAITING_ROUNDS
 
@@ -101,14 +101,14 @@ class Sparse(Workers):
         return self.order == "fresh" or self.t <= self.waiting
 
     def compressed(self, D: Tensor) -> tuple[Tensor, float]:
-        """Q of each row, and the bits of one message."""
+        """Return each row after compression and decompression, and the bits of one message."""
         Q, argmax, layout = torch.zeros_like(D), ArgMax(), Layout.of(D.shape[1:])
         for q, d in zip(Q, D, strict=True):
             argmax.decode_add_(q, layout, argmax.compress(d), 1.0, Key())
         return Q, 8 * argmax.nbytes(layout, D.dtype)
 
     def send_moments(self, part: slice) -> int:
-        """Return the bits that they add to a message."""
+        """Exchange the second moments of a part, if the method does so, and return the bits that they add."""
         return 0
 
     def mix(self, part: slice, late: Tensor) -> None:
@@ -122,14 +122,14 @@ class Sparse(Workers):
 
 
 class Signs(Sparse):
-    """The same with signs."""
+    """A global model with sign compression."""
 
     def compressed(self, D: Tensor) -> tuple[Tensor, float]:
         return signs(D), D.shape[1] * (1 + 32 / CHUNK)
 
 
 class Slow(Signs):
-    """With the owners' momentum: what `period="auto"` takes on slow links."""
+    """The 1-bit sync with outer momentum, which `period="auto"` selects on slow links."""
 
     def __init__(self, *args: Any, period: int = 8, momentum: float | None = None, order: str = "paper") -> None:
         super().__init__(*args, period=period)
@@ -140,7 +140,7 @@ class Slow(Signs):
 
 
 class Clipping(Signs):
-    """Gradients are clipped by the norm of their mean, as far as the tensors that are `pulled` tell it."""
+    """Clips by an estimate of the mean gradient's norm. Noise is estimated only for the tensors marked in `pulled`."""
 
     pulled: Sequence[bool] = [True] * len(SIZES)
 
@@ -155,7 +155,7 @@ class Clipping(Signs):
 
 
 class Drifting(Clipping):
-    """A common model with signs, and workers that make up for their own momentum: no option, with SGD."""
+    """The 1-bit sync with SGD's momentum correction, the default for SGD."""
 
     gain = make_compressor(DEFAULT_EXCHANGE_WITH_SGD["compressor"]).gain
     waiting = DEFAULT_EXCHANGE_WITH_SGD["waiting_rounds"]
@@ -174,7 +174,7 @@ class Drifting(Clipping):
 
 
 class Common(Clipping):
-    """A common model with signs, second moments that are averaged, and first ones pulled: no option, with Adam."""
+    """The 1-bit sync with averaged second moments and momentum correction, the default for Adam."""
 
     gain, sends_signs = make_compressor(DEFAULT_EXCHANGE_WITH_ADAM["compressor"]).gain, True
 
@@ -221,7 +221,7 @@ class Common(Clipping):
 
 
 class Exact(Common):
-    """The default without compression: what is left of its distance to DDP comes of messages that are a step late."""
+    """The default method without compression. Its remaining gap to DDP is due to the one-step delay of the messages."""
 
     gain, sends_signs = 1.0, False
 

@@ -1,6 +1,6 @@
-"""Other ways to train with few bits, built from the formulas of their papers. All wait for their messages.
+"""Other low-communication methods, implemented from the equations in their papers. All of them block to communicate.
 
-x is what a worker had after its last message, y what it has H local steps later.
+x is a worker's model after its last exchange, and y is its model H local steps later.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ BLOCK, INDEX_BITS = 4096, 12
 
 
 class DiLoCo(Workers):
-    """d = x - mean_k y_k, sent in 16 bits;  u <- mu u + d;  x <- x - eta (d + mu u)  (arXiv 2311.08105)"""
+    """DiLoCo (arXiv 2311.08105), which sends the outer gradient d in 16 bits.
+
+    d = x - mean_k y_k;  u <- mu u + d;  x <- x - eta (d + mu u)
+    """
 
     def __init__(self, *args: Any, H: int = 30, eta: float = 0.7, mu: float = 0.9) -> None:
         super().__init__(*args)
@@ -32,13 +35,13 @@ class DiLoCo(Workers):
             self.X.copy_(self.x.sub_(d + self.mu * self.u, alpha=self.eta))
 
     def mean_of(self, D: Tensor) -> Tensor:
-        """d, of each worker's x - y."""
+        """Return the outer gradient d, given each worker's x - y as a row of D."""
         self.bits += 2 * (1 - 1 / self.n) * 16
         return D.mean(dim=0)
 
 
 class MuLoCo(DiLoCo):
-    """The same in two bits, with error feedback; the mean comes back in two bits, too (arXiv 2505.23725)."""
+    """MuLoCo (arXiv 2505.23725): DiLoCo with 2-bit messages and error feedback. The mean is also sent in 2 bits."""
 
     def mean_of(self, D: Tensor) -> Tensor:
         self.bits += 2 * (1 - 1 / self.n) * 2
@@ -48,7 +51,10 @@ class MuLoCo(DiLoCo):
 
 
 class SparseLoCo(DiLoCo):
-    """e <- 0.95 e + (x - y);  c = 2 bits each of e's top k of 4096, to all;  e <- e - c  (arXiv 2508.15706)"""
+    """SparseLoCo (arXiv 2508.15706), which sends a sparse message c to all workers.
+
+    e <- 0.95 e + (x - y);  c = the top k of every 4096 elements of e, in 2 bits each;  e <- e - c
+    """
 
     def __init__(self, *args: Any, H: int = 30, eta: float = 1.0, k: int = 64) -> None:
         super().__init__(*args, H=H, eta=eta, mu=0.0)
@@ -59,11 +65,11 @@ class SparseLoCo(DiLoCo):
         self.error.mul_(0.95).add_(D)
         sent = two_bits(self.error * top(self.error, self.k))
         self.error -= sent
-        return sent.sum(dim=0) / (sent != 0).sum(dim=0).clamp(min=1)  # over those who have sent an element
+        return sent.sum(dim=0) / (sent != 0).sum(dim=0).clamp(min=1)  # mean over the workers that sent each element
 
 
 class Spice(DiLoCo):
-    """Values of the top k of 4096, in 16 bits, to peers that are drawn anew each time (arXiv 2611.23053)."""
+    """Sends the top k of every 4096 values in 16 bits, to peers that are resampled every round (arXiv 2611.23053)."""
 
     def __init__(self, *args: Any, H: int = 1, eta: float = 0.9, mu: float = 0.2, k: int = 128, peers: int = 2) -> None:
         super().__init__(*args, H=H, eta=eta, mu=mu)
@@ -82,18 +88,18 @@ class Spice(DiLoCo):
 
 
 def blocks(X: Tensor) -> Tensor:
-    """(workers, blocks, 4096), with zeros at the end"""
+    """Pad the rows with zeros and reshape them to (workers, blocks, 4096)."""
     return functional.pad(X, (0, -X.shape[1] % BLOCK)).view(len(X), -1, BLOCK)
 
 
 def top(X: Tensor, k: int) -> Tensor:
-    """1 for the k largest of each block, else 0."""
+    """Return a mask that is 1 for the k elements of largest magnitude in each block, and 0 elsewhere."""
     cut = blocks(X.abs())
     return torch.zeros_like(cut).scatter_(2, cut.topk(k, sorted=False).indices, 1).flatten(1)[:, : X.shape[1]]
 
 
 def two_bits(X: Tensor) -> Tensor:
-    """A sign and one of two sizes for each block, each the mean of those that it stands for; zeros stay."""
+    """Quantize each nonzero element to a sign and the mean magnitude of its block's large or small elements."""
     cut = blocks(X)
     sizes = cut.abs()
 

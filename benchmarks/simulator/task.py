@@ -1,4 +1,4 @@
-"""A GPT of 58 thousand parameters on the King James text. A model is one row of numbers, and a worker's one of many."""
+"""A GPT with 58 thousand parameters, trained on the King James text. Each worker's model is one row of a matrix."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from torch.nn import functional
 from decent_opt.recipes.text import load_corpus
 
 WORDS, WIDTH, LAYERS, HEADS, CONTEXT, WINDOWS, TOKENS = 512, 32, 2, 2, 16, 8, 65536
-AT_ONCE = 8  # workers; as many as the processor's cache holds
+AT_ONCE = 8  # workers that are computed together, as many as fit into the CPU cache
 
 _LAYER = [(3 * WIDTH, WIDTH), (WIDTH, WIDTH), (4 * WIDTH, WIDTH), (WIDTH, 4 * WIDTH)]
-# Words, places, layers, the head, and the normalisations' gains, filled up to a chunk of signs.
+# Token and position embeddings, layers, the head, and the LayerNorm gains, padded to one chunk of the sign compressor.
 SHAPES = [(WORDS, WIDTH), (CONTEXT, WIDTH), *_LAYER * LAYERS, (WORDS, WIDTH), (8, WIDTH)]
 SIZES = [rows * columns for rows, columns in SHAPES]
 HIDDEN = range(2, len(SHAPES) - 2)
 
 
 def tensors(X: Tensor) -> list[Tensor]:
-    """Views of (workers, parameters), each (workers, rows, columns)."""
+    """Split X of shape (workers, parameters) into one view of shape (workers, rows, columns) per model tensor."""
     return [piece.view(len(X), *shape) for piece, shape in zip(X.split(SIZES, dim=1), SHAPES, strict=True)]
 
 
 def losses(X: Tensor, ids: Tensor) -> Tensor:
-    """The sum of the workers' losses; `ids`: (workers, windows, CONTEXT + 1)."""
+    """Return the sum of the workers' losses. `ids` has the shape (workers, windows, CONTEXT + 1)."""
     (words, places, *hidden, head, gains), n = tensors(X), len(X)
 
     def normed(x: Tensor, number: int) -> Tensor:
@@ -45,16 +45,16 @@ def losses(X: Tensor, ids: Tensor) -> Tensor:
 
 @cache
 def texts() -> tuple[Tensor, Tensor]:
-    """Tokens to train on, and others."""
+    """Return the training tokens and the validation tokens."""
     corpus = load_corpus(vocabulary=WORDS)
     return corpus.train.long(), corpus.validation.long()
 
 
 class Task:
-    """Each worker draws its windows from a part of the text of its own.
+    """The training task. Each worker samples its windows from its own shard of the text.
 
     Attributes:
-        start: (parameters,), the new model.
+        start: The initial model, of shape (parameters,).
     """
 
     def __init__(self, workers: int, seed: int) -> None:
@@ -62,20 +62,20 @@ class Task:
         self.start = torch.cat([0.04 * torch.randn(sum(SIZES[:-1]), generator=self._random), torch.ones(SIZES[-1])])
 
     def batches(self) -> Tensor:
-        """The next one of each worker."""
+        """Return the next batch of each worker."""
         n, part = self._workers, len(texts()[0]) // self._workers
         starts = torch.randint(part - CONTEXT, (n, WINDOWS), generator=self._random) + part * torch.arange(n)[:, None]
         return _windows(texts()[0], starts)
 
     def gradients(self, X: Tensor) -> Tensor:
-        """Of each worker's next batch at its row of X; if X has one row, their mean."""
+        """Return each worker's gradient on its next batch at its row of X. If X has one row, return their mean."""
         n, batches = self._workers, self.batches().split(AT_ONCE)
         if len(X) == 1:
             return sum(_gradients(X, ids.flatten(0, 1)[None]) * (len(ids) / n) for ids in batches)
         return torch.cat(list(map(_gradients, X.split(AT_ONCE), batches)))
 
     def loss(self, x: Tensor) -> float:
-        """On text that no worker trains on."""
+        """Return the mean loss of the model x on held-out text."""
         starts = torch.linspace(0, len(texts()[1]) - CONTEXT - 1, TOKENS // CONTEXT).long()
         batches = _windows(texts()[1], starts).split(64)
         return sum(float(losses(x[None], ids[None])) for ids in batches) / len(batches)
