@@ -1,4 +1,4 @@
-"""Without an option of gossip a run takes the best rule that we know, and keeps the one that it began with."""
+"""A run without communication options uses the default preset, and keeps the preset that it started with."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ def moments(optimizer: torch.optim.Optimizer) -> Tensor:
 
 
 def saved(rank: int, folders: list[str], exact: bool) -> tuple[Tensor, Tensor, Tensor]:
-    """The worker's own parameters and moments, and that it goes on from them."""
+    """Save a checkpoint, check that the worker's parameters are unchanged, and return them, its moments and step."""
     model, optimizer = made()
     train(model, optimizer, rank, 5)
     before = flat(model)

@@ -1,4 +1,4 @@
-"""A common model goes on to the bit with parameters of several dtypes, and of any memory order."""
+"""The 1-bit sync resumes bit-exactly with parameters of mixed dtypes and any memory layout."""
 
 import pytest
 import torch

@@ -22,7 +22,7 @@ from tests.gpu.test_worlds import CUDA, accelerator, start
 
 @pytest.fixture(scope="module")
 def own_ranks(preload: list[str]) -> Iterator[RankPool]:
-    """Ranks whose world each test starts anew."""
+    """Yield a pool of ranks whose default process group each test reinitializes."""
     with RankPool(timeout=100, preload=preload, patience=5) as pool:
         yield pool
 

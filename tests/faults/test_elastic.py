@@ -1,4 +1,4 @@
-"""Under torchrun's elastic restart a run goes on from its last checkpoint, to the bit."""
+"""After torchrun's elastic restart, a run resumes bit-exactly from its last checkpoint."""
 
 from __future__ import annotations
 

@@ -101,7 +101,7 @@ def test_a_rank_that_hangs_is_ended_and_leaves_no_process() -> None:
             pool.run(_wait_for_ever, 2, timeout=3)
         assert set(error.value.reports) == {1}
         assert not any(map(_is_alive, pids))
-        again = pool.run(_pid, 2)  # the pool goes on with new processes
+        again = pool.run(_pid, 2)  # the pool continues with new processes
     assert not any(map(_is_alive, again))
 
 

@@ -62,7 +62,7 @@ OVERLAP: dict[str, Any] = {"overlap_steps": 1, "outer_momentum": 0.3}
     ids=["rank 0", "cpd", "overlap", "warm-up", "stopped"],
 )
 def test_the_others_go_on(deaths: dict[int, int], options: dict[str, Any], worse: float, tmp_path: Path) -> None:
-    """Copies and outer momentum begin anew, which costs some steps; the loss of the untrained model is 3.4."""
+    """Resetting the copies and the outer momentum costs some steps. The untrained model's loss is 3.4."""
     left = survive(tmp_path / "one dies", 4, deaths, options)
     workers = [rank for rank in range(4) if rank not in deaths]
     assert left[0]["loss"] < (1 + worse) * undisturbed(tmp_path / "fewer", workers, options)

@@ -39,7 +39,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 @pytest.fixture(scope="module")
 def own_ranks() -> Iterator[RankPool]:
-    """Ranks whose world each test starts anew."""
+    """Yield a pool of ranks whose default process group each test reinitializes."""
     with RankPool(timeout=100) as pool:
         yield pool
 

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.gpu
 
 @pytest.fixture(scope="module")
 def own_ranks() -> Iterator[RankPool]:
-    """Ranks whose world each test starts anew."""
+    """Yield a pool of ranks whose default process group each test reinitializes."""
     with RankPool(timeout=200) as pool:
         yield pool
 

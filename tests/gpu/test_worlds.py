@@ -34,7 +34,7 @@ CUDA = torch.device("cuda", 0)
 
 @pytest.fixture(scope="module")
 def own_ranks() -> Iterator[RankPool]:
-    """Ranks whose world each test starts anew."""
+    """Yield a pool of ranks whose default process group each test reinitializes."""
     with RankPool(timeout=60, patience=5) as pool:
         yield pool
 

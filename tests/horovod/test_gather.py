@@ -74,7 +74,7 @@ def test_equals_the_plain_simulation(worlds: Worlds, spec: str, n: int, error_fe
     results = worlds[n].run(trained, spec, error_feedback, {})
     expected = simulated(spec, n, error_feedback)
     for parameters, _ in results:
-        assert torch.equal(parameters, results[0][0])  # summed in one order, so the ranks stay the same to the bit
+        assert torch.equal(parameters, results[0][0])  # all ranks sum in the same order, so they are bit-identical
         # float64; what is quantised amplifies the rounding of the weights 1/n, and top-k may choose another element
         assert torch.allclose(parameters, expected, rtol=0, atol=1e-12 if spec == BLOCKS else 1e-9)
 

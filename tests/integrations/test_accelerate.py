@@ -197,7 +197,7 @@ def test_between_rounds_nothing_is_sent(ranks: RankPool, tmp_path: Path) -> None
 
 
 def saved_and_resumed(rank: int, folder: str, config: dict[str, Any], cut: int) -> dict[str, bool]:
-    """One run that saves on the way, and one that goes on from there: are they the same?"""
+    """Compare a run that saves a checkpoint midway with a run that resumes from it."""
     from accelerate import Accelerator
     from safetensors.torch import load_file
 

@@ -158,7 +158,7 @@ def test_equals_the_plain_simulation(ranks: RankPool, n: int, options: dict[str,
     plain = {**options, "block": "pairs"} if options.get("block") is pairs else options
     expected, memories = simulated(plain, n, results[0][2])
     for rank, (parameters, found, orders) in enumerate(results):
-        assert torch.equal(parameters, results[0][0])  # all ranks add in one order, so they stay the same to the bit
+        assert torch.equal(parameters, results[0][0])  # all ranks sum in the same order, so they are bit-identical
         assert orders == results[0][2] and len({len(buckets) for buckets in orders}) == 2  # buckets were rebuilt
         # float32; and a value on the edge of two bfloat16 may be rounded to either
         tolerance = 1e-2 if options.get("value_dtype") else 1e-5

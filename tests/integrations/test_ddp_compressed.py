@@ -73,7 +73,7 @@ def test_equals_the_plain_simulation(ranks: RankPool, spec: str, n: int, error_f
     results = ranks.run(distributed, n, (spec, {"error_feedback": error_feedback, "seed": 7}, {}))
     expected, residuals = simulated(spec, n, error_feedback)
     for rank, (parameters, found) in enumerate(results):
-        assert torch.equal(parameters, results[0][0])  # the ranks sum in one order, so they stay the same to the bit
+        assert torch.equal(parameters, results[0][0])  # all ranks sum in the same order, so they are bit-identical
         # float32: q is weighted by 1/n before the sum here and after it there; next to a level of int8 that decides.
         unlike = ~parameters.isclose(expected, rtol=1e-5, atol=1e-6)
         assert int(unlike.sum()) <= (5 if spec == "int8" else 0)

@@ -1,4 +1,4 @@
-"""With Adam and no option DeepSpeed's workers have a common model and one second moment, as those of DDP have."""
+"""With Adam, DeepSpeed's workers share a global model and a second moment by default, as they do under DDP."""
 
 from __future__ import annotations
 

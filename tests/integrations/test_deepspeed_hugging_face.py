@@ -45,7 +45,7 @@ def launched_for_deepspeed() -> Iterator[None]:
 
 
 def with_accelerate(rank: int, how: str, folder: str) -> tuple[Tensor, int, bool]:
-    """Weights and rounds after seven steps; saved, and loaded: was it to the bit?"""
+    """Return the weights and round count after seven steps, and whether a checkpoint restores the weights exactly."""
     from accelerate import Accelerator
     from accelerate.utils import DeepSpeedPlugin
 

@@ -81,7 +81,7 @@ def by_hand(rank: int, steps: int, config: Any = None) -> Result:
 def accelerated(
     rank: int, steps: int = 8, config: Any = None, save: Path | None = None, load: Path | None = None, does: str = ""
 ) -> Result:
-    """Saves after 4 steps, or goes on from there."""
+    """Train with Accelerate, optionally saving a checkpoint after 4 steps or resuming from it."""
     from accelerate import Accelerator
 
     from decent_opt.integrations.accelerate import averaged, decentralized, prepare

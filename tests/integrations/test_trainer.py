@@ -168,7 +168,7 @@ def evaluated(rank: int, folder: str) -> dict[str, Any]:
     watched = {
         "eval_strategy": "steps", "eval_steps": 4, "save_strategy": "steps", "save_steps": 4, "logging_steps": 2,
         "load_best_model_at_end": True, "save_total_limit": 2, "per_device_eval_batch_size": 3,
-        "decent_opt": {"exact_checkpoints": False},  # else all go on from the average after a save
+        "decent_opt": {"exact_checkpoints": False},  # otherwise a save replaces each replica with the average
     }  # fmt: skip
     with launched():
         plain = trainer_of(folder, **options)
@@ -242,7 +242,7 @@ def test_the_progress_bar_shows_them(ranks: RankPool, tmp_path: Path) -> None:
 
 
 def whole_and_resumed(rank: int, folder: str, options: dict[str, Any], lora: bool) -> dict[str, bool]:
-    """A run of 12 steps, and one that goes on from its checkpoint at step 7: are they the same?"""
+    """Compare a run of 12 steps with a run that resumes from its checkpoint at step 7."""
     import random
 
     import numpy as np

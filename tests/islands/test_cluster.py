@@ -99,7 +99,7 @@ def test_machines_come_and_go(tmp_path: Path) -> None:
     assert codes == [0] * 8  # so nobody was started again who was not killed
     ends = {host: machines.told(host) for host in stay}
     assert {end["step"] for pair in ends.values() for end in pair} == {stop}
-    # Host 0 came back with a run of its own, and host 3 was cut off. Both go on with the others, who lose no step.
+    # Host 0 came back with its own run, and host 3 was disconnected. Both rejoin the others, which lose no steps.
     assert [end["jumps"] for host in (1, 4) for end in ends[host]] == [0] * 4
     assert max(end["longest"][-1] for pair in ends.values() for end in pair) < on_a_host.TIMEOUT + ROUND, ends
     losses = {json.loads((tmp_path / f"{2 * host + rank}-loss.json").read_text()) for host in stay for rank in range(2)}

@@ -23,7 +23,7 @@ WORKERS = {"torchrun": "--nproc-per-node", "deepspeed": "--num_gpus", "accelerat
 def launch(folder: Path, recipe: str, launcher: str, flags: Sequence[str] = (), workers: int = 4) -> str:
     """Copy a recipe and run its first line with this launcher, with flags behind it; return what it printed.
 
-    Each worker imports torch and transformers anew, which takes 7 to 9 s of a core.
+    Each worker is a new process that imports torch and transformers, which takes 7 to 9 s of CPU time.
     """
     copy(recipe, folder)
     line = next(line for line in RECIPES[recipe].launches if line.startswith(f"{launcher} "))

@@ -137,7 +137,7 @@ def test_the_command_line(file: str, tmp_path: Path, private_cache: Path, monkey
     toy = [f"--{name}={value}" for name, value in sizes.items()]
     main([*toy, "--data", file, "--output", str(tmp_path / "first")])
     assert "sgd, 22,880 trained parameters" in capsys.readouterr().out
-    main([*toy, "--data", file, "--model", str(tmp_path / "first"), "--lr", "0"])  # goes on from a saved model
+    main([*toy, "--data", file, "--model", str(tmp_path / "first"), "--lr", "0"])  # starts from a saved model
     capsys.readouterr()
     with pytest.raises(SystemExit, match="causal_lm: No file matches 'nowhere'"):
         main([*toy, "--data", "nowhere"])

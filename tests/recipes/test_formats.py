@@ -196,4 +196,4 @@ def test_tokens_are_those_that_the_tokenizer_gives(tmp_path: Path, monkeypatch: 
         corpus = load_corpus([file], tokenizer=tokenizer, cache=tmp_path / str(size))
         ids = [*corpus.train.tolist(), *corpus.validation.tolist()]
         assert corpus.train.tolist() == whole[: len(corpus.train)]
-        assert len(ids) == len(whole) + 1  # the validation text begins anew
+        assert len(ids) == len(whole) + 1  # the validation text starts a new sequence

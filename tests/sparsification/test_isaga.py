@@ -55,7 +55,7 @@ def sampler_of(tau: float) -> BlockSampler:
 
 
 def reference(n: int, problem: twins.FiniteSum, data: str, tau: float, lr: float) -> Tensor:
-    """With tables of whole gradients, whose means are taken anew in every step; the ridge is no part of them."""
+    """Run ISAGA with tables of full gradients, without the ridge term, and recompute their means in every step."""
     sampler, x, path = sampler_of(tau), torch.zeros(D, dtype=torch.float64), []
     mask = twins.mask_of(sampler, D)
     rows, targets = problem.features.flatten(0, 1), problem.targets.flatten()

@@ -1,4 +1,4 @@
-"""Rounds about a common model against their matrix twin, after every step."""
+"""Compare the 1-bit sync with its reference implementation in matrix form after every step."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ CUT = 11  # the parameters are two tensors, so a part may hold pieces of both
 
 
 def train(rank: int, kind: type[PDSGDM], options: dict[str, Any], stop_after: int = 0) -> Tensor:
-    """All parameters after each step; after `stop_after` another optimizer goes on from the state."""
+    """Return all parameters after each step. After step `stop_after`, a new optimizer resumes from the saved state."""
     x = torch.ones(DIMENSION, dtype=torch.float64)
     parameters = [torch.nn.Parameter(piece.clone()) for piece in (x[:CUT], x[CUT:])]
     optimizer = kind(parameters, lr=0.05, momentum=0.9, **options)

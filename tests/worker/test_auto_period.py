@@ -51,7 +51,7 @@ STEP, WAY = 0.02, 0.07
 
 
 def train(rank: int, steps: int) -> tuple[list[int], int]:
-    """Steps of 20 ms, messages of 70 ms for all of the model; a run without "auto" then goes on from the state."""
+    """Train with 20 ms steps and 70 ms to send the whole model, then resume from the state without "auto"."""
     x = nn.Parameter(torch.zeros(100_000))
     optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), period="auto")
     transport = optimizer.rounds.transport

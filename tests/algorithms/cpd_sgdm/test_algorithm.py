@@ -393,7 +393,7 @@ def test_all_ranks_average_when_the_state_of_one_does_not_fit() -> None:
 
 
 def drawing_as_saved(rank: int, names: list[str | None]) -> tuple[str, Tensor]:
-    """Go on from a state that says, or does not say, how its run has drawn; return how it draws then, and the pulls."""
+    """Resume from a state that may not name its random generator. Return the generator in use and the pulls."""
     model = model_of()
     optimizer = CPDSGDM(model.parameters(), lr=0.05, period=2, compressor="randk")
     train(model, optimizer, rank, range(3))

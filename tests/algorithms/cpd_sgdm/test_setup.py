@@ -1,4 +1,4 @@
-"""What a round works on is found anew only when something has changed; then it has to be."""
+"""The setup of a round is rebuilt if, and only if, something has changed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rounds about a common model: what is saved goes on in the same bits, on the CPU and beside it."""
+"""Rounds of the 1-bit sync: all workers hold the same global model, and a saved run resumes bit-exactly."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def test_the_average_has_every_step_of_every_worker(options: dict[str, Any]) -> 
 
 
 def grown(rank: int) -> Tensor:
-    """A table gets more rows while it trains, and its moments with it; without an option."""
+    """Train with the default preset while an embedding table and its moments gain rows."""
     table = nn.Parameter(torch.zeros(100, 8))
     optimizer = Decentralized(torch.optim.Adam([table], lr=0.05), waiting_rounds=5)
     for step in range(80):

@@ -1,4 +1,4 @@
-"""Runs with a common model that change between hiding their messages and waiting for them."""
+"""Runs of the 1-bit sync that switch between overlapped and blocking rounds."""
 
 import copy
 

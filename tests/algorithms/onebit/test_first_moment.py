@@ -1,4 +1,4 @@
-"""With a common model Adam's first moments stay near their mean, and that mean stays DDP's."""
+"""With the 1-bit sync, Adam's first moments stay near their mean, and that mean matches DDP's first moment."""
 
 import copy
 import json

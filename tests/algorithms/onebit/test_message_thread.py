@@ -1,4 +1,4 @@
-"""Signs at every step are encoded by a thread beside the training one: whoever changes parameters waits for it."""
+"""The 1-bit sync encodes in a background thread, and any code that changes parameters waits for that thread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""With a common model second moments are near that of DDP's Adam."""
+"""With the 1-bit sync, Adam's second moments stay near DDP's."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""With a common model workers with SGD make up for their own momentum."""
+"""The momentum correction of the 1-bit sync with SGD."""
 
 import copy
 import json
@@ -80,7 +80,7 @@ def test_parameters_without_a_momentum_have_none():
 
 
 def resumed(rank, rule):
-    """The parameters of a run, and of one that goes on from what it saved; the topology of the second."""
+    """Return the parameters of a run and of one resumed from its saved state, and the resumed run's topology."""
     parameters, optimizer = make(**rule)
     steps(rank, parameters, optimizer, range(7))
     state, values = copy.deepcopy((optimizer.state_dict(), parameters))

@@ -179,7 +179,7 @@ def test_a_run_that_was_saved_with_sparse_messages_goes_on_with_them():
 
 
 def speed(rank, momentum):
-    """Of the common model, in steps of SGD on a gradient that stays."""
+    """Return how far the global model moves per step under SGD with a constant gradient."""
     x = nn.Parameter(torch.zeros(600))
     optimizer = Decentralized(torch.optim.SGD([x], lr=1.0), **{**slow_exchange(2, 1), "owner_momentum": momentum})
     x.grad, ends = torch.full((600,), -1.0 - rank), []
