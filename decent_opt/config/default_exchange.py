@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from decent_opt.config.fields import DecentConfig, replaces_default
+from decent_opt.config.fields import SIGN_WITH_OUTER_RATE, SIGN_WITH_OWNER_MOMENTUM, DecentConfig, replaces_default
 
 DEFAULT_EXCHANGE: Mapping[str, Any] = {
     "algorithm": "cpd",
@@ -97,10 +97,10 @@ def slow_exchange(workers: int, period: int) -> dict[str, Any]:
     oscillate indefinitely.
     """
     momentum = min(0.75, 1 - workers**-0.6) * period / (period + 1)
-    common = {"algorithm": "cpd", "compressor": "sign:chunk=256,gain=1.2", "gamma": 1.0, "period": 1}
+    common = {"algorithm": "cpd", "compressor": SIGN_WITH_OWNER_MOMENTUM, "gamma": 1.0, "period": 1}
     common["topology"] = "common"
     if period >= LONG_PERIOD:
-        common |= {"compressor": "sign:chunk=256", "outer_rate": LONG_RATE}
+        common |= {"compressor": SIGN_WITH_OUTER_RATE, "outer_rate": LONG_RATE}
         momentum = max(0.0, min(1 - LONG_RATE * (1 - momentum), 1 - period / MEMORY))
     return {**common, "owner_momentum": round(momentum, 2)}
 

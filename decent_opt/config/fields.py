@@ -10,7 +10,8 @@ Setting one of `EXCHANGE_OPTIONS` replaces the default preset, and the other opt
 uncompressed parameters are exchanged around a ring every 8 steps. That algorithm has no `order` and no `dense`, so
 setting only these two (`ADJUSTING`) adjusts the default preset instead of replacing it.
 
-`algorithm="onebit"` names the default preset, and then every other option changes only itself.
+`algorithm="onebit"` names the default preset, and then every other option changes only itself. The exceptions are
+`owner_momentum` and `outer_rate`, which replace the preset's corrections to the moments: see `_with_outer_step`.
 
 `algorithm="allreduce"` has no rounds and accepts only `ALLREDUCE_OPTIONS`.
 
@@ -71,6 +72,10 @@ ALLREDUCE_OPTIONS = frozenset(
 )
 # The default values of these options request something, whereas those of the others turn a feature off.
 _WITHOUT_NEUTRAL_VALUE = frozenset({"compressor", "period", "topology"})
+
+# The 1-bit compressors that suit `owner_momentum` and an `outer_rate` above 1. `slow_exchange` gives the reasons.
+SIGN_WITH_OWNER_MOMENTUM = "sign:chunk=256,gain=1.2"
+SIGN_WITH_OUTER_RATE = "sign:chunk=256"
 
 _COUNT = "from {} to 10**15"
 
@@ -142,6 +147,18 @@ def _implied_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return {"algorithm": "cpd", "period": 1, "topology": "auto"}
 
 
+def _with_outer_step(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Spell out the validated options of `algorithm="onebit"` with `owner_momentum` or `outer_rate`.
+
+    The result is the 1-bit sync with local moments, because the presets' momentum correction would feed the reducers'
+    extra movement back into the next steps.
+    """
+    expanded = {"topology": "common", "period": 1, **options, "algorithm": "cpd"}
+    if options.get("compressor", "sign") == "sign":
+        expanded["compressor"] = SIGN_WITH_OUTER_RATE if options.get("outer_rate", 1) > 1 else SIGN_WITH_OWNER_MOMENTUM
+    return expanded
+
+
 class DecentConfig(BaseModel):
     """Options of `Decentralized` and of everything built on it.
 
@@ -179,12 +196,16 @@ class DecentConfig(BaseModel):
     """The coefficient 0 <= beta < 1 of slow momentum over gossip. It adds two state tensors and no traffic."""
 
     outer_rate: float = Field(default=1.0, gt=0, le=4)
-    """The factor by which the workers' mean update is scaled before it is applied to the global model."""
+    """The factor by which the workers' mean update is scaled before it is applied to the global model.
+
+    With `algorithm="onebit"`, a value other than 1 turns off the default `averaged_moment` and `momentum_pull`.
+    """
 
     owner_momentum: float = Field(default=0.0, ge=0, le=0.8)
     """Nesterov momentum of the global model's updates.
 
-    It reaches this value after 256 steps. Each of the n workers keeps 1/n of a state tensor for it.
+    It reaches this value after 256 steps. Each of the n workers keeps 1/n of a state tensor for it. With
+    `algorithm="onebit"`, a value above 0 turns off the default `averaged_moment` and `momentum_pull`.
     """
 
     momentum_sync: Literal["local", "average"] = "local"
@@ -215,7 +236,8 @@ class DecentConfig(BaseModel):
 
     "pd" sends parameters (PD-SGDM). "cpd" sends compressed differences from public copies (CPD-SGDM). "allreduce"
     averages quantized gradients at every step, so replicas stay bit-identical and the optimizer is untouched.
-    "onebit" is the default 1-bit method for the given optimizer; with it, other options change only themselves.
+    "onebit" is the default 1-bit method for the given optimizer; with it, other options change only themselves,
+    except for `owner_momentum` and `outer_rate`.
     """
 
     bits: int = Field(default=4, ge=2, le=4)
@@ -349,6 +371,8 @@ class DecentConfig(BaseModel):
             raise ConfigError(
                 f'algorithm must be "allreduce" when bits is set, got {self.algorithm!r}. Remove one of the two.'
             )
+        if self.algorithm == "onebit" and (self.owner_momentum or self.outer_rate != 1):
+            super().__init__(**_with_outer_step(options))
         period = 1 if self.algorithm == "onebit" and "period" not in options else self.period
         periods = periods_of(period)
         if any(p % self.parts for p in periods):
@@ -389,7 +413,10 @@ class DecentConfig(BaseModel):
         has_global_model = (self.algorithm, str(self.topology).strip()) == ("cpd", "common")
         for name, plain, words in (("outer_rate", 1, "an outer_rate above 1"), ("owner_momentum", 0, "owner_momentum")):
             if (value := getattr(self, name)) != plain and not has_global_model:
-                raise ConfigError(f'{name} must be {plain} unless algorithm="cpd" and topology="common", got {value}')
+                raise ConfigError(
+                    f'{name} must be {plain} unless algorithm="cpd" and topology="common", got {value}. As a shorthand '
+                    'for both, set algorithm="onebit" and no topology.'
+                )
             if value > plain:
                 for other in ("momentum_pull", "outer_momentum"):
                     if getattr(self, other):

@@ -36,6 +36,28 @@ def test_other_options_change_only_themselves(options: dict[str, Any]) -> None:
     assert options_in_force("adamw", algorithm="onebit", **options) == options_in_force("adamw") | options
 
 
+@pytest.mark.parametrize("name", ["adamw", "momentum", "rmsprop"])
+@pytest.mark.parametrize(
+    ("options", "compressor"),
+    [
+        ({"owner_momentum": 0.6}, "sign:chunk=256,gain=1.2"),
+        ({"owner_momentum": 0.61, "period": 6, "parts": 6}, "sign:chunk=256,gain=1.2"),
+        ({"owner_momentum": 0.6, "period": "auto", "compressor": "sign"}, "sign:chunk=256,gain=1.2"),
+        ({"owner_momentum": 0.6, "outer_rate": 1.3, "period": 16, "parts": 16}, "sign:chunk=256"),
+        ({"compressor": "argmax", "outer_rate": 1.75, "period": 8, "parts": 8}, "argmax"),
+    ],
+    ids=str,
+)
+def test_an_outer_step_selects_the_sync_with_local_moments(name: str, options: dict[str, Any], compressor: str) -> None:
+    long_form = {"algorithm": "cpd", "topology": "common", "period": 1, **options, "compressor": compressor}
+    assert DecentConfig(algorithm="onebit", **options).to_dict() == long_form
+    assert options_in_force(name, config="onebit", **options) == options_in_force(name, **long_form)
+
+
+def test_a_neutral_outer_step_keeps_the_default() -> None:
+    assert options_in_force("adamw", algorithm="onebit", owner_momentum=0, outer_rate=1) == options_in_force("adamw")
+
+
 @pytest.mark.parametrize("name", ["allreduce", "onebit", "pd", "cpd"])
 def test_a_name_is_a_configuration(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert DecentConfig.load(name).to_dict() == {"algorithm": name}
@@ -50,6 +72,8 @@ def test_a_name_is_a_configuration(name: str, monkeypatch: pytest.MonkeyPatch) -
         ({"sync_init": False}, "sync_init must be True"),
         ({"overlap_steps": 1}, "overlap_steps must be 0"),
         ({"parts": 2}, r"divides the period \(1\), got 2"),
+        ({"owner_momentum": 0.6, "momentum_pull": 0.4}, "momentum_pull must be 0 with owner_momentum"),
+        ({"owner_momentum": 0.6, "topology": "ring"}, 'set algorithm="onebit" and no topology'),
     ],
 )
 def test_options_that_onebit_lacks_are_rejected(options: dict[str, Any], message: str) -> None:
