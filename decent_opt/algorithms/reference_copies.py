@@ -238,12 +238,13 @@ class ModelBuckets:
 
 
 class ErrorMonitor:
-    """Watches ||x - xhat|| relative to ||x||, and warns if it grows."""
+    """Watches ||x - xhat|| relative to ||x||, and warns if it grows. `has_gamma` says whether gamma can be lowered."""
 
-    def __init__(self, replica: Replica, config: DecentConfig, compressor: Compressor) -> None:
+    def __init__(self, replica: Replica, config: DecentConfig, compressor: Compressor, *, has_gamma: bool) -> None:
         self._optimizer = replica.optimizer
         self._config = config
         self._compressor = compressor
+        self._has_gamma = has_gamma
         self._guard = GrowthGuard()
         self._quiet_until = 0
         self._norms: Tensor | None = None  # ||x - xhat||^2 and ||x||^2, summed over the current pass so far
@@ -275,19 +276,25 @@ class ErrorMonitor:
             return
         self._quiet_until = round + ROUNDS_BETWEEN_WARNINGS
         logger.warning(
-            "rank %d, round %d: the public copies do not track the parameters, and training may diverge: %s. Reduce "
-            "%s (it is %g, try %g), or compress less than %s.",
-            *(global_rank(transport, transport.rank), round, reason, *self._advice(), self._compressor.spec),
+            "rank %d, round %d: the public copies do not track the parameters, and training may diverge: %s. %s.",
+            *(global_rank(transport, transport.rank), round, reason, self._advice()),
         )
 
-    def _advice(self) -> tuple[str, float, float]:
-        """Return the option that most likely causes the growth, its value, and a smaller value."""
-        if self._config.outer_rate > 1:
-            return "outer_rate", self._config.outer_rate, (1 + self._config.outer_rate) / 2
-        if self._config.owner_momentum:
-            return "owner_momentum", self._config.owner_momentum, self._config.owner_momentum / 2
-        gamma = in_force(self._optimizer)[GAMMA]
-        return "gamma", gamma, gamma / 3
+    def _advice(self) -> str:
+        """Return the remedy, which starts with the option that most likely causes the growth."""
+        config = self._config
+        if config.outer_rate > 1:
+            name, value, smaller = "outer_rate", config.outer_rate, (1 + config.outer_rate) / 2
+        elif config.owner_momentum:
+            name, value, smaller = "owner_momentum", config.owner_momentum, config.owner_momentum / 2
+        elif config.momentum_pull:
+            name, value, smaller = "momentum_pull", config.momentum_pull, 0.0
+        elif self._has_gamma:
+            gamma = in_force(self._optimizer)[GAMMA]
+            name, value, smaller = "gamma", gamma, gamma / 3
+        else:
+            return f"Compress less than {self._compressor.spec}"
+        return f"Reduce {name} (it is {value:g}, try {smaller:g}), or compress less than {self._compressor.spec}"
 
 
 def found_nonfinite(stats: RoundStats) -> bool:

@@ -10,6 +10,7 @@ import torch
 
 from decent_opt import CPDSGDM, PDSGDM, ConfigError, DecentConfig, Decentralized
 from decent_opt.testing import run_ranks
+from decent_opt.theory.step_size import GrowthGuard
 
 OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
     "adamw": torch.optim.AdamW,
@@ -120,6 +121,22 @@ def bits_sent(rank, options):
         weight.grad = torch.full_like(weight, rank + 1.0)
         optimizer.step()
     return 8 * optimizer.monitor.totals["gossip"].bytes_sent / (4 * weight.numel())
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ({}, "Reduce momentum_pull (it is 0.4, try 0), or compress less than sign"),
+        ({"momentum_pull": 0.0}, "it grows. Compress less than sign"),
+        ({"algorithm": "onebit", "owner_momentum": 0.6}, "Reduce owner_momentum (it is 0.6, try 0.3), or"),
+        ({"algorithm": "cpd", "period": 1, "gamma": 0.6}, "Reduce gamma (it is 0.6, try 0.2), or"),
+    ],
+    ids=str,
+)
+def test_the_divergence_warning_names_an_option_of_the_method(options, advice, monkeypatch, caplog):
+    monkeypatch.setattr(GrowthGuard, "update", lambda *_: "it grows")
+    run_ranks(bits_sent, 2, "loopback", (options,))
+    assert [advice in message for message in caplog.messages if "do not track" in message] == [True, True]
 
 
 def period_warnings(caplog):

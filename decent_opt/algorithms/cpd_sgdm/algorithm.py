@@ -60,7 +60,7 @@ class CPDSGDMAlgorithm(Algorithm):
         super().__init__(replica, setup, monitor, non_optimized)
         self._buckets = ModelBuckets(replica, self.compressor, self.config.dense, self.bucket_bytes, self.state_keys)
         self._copies = ReferenceCopies(replica, self.config, self.transports)
-        self._errors = ErrorMonitor(replica, self.config, self.compressor)
+        self._errors = ErrorMonitor(replica, self.config, self.compressor, has_gamma=True)
         self._tuner = GammaTuner(self.optimizer, self.compressor)
         if self.transport.size > 1:
             compile_kernels(self.compressor, replica.device)

@@ -117,7 +117,7 @@ class OneBitSync(Algorithm):
     ) -> None:
         super().__init__(replica, setup, monitor, non_optimized)
         self._copies = ReferenceCopies(replica, self.config, self.transports)
-        self._errors = ErrorMonitor(replica, self.config, self.compressor)
+        self._errors = ErrorMonitor(replica, self.config, self.compressor, has_gamma=False)
         self._jumps = JumpDetector(replica)
         self._rare_rows = RareRowFinder(replica)
         self.second_moment: SecondMomentEstimator | None = None
