@@ -26,8 +26,8 @@ def make_setup(replica: Replica, requested: DecentConfig, transports: Transports
     """
     if requested.algorithm == "allreduce":
         raise ConfigError(
-            'algorithm must be "pd" or "cpd" for a hook that runs rounds, such as gossip_hook, got "allreduce". '
-            "Register quantized_hook with a QuantizedState, or call decentralize()."
+            'algorithm must be "onebit", "pd" or "cpd" for a hook that runs rounds, such as gossip_hook, got '
+            '"allreduce". Register quantized_hook with a QuantizedState, or call decentralize().'
         )
     preset = preset_of(requested, replica)
     if preset is None and not has_exchange_options(requested):

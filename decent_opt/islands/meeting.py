@@ -206,7 +206,7 @@ def check(address: str, config: DecentConfig, several: bool) -> None:
     read_address(address)
     if config.algorithm == "allreduce":
         raise ConfigError(
-            'algorithm must be "pd" or "cpd" with meet, got "allreduce", which needs a fixed set of workers. '
+            'algorithm must be "onebit", "pd" or "cpd" with meet, got "allreduce", which needs a fixed set of workers. '
             "Remove algorithm and bits."
         )
     if not isinstance(config.topology, str):
