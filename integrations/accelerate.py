@@ -60,7 +60,7 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
         config: The options, as for `Decentralized`. Defaults to the environment variable DECENT_OPT_CONFIG.
 
     Raises:
-        ConfigError: If a setting is not supported. The message names an alternative, and docs/accelerate.md lists them.
+        ConfigError: If a setting is not supported. The message names an alternative, and docs/support.md lists them.
         ConfigError, Disagreement: See `Decentralized`.
     """
     refuse_to_meet("Accelerate")

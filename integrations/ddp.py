@@ -101,7 +101,7 @@ def decentralize(
             `hosts.intra_node`, where it keeps averaging gradients at every step. See `communication.hosts`.
         meet: For elastic training, the "host:port" of any machine in the run. If the address is this machine's own and
             no run is listening there, this machine starts the run. Defaults to the environment variable
-            DECENT_OPT_MEET. See docs/machines.md.
+            DECENT_OPT_MEET. See docs/elastic.md.
         choose_method, config, options: As in `Decentralized`. `process_group` defaults to the DDP model's group, and
             `timeout` to that group's timeout.
 

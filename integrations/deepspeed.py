@@ -74,7 +74,7 @@ def initialize(
     Args:
         mpu: None or, with ZeRO stages 1 to 3, the result of `shard_groups` if you created the groups beforehand.
         meet: The rendezvous address for elastic training, in which all ranks of this job form one island; see
-            `docs/machines.md`. `engine.decent` is then the `Decentralized` optimizer. Defaults to the environment
+            `docs/elastic.md`. `engine.decent` is then the `Decentralized` optimizer. Defaults to the environment
             variable `DECENT_OPT_MEET`.
         others: As in DeepSpeed. In stages 1 to 3, `train_batch_size` is the batch size of one shard group.
 

@@ -14,7 +14,7 @@ same shard in the other replicas:
   that share the DTensors' memory.
 
 With `meet="10.0.0.5:29700"` instead of a mesh, the ranks of this machine hold one replica, and other machines can join:
-see docs/machines.md.
+see docs/elastic.md.
 """
 
 from __future__ import annotations

@@ -214,7 +214,7 @@ def make_optimizer(settings: Settings, replica: nn.Module, sinks: Sequence[Any] 
     if settings.warmup_steps or method_of(settings) in GOSSIP:
         options["warmup_steps"] = settings.warmup_steps
     if method_of(settings) in GOSSIP and settings.optimizer == "adamw":
-        # Gossip needs a corrected second moment, except for fine-tuning: docs/local_adamw.md.
+        # Gossip needs a corrected second moment, except for fine-tuning: docs/papers.md.
         options.setdefault("outer_momentum", 0.0)
         options |= {"second_moment": "local"} if settings.model else {}
         return decentralize(replica, LocalAdamW(parameters, **base, **options))

@@ -142,7 +142,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
 
 
 def make_optimizer(settings: Settings, model: nn.Module, gossips: bool) -> torch.optim.Optimizer:
-    """Create AdamW, or `LocalAdamW` for pd and cpd, which need a corrected second moment: docs/local_adamw.md."""
+    """Create AdamW, or `LocalAdamW` for pd and cpd, which need a corrected second moment: docs/papers.md."""
     adamw: dict[str, Any] = {"lr": settings.lr, "weight_decay": settings.weight_decay}
     if not gossips or method_of(settings) not in GOSSIP:
         return torch.optim.AdamW(model.parameters(), **adamw)

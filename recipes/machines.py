@@ -2,7 +2,7 @@
 
     python machines.py --meet 127.0.0.1:29700    # in two terminals; across machines, also set DECENT_OPT_SECRET
 
-All machines share one step counter, so a new one continues from the current step. See docs/machines.md.
+All machines share one step counter, so a new one continues from the current step. See docs/elastic.md.
 """
 
 from dataclasses import dataclass

@@ -33,7 +33,7 @@ INSIDE = {"nvlink": 235e9, "pcie": LINK_SHARE * ONE_MACHINE / 8}
 RDMA_FROM = 100e9
 LATENCIES = {"rdma": 1e-5, "tcp": 5e-4}
 
-# What `decentralize` needs besides the options when hosts are the workers: docs/ddp.md, docs/fsdp.md.
+# What `decentralize` needs besides the options when hosts are the workers: docs/ddp.md, docs/sharding.md.
 LAYOUT_ARGUMENTS = {"ranks": [], "hosts": ["hosts=hosts"], "shards": ["mesh=mesh"]}
 
 MODEL = "Model and training"

@@ -59,4 +59,4 @@ def setup(method: Method) -> str:
     sharding = "Your script must use FSDP2 or ZeRO-3; the launcher keeps the shards inside each host."
     if method.quantized:
         return sharding
-    return f"{sharding} A plain FSDP2 script (no Trainer or Accelerate) calls `decentralize` instead: docs/fsdp.md."
+    return f"{sharding} A plain FSDP2 script (no Trainer or Accelerate) calls `decentralize` instead: docs/sharding.md."

@@ -1,4 +1,4 @@
-"""Elastic training: machines (islands) can join, leave or fail during a run. See `docs/machines.md`.
+"""Elastic training: machines (islands) can join, leave or fail during a run. See `docs/elastic.md`.
 
 optimizer = decentralize(model, optimizer, meet="10.0.0.5:29700")     # from decent_opt.integrations.ddp
 hand_over(optimizer, scheduler=scheduler, sampler=sampler)            # a joiner loads the members' state

@@ -298,7 +298,7 @@ class LocalAdamW(Decentralized):
     def _resolve(self, config: Source, options: dict[str, Any]) -> DecentConfig | ConfigError:
         resolved = resolve(config, options)
         if isinstance(resolved, ConfigError) or resolved.algorithm != "pd":
-            # Compressed rounds get no outer momentum by default: it acts like a larger gamma (docs/compression.md).
+            # Compressed rounds get no outer momentum by default: it acts like a larger gamma (docs/papers.md).
             return resolved
         return resolve(config, options, {"outer_momentum": _DEFAULT_OUTER_MOMENTUM})
 

@@ -35,7 +35,7 @@ PERIODS = (4, 8, 16, 32, 64, 128, 256)
 PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
 SLOW_FROM = 8  # with fewer parts, outer momentum gives a higher final loss than the default
 
-# The fraction of steps spent in warm-up when AdamW pretrains or fine-tunes a model (docs/local_adamw.md).
+# The fraction of steps spent in warm-up when AdamW pretrains or fine-tunes a model (docs/papers.md).
 WARMUP, WARMUP_PRETRAINED = 0.3, 0.2
 
 ONE_PEER = "one-peer-exponential"

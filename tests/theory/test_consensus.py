@@ -151,7 +151,7 @@ def test_top_tenth_beyond_the_edge_falls_for_hundreds_of_rounds_and_then_explode
 )
 @pytest.mark.long
 def test_the_edges_that_the_manual_names(name: str, stable: float, diverges: float | None) -> None:
-    """docs/compression.md: largest stable gammas, and some that are too large with an outer momentum of 0.5."""
+    """docs/papers.md: largest stable gammas, and some that are too large with an outer momentum of 0.5."""
 
     def growth(gamma: float, outer: float) -> float:
         twin, errors = gossip(OPERATORS[name], gamma, "paper", 400, outer=outer), []
