@@ -13,8 +13,8 @@ residual holds gradients rather than updates, so the part that is held back is a
 The codec is in `decent_opt/algorithms/gradient_allreduce/all_gather.py`.
 
 Messages are exchanged by all-gather, so each worker sends n - 1 of them. This is less traffic than DDP's all-reduce
-only while n times the bits per element is below about 64. To reduce traffic at any n, exchange parameters instead
-(`decentralize`).
+only while n times the bits per element is below about 64. To reduce traffic at any n, use the quantized all-reduce
+(`quantized_hook`) or the 1-bit sync (`decentralize`).
 """
 
 # Do not add `from __future__ import annotations`: register_comm_hook compares the hook's annotations with classes.

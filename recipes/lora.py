@@ -53,7 +53,7 @@ class Arguments(DecentTrainingArguments):  # (*) instead of TrainingArguments
     report_to: str = "none"
     # Without use_cpu, each process would train alone on a machine without GPUs.
     use_cpu: bool = not torch.cuda.is_available()
-    # With True, the plain Trainer multiplies the logged evaluation loss by the world size. DecentTrainer sets False.
+    # With True, the plain Trainer multiplies the logged evaluation loss by the world size.
     average_tokens_across_devices: bool = False
 
 

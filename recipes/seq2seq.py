@@ -69,7 +69,7 @@ class Arguments(DecentArguments, Seq2SeqTrainingArguments):  # (*) adds --decent
     report_to: str = "none"
     # Without use_cpu, each process would train alone on a machine without GPUs.
     use_cpu: bool = not torch.cuda.is_available()
-    # With True, the plain Trainer multiplies the logged evaluation loss by the world size. The mixin sets False.
+    # With True, the plain Trainer multiplies the logged evaluation loss by the world size.
     average_tokens_across_devices: bool = False
 
 

@@ -8,7 +8,7 @@
 once. All ranks of a host compute the same messages. The first rank exchanges the first message with its counterparts on
 the other hosts, the second rank the second message, and so on, which uses all network interfaces. Each rank forwards
 what it receives to the other ranks of its host through shared memory (`host_broadcast.py`), so they stay
-bit-identical, and each of them can save a checkpoint alone.
+bit-identical. Each rank's optimizer state is complete, except with `shard_state`, where every rank must save its part.
 """
 
 from __future__ import annotations

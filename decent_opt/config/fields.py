@@ -228,7 +228,7 @@ class DecentConfig(BaseModel):
     """With a global model, the number of initial rounds that block instead of overlapping with compute.
 
     None means 64. With Adam, `momentum_pull` and more than 8 workers, it means the square of the number of workers, up
-    to 256.
+    to 256. The default preset for SGD with momentum sets it to 0.
     """
 
     algorithm: Literal["pd", "cpd", "allreduce", "onebit"] = "pd"
@@ -333,8 +333,9 @@ class DecentConfig(BaseModel):
     host_size: Annotated[int, Field(ge=1, le=MOST)] | Literal["auto"] | None = None
     """The number of consecutive ranks that average their gradients and act as one worker.
 
-    It applies to the Trainer, Accelerate and `decent_opt.run` with DDP. "auto" groups the ranks of each host. With None
-    or 1, each rank is a worker.
+    "auto" groups the ranks of each host, and 1 makes each rank a worker. For the quantized all-reduce, None means
+    "auto". For the other methods, None means 1, and the option applies to the Trainer, Accelerate and `decent_opt.run`
+    with DDP.
     """
 
     shard_state: bool = False
@@ -344,9 +345,10 @@ class DecentConfig(BaseModel):
     """
 
     shard_group_size: int | None = Field(default=None, ge=1, le=MOST)
-    """For DeepSpeed with ZeRO stages 1 to 3, the number of consecutive ranks that together hold one replica.
+    """With ZeRO stages 1 to 3 or FSDP2, the number of consecutive ranks that together hold one replica.
 
-    These are the ranks of one host. Rounds run across these groups.
+    None means the ranks of each host. Compressed messages are exchanged across these groups. If you pass an FSDP2 model
+    to `decentralize`, its mesh defines the groups instead.
     """
 
     report: bool = Field(default=True, repr=False)  # ranks compare the repr, and may differ in this option

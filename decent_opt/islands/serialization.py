@@ -2,6 +2,9 @@
 
 A message is a small dict. A serialized value may also contain tuples, dicts with non-string keys, dtypes, and tensors.
 The tensors are sent separately.
+
+The exception is the state of the objects given to `hand_over`. `state.py` sends it as the output of `torch.save`, and
+reads it with `torch.load(weights_only=True)`.
 """
 
 from __future__ import annotations

@@ -199,6 +199,9 @@ class SharedCompression(GradientCompression):
     process sets. Sparse gradients take Horovod's own path, uncompressed. A gradient that is sent uncompressed is
     bit-identical to that of `hvd.Compression.none`. Horovod cannot sum bfloat16, so such gradients are sent in float32.
 
+    Do not use `op=hvd.Min`, `hvd.Max` or `hvd.Product`, because rescaling and error feedback assume a sum. They raise
+    no error, since Horovod does not pass `op` to its compression object.
+
     The compressor must be "random-blocks" or "randk". See `GradientCompression` for the other arguments.
 
     Args:
