@@ -53,11 +53,14 @@ DDP.check()
 def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> Any:
     """Call `accelerator.prepare(*objects)` and add decent-opt's communication. The same kinds of objects are returned.
 
+    The accelerator's trackers receive the `decent/` metrics, except under DeepSpeed.
+
     Args:
         accelerator: An Accelerator with DDP, FSDP2 or DeepSpeed. With a single process, training is unchanged.
         objects: One model, its optimizer (which may be one of decent_opt's own), and any other objects to prepare, in
             any order. With `algorithm="allreduce"` there may be several models and optimizers.
-        config: The options, as for `Decentralized`. Defaults to the environment variable DECENT_OPT_CONFIG.
+        config: The options, as for `Decentralized`. Defaults to the environment variable DECENT_OPT_CONFIG. After
+            `load_state`, these options override the saved ones.
 
     Raises:
         ConfigError: If a setting is not supported. The message names an alternative, and docs/support.md lists them.

@@ -53,6 +53,15 @@ class BlockSparseState(GradientHookState):
 
     Construction is collective. If the ranks are configured differently, all of them raise an error.
 
+    A non-finite gradient never enters the estimator's state. If the step is then skipped, what the other buckets sent
+    in that step is lost.
+
+    A bucket in flight holds the messages of all workers. With `aggregation="server"`, only rank 0 holds them, and the
+    other ranks hold their own message and the sum.
+
+    All ranks must load states of the same step. On CPUs, the first backward pass checks this; on accelerators, nothing
+    does.
+
     Args:
         tau: The fraction of blocks that a worker sends, in (0, 1]. Defaults to 1 / n.
         estimator: "unbiased", "error_feedback" (which keeps one float32 copy of the parameters) or "control_variate"

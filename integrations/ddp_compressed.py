@@ -47,6 +47,12 @@ class CompressedState(GradientHookState):
 
     Construction is collective. If the ranks are configured differently, all of them raise an error.
 
+    A non-finite gradient on any worker makes its bucket NaN on all workers, and never enters the residuals. If the
+    step is then skipped, what the other buckets sent in that step is lost.
+
+    All ranks must load states of the same step. Otherwise the first backward pass raises an error on CPUs, and gives
+    NaN gradients on accelerators.
+
     Args:
         compressor: A compressor name with options, or a `Compressor`.
         error_feedback: Whether to add the compression error to the next gradient. This costs one float32 copy of the

@@ -88,6 +88,9 @@ def decentralize(
 ) -> Decentralized | list[Decentralized]:
     """Synchronize the replicas of an FSDP2 model over a slow network. Collective over all ranks.
 
+    With local steps, compressors work on each shard separately, and the distance in a record covers only this rank's
+    shards. `consensus_distance()` covers whole replicas.
+
     Args:
         model: A model after `fully_shard(..., mesh=mesh)` of its layers and of itself. It may be compiled.
         optimizer: A torch optimizer for the model's parameters, or a list of them, which are returned in the same

@@ -74,6 +74,10 @@ else:
 class DecentTrainerMixin(_Base):
     """Add decent-opt's communication to a `Trainer` or a subclass of it. It must come first in the list of bases.
 
+    With local steps, `evaluate`, `predict`, `evaluation_loop`, `prediction_loop`, `save_model` and `_save_checkpoint`
+    see the workers' average, even if a subclass overrides them. A checkpoint holds that average as its model, and each
+    worker's optimizer state in `decent_opt/rank-r-of-n` or in DeepSpeed's folders.
+
     Args:
         decent_opt: The options, in any form that the `config` argument of `Decentralized` accepts. Defaults to
             `args.decent_opt`, and then to the environment variable DECENT_OPT_CONFIG. It must not be given if the

@@ -32,6 +32,8 @@ _DTYPES = {
 def export(folder: str | os.PathLike[str], out: str | os.PathLike[str]) -> Path:
     """Write the average of the workers' models in a checkpoint to a safetensors file.
 
+    If the Trainer or Accelerate has already written the model, its files are copied without being verified.
+
     Args:
         folder: A checkpoint written by `checkpoint.save`, the Trainer or Accelerate.
         out: The output folder, which is created if needed. Its file names are those that Hugging Face's tools expect.

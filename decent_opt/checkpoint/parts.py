@@ -50,6 +50,9 @@ def save(
 
     If the disk is full, this logs a warning and returns, so that training continues. Earlier checkpoints are kept.
 
+    With `hosts=`, the ranks of a host must call this together. They hold one replica, so if you write your own files
+    instead, they must all load the same one, except for their parts of the optimizer state with `shard_state`.
+
     Args:
         folder: The folder of the checkpoint. Each save needs a new one.
         model: The model whose parameters and buffers are saved. A DDP or compiled model is unwrapped.

@@ -279,6 +279,9 @@ class DecentConfig(BaseModel):
     mean is meaningless (masks, unit vectors). "broadcast" uses rank 0's values for all buffers. "local" does not
     synchronize them. A dict such as {"*.codes": "broadcast"} selects the rule by buffer name, and the first matching
     pattern wins; an explicit "average" there applies to any kind of buffer.
+
+    With "allreduce", DDP broadcasts buffers as usual. Those of a plain module are synchronized in `averaged()` and
+    `consensus_()`.
     """
 
     overlap_steps: int = Field(default=0, ge=0, le=MOST)
@@ -290,7 +293,8 @@ class DecentConfig(BaseModel):
     parts: int = Field(default=1, ge=1, le=MOST)
     """The number of fragments in which the model is exchanged.
 
-    The fragments are sent in turn, evenly spaced over the period. Their number must divide the period.
+    The fragments are sent in turn, evenly spaced over the period. Their number must divide the period. `global_every`
+    and `outer_momentum` count whole passes over the model, not fragments.
     """
 
     message_dtype: Literal["bfloat16", "float16"] | None = None
@@ -318,7 +322,8 @@ class DecentConfig(BaseModel):
     """What to do when a peer is lost.
 
     "raise" raises `PeerLost`. With "continue" (gloo), the surviving workers, if they are a majority, build a new graph
-    of the same name, take one exact average and continue training.
+    of the same name, take one exact average and continue training. `optimizer.rounds.transport.size` is the number of
+    survivors.
     """
 
     sync_init: bool = True
@@ -341,7 +346,8 @@ class DecentConfig(BaseModel):
     shard_state: bool = False
     """With DDP inside hosts, whether to shard the optimizer state across the ranks of a host (ZeRO 1).
 
-    Each rank then keeps the base optimizer's state and this library's state for a subset of the parameters.
+    Each rank then keeps the base optimizer's state and this library's state for a subset of the parameters. Every step
+    waits for a broadcast of the updated parameters inside the host, which sends half the bytes of DDP's all-reduce.
     """
 
     shard_group_size: int | None = Field(default=None, ge=1, le=MOST)

@@ -98,6 +98,8 @@ class Totals:
 class Monitor:
     """Keeps the latest records in memory, accumulates totals, and forwards each record to the sinks.
 
+    `averaged()` and `consensus_()` leave no record, so the totals exclude their traffic.
+
     Args:
         sinks: Callables that receive every record on the training thread. Their exceptions propagate.
         keep: The number of records to keep in memory.

@@ -51,6 +51,10 @@ class Decentralized(torch.optim.Optimizer):
     With `algorithm="allreduce"` the wrapper instead averages quantized gradients once per step, in `clip_grad_norm_` or
     else in `step`. Replicas then stay bit-identical, and `state_dict` is exactly the base optimizer's.
 
+    With local steps, Adam's first moment contains some of its worker's own noise, so its norm differs between ranks and
+    from DDP's. A worker whose `GradScaler` finds an overflow skips only its own update, but during `warmup_steps` all
+    ranks skip it. If separately wrapped optimizers share parameters, only one of them mixes those.
+
     Args:
         base: Any torch optimizer over this worker's parameters.
         model: The model that holds the parameters. If given, its buffers are synchronized at the start and averaged in

@@ -40,6 +40,9 @@ class DecentEngine(EngineExtension):
     The instance is available as `engine.decent`. Construction is collective over the workers that mix: all ranks or,
     with ZeRO, the ranks that hold the same shard.
 
+    Between rounds, a rank waits only for its shard group. The exception is that ZeRO-3 compares the order of parameters
+    across all ranks, in the first steps and whenever the model's control flow changes.
+
     Args:
         engine: the DeepSpeed engine. Its `step` is wrapped, and it gains the methods `consensus_`, `averaged` and
             `consensus_distance`.
