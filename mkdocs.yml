@@ -48,41 +48,27 @@ plugins:
 
 nav:
   - Overview: README.md
-  - Start:
-      - docs/start.md
-      - docs/allreduce.md
-      - docs/choose.md
-      - docs/slow_links.md
-      - docs/run.md
-      - docs/report.md
-      - docs/fine-tuning.md
-      - docs/recipes.md
-      - docs/clusters.md
-  - From your framework:
-      - docs/layouts.md
+  - Quickstart: docs/quickstart.md
+  - Frameworks:
       - DDP: docs/ddp.md
-      - FSDP2: docs/fsdp.md
-      - DeepSpeed: docs/deepspeed.md
-      - DeepSpeed's 1-bit Adam: docs/onebit_adam.md
-      - Accelerate: docs/accelerate.md
-      - Hugging Face Trainer: docs/trainer.md
+      - Trainer, TRL and Accelerate: docs/trainer.md
+      - FSDP2 and DeepSpeed: docs/sharding.md
       - Horovod: docs/horovod.md
-  - Look it up:
-      - docs/configuration.md
-      - docs/rounds.md
+  - Guides:
+      - Choosing a method: docs/choose.md
+      - docs/multi-node.md
       - docs/checkpoint.md
-      - docs/gpu.md
-      - docs/faults.md
-      - docs/machines.md
-      - docs/compression.md
-      - docs/compressed_gradients.md
-      - docs/extend.md
-  - Figures and theory:
-      - docs/results.md
-      - docs/adamw.md
-      - docs/local_adamw.md
+      - docs/elastic.md
+      - docs/recipes.md
+      - docs/troubleshooting.md
+  - Background:
+      - docs/how-it-works.md
       - docs/papers.md
-  - Develop:
+      - docs/benchmarks.md
+  - Options and support:
+      - docs/configuration.md
+      - docs/support.md
+  - Development:
       - docs/architecture.md
       - CONTRIBUTING.md
       - CHANGELOG.md

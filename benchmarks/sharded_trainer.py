@@ -1,7 +1,7 @@
 """Step time and final loss of one unchanged Trainer script with ZeRO-3 and FSDP2, with and without `decent-opt run`.
 
     python -m benchmarks.sharded_trainer                                two hosts of two ranks, at two bandwidths
-    python -m benchmarks.sharded_trainer --methods plain allreduce onebit --seeds 0 1 2
+    python -m benchmarks.sharded_trainer --methods allreduce onebit --seeds 0 1 2
     python -m benchmarks.sharded_trainer --shardings fsdp2 --tokens 256 --links 1000
 
 The script trains a small Llama in float32 on the bytes of a text. Each cell appends a row to
@@ -22,16 +22,18 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from pydoc_data.topics import topics
 
 from benchmarks import jsonl
 from benchmarks.cluster import Cluster, why_not
-from benchmarks.speed import LINKS, ROOT, cluster_of
+from benchmarks.speed import LINKS, ROOT, cluster_of, link_name
 
 RESULTS = jsonl.RESULTS / "sharded_trainer.jsonl"
 SCRIPT = Path(__file__).with_name("sharded_trainer_script.py")
-SHARDINGS = ("zero3", "fsdp2")
+SHARDINGS = {"zero3": "ZeRO-3", "fsdp2": "FSDP2"}
+PLAIN = "plain"
 HOSTS = 2
 RANKS_PER_HOST = 2
 LAYERS = 2
@@ -56,7 +58,7 @@ def command_of(cluster: Cluster, host: int, cell: jsonl.Row, folder: Path) -> li
     # The cluster's variables describe one rank per host, and here torchrun sets them.
     clean = ["env", "--chdir", str(folder), "-u", "RANK", "-u", "LOCAL_RANK", "-u", "WORLD_SIZE"]
     launcher = (
-        [] if cell["method"] == "plain" else [sys.executable, "-m", "decent_opt.run", "--config", cell["method"], "--"]
+        [] if cell["method"] == PLAIN else [sys.executable, "-m", "decent_opt.run", "--config", cell["method"], "--"]
     )
     torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nnodes={HOSTS}", f"--node-rank={host}"]
     torchrun += [f"--nproc-per-node={RANKS_PER_HOST}", f"--master-addr={cluster.address(0)}"]
@@ -93,27 +95,26 @@ def succeed(hosts: list[subprocess.Popen[bytes]], limit: float) -> bool:
     return all(code == 0 for code in codes)
 
 
-def comparison(rows: list[jsonl.Row], cell: jsonl.Row) -> str | None:
-    """Return one line that compares a cell with the same run without the launcher, if both were measured."""
-    ours, plain = (
-        next((row for row in rows if wanted.items() <= row.items()), None)
-        for wanted in (cell, cell | {"method": "plain"})
-    )
-    if ours is None or plain is None or ours is plain:
-        return None
-    return (
-        f"{cell['sharding']}, {cell['method']}, {cell['mbit']} Mbit/s, seed {cell['seed']}: "
-        f"a step takes {ours['seconds']:.2f} s instead of "
-        f"{plain['seconds']:.2f} s ({plain['seconds'] / ours['seconds']:.1f} times as fast) and sends "
-        f"{ours['bytes'] / 1e6:.1f} MB instead of {plain['bytes'] / 1e6:.1f} MB; the final loss is {ours['loss']:.4f} "
-        f"instead of {plain['loss']:.4f} ({ours['loss'] / plain['loss'] - 1:+.2%})"
-    )
+def table(rows: Sequence[jsonl.Row]) -> list[str]:
+    """Return the README's table for the rows of one seed. Each method is compared with the run without the launcher."""
+    links = sorted({row["mbit"] for row in rows})
+    header = ["Setup", "Final loss", "MB per step", *(f"Step, {link_name(mbit)}" for mbit in links)]
+    lines = [f"| {' | '.join(header)} |", "|---" * len(header) + "|"]
+    for sharding, method in dict.fromkeys((row["sharding"], row["method"]) for row in rows):
+        runs = [jsonl.find(rows, {"sharding": sharding, "method": method, "mbit": mbit}) for mbit in links]
+        setup = SHARDINGS[sharding] + ("" if method == PLAIN else f" with decent-opt (`{method}`)")
+        cells = [setup, f"{runs[0]['loss']:.3f}", f"{runs[0]['bytes'] / 1e6:.1f}"]
+        for run in runs:
+            plain = jsonl.find(rows, {"sharding": sharding, "method": PLAIN, "mbit": run["mbit"]})
+            cells.append(f"{run['seconds']:.2f} s ({plain['seconds'] / run['seconds']:.1f}x)")
+        lines.append(f"| {' | '.join(cells)} |")
+    return lines
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--shardings", nargs="+", choices=SHARDINGS, default=SHARDINGS)
-    parser.add_argument("--methods", nargs="+", default=["plain", "allreduce"], help="plain, or a value of --config")
+    parser.add_argument("--shardings", nargs="+", choices=SHARDINGS, default=list(SHARDINGS))
+    parser.add_argument("--methods", nargs="+", default=["allreduce"], help="values of --config")
     parser.add_argument("--links", nargs="+", type=int, choices=LINKS, default=[100, 1000], help="Mbit/s")
     parser.add_argument("--width", type=int, default=384, help="the model's hidden size")
     parser.add_argument("--tokens", type=int, default=64, help="tokens per rank and step")
@@ -133,7 +134,7 @@ def main() -> None:
         for seed in options.seeds
         for mbit in options.links
         for sharding in options.shardings
-        for method in options.methods
+        for method in (PLAIN, *options.methods)
     ]
     for cell in cells:
         if jsonl.has(options.output, cell):
@@ -146,7 +147,8 @@ def main() -> None:
         jsonl.append(options.output, cell | numbers)
         print(json.dumps(cell | numbers), flush=True)
     rows = jsonl.read(options.output)
-    print(*filter(None, (comparison(rows, cell) for cell in cells)), sep="\n")
+    for seed in options.seeds:
+        print("", *table([jsonl.find(rows, cell) for cell in cells if cell["seed"] == seed]), sep="\n")
 
 
 if __name__ == "__main__":

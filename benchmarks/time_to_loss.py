@@ -29,11 +29,12 @@ LABELS = {
     "ddp": "DDP",
     "ddp-bf16": "DDP with the bf16 hook",
     "powersgd:rank=16": "DDP with PowerSGD, rank 16",
-    "allreduce": "quantized all-reduce, 4 bits",
-    "allreduce:bits=2": "quantized all-reduce, 2 bits",
+    "powersgd:rank=32": "DDP with PowerSGD, rank 32",
+    "allreduce": "Quantized all-reduce, 4 bits",
+    "allreduce:bits=2": "Quantized all-reduce, 2 bits",
     "onebit": "1-bit sync",
 }
-LINKS = {100: "100 Mbit/s", 1000: "1 Gbit/s"}
+LINKS = {mbit: speed.link_name(mbit) for mbit in (100, 1000)}
 TASK = "scratch"
 TOLERANCE = 0.005
 JOB = {"model": "gpt", "hosts": real_models.TASKS[TASK].workers, "optimizer": "adamw", "compute": 0.25}
@@ -108,39 +109,29 @@ def target_loss(results: Results) -> float:
     return final_loss(results, "ddp") * (1 + TOLERANCE)
 
 
-def summary_table(results: Results) -> list[str]:
-    """Return a Markdown table of the final losses, and of the times to the target with their speed-ups over DDP."""
-    rows = [["method", "final loss vs. DDP", *(f"time at {link}" for link in LINKS.values())]]
+def table(results: Results) -> list[str]:
+    """Return the README's table: final losses, step times, and times to the target with their speedups over DDP."""
+    links = LINKS.values()
+    header = ["Method", "Final loss vs. DDP", "MB per step"]
+    header += [f"Step, {link}" for link in links] + [f"Time to DDP's loss, {link}" for link in links]
+    lines = [f"| {' | '.join(header)} |", "|---" * len(header) + "|"]
     times = {key: time_to(target_loss(results), result.curve) for key, result in results.items()}
     for method, label in LABELS.items():
         gap = final_loss(results, method) / final_loss(results, "ddp") - 1
-        row = [label, "" if method == "ddp" else f"{100 * gap:+.2f} %"]
+        sent = results[method, min(LINKS)].bytes_per_step
+        cells = [label, "" if method == "ddp" else f"{gap:+.2%}", f"{sent / 1e6:.1f}"]
+        cells += [f"{results[method, mbit].step_seconds:.2f} s" for mbit in LINKS]
         for mbit in LINKS:
             seconds = times[method, mbit]
             baseline = times["ddp", mbit]
-            row.append(f"{seconds:.0f} s ({baseline / seconds:.1f}x)" if seconds and baseline else "not reached")
-        rows.append(row)
-    return markdown(rows)
-
-
-def step_table(results: Results) -> list[str]:
-    """Return a Markdown table of the traffic and the step times."""
-    rows = [["method", "MB per host and step", *(f"step at {link}" for link in LINKS.values())]]
-    for method, label in LABELS.items():
-        sent = results[method, min(LINKS)].bytes_per_step
-        rows.append([label, f"{sent / 1e6:.1f}", *(f"{results[method, mbit].step_seconds:.2f} s" for mbit in LINKS)])
-    return markdown(rows)
-
-
-def markdown(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Return the lines of a table whose first row is the header."""
-    header, *body = (f"| {' | '.join(row)} |" for row in rows)
-    return [header, "|---" * len(rows[0]) + "|", *body]
+            cells.append(f"{seconds:.0f} s ({baseline / seconds:.1f}x)" if seconds and baseline else "not reached")
+        lines.append(f"| {' | '.join(cells)} |")
+    return lines
 
 
 def draw(results: Results, path: Path) -> None:
     """Plot the loss over time, with one panel for each link."""
-    figure = Figure(figsize=(9.5, 4.2), layout="constrained")
+    figure = Figure(figsize=(10.5, 4.2), layout="constrained")
     panels = figure.subplots(1, len(LINKS), sharey=True)
     for axes, (mbit, link) in zip(panels, LINKS.items(), strict=True):
         for (method, label), color in zip(LABELS.items(), COLOURS, strict=False):
@@ -149,12 +140,12 @@ def draw(results: Results, path: Path) -> None:
             axes.plot(
                 [seconds / 60 for seconds, _ in points], [loss for _, loss in points], style, c=color, label=label
             )
-        axes.axhline(target_loss(results), c="#666666", ls=":", lw=1, label="target: DDP's final loss + 0.5 %")
+        axes.axhline(target_loss(results), c="#666666", ls=":", lw=1, label="target: DDP's final loss + 0.5%")
         axes.set(title=f"{link} between {JOB['hosts']} hosts", xlabel="training time (minutes)", xlim=0)
         axes.grid(color="#dddddd", linewidth=0.6)
         axes.spines[["top", "right"]].set_visible(False)
     panels[0].set_ylabel("validation loss")
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False)
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False)
     figure.savefig(path, metadata={"Date": None})
 
 
@@ -169,7 +160,7 @@ def main() -> None:
     results = combine(jsonl.read(losses), jsonl.read(speeds))
     picture = folder / "time_to_loss.svg"
     draw(results, picture)
-    print(*summary_table(results), "", *step_table(results), "", picture, sep="\n")
+    print(*table(results), "", picture, sep="\n")
 
 
 if __name__ == "__main__":

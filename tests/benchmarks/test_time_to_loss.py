@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import time_to_loss
+from benchmarks import jsonl, sharded_trainer, time_to_loss
 from benchmarks.time_to_loss import LABELS, LINKS, elapsed, speed_cells, time_to
 
 
@@ -31,12 +31,18 @@ def test_tables_and_plot(tmp_path: Path) -> None:
         for cell in speed_cells(method, mbit)
     ]
     results = time_to_loss.combine(losses, speeds)
-    summary = time_to_loss.summary_table(results)
-    assert "| DDP |  | 396 s (1.0x) | 40 s (1.0x) |" in summary  # The target of 2.01 is reached at step 99.
-    assert "| 1-bit sync | +0.00 % | 99 s (4.0x) | 10 s (4.0x) |" in summary
-    assert "| DDP with PowerSGD, rank 16 | +5.00 % | not reached | not reached |" in summary
-    assert "| DDP | 2.0 | 4.00 s | 0.40 s |" in time_to_loss.step_table(results)
+    table = time_to_loss.table(results)
+    assert "| DDP |  | 2.0 | 4.00 s | 0.40 s | 396 s (1.0x) | 40 s (1.0x) |" in table  # 2.01 is reached at step 99.
+    assert "| 1-bit sync | +0.00% | 2.0 | 1.00 s | 0.10 s | 99 s (4.0x) | 10 s (4.0x) |" in table
+    assert "| DDP with PowerSGD, rank 16 | +5.00% | 2.0 | 1.00 s | 0.10 s | not reached | not reached |" in table
     time_to_loss.draw(results, tmp_path / "plot.svg")
     assert "1-bit sync" in (tmp_path / "plot.svg").read_text("utf-8")
     with pytest.raises(LookupError, match="no result is stored"):
         time_to_loss.combine(losses, speeds[1:])
+
+
+def test_the_readme_shows_the_stored_results() -> None:
+    readme = (jsonl.RESULTS.parents[1] / "README.md").read_text("utf-8")
+    losses, speeds = (jsonl.read(jsonl.RESULTS / f"{name}.jsonl") for name in ("real_models", "time_to_loss"))
+    assert "\n".join(time_to_loss.table(time_to_loss.combine(losses, speeds))) in readme
+    assert "\n".join(sharded_trainer.table(jsonl.read(sharded_trainer.RESULTS))) in readme

@@ -34,7 +34,7 @@ from decent_opt.run import read_arguments
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face import side
 from tests.integrations.small_ddp import batch
-from tests.integrations.test_readme import WithLoss
+from tests.integrations.test_ddp_docs import WithLoss
 from tests.recipes.test_catalogue import read_flags
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -79,7 +79,7 @@ ELSEWHERE = {
     'meet="10.0.0.5:29700"': "needs a machine with that address; tests/islands",
     "import HfArgumentParser": "tests/integrations/test_trainer.py",
     "fully_shard(": "tests/integrations/test_fsdp.py",
-    "+ optimizer = decentralize(model, optimizer)": "tests/integrations/test_readme.py",
+    "+ optimizer = decentralize(model, optimizer)": "tests/integrations/test_ddp_docs.py",
 }
 # What stands in a block -> what stands there in the test.
 HERE_IT_IS = {
@@ -222,12 +222,7 @@ def test_the_page_of_options_has_them_all() -> None:
 
 # -- commands ------------------------------------------------------------------------------------------------------
 
-COMMANDS = [
-    (block.place, line)
-    for block in BLOCKS
-    if not block.language and block.page != "architecture.md"  # its blocks are drawings
-    for line in block.text.splitlines()
-]
+COMMANDS = [(block.place, line) for block in BLOCKS if not block.language for line in block.text.splitlines()]
 
 
 @pytest.mark.parametrize(("place", "line"), COMMANDS, ids=lambda text: text[:60])
@@ -260,10 +255,7 @@ def test_a_command_exists_and_takes_these_flags(
         (tmp_path / "run.yaml").unlink() if "--write" in rest else None
         # These need a running job, minutes, a checkpoint and a GPU.
         if rest[0] in ("status", "reproduce", "checkpoint") or rest == ["doctor", "--gpu"]:
-            command = typer.main.get_command(app)
-            while hasattr(command, "commands"):
-                command = command.commands[rest.pop(0)]
-            command.make_context(command.name, rest)
+            parse_command(rest)
             return
         result = CliRunner().invoke(app, rest)
         assert result.exit_code == 0, result.output
@@ -272,6 +264,14 @@ def test_a_command_exists_and_takes_these_flags(
     else:
         assert program in ("torchrun", "deepspeed", "accelerate", "horovodrun", "bash", "python", "sbatch", "srun")
         started(program, rest)
+
+
+def parse_command(words: list[str]) -> None:
+    """Parse the arguments of a `decent-opt` subcommand without running it."""
+    command = typer.main.get_command(app)
+    while hasattr(command, "commands"):
+        command = command.commands[words.pop(0)]
+    command.make_context(command.name, words)
 
 
 def started(launcher: str, words: list[str]) -> None:
@@ -292,6 +292,9 @@ def started(launcher: str, words: list[str]) -> None:
                 import_module(module).main()
             parse.call_args.args[0].parse_args(flags)
             return
+        if module == "decent_opt.cli":
+            parse_command(flags)
+            return
         assert module == "decent_opt.probe" and find_spec(module)
         probe = typer.Typer()
         probe.command()(import_module(module).main)
@@ -310,8 +313,8 @@ def started(launcher: str, words: list[str]) -> None:
 # -- messages ------------------------------------------------------------------------------------------------------
 
 
-def test_the_page_of_faults_explains_messages_that_there_are() -> None:
-    page = (ROOT / "docs" / "faults.md").read_text("utf-8").partition("\n\n## How long")[0]
+def test_troubleshooting_quotes_existing_messages() -> None:
+    page = (ROOT / "docs" / "troubleshooting.md").read_text("utf-8").partition("\n\n## The launcher")[0]
     ours = [re.findall("`([^`]+)`", line)[0] for line in page.splitlines() if line.startswith("| `")]
     sources = [path for folder in ("decent_opt", "integrations") for path in ROOT.glob(f"{folder}/**/*.py")]
     texts = [node.value for path in sources for node in ast.walk(ast.parse(path.read_text("utf-8")))

@@ -20,7 +20,8 @@ METHODS = {"DDP": "ddp", "PD, ring, p=8": "pd", "CPD sign, ring, p=8": "cpd", "o
 @pytest.mark.parametrize(("task", "recipe"), [("text", text_classification), ("images", image_classification)])
 def test_the_tables_follow_from_runs_of_the_defaults(task: str, recipe: ModuleType) -> None:
     runs = json.loads((ROOT / "benchmarks" / "results" / f"fine_tuning_{task}.json").read_text("utf-8"))
-    table = (ROOT / "docs" / "results.md").read_text("utf-8").partition(f"`python benchmarks/fine_tuning.py {task}`")[2]
+    page = (ROOT / "docs" / "benchmarks.md").read_text("utf-8")
+    table = page.partition(f"`python benchmarks/fine_tuning.py {task}`")[2]
     lines = [line for line in table.splitlines() if line.startswith("|")][2:6]
     accuracies = {name: [run["accuracy"] for run in runs if run["method"] == name] for name in METHODS}
     for line, (name, method) in zip(lines, METHODS.items(), strict=True):
@@ -32,7 +33,7 @@ def test_the_tables_follow_from_runs_of_the_defaults(task: str, recipe: ModuleTy
         measured = {(run["name"], run["steps"], run["warmup_steps"]) for run in mine}
         assert measured == {(recipe.name_of(settings), settings.steps, warmup)}
 
-        assert f"| {100 * statistics.mean(accuracies[name]):.2f} % |" in line
+        assert f"| {100 * statistics.mean(accuracies[name]):.2f}% |" in line
         assert f"| {statistics.mean(run['loss'] for run in mine):.3f} |" in line
         megabytes = mine[0]["bytes_after_warmup"] / 1e6
         assert f"| {megabytes:.{int(0 < megabytes < 10)}f} " in line

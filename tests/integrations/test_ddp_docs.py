@@ -1,4 +1,4 @@
-"""README.md: its first diff is a program, and sends what its comments say."""
+"""The diff in docs/ddp.md runs before and after the change, and sends one bit per parameter at every step."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from decent_opt.testing import RankPool
 from tests.integrations.hugging_face import DOCS, side
 from tests.integrations.small_ddp import batch, flat, net
 
-README = (DOCS.parent / "README.md").read_text("utf-8")
+PAGE = (DOCS / "ddp.md").read_text("utf-8")
 STEPS = 12
 
 
@@ -32,7 +32,7 @@ class WithLoss(nn.Module):
 
 def follow(rank: int, sign: str) -> tuple[Tensor, list[int]]:
     """Run the program before ("-") or after ("+") the diff: what it evaluates, and the bytes of each round."""
-    (diff, *_) = re.findall(r"```diff\n(.*?)```", README, re.DOTALL)
+    (diff, *_) = re.findall(r"```diff\n(.*?)```", PAGE, re.DOTALL)
     evaluated: list[Tensor] = []
     scope: dict[str, Any] = {
         "torch": torch,
