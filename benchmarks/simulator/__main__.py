@@ -20,10 +20,10 @@ import torch
 from rich.console import Console
 
 from benchmarks import jsonl
+from benchmarks.methods import option
 from benchmarks.simulator import allreduce, ours, rivals
 from benchmarks.simulator.local import Workers
 from benchmarks.simulator.task import Task
-from benchmarks.studies import number
 from benchmarks.workers import DDP, Case, rate, table
 
 RESULTS = jsonl.RESULTS / "simulator.jsonl"
@@ -47,7 +47,7 @@ def make(case: Case, start: torch.Tensor) -> Workers:
     name, _, text = case.options.partition(":")
     if name == DDP:
         return Workers(start, 1, case.optimizer)
-    options = {key: number(value) for key, value in (pair.split("=") for pair in text.split(",") if pair)}
+    options = dict(option(pair) for pair in text.split(",") if pair)
     kind = ours.Drifting if (name, case.optimizer) == ("default", "sgd") else METHODS[name]
     return kind(start, case.workers, case.optimizer, **options)
 

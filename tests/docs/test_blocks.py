@@ -1,4 +1,7 @@
-"""Every block of code and every command in the README and the manual runs here, or is listed with the reason."""
+"""Run every code block of the README and the manual, or name the test that does, and check every command.
+
+Commands that start training are only parsed here. test_commands.py and tests/recipes run those for a single host.
+"""
 
 from __future__ import annotations
 
