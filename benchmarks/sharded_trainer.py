@@ -32,7 +32,7 @@ from benchmarks.speed import LINKS, ROOT, cluster_of, link_name
 
 RESULTS = jsonl.RESULTS / "sharded_trainer.jsonl"
 SCRIPT = Path(__file__).with_name("sharded_trainer_script.py")
-SHARDINGS = {"zero3": "ZeRO-3", "fsdp2": "FSDP2"}
+SHARDINGS = {"zero3": "ZeRO-3", "fsdp2": "FSDP2", "hsdp": "HSDP"}
 PLAIN = "plain"
 HOSTS = 2
 RANKS_PER_HOST = 2
@@ -132,8 +132,8 @@ def main() -> None:
     cells = [
         {"sharding": sharding, "method": method, "mbit": mbit, **shared, "seed": seed}
         for seed in options.seeds
-        for mbit in options.links
         for sharding in options.shardings
+        for mbit in options.links
         for method in (PLAIN, *options.methods)
     ]
     for cell in cells:

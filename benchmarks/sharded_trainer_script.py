@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from accelerate import DistributedType, PartialState
+from accelerate import DistributedType, ParallelismConfig, PartialState
 from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
 EVAL_ROWS = 256
@@ -34,6 +34,12 @@ ZERO3 = {
 SHARDINGS: dict[str, dict[str, Any]] = {
     "zero3": {"deepspeed": ZERO3},
     "fsdp2": {"fsdp": True, "fsdp_config": {"version": 2}},
+    # Sharding inside each host without compression, which separates the two sources of the launcher's speedup.
+    "hsdp": {
+        "fsdp": True,
+        "fsdp_config": {"version": 2},
+        "parallelism_config": ParallelismConfig(dp_replicate_size=2, dp_shard_size=2),
+    },
 }
 
 
