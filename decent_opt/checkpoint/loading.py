@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 from pathlib import Path
@@ -22,6 +23,7 @@ from decent_opt.checkpoint.resized import resized
 from decent_opt.checkpoint.source import Source, first_there, goes_on, saved_replicas, share_of
 from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
+from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
@@ -29,6 +31,20 @@ from decent_opt.state.param_groups import SHARD, STEP
 from decent_opt.worker.allreduce import AllReduceWorker
 
 logger = logging.getLogger(__name__)
+
+# The options that determine what is sent, and that the optimizer's parameter groups do not restore.
+METHOD_OPTIONS = (
+    "algorithm",
+    "bits",
+    "compressor",
+    "message_dtype",
+    "order",
+    "outer_rate",
+    "overlap_steps",
+    "owner_momentum",
+    "parts",
+    "topology",
+)
 
 
 def load(
@@ -82,7 +98,29 @@ def load(
                 hook.load_state_dict(state["hook"])
     finally:
         transport.close()
+    if isinstance(optimizer, Decentralized):
+        config = optimizer.rounds.config  # On every rank, because the first access connects.
+        if transport.rank == 0:
+            _warn_of_changed_options(folder, json.loads(found.about.options), config)
     return state["extra"]
+
+
+def _warn_of_changed_options(folder: str | os.PathLike[str], saved: dict[str, Any], config: DecentConfig) -> None:
+    """Warn if the resumed run communicates differently from the saved one.
+
+    The optimizer's state restores the default method, but not options that the user had set explicitly.
+    """
+    current = {name: field.default for name, field in DecentConfig.model_fields.items()}
+    current |= json.loads(json.dumps(config.to_dict(), default=repr))
+    changed = [name for name in METHOD_OPTIONS if name in saved and saved[name] != current[name]]
+    if changed:
+        logger.warning(
+            "The checkpoint %r was saved with %s, but this run continues with %s. To resume it unchanged, pass the "
+            "options that it was started with.",
+            os.fspath(folder),
+            ", ".join(f"{name}={saved[name]!r}" for name in changed),
+            ", ".join(f"{name}={current[name]!r}" for name in changed),
+        )
 
 
 def _read(
