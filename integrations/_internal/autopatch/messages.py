@@ -59,7 +59,7 @@ def describe_method(config: DecentConfig) -> str:
     """Return what the ranks do under these options, as the predicate of a sentence."""
     if config.algorithm == "allreduce":
         method = f"average their gradients with the {config.bits}-bit all-reduce"
-    elif not has_exchange_options(config) and config.sync_init:
+    elif str(config.topology) == "common" or (not has_exchange_options(config) and config.sync_init):
         method = "exchange parameter updates with the 1-bit sync"
     elif config.algorithm == "cpd":
         method = "exchange compressed parameter updates (CPD-SGDM)"

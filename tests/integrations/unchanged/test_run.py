@@ -356,6 +356,10 @@ def test_srun_says_what_torchrun_would(hosts: str, tasks: str, first: str, here:
         ({"period": "auto"}, "exchange parameter updates with the 1-bit sync, with period=auto"),
         ({"period": 8}, "exchange uncompressed parameters (PD-SGDM), with period=8"),
         ({"algorithm": "cpd"}, "exchange compressed parameter updates (CPD-SGDM)"),
+        (
+            {"algorithm": "cpd", "topology": "common"},
+            "exchange parameter updates with the 1-bit sync, with topology=common",
+        ),
     ],
 )
 def test_the_options_select_the_method(config: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch) -> None:
