@@ -27,18 +27,25 @@ SPARSE = json.dumps(dict(SPARSE_EXCHANGE))
 """The preset that earlier releases used on slow links. Their saved runs continue with it."""
 
 
+def uses_presets(config: DecentConfig, replica: Replica) -> bool:
+    """Return whether the run takes its method from a preset: the default one, or that of a loaded state."""
+    # Reference copies need equal parameters at the start, and weight-like optimizer state has no such copies.
+    return config.sync_init and not has_exchange_options(config) and not replica.weight_like
+
+
 def preset_of(config: DecentConfig, replica: Replica) -> str | None:
     """Return the preset of a run, or None if its options choose the method.
 
-    A loaded state names its own preset. A state without that entry predates presets, when the default was PD-SGDM on
-    a ring with a period of 8, and gets None.
+    A loaded state names its own preset. A state without one was saved with explicit options, or predates presets, when
+    the default was PD-SGDM on a ring with a period of 8. It gets None, unless `algorithm="onebit"` asks for a preset.
     """
     group = replica.optimizer.param_groups[0]
-    # Reference copies need equal parameters at the start, and weight-like optimizer state has no such copies.
-    if has_exchange_options(config) or replica.weight_like or not config.sync_init:
+    if not uses_presets(config, replica):
         return None
     if STEP in group:
         loaded: str | None = group.get(PRESET)
+        if loaded is None and config.algorithm == "onebit":
+            return default_preset(config, replica)
         if not is_slow_link_preset(loaded) or leaves_moments_open(config):
             return loaded
     return default_preset(config, replica)

@@ -17,6 +17,7 @@ from enum import Enum
 
 REQUESTED = "the options ask for it"
 RESUMED = "the resumed run was saved with it"
+RESUMED_WITHOUT_PRESET = "it is the default for a loaded state that names no method"
 
 BACKWARD_SHARE = 2 / 3  # of a step's compute
 NEGLIGIBLE = 0.05  # a share of the time that is not worth any compression

@@ -7,9 +7,10 @@ from dataclasses import replace
 from torch import Tensor
 
 from decent_opt.algorithms.base import Algorithm
+from decent_opt.algorithms.presets import uses_presets
 from decent_opt.compression.base import Layout
 from decent_opt.config import DecentConfig
-from decent_opt.monitoring.estimate import REQUESTED, RESUMED, Method
+from decent_opt.monitoring.estimate import REQUESTED, RESUMED, RESUMED_WITHOUT_PRESET, Method
 from decent_opt.monitoring.report import Network
 from decent_opt.state.param_groups import PRESET, period_now
 
@@ -24,8 +25,8 @@ def method_of(algorithm: Algorithm, requested: DecentConfig, is_resumed: bool) -
         nbytes = sum(_message_bytes(algorithm, p) for p in parameters)
         bits = 8 * nbytes / max(1, sum(p.numel() for p in parameters)) / period_now(algorithm.group)
     is_named = "algorithm" in requested.model_fields_set
-    if not is_named and is_resumed:
-        reason = RESUMED
+    if not is_named and is_resumed and uses_presets(requested, algorithm.replica):
+        reason = RESUMED_WITHOUT_PRESET if algorithm.group[PRESET] is None else RESUMED
     elif not is_named and (algorithm.group[PRESET] is not None or algorithm.replica.weight_like):
         reason = f"it is the default for {algorithm.replica.kind}"
     elif requested.algorithm == "onebit" and name != "onebit":

@@ -63,3 +63,46 @@ def test_the_same_method_resumes_silently(
     ranks: RankPool, tmp_path: Path, saved: dict[str, Any], resumed: dict[str, Any]
 ) -> None:
     assert ranks.run(warnings_on_resume, 2, (tmp_path, saved, resumed)) == [[], []]
+
+
+def train(rank: int, model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: range) -> float:
+    for step in steps:
+        loss = model(batch(rank, step)).square().mean()
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return loss.item()
+
+
+def switch_to_onebit(rank: int, folder: Path, saved: dict[str, Any]) -> None:
+    model = net()
+    optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=1e-2), **saved)
+    loss_at_switch = train(rank, model, optimizer, range(13))
+    checkpoint.save(folder, model=model, optimizer=optimizer)
+    optimizer.close()
+
+    model = net()
+    optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=1e-2), algorithm="onebit")
+    requested = optimizer.rounds.config
+    checkpoint.load(folder, model=model, optimizer=optimizer)
+    final_loss = train(rank, model, optimizer, range(13, 100))
+    optimizer.close()
+    assert optimizer.rounds.config == requested
+    assert optimizer.param_groups[0]["period"] == 1
+    assert final_loss < loss_at_switch / 5
+
+
+@pytest.mark.parametrize(
+    "saved",
+    [
+        {"algorithm": "pd"},
+        {"algorithm": "pd", "period": 4, "overlap_steps": 2},
+        {"algorithm": "pd", "period": 4, "outer_momentum": 0.5},
+        {"algorithm": "cpd", "compressor": "int8", "period": 2},
+        {"algorithm": "cpd", "compressor": "sign", "period": 1, "topology": "common"},
+        OUTER_MOMENTUM,
+    ],
+    ids=str,
+)
+def test_an_explicit_onebit_replaces_the_saved_method(ranks: RankPool, tmp_path: Path, saved: dict[str, Any]) -> None:
+    ranks.run(switch_to_onebit, 3, (tmp_path, saved))

@@ -208,7 +208,14 @@ def test_a_run_that_is_not_closed_reports_at_exit(capsys: pytest.CaptureFixture[
     assert lines(capsys)[-1].startswith("2 steps in total")
 
 
-def told(rank: int, kind: str, options: dict[str, Any], variable: str = "", steps: int = 8) -> list[str]:
+def told(
+    rank: int,
+    kind: str,
+    options: dict[str, Any],
+    variable: str = "",
+    steps: int = 8,
+    resumed_options: dict[str, Any] | None = None,
+) -> list[str]:
     """Train a small model on this rank, and return the lines on stderr."""
     torch.manual_seed(rank)
     model = nn.parallel.DistributedDataParallel(nn.Linear(256, 256, bias=False))
@@ -227,7 +234,7 @@ def told(rank: int, kind: str, options: dict[str, Any], variable: str = "", step
             if kind == "resumed" and step == 1:
                 saved = optimizer.state_dict()
                 optimizer.close()
-                optimizer = closed = decentralize(model, torch.optim.AdamW(model.parameters()))
+                optimizer = closed = decentralize(model, torch.optim.AdamW(model.parameters()), **resumed_options or {})
                 optimizer.load_state_dict(saved)
                 errors.truncate(errors.seek(0))
             model(torch.randn(4, 256)).square().mean().backward()
@@ -255,6 +262,23 @@ def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], sta
     # Eight steps of 65536 floats.
     assert "steps in total: sent " in last and (kind == "resumed" or "plain all-reduce sends 2.1 MB" in last)
     assert not quiet
+
+
+@pytest.mark.parametrize(
+    ("saved", "resumed", "start"),
+    [
+        ({"algorithm": "cpd"}, {}, "PD-SGDM, chosen because it is the default for a loaded state that names no method"),
+        ({}, {"period": 4}, "PD-SGDM, chosen because the options ask for it"),
+        ({}, {"compressor": "int8"}, "CPD-SGDM, chosen because the options ask for it"),
+        ({"algorithm": "pd"}, {"algorithm": "onebit"}, "1-bit sync, chosen because the options ask for it"),
+    ],
+    ids=str,
+)
+def test_a_resumed_run_reports_why_it_uses_its_method(
+    ranks: RankPool, saved: dict[str, Any], resumed: dict[str, Any], start: str
+) -> None:
+    (first, _), _ = ranks.run(told, 2, ("resumed", saved, "", 8, resumed))
+    assert first.startswith(f"decent-opt: {start};")
 
 
 def silenced_on_rank_0(rank: int) -> list[str]:
