@@ -12,23 +12,25 @@ import torch
 from decent_opt import checkpoint, decentralize
 from decent_opt.checkpoint import loading
 from decent_opt.testing import RankPool
-from tests.integrations.small_ddp import batch, net
+from tests.integrations.small_ddp import batch, net, train
 
 OUTER_MOMENTUM = {"algorithm": "onebit", "owner_momentum": 0.3, "period": 2, "parts": 2}
 
 
-def warnings_on_resume(rank: int, folder: Path, saved: dict[str, Any], resumed: dict[str, Any]) -> list[str]:
-    def build(options: dict[str, Any]) -> dict[str, Any]:
-        model = net()
-        return {"model": model, "optimizer": decentralize(model, torch.optim.AdamW(model.parameters()), **options)}
+def build(options: dict[str, Any]) -> dict[str, Any]:
+    model = net()
+    return {"model": model, "optimizer": decentralize(model, torch.optim.AdamW(model.parameters(), lr=1e-2), **options)}
 
-    first = build(saved)
-    for step in range(4):
-        first["model"](batch(rank, step)).square().mean().backward()
-        first["optimizer"].step()
-        first["optimizer"].zero_grad()
-    checkpoint.save(folder, **first)
-    first["optimizer"].close()
+
+def train_and_save(rank: int, folder: Path, options: dict[str, Any], steps: int) -> None:
+    run = build(options)
+    train(run["model"], run["optimizer"], rank, range(steps))
+    checkpoint.save(folder, **run)
+    run["optimizer"].close()
+
+
+def warnings_on_resume(rank: int, folder: Path, saved: dict[str, Any], resumed: dict[str, Any]) -> list[str]:
+    train_and_save(rank, folder, saved, steps=4)
     second = build(resumed)
     with mock.patch.object(loading.logger, "warning") as warning:
         checkpoint.load(folder, **second)
@@ -65,30 +67,18 @@ def test_the_same_method_resumes_silently(
     assert ranks.run(warnings_on_resume, 2, (tmp_path, saved, resumed)) == [[], []]
 
 
-def train(rank: int, model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: range) -> float:
-    for step in steps:
-        loss = model(batch(rank, step)).square().mean()
-        loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    return loss.item()
-
-
 def switch_to_onebit(rank: int, folder: Path, saved: dict[str, Any]) -> None:
-    model = net()
-    optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=1e-2), **saved)
-    loss_at_switch = train(rank, model, optimizer, range(13))
-    checkpoint.save(folder, model=model, optimizer=optimizer)
-    optimizer.close()
-
-    model = net()
-    optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=1e-2), algorithm="onebit")
+    train_and_save(rank, folder, saved, steps=13)
+    model, optimizer = build({"algorithm": "onebit"}).values()
     requested = optimizer.rounds.config
     checkpoint.load(folder, model=model, optimizer=optimizer)
-    final_loss = train(rank, model, optimizer, range(13, 100))
+    loss_at_switch = model(batch(rank, 100)).square().mean().item()
+    train(model, optimizer, rank, range(13, 100))
     optimizer.close()
+    final_loss = model(batch(rank, 100)).square().mean().item()
     assert optimizer.rounds.config == requested
     assert optimizer.param_groups[0]["period"] == 1
+    assert optimizer.param_groups[0]["outer_momentum"] == saved.get("outer_momentum", 0)
     assert final_loss < loss_at_switch / 5
 
 
