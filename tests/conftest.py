@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from importlib.metadata import version
+from unittest import mock
 
 import pytest
 import torch
@@ -22,6 +23,16 @@ FRAMEWORKS = [
     "deepspeed",
     "torch._inductor.compile_fx",
 ]
+
+
+@pytest.fixture(autouse=True)
+def restore_environment() -> Iterator[None]:
+    """Undo a test's changes to the environment, which the subprocesses of later tests would inherit.
+
+    `monkeypatch` only undoes what the test sets itself, but the launcher and the frameworks also export variables.
+    """
+    with mock.patch.dict(os.environ):
+        yield
 
 
 @pytest.fixture(scope="session")
