@@ -262,6 +262,7 @@ def _serve(rank: int, pipe: Connection, port: int) -> None:
             if world != current:
                 if dist.is_initialized():
                     dist.destroy_process_group()
+                _clear_dtensor_cache()
                 os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))
                 prefixed = dist.PrefixStore(f"world{world}", store)
                 limit_delta = timedelta(seconds=limit)
@@ -274,3 +275,19 @@ def _serve(rank: int, pipe: Connection, port: int) -> None:
             pipe.send((True, function(rank, *args)))
         except BaseException:
             pipe.send((False, traceback.format_exc()))
+
+
+def _clear_dtensor_cache() -> None:
+    """Make DTensor forget the device meshes of a destroyed process group.
+
+    It caches the sharding of each operation's result, and treats meshes of the same ranks as equal. A result would
+    otherwise get an earlier mesh, whose group names now refer to other groups or to none.
+    """
+    if "torch.distributed.tensor" not in sys.modules:
+        return
+    from torch.distributed.tensor import DTensor, debug
+
+    if hasattr(debug, "_clear_sharding_prop_cache"):
+        debug._clear_sharding_prop_cache()
+    else:  # torch 2.9
+        DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache.cache_clear()

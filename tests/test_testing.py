@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import DTensor, Shard
 from torch.utils.data import DataLoader
 
 from decent_opt.testing import RankPool
@@ -13,3 +17,17 @@ def read(rank: int) -> list[int]:
 
 def test_ranks_may_have_workers_that_read_their_data(ranks: RankPool) -> None:
     assert ranks.run(read, 2) == [[1, 5]] * 2
+
+
+def gather_doubled(rank: int, unused_groups: int) -> list[float]:
+    for _ in range(unused_groups):  # Groups are named by a counter, so these change the names in the mesh.
+        dist.new_group()
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("rows", "columns"))["columns"]
+    shards = DTensor.from_local(torch.tensor([float(rank)]), mesh, [Shard(0)])
+    return (2 * shards).full_tensor().tolist()
+
+
+def test_dtensors_do_not_use_the_groups_of_an_earlier_world(ranks: RankPool) -> None:
+    for unused_groups in (2, 0):
+        ranks.run(read, 2)  # Another world size makes the pool create a new default group.
+        assert ranks.run(gather_doubled, 4, (unused_groups,)) == [[0, 2], [0, 2], [4, 6], [4, 6]]
