@@ -28,20 +28,14 @@ def launched() -> Iterator[None]:
     size = str(dist.get_world_size())
     variables = {"ACCELERATE_USE_CPU": "true", "LOCAL_WORLD_SIZE": size, "OMP_NUM_THREADS": "1"}
     variables |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}  # read, not used: the group is there
-    before = {name: os.environ.get(name) for name in variables}
-    os.environ.update(variables)
     AcceleratorState._reset_state(True)
     GradientState._reset_state()
     try:
-        yield
+        with mock.patch.dict(os.environ, variables):  # This also removes what Accelerate's plugins export.
+            yield
     finally:
         AcceleratorState._reset_state(True)
         GradientState._reset_state()
-        for name, value in before.items():
-            if value is None:
-                del os.environ[name]
-            else:
-                os.environ[name] = value
 
 
 def on_hosts(names: str) -> AbstractContextManager[object]:
