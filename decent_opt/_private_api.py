@@ -250,3 +250,8 @@ HOROVOD = PrivateApi(
         ),
     }
 )
+
+# `RankPool` clears the cache of DTensor's shardings. torch 2.9 has no function for this.
+DTENSOR_CACHE = PrivateApi(
+    {"torch.distributed.tensor": ("debug._clear_sharding_prop_cache or DTensor._op_dispatcher.sharding_propagator",)}
+)

@@ -26,6 +26,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from decent_opt._private_api import DTENSOR_CACHE
 from decent_opt.communication import LoopbackTransport, LoopbackWorld, set_thread_transport
 from decent_opt.communication.distributed import release_spare_groups
 
@@ -287,6 +288,7 @@ def _clear_dtensor_cache() -> None:
         return
     from torch.distributed.tensor import DTensor, debug
 
+    DTENSOR_CACHE.check()
     if hasattr(debug, "_clear_sharding_prop_cache"):
         debug._clear_sharding_prop_cache()
     else:  # torch 2.9
