@@ -235,7 +235,10 @@ def flatten(tensor: Tensor) -> tuple[Tensor, bool]:
     if tensor.is_complex():
         tensor = torch.view_as_real(tensor)
     if tensor.is_contiguous():
-        return tensor.view(-1), False
+        flat = tensor.view(-1)
+        if flat.stride(0) != 1:  # A single element is contiguous with any stride, but a view as bytes needs 1.
+            flat = flat.as_strided(flat.shape, (1,))
+        return flat, False
     by_stride = tensor.permute(sorted(range(tensor.dim()), key=lambda d: tensor.stride(d), reverse=True))
     if by_stride.is_contiguous():
         # The tensor is transposed or channels-last. The configuration handshake ensures that all ranks use the same
