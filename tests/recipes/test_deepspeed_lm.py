@@ -173,7 +173,8 @@ def test_a_copy_under_its_launchers(launcher: str, workers: int, tmp_path: Path,
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in {**TOY, "steps": 42, "eval_every": 21}.items()]
     launch(tmp_path, "deepspeed_lm", launcher, [*flags, "--data", file, "--output", "out"], workers)
     numbers = saved(tmp_path / "out")
-    assert (numbers["workers"], numbers["rounds"]) == (workers, 42)
+    rounds = 0 if launcher == "torchrun" else 42  # The catalogue's torchrun line selects the all-reduce.
+    assert (numbers["workers"], numbers["rounds"]) == (workers, rounds)
     assert numbers["loss"] < numbers["curve"][0][1]
     corpus = load_corpus([file], cache=tmp_path / "cache" / "decent_opt")
     windows = corpus.validation_windows(TOY["context"], TOY["eval_tokens"])

@@ -35,7 +35,7 @@ def check(images: str, folder: Path) -> dict[str, object]:
     return numbers
 
 
-@pytest.mark.parametrize(("method", "rounds", "ratio"), quick([("pd", 100, 21.2)], [("pd", 100, 18.6), ("ddp", 0, 1)]))
+@pytest.mark.parametrize(("method", "rounds", "ratio"), quick([("pd", 100, 21.2)], [("pd", 100, 21.2), ("ddp", 0, 1)]))
 def test_it_learns_and_saves_the_average(method: str, rounds: int, ratio: int, ranks: RankPool, tmp_path: Path) -> None:
     images = write_images(tmp_path / "images")
     ranks.run(run, 2, (Settings(method, 100, data=images, output=str(tmp_path / "out")),))
