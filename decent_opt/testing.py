@@ -18,7 +18,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from multiprocessing.connection import Connection, wait
 from typing import Any
@@ -180,6 +180,23 @@ class RankPool:
             raise RankFailed(reports)
         return results
 
+    def release_groups(self) -> None:
+        """Destroy the process groups of all ranks, because each gloo group polls, and so uses CPU time, while idle.
+
+        The next call creates a new default group. If a rank fails to release its groups, the processes are replaced.
+        """
+        is_released = False
+        try:
+            with suppress(OSError):  # a rank has died
+                for pipe in self._pipes:
+                    pipe.send(None)
+                _, reports = self._collect(len(self._pipes), self.patience)
+                is_released = not reports
+        finally:
+            self._world = None
+            if not is_released:
+                self._stop()
+
     def close(self) -> None:
         """Stop all ranks."""
         self._stop(patience=5.0)
@@ -256,14 +273,18 @@ def _serve(rank: int, pipe: Connection, port: int) -> None:
     current = 0
     while True:
         try:
-            function, args, size, world, limit = pipe.recv()
+            call = pipe.recv()
         except EOFError:
             return
         try:
+            if call is None:  # from `release_groups`
+                _leave_world()
+                gc.collect()  # a group's threads only end with the last reference to it
+                pipe.send((True, None))
+                continue
+            function, args, size, world, limit = call
             if world != current:
-                if dist.is_initialized():
-                    dist.destroy_process_group()
-                _clear_dtensor_cache()
+                _leave_world()
                 os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))
                 prefixed = dist.PrefixStore(f"world{world}", store)
                 limit_delta = timedelta(seconds=limit)
@@ -276,6 +297,13 @@ def _serve(rank: int, pipe: Connection, port: int) -> None:
             pipe.send((True, function(rank, *args)))
         except BaseException:
             pipe.send((False, traceback.format_exc()))
+
+
+def _leave_world() -> None:
+    """Destroy the default process group and all other groups."""
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    _clear_dtensor_cache()
 
 
 def _clear_dtensor_cache() -> None:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import signal
+
+import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
@@ -29,5 +33,30 @@ def gather_doubled(rank: int, unused_groups: int) -> list[float]:
 
 def test_dtensors_do_not_use_the_groups_of_an_earlier_world(ranks: RankPool) -> None:
     for unused_groups in (2, 0):
-        ranks.run(read, 2)  # Another world size makes the pool create a new default group.
+        ranks.run(abs, 2)  # Another world size makes the pool create a new default group.
         assert ranks.run(gather_doubled, 4, (unused_groups,)) == [[0, 2], [0, 2], [4, 6], [4, 6]]
+
+
+def leak_groups(rank: int) -> int:
+    for _ in range(3):
+        dist.new_group()
+    dist.barrier()
+    return os.getpid()
+
+
+@pytest.mark.skipif(not os.path.isdir("/proc/self/task"), reason="counts threads in /proc")
+def test_releasing_groups_ends_their_threads_and_keeps_the_ranks() -> None:
+    with RankPool(patience=60) as pool:
+        pids = pool.run(leak_groups, 2)
+        before = len(os.listdir(f"/proc/{pids[0]}/task"))
+        pool.release_groups()
+        assert len(os.listdir(f"/proc/{pids[0]}/task")) <= before - 4  # at least one thread per group
+        assert pool.run(leak_groups, 2) == pids
+
+
+def test_releasing_groups_replaces_the_ranks_if_one_has_died() -> None:
+    with RankPool(patience=60) as pool:
+        pids = pool.run(leak_groups, 2)
+        os.kill(pids[1], signal.SIGKILL)
+        pool.release_groups()
+        assert set(pool.run(leak_groups, 2)).isdisjoint(pids)
