@@ -2,27 +2,39 @@
 
 from __future__ import annotations
 
+import gc
 import os
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Generator, Iterator
+from contextlib import suppress
 from importlib.metadata import version
 from unittest import mock
 
 import pytest
 import torch
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
+from tests import preload
 
-# What ranks import sooner or later. Imported once, before they are forked: it would take each of them 1.4 s of CPU time
-# at its first step, and 2 s more under DeepSpeed, which takes torch's compiler along.
-STEPS = ["torch._dynamo"]
-FRAMEWORKS = [
-    "transformers.models.gpt2.modeling_gpt2",
-    "transformers.trainer",
-    "deepspeed",
-    "torch._inductor.compile_fx",
-]
+FRAMEWORK_FOLDERS = {"integrations", "recipes"}
+# Their files take long even if they have few tests, because they start interpreters or train with a framework.
+SLOW_FOLDERS = FRAMEWORK_FOLDERS | {
+    "benchmarks",
+    "docs",
+    "faults",
+    "gpu",
+    "islands",
+    "packaging",
+    "programs",
+    "released",
+}
+
+# A gloo group has three threads and uses 0.15% of a core while idle. DeepSpeed's engines and FSDP's meshes leak groups
+# that cannot be freed. Above these numbers of threads in a rank, new ranks are cheaper than the polling.
+MAX_THREADS_BETWEEN_TESTS = 100
+MAX_THREADS_BETWEEN_MODULES = 20
 
 
 @pytest.fixture(autouse=True)
@@ -35,33 +47,54 @@ def restore_environment() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="session")
-def preload(request: pytest.FixtureRequest) -> list[str]:
-    folders = {folder for item in request.session.items for folder in item.path.parts}
-    return STEPS + (FRAMEWORKS if folders & {"integrations", "recipes"} else [])
+@pytest.fixture(scope="session", autouse=True)
+def fork_server(request: pytest.FixtureRequest) -> None:
+    """Start the fork server before any test does, so that no test determines the modules and environment of ranks."""
+    items = [item for item in request.session.items if _folder_of(item) != "horovod"]  # It preloads its own modules.
+    pools = {name for item in items for name in item.fixturenames if name.endswith("ranks")}
+    if not pools:
+        return
+    uses_frameworks = "deepspeed_ranks" in pools or any(_folder_of(item) in FRAMEWORK_FOLDERS for item in items)
+    preload.start_fork_server(preload.COMMON + (preload.FRAMEWORKS if uses_frameworks else []))
 
 
 @pytest.fixture(scope="session")
-def ranks(preload: list[str]) -> Iterator[RankPool]:
+def session_pool() -> Iterator[RankPool]:
     # A test's ranks have next to nothing to finish when one of them has failed.
-    with RankPool(timeout=100, preload=preload, patience=5) as pool:
+    with RankPool(timeout=100, patience=5) as pool:
         yield pool
 
 
 @pytest.fixture(scope="module")
-def deepspeed_ranks(preload: list[str]) -> Iterator[RankPool]:
-    """A pool of their own for DeepSpeed, which keeps much in globals.
+def ranks(session_pool: RankPool) -> Iterator[RankPool]:
+    """Yield the session's pool, and release its process groups after the module so that idle ranks use no CPU time."""
+    yield session_pool
+    session_pool.release_groups()
+    _replace_leaking_ranks(session_pool, MAX_THREADS_BETWEEN_MODULES)
 
-    For a module only: each engine leaves process groups behind, whose threads poll for ever and slow down later tests.
-    """
-    with RankPool(timeout=150, preload=preload) as pool:
+
+@pytest.fixture(scope="module")
+def deepspeed_ranks() -> Iterator[RankPool]:
+    """Yield a pool for one module, because DeepSpeed keeps state in globals and its engines leak process groups."""
+    with RankPool(timeout=150) as pool:
         yield pool
+
+
+@pytest.fixture(autouse=True)
+def limit_leaked_groups(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Replace the ranks of a test's pools afterwards if they have accumulated many process groups."""
+    yield
+    for value in request.node.funcargs.values():
+        if isinstance(value, RankPool):
+            _replace_leaking_ranks(value, MAX_THREADS_BETWEEN_TESTS)
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # How many examples hypothesis draws; a test that needs more or fewer takes a multiple.
-    settings.register_profile("quick", max_examples=20)
-    settings.register_profile("long", max_examples=100)
+    # Every run draws the same examples, and no check depends on the machine's load. `@settings` inherits this.
+    repeatable = settings(derandomize=True, database=None, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    settings.register_profile("quick", repeatable, max_examples=20)
+    settings.register_profile("long", repeatable, max_examples=100)
     settings.load_profile("quick" if config.option.markexpr == "not long" else "long")
     # Models that are not there are asked for in tests; the hub would be tried six times, which takes 47 s.
     os.environ["HF_HUB_OFFLINE"] = "1"
@@ -70,6 +103,18 @@ def pytest_configure(config: pytest.Config) -> None:
     # Triton asks for this when it is imported.
     if not torch.cuda.is_available():
         os.environ.setdefault("TRITON_INTERPRET", "1")
+    config.option.loadscopereorder = False  # xdist keeps the order of `pytest_collection_modifyitems`.
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from imported modules and test items, which live until the process ends."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_sessionfinish() -> None:
@@ -84,8 +129,27 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.skip("DeepSpeed 0.18 neither scales nor zeroes gradients correctly in stage 0 with bf16")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+@pytest.hookimpl(trylast=True)  # after `-m` has deselected tests
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if not torch.cuda.is_available():
         for item in items:
             if item.get_closest_marker("gpu"):
                 item.add_marker(pytest.mark.skip(reason="needs a CUDA device"))
+    if hasattr(config, "workerinput"):
+        # xdist hands out whole files. Start the slow ones first, so that no core is idle while the last one runs.
+        sizes = Counter(item.path for item in items)
+        items.sort(key=lambda item: (_folder_of(item) not in SLOW_FOLDERS, -sizes[item.path]))
+
+
+def _folder_of(item: pytest.Item) -> str:
+    """Return the name of the top-level folder in `tests/` that contains a test."""
+    return item.nodeid.removeprefix("tests/").partition("/")[0]
+
+
+def _replace_leaking_ranks(pool: RankPool, max_threads: int) -> None:
+    """Stop a pool's ranks if one has too many threads. The next call starts new ranks. This needs Linux."""
+    for process in pool._processes:
+        with suppress(OSError):
+            if len(os.listdir(f"/proc/{process.pid}/task")) > max_threads:
+                pool._stop()
+                return

@@ -21,9 +21,9 @@ from tests.gpu.test_worlds import CUDA, accelerator, start
 
 
 @pytest.fixture(scope="module")
-def own_ranks(preload: list[str]) -> Iterator[RankPool]:
+def own_ranks() -> Iterator[RankPool]:
     """Yield a pool of ranks whose default process group each test reinitializes."""
-    with RankPool(timeout=100, preload=preload, patience=5) as pool:
+    with RankPool(timeout=100, patience=5) as pool:
         yield pool
 
 

@@ -392,7 +392,7 @@ contents = (
 @settings(
     max_examples=2 * settings.default.max_examples,
     deadline=None,
-    suppress_health_check=[HealthCheck.function_scoped_fixture],
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(suffix=st.sampled_from([".json", ".yaml"]), content=contents)
 def test_any_file_is_a_configuration_or_one_sentence(suffix: str, content: bytes, tmp_path: Path) -> None:

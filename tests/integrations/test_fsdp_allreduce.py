@@ -45,9 +45,9 @@ def shared_mesh() -> DeviceMesh:
 
 
 @pytest.fixture(scope="module")
-def ranks(preload: list[str]) -> Iterator[RankPool]:
+def ranks() -> Iterator[RankPool]:
     """A pool for this module only, because the threads of its process groups would slow down later tests."""
-    with RankPool(timeout=100, preload=preload, patience=5) as pool:
+    with RankPool(timeout=100, patience=5) as pool:
         yield pool
 
 

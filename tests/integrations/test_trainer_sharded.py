@@ -237,10 +237,10 @@ def test_batch_size_and_learning_rate_keep_their_meaning(deepspeed_ranks: RankPo
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
-def test_one_host_trains_as_without_us(preload: list[str], tmp_path: Path, kind: str) -> None:
+def test_one_host_trains_as_without_us(tmp_path: Path, kind: str) -> None:
     save_base(tmp_path)
     setup = Setup(kind, ONE_BIT, hosts="aa", arguments={"include_num_input_tokens_seen": "all"})
-    with RankPool(timeout=150, preload=preload) as pool:  # New processes, in which nothing is patched yet.
+    with RankPool(timeout=150) as pool:  # New processes, in which nothing is patched yet.
         with_plain_arguments = pool.run(trained_plainly, 2, (tmp_path, setup))
         ours = pool.run(trained, 2, (tmp_path, setup))
     assert are_equal(ours[0], with_plain_arguments[0])
@@ -270,9 +270,9 @@ def state_at_step_2(rank: int, root: Path, kind: Any, resume: bool) -> dict[str,
 
 
 @pytest.mark.long
-def test_fsdp_checkpoints_are_exchanged_with_a_plain_trainer(preload: list[str], tmp_path: Path) -> None:
+def test_fsdp_checkpoints_are_exchanged_with_a_plain_trainer(tmp_path: Path) -> None:
     save_base(tmp_path)
-    with RankPool(timeout=150, preload=preload) as pool:
+    with RankPool(timeout=150) as pool:
         for first, second in [(Trainer, DecentTrainer), (DecentTrainer, Trainer)]:
             saved = pool.run(state_at_step_2, 4, (tmp_path, first, False))[0]
             assert saved

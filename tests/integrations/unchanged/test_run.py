@@ -43,9 +43,9 @@ pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture(scope="module")
-def ranks(preload: list[str]) -> Iterator[RankPool]:
+def ranks() -> Iterator[RankPool]:
     """A pool of their own: what is replaced in these processes stays replaced."""
-    with RankPool(timeout=250, preload=preload) as pool:
+    with RankPool(timeout=250) as pool:
         yield pool
 
 
