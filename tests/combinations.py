@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import pytest
 
 
-def quick(chosen: Container[Any], every: Iterable[Any]) -> list[Any]:
-    """`every` value, a tuple where there are several parameters; those that are not `chosen` are marked as long."""
+def quick(chosen: Iterable[Any], every: Iterable[Any]) -> list[Any]:
+    """Return `every` value as a test case, and mark those that are not `chosen` as long.
+
+    A value is a tuple if the test has several parameters.
+
+    Raises:
+        ValueError: If a chosen value is not in `every`. `make test` would silently lose that case.
+    """
+    chosen, every = list(chosen), list(every)
+    if unknown := [value for value in chosen if value not in every]:
+        raise ValueError(f"chosen must contain only cases of the test, got {unknown!r}")
     return [_parameters(value, value in chosen) for value in every]
 
 

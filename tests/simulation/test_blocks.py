@@ -276,7 +276,7 @@ class TestISAGA:
             logs.append(float((twin.x - optimum).square().sum().log10()))
         return [a - b for a, b in pairwise(logs)]
 
-    @pytest.mark.parametrize("refresh", quick("full", ["full", "masked"]))
+    @pytest.mark.parametrize("refresh", quick(["full"], ["full", "masked"]))
     def test_with_data_of_their_own_it_converges_linearly(self, refresh) -> None:
         problem = least_squares(self.N, 30, self.D, noise=1.0, orthogonal=True, seed=7)
         lr = isaga_step(problem.sample_L, self.N, self.KEPT / self.D)
