@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import time
+from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from decent_opt import Decentralized, PeerLost
@@ -44,23 +46,26 @@ def test_one_that_is_left_out_is_named_with_both_counters(ranks: RankPool) -> No
     assert all("call skip_step()" in error for error in said)
 
 
-def ring_of_four(rank: int) -> tuple[int | None, str]:
+def ring_of_four(rank: int, file: str) -> tuple[int | None, str]:
     """Rank 2 stays away from the third round; rank 0 is no neighbour of it. In the first two all ask each other."""
+    store = dist.FileStore(file, -1)
     x = nn.Parameter(torch.zeros(2))
     optimizer = Decentralized(torch.optim.SGD([x], lr=0.1), period=1, topology="ring", timeout=3 if rank % 2 else 9)
     try:
         for step in range(4):
             if rank == 2 and step == 2:
-                time.sleep(6)
+                store.wait([f"rank {other} is done" for other in (0, 1, 3)], timedelta(seconds=60))
                 return None, ""
             x.grad = torch.ones(2)
             optimizer.step()
     except PeerLost as error:
         return error.rank, str(error)
+    finally:
+        store.set(f"rank {rank} is done", "")
     return None, "nothing was lost"
 
 
-def test_who_is_no_neighbour_hears_whom_it_was_about(ranks: RankPool) -> None:
-    results = ranks.run(ring_of_four, 4)
+def test_who_is_no_neighbour_hears_whom_it_was_about(ranks: RankPool, tmp_path: Path) -> None:
+    results = ranks.run(ring_of_four, 4, (str(tmp_path / "store"),))
     assert [results[rank][0] for rank in (0, 1, 3)] == [2, 2, 2]
     assert "had lost rank 2 in round 2" in results[0][1]
