@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
+import functools
 import math
-import os
-import subprocess
-import sys
+from collections.abc import Callable
 from itertools import product
-from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -21,11 +19,13 @@ from decent_opt.compression.hadamard_reference import LEVELS
 from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.native import hadamard_gpu
 from tests.combinations import each_once, quick
+from tests.gpu.compilation import compile_variants
 
 pytest.importorskip("triton")
 pytestmark = pytest.mark.filterwarnings("ignore:(divide by zero|invalid value|overflow) encountered")  # the interpreter
 DEVICE = torch.device("cuda", 0) if torch.cuda.is_available() else torch.device("cpu")
 DTYPES = hadamard_gpu.DTYPES
+Compiler = Callable[[int], list[dict[str, Any]]]
 
 # Aligned and wide, narrow with an incomplete block, a scalar, a gap, wide but not aligned, one column, two columns.
 EDGES = [Matrix(0, 17, 280), Matrix(4760, 1, 1), Matrix(4763, 2, 257), Matrix(5277, 1, 4101), Matrix(9378, 131, 2)]
@@ -180,21 +180,26 @@ def test_the_mean_inside_a_host_is_summed_in_rank_order(dtype: torch.dtype) -> N
         assert float(own) == 1.0
 
 
+@pytest.fixture(scope="module")
+def compiled_for(request: pytest.FixtureRequest) -> Compiler:
+    """Return a function that compiles all selected cases of an architecture, once and in a single process."""
+    selected = [item.callspec.params for item in request.session.items if "compiled_for" in item.fixturenames]
+
+    @functools.cache
+    def compile_cases(architecture: int) -> list[dict[str, Any]]:
+        cases = [f"{architecture}:{p['dtype']}:{p['bits']}" for p in selected if p["architecture"] == architecture]
+        return compile_variants("compile_hadamard", *cases)
+
+    return compile_cases
+
+
 @pytest.mark.parametrize(
     ("architecture", "dtype", "bits"),
     list(product((80, 90), ("float32", "bfloat16", "float16"), BITS)),
 )
-def test_the_kernels_compile_for_nvidia_gpus(architecture: int, dtype: str, bits: int, tmp_path: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.gpu.compile_hadamard", f"{architecture}:{dtype}:{bits}"],
-        env={**os.environ, "TRITON_INTERPRET": "0", "TRITON_CACHE_DIR": str(tmp_path)},
-        cwd=Path(__file__).parents[2],
-        capture_output=True,
-        text=True,
-        timeout=200,
-    )
-    assert done.returncode == 0, done.stderr[-2000:]
-    variants = [json.loads(line) for line in done.stdout.splitlines()]
+def test_the_kernels_compile_for_nvidia_gpus(architecture: int, dtype: str, bits: int, compiled_for: Compiler) -> None:
+    case = f"{architecture}:{dtype}:{bits}"
+    variants = [variant for variant in compiled_for(architecture) if variant["case"] == case]
     # One variant each, so the kernels that the self-test has checked are those that training runs.
     assert [variant["kernel"] for variant in variants] == ["encode", "decode_mean", "mean_in_order"]
     encoder, decoder, _ = variants

@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import itertools
-import json
 import math
-import os
-import subprocess
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -26,6 +21,7 @@ from decent_opt.compression.fused import Kernels
 from decent_opt.native import gpu
 from decent_opt.testing import run_ranks
 from tests.combinations import quick
+from tests.gpu.compilation import compile_variants
 from tests.gpu.fake import fake_cuda, fake_triton
 from tests.gpu.test_fake import train
 
@@ -218,17 +214,8 @@ KERNELS = {
 
 
 @pytest.mark.parametrize("kind", KERNELS)
-def test_they_compile_for_gpus_that_are_not_here(kind: str, tmp_path: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.gpu.compile_kernels", kind, "80", "90"],
-        env={**os.environ, "TRITON_INTERPRET": "0", "TRITON_CACHE_DIR": str(tmp_path)},
-        cwd=Path(__file__).parents[2],
-        capture_output=True,
-        text=True,
-        timeout=280,
-    )
-    assert done.returncode == 0, done.stderr[-2000:]
-    variants = [json.loads(line) for line in done.stdout.splitlines()]
+def test_they_compile_for_gpus_that_are_not_here(kind: str) -> None:
+    variants = compile_variants("compile_kernels", kind, "80", "90")
     for architecture in (80, 90):  # one variant of each kernel per code width
         assert [v["kernel"] for v in variants if v["architecture"] == architecture] == KERNELS[kind].split()
     assert max(variant["spilled_bytes"] for variant in variants) <= 64  # a few scalars, but no tensor
