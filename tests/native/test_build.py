@@ -22,6 +22,12 @@ def empty_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "cache" / "decent_opt"
 
 
+@pytest.fixture
+def unoptimized(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compile without optimization, which is several times faster. For tests of the cache that run no kernel."""
+    monkeypatch.setattr(build, "OPTIONS", (*build.OPTIONS, "-O0"))
+
+
 @needs_compiler
 def test_the_second_process_finds_what_the_first_has_made(empty_cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     build.load()
@@ -42,6 +48,7 @@ def test_processes_that_start_at_once_do_not_disturb_each_other(empty_cache: Pat
 
 
 @needs_compiler
+@pytest.mark.usefixtures("unoptimized")
 def test_a_cache_that_cannot_be_written_or_read_is_done_without(empty_cache: Path) -> None:
     empty_cache.parent.write_text("a file where a folder should be")
     build.load()
@@ -56,6 +63,7 @@ def test_a_cache_that_cannot_be_written_or_read_is_done_without(empty_cache: Pat
 
 
 @needs_compiler
+@pytest.mark.usefixtures("unoptimized")
 def test_unlike_machines_do_not_share_a_file(empty_cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     build.load()
     monkeypatch.setattr(build, "_instructions", lambda: ())
@@ -64,6 +72,7 @@ def test_unlike_machines_do_not_share_a_file(empty_cache: Path, monkeypatch: pyt
 
 
 @needs_compiler
+@pytest.mark.usefixtures("unoptimized")
 def test_a_compiler_that_cannot_write_to_the_cache_writes_elsewhere(
     empty_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +108,7 @@ def test_without_a_compiler_there_is_a_reason(
 
 @pytest.mark.long  # compiles twice
 @needs_compiler
+@pytest.mark.usefixtures("unoptimized")
 def test_a_damaged_library_is_not_loaded(empty_cache: Path, caplog: pytest.LogCaptureFixture) -> None:
     build.load()
     (kept,) = empty_cache.iterdir()

@@ -10,8 +10,10 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
+from decent_opt.native import build
 from decent_opt.recipes.catalogue import RECIPES, copy
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -47,6 +49,7 @@ def run(command: Sequence[str], folder: Path, timeout: float = 280) -> str:
         "CUDA_VISIBLE_DEVICES": "",
         **dict([mark.split("=")]),
     }
+    share_kernels(folder / "cache")
     try:
         done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=timeout)
         left = marked(mark)
@@ -56,6 +59,16 @@ def run(command: Sequence[str], folder: Path, timeout: float = 280) -> str:
     assert done.returncode == 0, done.stdout + done.stderr
     assert left == []
     return done.stdout
+
+
+def share_kernels(cache_home: Path) -> None:
+    """Link the compiled C kernels into a private cache, in which each worker would otherwise compile them for 8 s."""
+    build.library()
+    folder = cache_home / "decent_opt"
+    folder.mkdir(parents=True, exist_ok=True)
+    for library in build.cache_folder().glob("kernels-*.so"):
+        with suppress(FileExistsError):
+            (folder / library.name).symlink_to(library)
 
 
 def marked(mark: str) -> list[int]:

@@ -14,7 +14,7 @@ from transformers import AutoTokenizer
 from decent_opt.recipes.causal_lm import Result, Settings, learning_rate, main, train
 from decent_opt.recipes.text import load_corpus
 from decent_opt.testing import RankPool
-from tests.recipes.launching import launch
+from tests.recipes.launching import launch, share_kernels
 from tests.recipes.toys import check_language_model, saved, start, write_text
 
 TOY = Settings(
@@ -80,6 +80,7 @@ def test_two_ranks_gossip_and_save_the_consensus(
 
 
 def start_with_cache(rank: int, cache: Path, flags: list[str]) -> str:
+    share_kernels(cache)
     with mock.patch.dict(os.environ, XDG_CACHE_HOME=str(cache)):
         return start(rank, "causal_lm", flags)
 
