@@ -26,8 +26,9 @@ from unittest import mock
 import torch
 import torch._dynamo  # before `Mode` sees its imports
 from torch import Tensor
+from torch._ops import OpOverload
 from torch.nn.utils import clip_grad
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode_temporarily
 from torch.utils._pytree import tree_flatten, tree_map
 
 from decent_opt import native
@@ -42,6 +43,7 @@ VIEWS = {"view", "detach", "slice", "split", "select", "as_strided", "alias", "u
 VIEWS |= {"reshape", "_unsafe_view", "unsqueeze", "expand", "permute", "squeeze", "transpose", "view_as_real"}
 _here = threading.local()
 _plain_to, _plain_empty = Tensor.to, torch.empty
+_overloads: list[OpOverload] = []
 
 
 class Log:
@@ -303,12 +305,27 @@ def _grouped(lists: list[list[Tensor]], plain: Any = clip_grad._group_tensors_by
     return {(found[0][0][0].device, dtype): found for (_, dtype), found in plain(lists).items()}
 
 
+def _init_and_keep(overload: OpOverload, *args: Any, init: Any = OpOverload.__init__, **kwargs: Any) -> None:
+    """Construct the Python object of an operator, and keep it alive until the process ends.
+
+    torch creates it at first use, without a lock, and its dispatcher caches a borrowed pointer to it. If two threads
+    race, the second object replaces the first in `torch.ops`, and the next call crashes on the freed one.
+    """
+    init(overload, *args, **kwargs)
+    _overloads.append(overload)
+
+
 @contextmanager
 def fake_cuda() -> Iterator[None]:
     """Around a whole test: other threads see the device as well, but make tensors on it only inside `Mode()`."""
     torch._C._ensureCUDADeviceGuardSet()  # one that does nothing, as torch's own fake tensors have
     main = Stream()
     with (
+        # A mode saves and restores global flags, which interleaved threads leave set, so that torch.compile would skip
+        # its work in later tests. This inactive outermost mode restores them last.
+        Mode(),
+        _pop_mode_temporarily(),
+        mock.patch.object(OpOverload, "__init__", _init_and_keep),
         mock.patch.object(torch.cuda, "_lazy_init"),
         mock.patch.object(torch.cuda, "Stream", Stream),
         mock.patch.object(torch.cuda, "Event", Event),

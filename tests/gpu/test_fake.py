@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import math
 import threading
+import weakref
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, nullcontext
@@ -14,6 +16,7 @@ from unittest import mock
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
 from decent_opt import Decentralized, LocalAdamW
 from decent_opt.buckets.bucket import not_finite
@@ -236,6 +239,29 @@ def test_parameters_in_both_memories(options: dict[str, Any]) -> None:
         found = run_ranks(in_both_memories, 3, "loopback", ("cuda", options))
     for x, same in zip(found, expected, strict=True):
         assert torch.allclose(x, same, atol=1e-6)
+
+
+def test_an_operator_outlives_its_replacement_by_another_thread() -> None:
+    """The dispatcher keeps a borrowed pointer to it; see `fake._init_and_keep`."""
+    with fake_cuda():
+        packet = torch.ops.aten._test_optional_intlist  # nothing else uses it
+        vars(packet).pop("default", None)
+        first = weakref.ref(packet.default)
+        del packet.default  # as if a second thread had not found it either
+        assert packet.default is not first()
+    gc.collect()
+    assert first() is not None
+
+
+def test_interleaved_modes_leave_no_global_flag_set() -> None:
+    first, second = Mode(), Mode()
+    before = is_in_torch_dispatch_mode()
+    with fake_cuda():
+        first.__enter__()
+        second.__enter__()
+        first.__exit__(None, None, None)  # the order of two threads
+        second.__exit__(None, None, None)
+    assert is_in_torch_dispatch_mode() == before
 
 
 def test_nothing_is_finite() -> None:
