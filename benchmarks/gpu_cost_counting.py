@@ -6,6 +6,7 @@ Operations on large ones only allocate their results.
 
 from __future__ import annotations
 
+import math
 import sys
 import threading
 from collections.abc import Callable
@@ -58,6 +59,7 @@ class CountingDevice(Device):
         self.traces = False
         self._small = small
         self._interpreter = threading.Lock()
+        self._pageable = Arena()  # for large results in host memory, which must read as zeros too
 
     def attach(self) -> AbstractContextManager[object]:
         super().attach()
@@ -135,8 +137,9 @@ class CountingDevice(Device):
         def allocate(layout: _Layout) -> Tensor:
             if arena is not None:
                 return arena.zeros(*layout)
-            tensor = torch.empty_strided(layout.shape, layout.strides, dtype=layout.dtype)
-            return tensor.zero_() if tensor.numel() <= self._small else tensor
+            if math.prod(layout.shape) > self._small:
+                return self._pageable.zeros(*layout)
+            return torch.empty_strided(layout.shape, layout.strides, dtype=layout.dtype).zero_()
 
         name = func.overloadpacket.__name__
         is_factory = not args or not isinstance(args[0], Tensor) or name.startswith("new_")

@@ -14,7 +14,7 @@ if sys.platform != "linux" or torch.cuda.is_available():
 pytest.importorskip("triton")
 
 from benchmarks.gpu_cost import MODELS, Counts, count, cpu_seconds
-from benchmarks.gpu_cost_counting import CountingDevice
+from benchmarks.gpu_cost_counting import SMALL, CountingDevice
 from benchmarks.gpu_cost_device import CUDA
 from benchmarks.gpu_cost_step import Setup
 from decent_opt.native import gpu
@@ -70,6 +70,17 @@ def test_the_device_counts_known_operations_exactly() -> None:
     assert work.torch_bytes.total() == (8 + 4 + 6 + 4 + 4) * numel + 4 + 32
     assert device.memory.take_peak() == 8 * numel
     assert x.is_cpu
+
+
+def test_a_skipped_copy_to_the_host_reads_as_zeros() -> None:
+    """The 1-bit sync finds tables with rare rows in such a copy, so stale memory would change the counts."""
+    torch.use_deterministic_algorithms(True)  # fills uninitialized memory with NaN
+    try:
+        with CountingDevice().installed():
+            copy = torch.zeros(2 * SMALL, device=CUDA).cpu()
+    finally:
+        torch.use_deterministic_algorithms(False)
+    assert not copy.any()
 
 
 def test_the_traffic_of_a_triton_kernel_is_measured() -> None:
