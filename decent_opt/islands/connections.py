@@ -156,7 +156,13 @@ class Connections:
 
     def _keep(self, name: str, link: Link) -> None:
         with self._made:
-            link.most, self._links[name] = self._most, link
+            link.most = self._most
+            if name in self._gone:
+                # Another member reported this joiner as lost before it connected here. It can never be admitted under
+                # this name, and it starts over only when all its connections have ended.
+                link.finish()
+            else:
+                self._links[name] = link
             for message in self._waiting.pop(name, []):
                 link.send(CONTROL, 0, encode_message(message))
             self._made.notify_all()

@@ -18,8 +18,10 @@ from decent_opt import LocalAdamW
 from decent_opt.cli import app
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import hand_over, meeting, partitions, shard
-from decent_opt.islands.connections import ask_status
+from decent_opt.islands.connections import Connections, ask_status
 from decent_opt.islands.island import Island
+from decent_opt.islands.link import Link
+from decent_opt.islands.serialization import Message
 from decent_opt.optim import Decentralized
 from decent_opt.testing import seeded
 from tests.combinations import quick
@@ -315,6 +317,33 @@ def test_a_joiner_tries_again_while_the_members_change(
     wait_until(lambda: warning in caplog.text, workers)
     may_notice.set()
     wait_until(lambda: all(members(worker) == 2 for worker in workers), workers)
+    end(workers)
+
+
+def test_a_joiner_tries_again_if_it_is_reported_lost_while_it_connects(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its first connection breaks, and the second member hears of that before the joiner calls it."""
+    address = free_address()
+    workers = [Worker(address, 0, {"period": 2})]
+    wait_until(lambda: workers[0].steps > 5, workers)
+    workers.append(Worker(address, 1, {"period": 2}))
+    wait_until(lambda: all(members(worker) == 2 for worker in workers), workers)
+    introduce = Connections.introduce
+    broken: list[str] = []
+
+    def introduce_and_break(connections: Connections, link: Link, hello: Message) -> Message:
+        answer = introduce(connections, link, hello)
+        if not broken:
+            broken.append(hello["member"][0])
+            link.close()
+            wait_until(lambda: broken[0] in island_of(workers[1]).connections._gone, workers)
+        return answer
+
+    monkeypatch.setattr(Connections, "introduce", introduce_and_break)
+    workers.append(Worker(address, 2, {"period": 2}))
+    wait_until(lambda: all(members(worker) == 3 for worker in workers), workers)
+    assert "are gone). Retrying" in caplog.text
     end(workers)
 
 
