@@ -66,20 +66,35 @@ def open_link(address: str, patience: float = PATIENCE) -> Link | None:
     Raises:
         ConfigError: If the address is unreachable, or the peer is not an island of this run.
     """
+    try:
+        return _connect(address, patience)
+    except _Reset:
+        # A listener that closes resets the connections that it has not accepted yet, as when its island moves to
+        # another partition. A second call finds the address either free or served by the new listener.
+        return _connect(address, patience)
+
+
+class _Reset(ConfigError):
+    """The peer reset the connection before the handshake was complete."""
+
+
+def _connect(address: str, patience: float) -> Link | None:
     host, port = read_address(address)
     try:
         connection = socket.create_connection((host, port), timeout=patience)
     except ConnectionRefusedError:
         return None
     except OSError as error:
-        raise ConfigError(f"{address} cannot be reached: {error}") from None
+        kind = _Reset if isinstance(error, ConnectionError) else ConfigError
+        raise kind(f"{address} cannot be reached: {error}") from None
     connection.settimeout(patience)
     try:
         return Link(connection, handshake(connection, secret(), calls=True))
     except (Refused, OSError) as error:
         connection.close()
         why = str(error) if isinstance(error, Refused) else "the peer did not complete the island handshake"
-        raise ConfigError(f"Cannot connect to {address}: {why}") from None
+        kind = _Reset if isinstance(error, ConnectionError) else ConfigError
+        raise kind(f"Cannot connect to {address}: {why}") from None
 
 
 def own_address(link: Link) -> str:

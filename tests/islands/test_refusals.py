@@ -16,7 +16,7 @@ from torch import nn
 from decent_opt import ConfigError
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import hand_over, link, meeting
-from decent_opt.islands.listener import SECRET
+from decent_opt.islands.listener import SECRET, open_link
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.state import SmallState
 from tests.islands.test_training import Worker, free_address, wait_until
@@ -71,6 +71,17 @@ open_connections: list[socket.socket] = []
 def test_who_answers_is_no_island_of_the_run(how: Callable[[socket.socket], object], pattern: str) -> None:
     with answering(how) as address:
         refuse(address, pattern)
+
+
+def test_a_listener_that_closes_during_the_call_counts_as_absent(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+
+        def close_first(*args: Any, **kwargs: Any) -> tuple[bytes, bytes]:
+            server.shutdown(socket.SHUT_RDWR)
+            return link.handshake(*args, **kwargs)
+
+        monkeypatch.setattr("decent_opt.islands.listener.handshake", close_first)
+        assert open_link(f"127.0.0.1:{server.getsockname()[1]}") is None
 
 
 def test_nobody_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
