@@ -39,7 +39,8 @@ class GrowthGuard:
 
     The guard also reports divergence if e > ||x||^2 for at least four blocks while e doubles beyond the rise of lr^2.
     A large e that does not grow is not an error: parameters whose optimum is near 0 move by more than their own
-    magnitude, as in a regression on noise.
+    magnitude, as in a regression on noise. There, e can also rise steadily for dozens of rounds. While the
+    learning rate is 0, however, no local step adds to e, so a rise of 20% is enough.
 
     The history is a few dozen floats and is not saved, so the guard needs four blocks after a resume.
 
@@ -62,6 +63,7 @@ class GrowthGuard:
 
     SMALL: ClassVar = {1: 1e-2, 2: 1e-2, 4: 1e-6, 8: 1e-6}  # blocks per quarter -> threshold of e / ||x||^2
     FOLD = 6.0
+    FOLD_WITHOUT_STEPS = 1.2
     KEPT, BEFORE = 0.8, 0.5
 
     def __init__(self) -> None:
@@ -104,6 +106,8 @@ class GrowthGuard:
             (sum(e for e, _ in block), sum(lr for _, lr in block))
             for block in (self._beyond[:BLOCK], self._beyond[-BLOCK:])
         )
+        if not any(rate for _, rate in self._beyond):
+            return now > self.FOLD_WITHOUT_STEPS * before
         rise = max(1.0, lr_now / lr_before) if lr_before else 1.0
         return now > 2 * rise**2 * before
 

@@ -79,6 +79,14 @@ def test_what_is_not_finite_or_goes_farther_away_than_zero_is_reported() -> None
     assert "||x - xhat||^2 is nan" in GrowthGuard().update(math.nan, 1.0, 0.1)
 
 
+def test_slow_growth_beyond_the_parameters_is_reported_only_without_local_steps() -> None:
+    slow = [1.1 * 1.006**r for r in range(80)]  # 1.6-fold in total
+    assert alarm(slow) is None
+    assert alarm(slow, lrs=[0.0] * 80) == 39  # the first and last block are 31 rounds apart, and 1.006^31 > 1.2
+    assert alarm(slow, lrs=[0.1] * 40 + [0.0] * 40) is None
+    assert alarm([1.1] * 80, lrs=[0.0] * 80) is None
+
+
 # -- errors of the twin --------------------------------------------------------------------------------------------
 
 
