@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import io
 import itertools
-import time
 from typing import Any
 
 import pytest
@@ -234,20 +233,22 @@ def test_freezing_keeps_the_copies_together() -> None:
         assert sizes[0] == sizes[1] == sizes[4] == sizes[5] > sizes[2] == sizes[3]
 
 
-def exposed(rank: int, order: str, share: float) -> tuple[float, float, Tensor]:
-    """Least seconds waited in a round, the delay (a share of the compute of a period, 80 ms a step), and the result."""
+def exposed(rank: int, order: str, share: float) -> tuple[list[float], float, Tensor]:
+    """Return the simulated seconds waited in each round, the delay (a share of a period's compute) and the model."""
     period, rounds, compute = 5, 3, 0.08
     model = model_of()
     optimizer = CPDSGDM(model.parameters(), lr=0.01, period=period, order=order, timeout=60)
     delay = share * period * compute
+    delayed = Delayed(optimizer.rounds.transport, delay)
     if share:
-        optimizer.rounds.algorithm.gossip.transport = Delayed(optimizer.rounds.transport, delay)
-    for step in range(period * (rounds + 1)):
-        time.sleep(compute if share else 0.0)  # a step on an accelerator: the host is free and the clock runs
-        train(model, optimizer, rank, range(step, step + 1))
-    records = [r for r in optimizer.monitor.records if r.kind == "gossip"][:rounds]
-    optimizer.close()
-    return min(sum(r.wait_seconds.values()) for r in records), delay, flat(model)
+        optimizer.rounds.algorithm.gossip.transport = delayed
+    with delayed.clock():
+        for step in range(period * (rounds + 1)):
+            delayed.compute(compute)
+            train(model, optimizer, rank, range(step, step + 1))
+        records = [r for r in optimizer.monitor.records if r.kind == "gossip"][:rounds]
+        optimizer.close()
+    return [sum(r.wait_seconds.values()) for r in records], delay, flat(model)
 
 
 @pytest.mark.parametrize("share", quick([0.9], [0.5, 0.9]))
@@ -256,9 +257,8 @@ def test_the_paper_s_order_hides_the_wait(ranks: RankPool, share: float) -> None
     shown = ranks.run(exposed, 2, ("fresh", share))
     prompt = ranks.run(exposed, 2, ("paper", 0.0))
     for (waited, delay, x), (waited_without, _, _), (_, _, same) in zip(hidden, shown, prompt, strict=True):
-        # 5 %, and 1 ms that a busy machine may need to hand over a message that is there
-        assert waited <= 0.05 * delay + 1e-3
-        assert waited_without >= 0.9 * delay
+        assert waited == [0.0] * 3
+        assert waited_without == pytest.approx([delay] * 3)
         assert torch.equal(x, same)
 
 
@@ -281,7 +281,7 @@ def gossip_only(rank: int, gamma: float, rounds: int) -> float:
 def test_the_guard_notices_a_gamma_that_is_far_too_large(caplog: pytest.LogCaptureFixture) -> None:
     run_ranks(gossip_only, 4, "loopback", (0.15, 60))
     assert not caplog.records
-    run_ranks(gossip_only, 4, "loopback", (1.0, 80))  # the first rank speaks in round 45, the last in 54
+    run_ranks(gossip_only, 4, "loopback", (1.0, 80))  # the first rank warns in round 45, the last in 54
     messages = [record.getMessage() for record in caplog.records]
     assert messages and all("Reduce gamma (it is 1, try 0.333333)" in m for m in messages)
 

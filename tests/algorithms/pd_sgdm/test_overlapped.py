@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import io
-import time
 from typing import Any
 
 import pytest
@@ -86,8 +85,8 @@ def test_consensus_completes_the_round_in_flight() -> None:
         assert torch.allclose(after, mean, atol=1e-6)  # corrections of a doubly stochastic W sum to zero
 
 
-def exposed(rank: int, overlap: int, share: float) -> tuple[float, float]:
-    """Least seconds waited in a round, and the delay: a share of the compute of a period, 80 ms per step."""
+def exposed(rank: int, overlap: int, share: float) -> tuple[list[float], float]:
+    """Return the simulated seconds waited in each round, and the delay, which is a share of a period's compute."""
     period, rounds, compute = 5, 3, 0.08
     model = model_of()
     optimizer = PDSGDM(model.parameters(), lr=0.01, period=period, overlap_steps=overlap, timeout=60)
@@ -95,13 +94,13 @@ def exposed(rank: int, overlap: int, share: float) -> tuple[float, float]:
     delayed = Delayed(optimizer.rounds.transport, delay)
     optimizer.rounds.algorithm.gossip.transport = delayed
     optimizer.rounds.algorithm.overlapped_gossip.transport = delayed
-    for step in range(period * (rounds + 1)):
-        time.sleep(compute)  # a step on an accelerator: the host is free and the clock runs
-        train(model, optimizer, rank, range(step, step + 1))
-    records = [r for r in optimizer.monitor.records if r.kind == "gossip"][:rounds]
-    optimizer.close()
-    # The smallest: what a busy machine adds only ever adds, and a wait that is not hidden is in every round.
-    return min(sum(r.wait_seconds.values()) for r in records), delay
+    with delayed.clock():
+        for step in range(period * (rounds + 1)):
+            delayed.compute(compute)
+            train(model, optimizer, rank, range(step, step + 1))
+        records = [r for r in optimizer.monitor.records if r.kind == "gossip"][:rounds]
+        optimizer.close()
+    return [sum(r.wait_seconds.values()) for r in records], delay
 
 
 @pytest.mark.parametrize("share", quick([0.9], [0.5, 0.9]))
@@ -109,9 +108,8 @@ def test_the_wait_is_hidden(ranks: RankPool, share: float) -> None:
     hidden = ranks.run(exposed, 2, (5, share))
     shown = ranks.run(exposed, 2, (0, share))
     for (waited, delay), (waited_without, _) in zip(hidden, shown, strict=True):
-        # 5 %, and 1 ms that a busy machine may need to hand over a message that is there
-        assert waited <= 0.05 * delay + 1e-3
-        assert waited_without >= 0.9 * delay
+        assert waited == [0.0] * 3
+        assert waited_without == pytest.approx([delay] * 3)
 
 
 def test_refusals() -> None:
