@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -14,6 +16,7 @@ from torch import Tensor, nn
 
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, DEFAULT_EXCHANGE_WITH_ADAM
 from decent_opt.integrations.ddp import decentralize
+from decent_opt.native.build import cache_folder
 from decent_opt.state.param_groups import PRESET
 from decent_opt.testing import RankPool
 from tests.combinations import quick
@@ -23,6 +26,7 @@ from tests.integrations.small_deepspeed import Cell
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(400)
 STEPS, SAVED = 72, 68  # moments are pulled after 32 steps, and rounds no longer wait after 64
+COMPILE_SECONDS = 1200  # on a busy machine, compiling takes longer than the pool allows for a call
 UNCOMPRESSED = {**DEFAULT_EXCHANGE_WITH_ADAM, "compressor": "identity"}
 
 
@@ -178,10 +182,38 @@ def beside_torch(rank: int, name: str, cell: Cell) -> list[Tensor]:
     return [trained(engine_of(cell, UNCOMPRESSED, offload, kind, gradient_clipping=0.5), cell, rank) for kind in kinds]
 
 
+def compile_adam(rank: int, name: str, folder: str) -> None:
+    """Compile and load the C++ extension of an optimizer. DeepSpeed reuses it for the rest of the process."""
+    from deepspeed.ops import adam
+
+    with mock.patch.dict(os.environ, TORCH_EXTENSIONS_DIR=folder):
+        getattr(adam, name)([nn.Parameter(torch.zeros(1))])
+
+
+@pytest.fixture
+def extensions_folder() -> Iterator[Path]:
+    """A persistent build folder that no other test run uses meanwhile, without the locks of a killed build.
+
+    torch's lock is a plain file, for which every later build would wait forever.
+    """
+    fcntl = pytest.importorskip("fcntl")
+    folder = cache_folder() / "test_extensions"
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / "in_use").open("w") as in_use:
+        fcntl.flock(in_use, fcntl.LOCK_EX)  # the system releases this one when its process dies
+        for stale in folder.glob("*/lock"):
+            stale.unlink()
+        yield folder
+
+
 @pytest.mark.long  # DeepSpeed compiles them
+@pytest.mark.timeout(COMPILE_SECONDS + 400)
 @pytest.mark.parametrize(("name", "stage"), [("FusedAdam", 0), ("DeepSpeedCPUAdam", 3)])
-def test_deepspeeds_own_adams_train_as_torchs(deepspeed_ranks: RankPool, name: str, stage: int) -> None:
+def test_deepspeeds_own_adams_train_as_torchs(
+    deepspeed_ranks: RankPool, extensions_folder: Path, name: str, stage: int
+) -> None:
     if shutil.which("ninja") is None:
         pytest.skip("DeepSpeed compiles with ninja, which is not on the PATH")
+    deepspeed_ranks.run(compile_adam, 4, (name, str(extensions_folder)), timeout=COMPILE_SECONDS)
     for found, expected in deepspeed_ranks.run(beside_torch, 4, (name, Cell(stage))):
         torch.testing.assert_close(found, expected, rtol=0, atol=2e-4)  # a last bit may change the 8-bit code of a v
