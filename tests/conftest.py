@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 import torch
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
@@ -96,10 +97,17 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.register_profile("quick", repeatable, max_examples=20)
     settings.register_profile("long", repeatable, max_examples=100)
     settings.load_profile("quick" if config.option.markexpr == "not long" else "long")
+    # Hypothesis also draws the constants of our imported modules, which differ with the tests that ran before.
+    if hasattr(providers, "_local_constants"):
+        providers._get_local_constants = lambda: providers._local_constants
     # Models that are not there are asked for in tests; the hub would be tried six times, which takes 47 s.
     os.environ["HF_HUB_OFFLINE"] = "1"
     # Two cores are shared by up to eight ranks; and sums keep one order, whatever the machine.
     torch.set_num_threads(1)
+    # gloo's receiving thread spins while a sender holds the connection's lock. With more ranks than cores, this policy
+    # keeps it from preempting that sender, which halves the CPU time of small collectives. Child processes inherit it.
+    with suppress(AttributeError, OSError):  # It needs Linux.
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     # Triton asks for this when it is imported.
     if not torch.cuda.is_available():
         os.environ.setdefault("TRITON_INTERPRET", "1")
