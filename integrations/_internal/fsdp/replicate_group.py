@@ -4,17 +4,21 @@ FSDP2 has no public way to replace HSDP's all-reduce: `set_all_reduce_hook` runs
 it ignores `set_requires_all_reduce(False)`. We therefore replace the process group that FSDP2 passes to
 `dist.all_reduce`. Everything else remains HSDP's own code: gradient accumulation, divide factors, CPU offloading, the
 lifetime of the buffers, and the side stream on which the all-reduce overlaps with the backward pass on a GPU.
+
+The codec must know where each gradient lies in the flat buffer. Which parameters FSDP2 packs, and in what order,
+depends on the version of torch, so we read both from the arguments of its `foreach_reduce`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import cache, partial, wraps
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.fsdp._fully_shard import _fsdp_param_group
 
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
@@ -40,13 +44,13 @@ class QuantizedReplicateGroup:
 
     def install(self, groups: Sequence[FSDPParamGroup], states: Sequence[FSDPState]) -> None:
         """Make FSDP2 all-reduce the gradients of `groups` through this object. `states` are those of the model."""
+        _patch_foreach_reduce()
         for group in groups:
             # Changed in place, because the group's parameters share this object and FSDP2 compares it with others.
             info: Any = group.mesh_info
             if type(info) is FSDPMeshInfo:
                 info.__class__ = HSDPMeshInfo
             info.replicate_process_group = self
-            vars(group)["post_backward"] = partial(self._post_backward, group)
         for state in states:
             vars(state)["_root_post_backward_final_callback"] = partial(self._end_backward, state)
 
@@ -70,14 +74,17 @@ class QuantizedReplicateGroup:
             buffer.mul_(self.size())
 
     @torch.compiler.disable
-    def _post_backward(self, group: FSDPParamGroup, *args: Any) -> None:
-        """Run FSDP2's gradient reduction for a group, which calls `allreduce` unless gradients are accumulated."""
-        self._parameters = [parameter for parameter in group.fsdp_params if _is_reduced(parameter, group)]
-        type(group).post_backward(group, *args)
+    def reduce_gradients(
+        self, reduce: Callable[..., Any], parameters: list[FSDPParam], *args: Any, **kwargs: Any
+    ) -> Any:
+        """Run FSDP2's reduction of these parameters' gradients, which calls `allreduce` unless they are accumulated."""
+        self._parameters = parameters
+        result = reduce(parameters, *args, **kwargs)
         error = self._error
         if error is not None:
             self._error = None
             raise error
+        return result
 
     @torch.compiler.disable
     def _end_backward(self, state: FSDPState) -> None:
@@ -89,13 +96,19 @@ class QuantizedReplicateGroup:
             self._allreduce.end_step()
 
 
-def _is_reduced(parameter: FSDPParam, group: FSDPParamGroup) -> bool:
-    """Return whether `FSDPParamGroup.post_backward` will put this parameter's gradient into its buffer."""
-    if not hasattr(parameter, "_unsharded_param"):
-        return False
-    if parameter.unsharded_accumulated_grad is not None or parameter.unsharded_param.grad is not None:
-        return True
-    return getattr(group, "reduce_scatter_unused_params", False) and parameter.unsharded_param.requires_grad
+@cache
+def _patch_foreach_reduce() -> None:
+    """Route the reductions that use a `QuantizedReplicateGroup` through it. Those of other models are unchanged."""
+    original = _fsdp_param_group.foreach_reduce
+
+    @wraps(original)
+    def foreach_reduce(*args: Any, **kwargs: Any) -> Any:
+        for argument in (*args, *kwargs.values()):
+            if isinstance(argument, QuantizedReplicateGroup):
+                return argument.reduce_gradients(original, *args, **kwargs)
+        return original(*args, **kwargs)
+
+    _fsdp_param_group.foreach_reduce = foreach_reduce
 
 
 def _runs_of_matrices(parameters: Sequence[FSDPParam], buffer: Tensor) -> list[list[Matrix]]:
