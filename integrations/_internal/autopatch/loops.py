@@ -154,15 +154,18 @@ def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
 def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     if optimizer in _known:
         return
-    _known.add(optimizer)
     if isinstance(optimizer, Decentralized):
-        _known.add(optimizer.base)  # The base optimizer steps next.
+        _known.update((optimizer, optimizer.base))  # The base optimizer steps next.
         return
+    closure = args[1] if len(args) > 1 else kwargs.get("closure")
+    model = next((model for model in _models if trains(optimizer, model)), None)
+    if model is None and closure is None and not _has_gradient(optimizer):
+        return  # The step only creates the optimizer's state, and the script may still wrap its model.
+    _known.add(optimizer)
     if not any(isinstance(known, Decentralized) for known in _known):
         refuse_to_meet("an unmodified loop")
     if workers() == 1:
         return
-    model = next((model for model in _models if trains(optimizer, model)), None)
     if model is None:
         _report_unserved(optimizer)
         return
@@ -179,6 +182,13 @@ def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, A
         meet_before(model.module, state.rounds, "eval", "state_dict")
         names = f"{type(model.module).__name__} with {type(optimizer).__name__}"
         tell_replaced(names, workers(), [], DecentConfig.load())
+
+
+def _has_gradient(optimizer: Optimizer) -> bool:
+    """Return whether any of the optimizer's gradients is nonzero on this rank. Nothing is communicated."""
+    gradients = (p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None)
+    shards = (gradient.to_local() if hasattr(gradient, "to_local") else gradient for gradient in gradients)
+    return any(shard.is_sparse or bool(shard.any()) for shard in shards)
 
 
 def _report_unserved(optimizer: Optimizer) -> None:
