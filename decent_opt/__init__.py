@@ -1,10 +1,5 @@
 """Data-parallel training over slow networks for PyTorch."""
 
-# ruff: noqa: E402
-from decent_opt._private_api import TORCH
-
-TORCH.check()  # before the modules below import private parts of torch
-
 from decent_opt._extras import name_missing_extras
 from decent_opt._moved import keep_old_names
 from decent_opt._version import __version__

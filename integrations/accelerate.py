@@ -23,7 +23,6 @@ from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils import DummyOptim
 from torch import Tensor, nn
 
-from decent_opt._private_api import ACCELERATE, DDP
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import ConfigError
@@ -45,9 +44,6 @@ from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 
 __all__ = ["attach_deepspeed", "averaged", "check_accelerator", "decentralized", "prepare", "shard_within_hosts"]
-
-ACCELERATE.check()
-DDP.check()
 
 
 def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> Any:

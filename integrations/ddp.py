@@ -24,7 +24,6 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import islands
-from decent_opt._private_api import DDP
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
@@ -111,7 +110,6 @@ def decentralize(
     Raises:
         ConfigError, Disagreement: As in `Decentralized`.
     """
-    DDP.check()
     if hosts is not None and not isinstance(hosts, Hosts):
         raise ConfigError(f"hosts must be None or the result of host_groups(), got {hosts!r}.")
     inner = getattr(model, "_orig_mod", model)
@@ -194,7 +192,6 @@ class GossipState:
         process_group: dist.ProcessGroup | None = None,
         **options: Any,
     ) -> None:
-        DDP.check()
         if isinstance(optimizer, Decentralized):
             raise ConfigError(
                 "optimizer must be a plain torch optimizer, got one that is already decentralized. Pass its `.base`, "

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import ast
 import importlib
-import inspect
 import re
 import runpy
 import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 import decent_opt
 from decent_opt import ConfigError, _private_api
-from decent_opt._private_api import TESTED, PrivateApi
+from decent_opt._private_api import HOROVOD_OPTIMIZER, TESTED, PrivateApi
+from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters
+from decent_opt.integrations.fsdp import quantize_all_reduce
 from decent_opt.testing import RankPool
 from tests.test_architecture import sources
 
@@ -31,7 +35,7 @@ EXEMPT = {
     # The code also works where these are absent.
     *("_fill_missing_grad_partitions", "_grad_scale_for_cpu_adam", "_zero_padding"),
     *("_foreach_supported_types", "_is_accelerate_prepared", "_load_pretrained_model", "_orig_mod"),
-    *("_host_emptyCache", "_step_supports_amp_scaling"),
+    *("_host_emptyCache", "_post_init_method", "_profiler_enabled", "_step_supports_amp_scaling"),
     # No integration uses these: `decent-opt plan` and a recipe read them as they build their model.
     *("_from_config", "_no_split_modules"),
 }
@@ -93,7 +97,7 @@ def private_names(texts: dict[str, str]) -> dict[str, str]:
 
 def test_the_declarations_list_exactly_the_private_names_in_the_source() -> None:
     texts = {module: path.read_text("utf-8") for module, path in sources().items() if module != "_private_api"}
-    declarations = str([api.needs for api in APIS.values()])
+    declarations = str([HOROVOD_OPTIMIZER, *(api.needs for api in APIS.values())])
     declared = set(filter(is_private, re.findall(r"\w+", declarations)))
     undeclared = {name: module for name, module in private_names(texts).items() if name not in declared | EXEMPT}
     assert not undeclared, "use a public API, or declare these in decent_opt/_private_api.py"
@@ -133,10 +137,38 @@ def test_the_pinned_versions_are_named_as_tested(file: str) -> None:
     assert all(pins[package] in TESTED[package] for package in ("torch", "transformers", "accelerate", "deepspeed"))
 
 
-def sentence(attribute: str) -> str:
+def test_no_check_reads_source_text() -> None:
+    assert not [module for module, path in sources().items() if "getsource" in path.read_text("utf-8")]
+
+
+class Evolving:
+    """Stands for a class of another package, whose attributes are stored in different ways over its releases."""
+
+    def __init__(self) -> None:
+        self._stored = 1
+
+    @property
+    def _computed(self) -> int:
+        raise AssertionError("the check has called a property")
+
+
+def test_an_instance_attribute_may_be_a_property() -> None:
+    def needing(path: str) -> PrivateApi:
+        return PrivateApi("a test", {"torch": (path,)})
+
+    with mock.patch.object(torch, "Evolving", Evolving, create=True):
+        needing("Evolving()._stored").check(Evolving())
+        needing("Evolving()._computed").check(Evolving(), "an object of another class")
+        needing("Evolving()._renamed or Evolving()._stored").check(Evolving())
+        with pytest.raises(ConfigError, match=r"torch\.Evolving\._renamed for a test"):
+            needing("Evolving()._renamed").check(Evolving())
+
+
+def sentence(attribute: str, api: PrivateApi) -> str:
     package = attribute.partition(".")[0]
+    installed = importlib.import_module(package).__version__
     return (
-        f"decent-opt needs {attribute}, which {package} {importlib.import_module(package).__version__} does not have; "
+        f"decent-opt needs {attribute} for {api.feature}, which {package} {installed} does not have; "
         f"install a version that it was tested with ({', '.join(TESTED[package])}) or upgrade decent-opt."
     )
 
@@ -146,16 +178,16 @@ def importing(module: str) -> Callable[[], object]:
     return lambda: runpy.run_path(str(sources()[module]))
 
 
-def start_ddp() -> None:
+def train_one_step(**options: object) -> None:
     model = torch.nn.Linear(2, 2)
-    decent_opt.decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1)).close()
+    optimizer = decent_opt.decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), **options)
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+    optimizer.close()
 
 
-def start_launcher() -> None:
-    from decent_opt.integrations._internal.autopatch import install
-
-    with mock.patch.object(install, "watch_own_use", side_effect=AssertionError("the patches are being installed")):
-        install._install.__wrapped__()
+def start_blocks() -> None:
+    decent_opt.IASGD(torch.nn.Linear(2, 2).parameters(), mu=1.0)
 
 
 def start_deepspeed() -> None:
@@ -170,42 +202,78 @@ def start_horovod() -> None:
     quantize_gradients(SimpleNamespace())
 
 
+def start_muon() -> None:
+    from decent_opt.integrations._internal.fsdp.muon import orthogonalize_whole
+
+    orthogonalize_whole(torch.optim.Muon([torch.ones(2, 2, requires_grad=True)]))
+
+
 FSDP_IMPORT = importing("integrations._internal.fsdp.private_api")
-REMOVED: list[tuple[str, str, Callable[[], object]]] = [
-    ("torch.utils._pytree", "tree_map_only", importing("")),
-    ("torch.distributed", "Reducer._rebuild_buckets", start_ddp),
-    ("torch.distributed.fsdp._fully_shard._fsdp_state", "FSDPState._root_post_backward_final_callback", FSDP_IMPORT),
-    ("torch.nn.parallel", "DistributedDataParallel._lazy_init", start_launcher),
-    ("accelerate.accelerator", "Accelerator._prepare_fsdp2", importing("integrations.accelerate")),
-    ("transformers.trainer", "Trainer._save_rng_state", importing("integrations.transformers")),
-    ("deepspeed.runtime.engine", "DeepSpeedEngine._take_model_step", start_deepspeed),
-    ("horovod.torch.optimizer", "_DistributedOptimizer._allreduce_grad_async", start_horovod),
+REMOVED: list[tuple[str, str, str, Callable[[], object]]] = [
+    ("LOCAL_STEPS", "torch", "_fused_sgd_", partial(train_one_step, period=2)),
+    ("ALLREDUCE", "torch", "_foreach_copy_", partial(train_one_step, algorithm="allreduce")),
+    ("BLOCKS", "torch", "_foreach_lerp_", start_blocks),
+    ("FSDP", "torch.distributed.fsdp", "FSDPModule._get_fsdp_state", FSDP_IMPORT),
+    ("FSDP_MUON", "torch.optim._muon", "_adjust_lr", start_muon),
+    ("TRANSFORMERS", "transformers.trainer", "Trainer._save_rng_state", importing("integrations.transformers")),
+    ("DEEPSPEED", "deepspeed.runtime.engine", "DeepSpeedEngine._take_model_step", start_deepspeed),
+    ("HOROVOD", "horovod.torch.optimizer", "_DistributedOptimizer._allreduce_grad_async", start_horovod),
 ]
 
 
-@pytest.mark.parametrize(("module", "path", "start"), REMOVED, ids=[path for _, path, _ in REMOVED])
+@pytest.mark.parametrize(("api", "module", "path", "start"), REMOVED, ids=[row[0] for row in REMOVED])
 def test_a_removed_attribute_is_named_at_start_up(
-    monkeypatch: pytest.MonkeyPatch, module: str, path: str, start: Callable[[], object]
+    monkeypatch: pytest.MonkeyPatch, api: str, module: str, path: str, start: Callable[[], object]
 ) -> None:
     owner = pytest.importorskip(module)
+    importlib.import_module("torch._dynamo")  # It lists torch's functions when it is imported.
     *classes, name = path.split(".")
     monkeypatch.delattr(getattr(owner, classes[0]) if classes else owner, name)
     with pytest.raises(ConfigError) as error:
         start()
-    assert str(error.value) == sentence(f"{module}.{path}")
+    assert str(error.value) == sentence(f"{module}.{path}", APIS[api])
 
 
-def test_a_removed_module_is_named_and_stops_only_its_integration(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_removed_module_stops_only_the_feature_that_needs_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch.optim._muon", None)
     with pytest.raises(ConfigError) as error:
-        FSDP_IMPORT()
-    assert str(error.value) == sentence("torch.optim._muon._adjust_lr")
-    start_ddp()
+        start_muon()
+    assert str(error.value) == sentence("torch.optim._muon._adjust_lr", APIS["FSDP_MUON"])
+    FSDP_IMPORT()
+
+
+WITHOUT_PRIVATE_APIS = """
+import torch, torch._dynamo, torch.utils._pytree
+from torch.nn.parallel import DistributedDataParallel
+
+del torch._fused_sgd_, torch.autograd._unsafe_preserve_version_counter
+del torch.distributed.distributed_c10d._abort_process_group, DistributedDataParallel._lazy_init
+tree_map_only, profiler_enabled = torch.utils._pytree.tree_map_only, torch.autograd._profiler_enabled
+del torch.utils._pytree.tree_map_only, torch.autograd._profiler_enabled
+
+import decent_opt
+from decent_opt.integrations._internal.autopatch.install import switch_on
+
+switch_on()
+# torch's own optimizers need these two.
+torch.utils._pytree.tree_map_only, torch.autograd._profiler_enabled = tree_map_only, profiler_enabled
+model = torch.nn.Linear(2, 2)
+optimizer = decent_opt.decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm="allreduce")
+model(torch.ones(2)).sum().backward()
+optimizer.step()
+"""
+
+
+def test_the_import_the_launcher_and_other_features_survive_missing_attributes() -> None:
+    subprocess.run([sys.executable, "-c", WITHOUT_PRIVATE_APIS], check=True, timeout=100)
 
 
 @pytest.mark.long
-def test_the_trainer_under_the_launcher_loads_without_the_private_classes_of_fsdp() -> None:
+def test_the_trainer_under_the_launcher_loads_without_the_private_apis_of_sharding() -> None:
     program = (
+        "import accelerate, deepspeed\n"
+        "del accelerate.Accelerator._prepare_fsdp2, deepspeed.DeepSpeedEngine._take_model_step\n"
+        "del deepspeed.zero.Init._post_init_method\n"
         "from decent_opt.integrations._internal.autopatch.install import switch_on; switch_on()\n"
         "import decent_opt.integrations.transformers, sys\n"
         "assert 'decent_opt.integrations._internal.fsdp.private_api' not in sys.modules"
@@ -213,17 +281,18 @@ def test_the_trainer_under_the_launcher_loads_without_the_private_classes_of_fsd
     subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
 
 
-def start_with_renamed_attribute(rank: int) -> str:
-    getsource = inspect.getsource
-    with (
-        mock.patch.object(inspect, "getsource", lambda module: getsource(module).replace("_comm_hooks", "_hooks")),
-        mock.patch("decent_opt.communication.distributed.new_group", side_effect=AssertionError("waits for peers")),
-        pytest.raises(ConfigError) as error,
-    ):
-        start_ddp()
+def start_without_an_instance_attribute(rank: int) -> str:
+    model = fully_shard(
+        torch.nn.Linear(2, 2), mesh=init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
+    )
+    if rank == 1:
+        del fsdp_parameters(fsdp_groups(model))[0].padded_sharded_param_size
+    with pytest.raises(ConfigError) as error:
+        quantize_all_reduce(model)
     return str(error.value)
 
 
-def test_a_renamed_instance_attribute_is_named_on_every_rank_before_any_wait(ranks: RankPool) -> None:
-    expected = sentence("torch.nn.parallel.DistributedDataParallel._comm_hooks")
-    assert ranks.run(start_with_renamed_attribute, 2) == [expected] * 2
+def test_an_instance_attribute_that_one_rank_lacks_is_named_on_all(ranks: RankPool) -> None:
+    attribute = "torch.distributed.fsdp._fully_shard._fsdp_param.FSDPParam.padded_sharded_param_size"
+    expected = sentence(attribute, APIS["FSDP_ALLREDUCE"])
+    assert all(expected in error for error in ranks.run(start_without_an_instance_attribute, 2))

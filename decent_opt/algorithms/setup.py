@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from decent_opt._private_api import LOCAL_STEPS
 from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
 from decent_opt.algorithms.cpd_sgdm.algorithm import CPDSGDMAlgorithm
 from decent_opt.algorithms.onebit.algorithm import OneBitSync
@@ -29,6 +30,7 @@ def make_setup(replica: Replica, requested: DecentConfig, transports: Transports
             'algorithm must be "onebit", "pd" or "cpd" for a hook that runs rounds, such as gossip_hook, got '
             '"allreduce". Register quantized_hook with a QuantizedState, or call decentralize().'
         )
+    LOCAL_STEPS.check(replica.optimizer)
     preset = preset_of(requested, replica)
     if preset is None and not has_exchange_options(requested):
         # This run cannot use the default method, so options that only adjust the default must raise.

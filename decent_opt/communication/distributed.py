@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt._private_api import PROCESS_GROUPS
 from decent_opt.communication.groups import broken, end_dropped_groups, end_group, new_group, note_drop, set_time_limit
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.transport import Traffic, ring_all_reduce_bytes
@@ -33,6 +34,7 @@ _Result = TypeVar("_Result")
 
 def time_limit(process_group: dist.ProcessGroup | None = None) -> float | None:
     """Return the timeout in seconds of one of the program's groups (by default the world), or None if unknown."""
+    PROCESS_GROUPS.check()
     group: Any = dist.group.WORLD if process_group is None else process_group
     options = [getattr(group._get_backend(device), "options", None) for device in group._device_types]
     return max((o._timeout.total_seconds() for o in options if o is not None), default=None)
@@ -83,6 +85,7 @@ class DistributedTransport:
         warn_after: float = 30.0,
         members: Sequence[int] | None = None,
     ) -> None:
+        PROCESS_GROUPS.check()
         if not dist.is_initialized():
             raise DecentError("torch.distributed is not initialized. Call init_process_group() first.")
         if process_group is not None and not isinstance(process_group, dist.ProcessGroup):

@@ -35,6 +35,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
+from decent_opt._private_api import BLOCKS
 from decent_opt.communication import Transport, agreement, connect
 from decent_opt.errors import ConfigError, PeerLost
 from decent_opt.sparsification import BlockSampler
@@ -99,6 +100,7 @@ class AsynchronousISGD(torch.optim.Optimizer):
         self._transport = connect(process_group, timeout)
         self._agreed = False
         with agreement(self._transport) as fingerprint:
+            BLOCKS.check()
             super().__init__(params, {"lr": lr, "messages": 0})
             if estimator not in ("unbiased", "error_feedback"):
                 raise ConfigError(f"estimator must be one of unbiased, error_feedback, got {estimator!r}")

@@ -19,6 +19,7 @@ from typing import Literal, get_args
 import torch
 from torch import Tensor
 
+from decent_opt._private_api import BLOCKS
 from decent_opt.communication import Traffic, Transport
 from decent_opt.errors import ConfigError
 from decent_opt.sparsification.sampler import BlockSampler
@@ -42,6 +43,7 @@ class BlockExchange:
     """
 
     def __init__(self, transport: Transport, aggregation: Aggregation = "gather") -> None:
+        BLOCKS.check()
         check_aggregation(aggregation)
         self.transport, self.aggregation = transport, aggregation
         self.traffic = Traffic()

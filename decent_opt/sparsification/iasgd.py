@@ -29,6 +29,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
+from decent_opt._private_api import BLOCKS
 from decent_opt.errors import ConfigError
 from decent_opt.theory import NesterovConstants, nesterov_constants
 
@@ -63,6 +64,7 @@ class IASGD(torch.optim.Optimizer):
     """
 
     def __init__(self, params: ParamsT, lr: float = 1e-3, *, mu: float, growth: float = 1.0) -> None:
+        BLOCKS.check()
         super().__init__(params, {"lr": lr, "mu": mu, "growth": growth})
 
     @classmethod

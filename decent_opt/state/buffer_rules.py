@@ -13,6 +13,7 @@ from fnmatch import fnmatchcase
 import torch
 from torch import Tensor
 
+from decent_opt._private_api import BUFFERS
 from decent_opt.config import BufferRule
 from decent_opt.errors import ConfigError
 
@@ -76,6 +77,7 @@ def is_averageable(tensor: Tensor) -> Tensor:
 
 def persistent_buffers(model: torch.nn.Module) -> dict[str, Tensor]:
     """Return the buffers that are part of the model's state dict, by name."""
+    BUFFERS.check(model)
     return {
         f"{prefix}{'.' if prefix else ''}{name}": buffer
         for prefix, module in model.named_modules()

@@ -23,6 +23,7 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from decent_opt._compile import untraced
+from decent_opt._private_api import SCALED_ALLREDUCE
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
@@ -216,6 +217,7 @@ def _check_for_overflow_again() -> Tensor:
     Raises:
         ConfigError: `found_inf` was set by something other than a GradScaler.
     """
+    SCALED_ALLREDUCE.check()
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         if frame.f_code.co_name == "step" and isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):

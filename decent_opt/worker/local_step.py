@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -48,10 +49,8 @@ def is_state_probe(optimizer: torch.optim.Optimizer, closure: Callable[[], Any] 
     """
     if closure is not None or optimizer.state:
         return False
-    frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_code.co_name != "_init_optim_state":
-        frame = frame.f_back
-    if frame.f_code.co_name != "_init_optim_state":
+    callers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe()))
+    if "torch.distributed.checkpoint.state_dict" not in callers:
         return False
     # This check comes last, because reading a learning rate from an accelerator synchronizes with it.
     rates = [group.get("lr") for group in optimizer.param_groups]

@@ -24,7 +24,6 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.state.ddp_ignored import is_ddp_ignored
@@ -353,6 +352,6 @@ def _marks(state: dict[Tensor, Any], group: dict[str, Any]) -> list[Any]:
 def _has_precision(moments: list[Tensor]) -> bool:
     """Return whether the moments exist and have enough precision for small changes.
 
-    8-bit moments do not, and a tensor subclass may hide that it stores 8 bits.
+    8-bit moments do not, and a tensor subclass that wraps other tensors may hide that it stores 8 bits.
     """
-    return bool(moments) and all(m.is_floating_point() and not is_traceable_wrapper_subclass(m) for m in moments)
+    return bool(moments) and all(m.is_floating_point() and not hasattr(m, "__tensor_flatten__") for m in moments)

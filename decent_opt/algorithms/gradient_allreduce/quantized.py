@@ -27,6 +27,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt._compile import untraced
+from decent_opt._private_api import ALLREDUCE
 from decent_opt.algorithms.gradient_allreduce.flatten import flat_buckets
 from decent_opt.algorithms.gradient_allreduce.intra_node import all_gather_, reduce_scatter_
 from decent_opt.algorithms.gradient_allreduce.partition import Partition, chunks, partition
@@ -331,6 +332,7 @@ class _Costs:
 
 def _checked_options(bits: object, bucket_bytes: int) -> dict[str, str]:
     """Validate the options, and return them as a fingerprint to compare between ranks."""
+    ALLREDUCE.check()
     if not isinstance(bits, Integral) or int(bits) not in hadamard.BITS:
         raise ConfigError(f"bits must be 2, 3 or 4, got {bits!r}")
     return {"bits": str(bits), "bucket size": f"{bucket_bytes} bytes"}

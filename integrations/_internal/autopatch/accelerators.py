@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from decent_opt._private_api import ACCELERATE
+from decent_opt._private_api import ACCELERATE, ACCELERATE_CPU
 from decent_opt.integrations._internal.autopatch.after_import import after_import
 from decent_opt.integrations._internal.autopatch.ddp_scripts import (
     in_integration,
@@ -37,7 +37,9 @@ def _connect_cpu_ranks(module: Any) -> None:
 
     ACCELERATE_USE_CPU has the same effect, but also makes Accelerate ignore DeepSpeed.
     """
-    ACCELERATE.check(only=module.__name__)
+    if not hasattr(module.PartialState, "_prepare_backend") and torch.accelerator.is_available():
+        return
+    ACCELERATE_CPU.check()
     original = module.PartialState._prepare_backend
 
     @functools.wraps(original)
@@ -64,6 +66,7 @@ def _patch_accelerator(module: Any) -> None:
         if self in trainer_accelerators or is_in_integration():
             with in_integration():
                 return original_prepare(self, *objects, device_placement=device_placement)
+        ACCELERATE.check(self)
         pairs = _find_pairs(self, objects)
         if not pairs or self.num_processes == 1:
             return original_prepare(self, *objects, device_placement=device_placement)

@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
+from decent_opt._private_api import LAUNCHER_DDP
 from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig
@@ -47,13 +48,14 @@ def watch_ddp() -> None:
     """Patch DistributedDataParallel so that it averages gradients with the quantized all-reduce."""
     ddp: Any = DistributedDataParallel
     original_init = ddp.__init__
-    original_lazy_init = ddp._lazy_init
+    original_lazy_init: Any = getattr(ddp, "_lazy_init", None)
     original_join_hook = ddp.join_hook
     original_register = ddp.register_comm_hook
 
     @functools.wraps(original_init)
     def __init__(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
         original_init(self, *args, **kwargs)
+        LAUNCHER_DDP.check(self)
         if not is_in_integration() and self.process_group.size() > 1 and uses_allreduce():
             _pending[self] = _State(self, launcher_options())
 
@@ -77,7 +79,8 @@ def watch_ddp() -> None:
             original_register(self, state, hook)
 
     ddp.__init__ = __init__
-    ddp._lazy_init = _lazy_init
+    if original_lazy_init is not None:  # Otherwise the constructor raises, and scripts without DDP still work.
+        ddp._lazy_init = _lazy_init
     ddp.join_hook = join_hook
     ddp.register_comm_hook = register_comm_hook
     _track_own_optimizers()

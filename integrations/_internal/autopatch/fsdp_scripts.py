@@ -20,9 +20,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-from decent_opt._private_api import FSDP
+from decent_opt._private_api import LAUNCHER_FSDP
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.autopatch.activity import record_active
 from decent_opt.integrations._internal.autopatch.after_import import after_import
 from decent_opt.integrations._internal.autopatch.messages import tell_replaced
 from decent_opt.integrations._internal.autopatch.sharded_scripts import called_by_integration, tell_one_shard_group
@@ -60,7 +61,6 @@ def _patch(fsdp: Any) -> None:
     def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **kwargs: Any) -> Any:
         if called_by_integration() or VARIABLE in os.environ or kwargs.get("dp_mesh_dims") is not None:
             return original(module, mesh=mesh, **kwargs)
-        FSDP.check()
         mesh = _default_mesh() if mesh is None else mesh
         if mesh.size() < dist.get_world_size():  # The script has arranged its replicas itself.
             return original(module, mesh=mesh, **kwargs)
@@ -71,6 +71,8 @@ def _patch(fsdp: Any) -> None:
                 kwargs["reshard_after_forward"] = True
         result = original(module, mesh=mesh, **kwargs)
         state = original.state(module if isinstance(module, nn.Module) else module[0])
+        LAUNCHER_FSDP.check(state)
+        record_active()  # The script may step its optimizer, or end, before the first forward pass.
         vars(state)["_lazy_init"] = partial(_before_forward, state, mesh)
         return result
 

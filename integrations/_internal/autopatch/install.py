@@ -8,7 +8,6 @@ from typing import Any
 
 import torch.multiprocessing
 
-from decent_opt._private_api import LAUNCHER
 from decent_opt.integrations._internal.autopatch.accelerators import watch_accelerators
 from decent_opt.integrations._internal.autopatch.activity import watch_own_use
 from decent_opt.integrations._internal.autopatch.ddp_scripts import watch_ddp
@@ -31,7 +30,6 @@ def switch_on() -> None:
 @functools.cache
 def _install() -> None:
     """Install the patches that all methods need. They read the options when they are used."""
-    LAUNCHER.check()
     watch_own_use()
     watch_process_group()
     watch_trainers()

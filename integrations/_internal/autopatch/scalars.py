@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 from torch.amp import GradScaler
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from torch.utils._pytree import tree_map_only
 
 from decent_opt._compile import untraced
+from decent_opt._private_api import LAUNCHER_LOCAL_STEPS
 from decent_opt.integrations._internal.autopatch.averaging import registered, script
 from decent_opt.integrations._internal.autopatch.rendezvous import Point, Rendezvous
 from decent_opt.worker.clip_grad import listed
@@ -29,6 +29,7 @@ _is_clipping = ContextVar("is_clipping", default=False)
 
 def watch_scalars() -> None:
     """Patch GradScaler and `ReduceLROnPlateau` to make the same decision on all ranks."""
+    LAUNCHER_LOCAL_STEPS.check(GradScaler("cpu"))
     update = GradScaler.update
     step = ReduceLROnPlateau.step
 
@@ -98,7 +99,8 @@ class _DeferredTensor(Tensor):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        args, kwargs = tree_map_only(cls, lambda deferred: deferred.compute(), (args, kwargs or {}))
+        given = (args, kwargs or {})
+        args, kwargs = torch.utils._pytree.tree_map_only(cls, lambda deferred: deferred.compute(), given)
         return func(*args, **kwargs)
 
     # Collectives and constructors such as `torch.tensor` bypass `__torch_function__`.

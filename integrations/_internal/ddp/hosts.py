@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
+from decent_opt._private_api import DDP_HOSTS
 from decent_opt.checkpoint.collect import to_all
 from decent_opt.checkpoint.layout import bare
 from decent_opt.communication import Hosts, Transport, agreement
@@ -182,6 +183,10 @@ def _survey(world: Transport, model: nn.Module, base: Optimizer, size: object) -
 def _obstacle(model: nn.Module, optimizer: Optimizer) -> str | None:
     """Return the reason why this rank's model or optimizer does not support hosts, or None."""
     if isinstance(ddp := getattr(model, "_orig_mod", model), DistributedDataParallel):
+        try:
+            DDP_HOSTS.check(ddp)
+        except ConfigError:  # Runs without `host_size` get here too, to find out whether to suggest it.
+            return f"torch {torch.__version__} lacks the private APIs of DDP that it needs"
         if ddp.process_group.size() != dist.get_world_size():
             return "DDP has a process group of its own"
         if ddp._join_config.enable:

@@ -6,11 +6,13 @@ from typing import Any
 
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt._private_api import DDP_NO_SYNC
 from decent_opt.errors import ConfigError
 
 
 def silence(ddp: DistributedDataParallel) -> None:
     """Disable DDP's gradient all-reduce, its exchange of the used-parameter map and its buffer broadcast."""
+    DDP_NO_SYNC.check(ddp)
     ddp.require_backward_grad_sync = False
     ddp.require_forward_param_sync = False
     ddp.broadcast_buffers = False

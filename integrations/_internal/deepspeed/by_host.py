@@ -121,10 +121,9 @@ def _original_initialize() -> Callable[..., Any]:
 def _patch_zero_init() -> None:
     from deepspeed import zero
 
-    DEEPSPEED.check()
     _original_initialize()
     construct = zero.Init.__init__
-    convert = zero.Init._post_init_method
+    convert: Any = getattr(zero.Init, "_post_init_method", None)
 
     @wraps(construct)
     def construct_by_host(*args: Any, **kwargs: Any) -> None:
@@ -132,6 +131,7 @@ def _patch_zero_init() -> None:
         given = call.arguments
         placed = any(given.get(name) for name in ("data_parallel_group", "sequence_data_parallel_group", "mpu"))
         if given.get("enabled", True) and not placed:
+            DEEPSPEED.check()
             groups = _shared_groups(_options())
             given["self"].decent_groups = groups
             given["data_parallel_group"] = groups.intra_node
@@ -146,7 +146,8 @@ def _patch_zero_init() -> None:
             convert(self, module)
 
     zero.Init.__init__ = construct_by_host
-    zero.Init._post_init_method = convert_with_advice
+    if convert is not None:
+        zero.Init._post_init_method = convert_with_advice
 
 
 def _shared_groups(config: DecentConfig) -> ShardGroups:

@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from decent_opt._private_api import DEEPSPEED, TESTED
+from decent_opt._private_api import DEEPSPEED, DEEPSPEED_LOCAL_STEPS, DEEPSPEED_RESHARDING, TESTED
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.master_weights import (
     Fused,
@@ -58,6 +58,7 @@ def masters_of(engine: Any) -> Masters:
         ConfigError: if the optimizer class is not supported or lacks a required attribute.
     """
     check_engine(engine)
+    DEEPSPEED_LOCAL_STEPS.check()
     kind = type(engine.optimizer).__name__
     if engine.optimizer is engine.basic_optimizer:
         return Masters(engine)
@@ -177,6 +178,7 @@ def partition_again(parameters: Sequence[Any], mpu: Any, settings: dict[str, Any
     """Gather each ZeRO 3 parameter and shard it over the data-parallel group of `mpu`. Collective."""
     from deepspeed import zero
 
+    DEEPSPEED_RESHARDING.check()
     init = zero.Init(data_parallel_group=mpu.get_data_parallel_group(), config_dict_or_path=settings, mpu=mpu)
     for parameter in parameters:
         parameter.all_gather()

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
+from decent_opt._private_api import FSDP_ALLREDUCE
 from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import agreement, connect, time_limit
@@ -27,6 +28,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.fsdp.groups import (
     fsdp_groups,
+    fsdp_parameters,
     fsdp_states,
     mesh_of,
     refuse_other_wrappers,
@@ -80,6 +82,7 @@ def quantize_all_reduce(
             mesh = mesh_of(model) if mesh is None else mesh
             replicas = mesh.get_group(replicate_dimension(model, mesh))
             groups = _replicated_groups(model, replicas)
+            FSDP_ALLREDUCE.check(*fsdp_parameters(groups))
             host_size = _replicas_per_host(settings, mesh.size() // replicas.size())
             fingerprint["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
         timeout = settings.timeout if "timeout" in settings.model_fields_set else time_limit(replicas)
@@ -102,6 +105,7 @@ def quantize_all_reduce(
 def uses_own_all_reduce(model: nn.Module) -> bool:
     """Return whether HSDP's own all-reduce averages the model's gradients, and none of our methods has replaced it."""
     infos = [group.mesh_info for group in fsdp_groups(model)]
+    FSDP_ALLREDUCE.check(*infos)
     return any(isinstance(i, DDPMeshInfo) and isinstance(i.replicate_process_group, dist.ProcessGroup) for i in infos)
 
 

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, distribute_tensor
 
+from decent_opt._private_api import FSDP_ISLANDS
 from decent_opt.errors import ConfigError
 from decent_opt.state.replica import OWN_PREFIX
 
@@ -32,6 +33,7 @@ class WholeModel:
     optimizer: torch.optim.Optimizer
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        FSDP_ISLANDS.check(model)
         self._sharded = model
         self._steps = optimizer
         free_gathered(model)

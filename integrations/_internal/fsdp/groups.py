@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
@@ -21,10 +22,17 @@ from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
+from decent_opt._private_api import FSDP, FSDP_LOCAL_STEPS
 from decent_opt.communication import ShardedHosts
 from decent_opt.config import short_repr
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSDPParamGroup, FSDPState, HSDPMeshInfo
+from decent_opt.integrations._internal.fsdp.private_api import (
+    FSDPMeshInfo,
+    FSDPParam,
+    FSDPParamGroup,
+    FSDPState,
+    HSDPMeshInfo,
+)
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored, leave_alone
 
 logger = logging.getLogger(__name__)
@@ -73,9 +81,11 @@ def shard_groups(model: nn.Module, mesh: DeviceMesh) -> ShardedHosts:
         raise ConfigError("model must be sharded by torch.distributed.fsdp.fully_shard, including its root module.")
     inter_node = replicate_dimension(model, mesh)
     intra_node = [name for name in names if name != inter_node]
+    shards = fsdp_parameters(fsdp_groups(model))
+    FSDP_LOCAL_STEPS.check(*shards)
     _disable_hsdp_all_reduce(model)
     if torch.__version__ < "2.11":
-        for shard in (shard for group in fsdp_groups(model) for shard in group.fsdp_params):
+        for shard in shards:
             shard.reset_sharded_param = partial(_reset_if_moved, shard)  # type: ignore[method-assign]
     group = mesh.get_group(intra_node[0]) if len(intra_node) == 1 else mesh[tuple(intra_node)]._flatten().get_group()
     return ShardedHosts(group, mesh.get_group(inter_node))
@@ -124,11 +134,22 @@ def fsdp_states(model: nn.Module) -> list[FSDPState]:
 
 def fsdp_groups(model: nn.Module) -> list[FSDPParamGroup]:
     """Return FSDP2's parameter groups. The gradients of a group are reduced together in one flat buffer."""
-    groups: list[FSDPParamGroup | None] = []
-    for state in fsdp_states(model):
-        # Older versions of torch have at most one group per state.
-        groups += state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
-    return [group for group in groups if group is not None]
+    states = fsdp_states(model)
+    FSDP.check(*states)
+    groups: list[FSDPParamGroup] = []
+    for state in states:
+        if hasattr(state, "_fsdp_param_groups"):
+            groups += state._fsdp_param_groups
+        elif state._fsdp_param_group is not None:  # Older versions of torch have at most one group per state.
+            groups.append(state._fsdp_param_group)
+    FSDP.check(*groups)
+    FSDP.check(*fsdp_parameters(groups))
+    return groups
+
+
+def fsdp_parameters(groups: Iterable[FSDPParamGroup]) -> list[FSDPParam]:
+    """Return FSDP2's record of each parameter in the groups."""
+    return [parameter for group in groups for parameter in group.fsdp_params]
 
 
 def _names_of(mesh: DeviceMesh) -> tuple[str, ...]:

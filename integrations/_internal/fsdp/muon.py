@@ -17,18 +17,21 @@ from torch import Tensor
 from torch.distributed.tensor import distribute_tensor
 from torch.optim import Muon
 
-from decent_opt.integrations._internal.fsdp.private_api import _adjust_lr, _zeropower_via_newtonschulz
+from decent_opt._private_api import FSDP_MUON
 from decent_opt.integrations._internal.fsdp.shards import Shard
 
 
 def orthogonalize_whole(muon: Muon) -> None:
     """Patch Muon to orthogonalize full matrices, which makes its step collective among the ranks of a replica."""
+    FSDP_MUON.check()
     # `step` itself is not replaced, because schedulers, hooks and the closure depend on it.
     vars(muon).update(_init_group=MethodType(_step_shards, muon), sit_out=MethodType(_sit_out, muon))
 
 
 def _step_shards(muon: Muon, group: dict[str, Any], *lists: list[Tensor]) -> bool:
     """Step the shards of a group and leave the other parameters to torch. Replaces `Muon._init_group`."""
+    from torch.optim._muon import _adjust_lr, _zeropower_via_newtonschulz
+
     lr = float(group["lr"])
     mu = group["momentum"]
     for shard, gradient in _with_gradients(group):

@@ -25,7 +25,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt._private_api import HOROVOD
+from decent_opt._private_api import HOROVOD, HOROVOD_OPTIMIZER, check_instance
 from decent_opt.algorithms.gradient_allreduce.all_gather import ErrorFeedbackCodec, Piece
 from decent_opt.compression import CompressorSpec, Key
 from decent_opt.compression.base import wide
@@ -68,6 +68,7 @@ def gather_compressed(
     for field, (is_met, allowed) in requirements.items():
         if not is_met:
             raise ConfigError(f"{field} must be {allowed} with gather_compressed.")
+    check_instance("horovod", "DistributedOptimizer", optimizer, HOROVOD_OPTIMIZER)
     state = GatheredCompression(horovod, compressor, error_feedback=error_feedback, seed=seed)
     horovod._compression = state
     horovod._allreduce_grad_async = state.start

@@ -18,7 +18,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from decent_opt._private_api import HOROVOD
+from decent_opt._private_api import HOROVOD, HOROVOD_OPTIMIZER, check_instance
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.horovod.reducer import Reducer
@@ -68,6 +68,7 @@ def quantize_gradients(
     if op not in (hvd.Average, hvd.Sum):
         names = {hvd.Adasum: "Adasum", hvd.Min: "Min", hvd.Max: "Max", hvd.Product: "Product"}
         raise ConfigError(f"op must be hvd.Average or hvd.Sum with quantize_gradients, got hvd.{names[op]}.")
+    check_instance("horovod", "DistributedOptimizer", optimizer, HOROVOD_OPTIMIZER)
     if horovod._compression is not hvd.Compression.none:
         name = getattr(horovod._compression, "__name__", type(horovod._compression).__name__)
         raise ConfigError(f"compression must be hvd.Compression.none with quantize_gradients, got {name}. Remove it.")

@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import bytes_of
 from decent_opt.communication import Traffic, ring_all_reduce_bytes
 from decent_opt.errors import ConfigError, PeerLost
 
@@ -123,7 +124,7 @@ class HorovodTransport:
         for tensor in tensors:
             value = tensor.detach().reshape(-1).clone()
             # Broadcast raw bytes, because Horovod supports only a few dtypes.
-            start = partial(hvd.broadcast_async_, value.view(torch.uint8), root)
+            start = partial(hvd.broadcast_async_, bytes_of(value), root)
             self.wait(self.start(start, f"broadcast.{value.nbytes}"))
             tensor.detach().copy_(value.view(tensor.shape))
 

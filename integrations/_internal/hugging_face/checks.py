@@ -12,6 +12,7 @@ from accelerate import Accelerator, DistributedType
 from accelerate.utils import DDPCommunicationHookType
 from torch.utils.data import IterableDataset
 
+from decent_opt._private_api import ACCELERATE
 from decent_opt.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ def check_accelerator(accelerator: Accelerator) -> None:
     Raises:
         ConfigError: If a setting is not supported. The message names an alternative.
     """
+    ACCELERATE.check(accelerator)
     kind = accelerator.distributed_type
     if dist.is_initialized() and dist.get_world_size() != accelerator.num_processes:
         raise ConfigError(

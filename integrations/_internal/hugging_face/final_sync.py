@@ -9,7 +9,7 @@ from typing import cast
 import torch
 from torch import Tensor, nn
 
-from decent_opt.buckets.bucket import MIXABLE
+from decent_opt.buckets.bucket import MIXABLE, bytes_of
 from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.collect import to_all
 from decent_opt.communication import Transport
@@ -65,6 +65,6 @@ def _make_equal(rounds: Worker, transport: Transport, model: nn.Module, agreed: 
 
 def _broadcast_(transport: Transport, value: Tensor, source: int) -> None:
     """Broadcast `value` from rank `source` in place: x_k <- x_source."""
-    flat = value.reshape(-1)
-    transport.broadcast_([flat.view(torch.uint8)], source)  # Send bytes: backends do not support every dtype.
-    value.copy_(flat.view(value.shape))
+    dense = value.contiguous()
+    transport.broadcast_([bytes_of(dense)], source)  # Send bytes: backends do not support every dtype.
+    value.copy_(dense)

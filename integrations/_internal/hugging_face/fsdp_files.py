@@ -30,8 +30,8 @@ from torch.distributed.checkpoint.state_dict import (
 from torch.distributed.fsdp import StateDictType
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map_only
 
+from decent_opt._private_api import FSDP_FILES
 from decent_opt.checkpoint.unpickling import RestrictedReader
 from decent_opt.integrations._internal.deepspeed.checks import said_by_all
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
@@ -71,7 +71,8 @@ def gathered(state: Any, keep: bool) -> Any:
             tensor = on_device.full_tensor()
         return tensor.cpu() if keep else None
 
-    whole = tree_map_only(Tensor, gather, state)
+    FSDP_FILES.check()
+    whole = torch.utils._pytree.tree_map_only(Tensor, gather, state)
     return whole if keep else None
 
 

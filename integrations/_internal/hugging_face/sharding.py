@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
-from decent_opt._private_api import ACCELERATE
+from decent_opt._private_api import ACCELERATE_DEEPSPEED, ACCELERATE_FSDP
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations._internal.autopatch.after_import import after_import
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
@@ -57,6 +57,7 @@ def preparing_by_host(accelerator: Accelerator, source: Source, attach: bool = F
     if accelerator.is_fsdp2 and is_sharded(accelerator):
         from decent_opt.integrations._internal.hugging_face.fsdp_by_host import fsdp_by_host
 
+        ACCELERATE_FSDP.check()
         context = fsdp_by_host(accelerator, source)
     else:
         context = engines_by_host(accelerator.state.deepspeed_plugin, source, attach)
@@ -75,6 +76,8 @@ def engines_by_host(plugin: Any, source: Source, attach: bool = False) -> Any:
     import deepspeed
 
     from decent_opt.integrations._internal.deepspeed.by_host import initialize_by_host
+
+    ACCELERATE_DEEPSPEED.check()
 
     @wraps(deepspeed.initialize)
     def initialize(*args: Any, **kwargs: Any) -> Any:
@@ -120,7 +123,6 @@ def _patch_accelerator(module: Any) -> None:
 
     They must use the same groups as the trained model, and as `zero.Init`, which may have sharded them already.
     """
-    ACCELERATE.check(only=module.__name__)
 
     def by_host(prepare: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(prepare)
@@ -136,5 +138,6 @@ def _patch_accelerator(module: Any) -> None:
 
         return call
 
-    module.Accelerator._prepare_deepspeed = by_host(module.Accelerator._prepare_deepspeed)
-    module.Accelerator._prepare_fsdp2 = by_host(module.Accelerator._prepare_fsdp2)
+    for name in ("_prepare_deepspeed", "_prepare_fsdp2"):
+        if hasattr(module.Accelerator, name):  # Otherwise `preparing_by_host` raises for the jobs that need it.
+            setattr(module.Accelerator, name, by_host(getattr(module.Accelerator, name)))

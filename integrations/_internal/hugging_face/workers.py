@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from decent_opt._private_api import DDP_HOSTS
 from decent_opt.checkpoint.layout import bare
 from decent_opt.communication import Transport
 from decent_opt.config import Source, resolve
@@ -53,6 +54,7 @@ class Workers:
         """Make DDP average gradients only within each host. This is a collective call."""
         assert self.hosts is not None
         ddp = getattr(model, "_orig_mod", model)
+        DDP_HOSTS.check(ddp)
         rounds = self.optimizer.rounds
         if not isinstance(ddp, DistributedDataParallel) or not ddp.require_backward_grad_sync or ddp._comm_hooks:
             refuse(rounds.config.host_size, "the model is not wrapped in a DDP that averages gradients without a hook")
