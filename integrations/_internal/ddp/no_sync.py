@@ -12,11 +12,12 @@ from decent_opt.errors import ConfigError
 
 def silence(ddp: DistributedDataParallel) -> None:
     """Disable DDP's gradient all-reduce, its exchange of the used-parameter map and its buffer broadcast."""
-    DDP_NO_SYNC.check(ddp)
+    DDP_NO_SYNC.check()
     ddp.require_backward_grad_sync = False
     ddp.require_forward_param_sync = False
     ddp.broadcast_buffers = False
     if ddp.static_graph:
+        DDP_NO_SYNC.check(ddp)  # Only such a model has the flag below.
         # A static graph queues one delayed all-reduce in its first backward pass regardless of the flags above.
         # It would fail, because the flags keep the `Reducer` from being prepared, so mark it as already queued.
         ddp._static_graph_delay_allreduce_enqueued = True
