@@ -35,6 +35,7 @@ from decent_opt.state import outer_momentum, param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.checksums import Checksums
 from decent_opt.state.consistency import LastMixed, digest_of
+from decent_opt.state.last_round import LastRound
 from decent_opt.state.nonfinite import NonFiniteRecovery, nothing_left
 from decent_opt.state.optimizer_state import REMAINDER, OwnState
 from decent_opt.state.param_groups import DUE, GAMMA, GLOBAL, MATRIX, OUTER, PERIOD, ROUND, STEP, SYNC
@@ -86,6 +87,7 @@ class Algorithm(ABC):
         state_keys: the per-parameter entries that the algorithm keeps in the optimizer's state.
         uses_reducers: whether messages go to all workers through reducers, rather than to neighbors.
         matrix: a digest of the mixing matrices in force.
+        last_round: the parameters that the last round exchanged. During a round, it describes the previous one.
         no_exchange_before: a step number. After the loss of a peer, some workers are ahead of others, and nothing is
             exchanged until all have reached this step.
     """
@@ -109,6 +111,7 @@ class Algorithm(ABC):
         self.own = OwnState(self.optimizer, self.state_keys)
         self.recovery = NonFiniteRecovery(replica, raises=setup.config.on_nonfinite == "raise")
         self.last_mixed = LastMixed(replica.trainable(), self.bucket_bytes)
+        self.last_round = LastRound(replica)
         self._identical: HostCopy | None = None  # whether all workers sent the same message in the first round
         non_optimized.rounds = 0
         replica.on_change = self.own.fit
@@ -190,6 +193,13 @@ class Algorithm(ABC):
         """Adopt the optimizer's state after it was loaded, or at the start of a new run (`fresh`)."""
         self.own.know(self.replica.every_parameter().values())
         self.own.fit(self.replica.trainable())
+        self.last_round.on_load()
+        if self.last_round.is_recorded:
+            # The next round must average the parameters that were frozen since the saved run's last round.
+            parameters = self.last_round.parameters
+            self.own.fit(parameters)
+            if parameters.keys() != self.last_mixed.tensors.keys() & self.replica.parameters().keys():
+                self.last_mixed = LastMixed(parameters, self.bucket_bytes)
 
     def on_synchronized(self, verified: bool = True) -> None:  # noqa: B027
         """Restart from identical replicas: after an exact average, or at the end of the warm-up.
@@ -264,10 +274,17 @@ class Algorithm(ABC):
         self._check_mixed_tensors(tensors, round, exact)
         self.set_entry(ROUND, round + 1)
         checksums = self.non_optimized.look(exact, self.overlaps)
-        if not exact:
+        if exact:
+            self._run_exact_round(tensors, round, checksums)
+        else:
             self.exchange(tensors, round, checksums)
-            return
+        # A round that took an exact average instead of its exchange has made the unfrozen parameters equal too.
+        if names := self.uninitialized(tensors):
+            unfrozen = self.last_round.left_out()
+            self.own.create([tensors[name] for name in names if id(tensors[name]) in unfrozen], bool(self.group[OUTER]))
+        self.last_round.record()
 
+    def _run_exact_round(self, tensors: dict[str, Tensor], round: int, checksums: Checksums | None) -> None:
         self.apply_pending(round - 1)
         stats = self.average_(tensors, round)
         self.compare_non_optimized(checksums)

@@ -31,6 +31,7 @@ from decent_opt.compression import PHILOX, Compressor, Identity, Key, Layout, Si
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.state.consistency import ask_everyone
+from decent_opt.state.last_round import are_same
 from decent_opt.state.nonfinite import restore_from_copies_
 from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
 from decent_opt.state.param_groups import DRAWS, GAMMA, MATRIX, in_force
@@ -72,10 +73,10 @@ class ReferenceCopies:
         """Return the names of the tensors that have no copy yet."""
         return [name for name, p in tensors.items() if COPY not in self._optimizer.state.get(p, {})]
 
-    def on_load(self, matrix: str, fresh: bool) -> None:
-        """Check whether the state holds copies that were made for the mixing matrix with this digest."""
+    def on_load(self, parameters: dict[str, Tensor], matrix: str, fresh: bool) -> None:
+        """Check whether the state holds copies of these parameters, made for the matrix with this digest."""
         state = self._optimizer.state
-        has_copy = [COPY in state.get(p, {}) for p in self._replica.trainable().values()]
+        has_copy = [COPY in state.get(p, {}) for p in parameters.values()]
         # New copies may start from the parameters only while the workers are equal: before the first step.
         self._fresh = not any(has_copy) and (fresh or not state)
         self._valid = self._fresh or (all(has_copy) and in_force(self._optimizer)[MATRIX] == matrix)
@@ -179,6 +180,7 @@ class ModelBuckets:
         self._reducers = reducers
         self._max_buckets = 0
         self._trainable: dict[str, Tensor] = {}
+        self._signature: list[object] = []
         self._entries: list[Tensor | None] = []
         self._cache: dict[Fragment, list[BucketState]] = {}
 
@@ -196,19 +198,40 @@ class ModelBuckets:
         trainable = self._replica.trainable()
         states = [self._replica.optimizer.state[p] for p in trainable.values()]
         entries = [state.get(key) for state in states for key in self._keys]
-        unchanged = trainable is self._trainable and all(a is b for a, b in zip(entries, self._entries, strict=True))
+        if trainable is not self._trainable:
+            # A parameter that was frozen and unfrozen again since the last call leaves the buckets as they are.
+            signature: list[object] = [
+                (name, id(p), p.data_ptr(), p.dtype, p.shape, p.stride()) for name, p in trainable.items()
+            ]
+            if signature != self._signature:
+                self._cache = {}
+            self._trainable = trainable
+            self._signature = signature
+        unchanged = list(map(id, entries)) == list(map(id, self._entries))
         fragment = fragment._replace(graph=0)
         if not unchanged or fragment.parts != next(iter(self._cache), fragment).parts:
-            self._trainable = trainable
             self._entries = entries
             self._cache = {}
         if fragment not in self._cache:
-            mixables = self.mixables()
-            self._cache[fragment] = cut(mixables, self._limit(mixables, fragment.parts), fragment)
+            self._cache[fragment] = self._cut(trainable, fragment)
         return self._cache[fragment]
+
+    def of_parameters(self, parameters: dict[str, Tensor], fragment: Fragment) -> list[BucketState]:
+        """Return the buckets that a fragment has while exactly these parameters are trainable."""
+        if are_same(parameters, self._replica.trainable()):
+            return self.of(fragment)
+        return self._cut(parameters, fragment._replace(graph=0))
 
     def mixables(self, names: Collection[str] | None = None) -> list[Mixable]:
         """Return the named parameters with their state; by default all trainable ones."""
+        trainable = self._replica.trainable()
+        return self._with_state({name: p for name, p in trainable.items() if names is None or name in names})
+
+    def _cut(self, parameters: dict[str, Tensor], fragment: Fragment) -> list[BucketState]:
+        mixables = self._with_state(parameters)
+        return cut(mixables, self._limit(mixables, fragment.parts), fragment)
+
+    def _with_state(self, parameters: dict[str, Tensor]) -> list[Mixable]:
         state = self._replica.optimizer.state
         return [
             Mixable(
@@ -218,8 +241,7 @@ class ModelBuckets:
                 self._compressor_of(name),
                 state[p].get(REMAINDER),
             )
-            for name, p in self._replica.trainable().items()
-            if names is None or name in names
+            for name, p in parameters.items()
         ]
 
     def _limit(self, mixables: list[Mixable], parts: int) -> int:

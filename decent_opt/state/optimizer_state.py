@@ -18,8 +18,8 @@ Per-parameter tensors (`OF_ROUNDS`) have the parameter's shape and at least floa
     decent_drift           1-bit sync with SGD     u, the decaying sum of past corrections that the momentum correction
                            and `momentum_pull`     uses. It exists from the first round on.
 
-Per-bucket state (`OF_BUCKETS`) exists only with 1-bit sync. It is written to the state of the first mixed parameter
-when the optimizer is saved, and the next round reads it back:
+Per-bucket state (`OF_BUCKETS`) exists only with 1-bit sync. When the optimizer is saved, it is written to the state of
+the last round's first parameter, and the next round reads it back:
 
     Key                    Contents
     ---------------------  ---------------------------------------------------------------------------------------------

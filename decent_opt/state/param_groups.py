@@ -34,6 +34,8 @@ Keys that are present only in some runs:
 
     Key                    Contents
     ---------------------  ---------------------------------------------------------------------------------------------
+    decent_unmixed         The positions in this group of the parameters that the last round left out, such as "0 1" if
+                           those were frozen. It exists from the group's first step on. See `last_round.py`.
     decent_first_lr        The initial learning rate. It is in the first group only, during the first steps of 1-bit
                            sync, while `LONG_RAMP` of `algorithms/onebit/second_moment.py` applies.
     decent_own_moment      The reason why 1-bit sync must not modify this group's second moment, if there is one.
@@ -79,6 +81,7 @@ AUTO = "decent_auto"
 PRESET = "decent_rule"
 MATRIX = "decent_matrix"
 DRAWS = "decent_draws"
+UNMIXED = "decent_unmixed"
 FIRST_LR = "decent_first_lr"
 OWN_MOMENT = "decent_own_moment"
 RARE_ROWS = "decent_rare_rows"
@@ -98,7 +101,7 @@ HYPERPARAMETERS = {
 
 OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, PRESET, DRAWS, SHOWN)
 # OWN_MOMENT, SHARD and KEEPERS are left out because they must stay with the moments.
-OURS += (FIRST_LR, RARE_ROWS, MAX_BUCKETS)
+OURS += (UNMIXED, FIRST_LR, RARE_ROWS, MAX_BUCKETS)
 
 
 def in_force(optimizer: torch.optim.Optimizer) -> dict[str, Any]:

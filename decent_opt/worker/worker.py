@@ -178,7 +178,10 @@ class Worker:
         self.replica.wait_for_mixers()
         self.replica.note_gradients()
         if not self._state_created and not self.alone:
-            self.algorithm.own.create(self.replica.trainable().values(), bool(self.group[OUTER]))
+            # Parameters that were unfrozen may differ across workers, so the next round creates their entries.
+            unfrozen = self.algorithm.last_round.left_out()
+            parameters = [p for p in self.replica.trainable().values() if id(p) not in unfrozen]
+            self.algorithm.own.create(parameters, bool(self.group[OUTER]))
         self._state_created = True
         if not self.alone:
             self.algorithm.begin_step()
@@ -210,6 +213,7 @@ class Worker:
                     self._adapt_period(step_ended)
             if self._auto_period is not None:
                 self._auto_period.count_step(step_ended)
+            self.algorithm.last_round.after_step()
             self.algorithm.end_step()
             is_steady = not (self._in_warmup or self.algorithm.will_overlap_later)
             self._monitor.report.end_step(self._method, is_steady)
@@ -315,6 +319,7 @@ class Worker:
     def admit(self, group: dict[str, Any]) -> None:
         """Take in a parameter group that every rank has just added. Collective."""
         self.replica.claim()
+        group.pop(param_groups.UNMIXED, None)  # the script may have copied the options of another group
         if self.alone:
             param_groups.check_alike(self.optimizer, group)
             self.enter_hyperparameters()
@@ -341,6 +346,7 @@ class Worker:
         self._replace_algorithm(setup)
         self.enter_hyperparameters()
         self._auto_period = AutoPeriod.of(self.config)  # the preset is fixed: an island's other ranks would not see it
+        self.algorithm.last_round.forget()
         self.algorithm.on_load()
         self.algorithm.regroup(setup)
         network = one_worker_per_host(transport, setup.transports.intra_node)

@@ -167,7 +167,7 @@ class CPDSGDMAlgorithm(Algorithm):
 
     def on_load(self, fresh: bool = False) -> None:
         super().on_load(fresh)
-        self._copies.on_load(self.matrix, fresh)
+        self._copies.on_load(self.last_round.parameters, self.matrix, fresh)
         self._tuner.discard_block()
 
     def on_synchronized(self, verified: bool = True) -> None:

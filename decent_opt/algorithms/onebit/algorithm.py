@@ -161,7 +161,7 @@ class OneBitSync(Algorithm):
         )
         self._read_bucket_count()
         self.messages = OneBitExchange(transport_for_deltas(self.transports), config.seed, self.second_moment)
-        self._saved = SavedState(self.replica, self.messages)
+        self._saved = SavedState(self.replica, self.messages, self.last_round)
         self._restarts = RestartBudget()  # workers that have just joined start with a full one
 
     def _read_bucket_count(self) -> None:
@@ -316,7 +316,7 @@ class OneBitSync(Algorithm):
 
         self._saved.restore_idle()
         if self.uninitialized(tensors):  # parameters were unfrozen or resized, so the buckets have changed
-            self._saved.discard_moments()
+            self._saved.discard_bucket_state()
             self.messages.clear()
         else:
             self._restore_reducer()
@@ -327,7 +327,7 @@ class OneBitSync(Algorithm):
             if blocking:  # the previous round may have been overlapped
                 self._apply_pending_correction(round - 1, self._zero_slack(round))
             else:
-                self._saved.restore_correction(self._buckets_of(round - 1))
+                self._restore_correction(round - 1)
         self._saved.discard_correction()
 
     def _plan(self, buckets: Sequence[BucketState], round: int, blocking: bool, draws: str) -> RoundPlan:
@@ -422,47 +422,62 @@ class OneBitSync(Algorithm):
         """Apply a round's correction to the parameters alone, without the momentum correction."""
         if not self.messages.pending and not self._saved.has_correction():
             return  # even adding zero would re-round 16-bit parameters
-        buckets = self._buckets_of(round)
-        self._saved.restore_correction(buckets)
-        self.messages.apply_correction(buckets, zero_slack)
+        self._restore_correction(round)
+        self.messages.apply_correction(self._buckets_of(round), zero_slack)
 
     def _add_residuals(self, share: float = 1.0) -> None:
         """Apply x_k <- x_k + share n s in the buckets that this worker reduces."""
         residuals = self.messages.all_reduce.residuals
         if not residuals:
             return
-        for state in self._reduced_buckets():
+        for state in self._reduced_buckets(self.replica.trainable()):
             residual = residuals.get(state.bucket_id)
             if residual is not None and len(residual) == state.bucket.numel:  # freezing may have changed the bucket
                 state.bucket.add(residual.to(state.bucket.compute_dtype) * (share * self.transport.size))
 
-    def _reduced_buckets(self) -> list[BucketState]:
-        """Return the buckets that this worker reduces, over all fragments of the model."""
-        fragments = [Fragment(0, part, self.parts) for part in range(self.parts)]
-        own = [state for fragment in fragments for state in self.messages.all_reduce.own(self._buckets.of(fragment))]
+    def _reduced_buckets(self, parameters: dict[str, Tensor]) -> list[BucketState]:
+        """Return the buckets of these parameters that this worker reduces, over all fragments of the model."""
+        own: list[BucketState] = []
+        for part in range(self.parts):
+            own += self.messages.all_reduce.own(self._buckets.of_parameters(parameters, Fragment(0, part, self.parts)))
         return sorted(own, key=lambda state: state.bucket_id)
 
     # -- saving, loading and restarting --------------------------------------------------------------------------
 
     def flush_state(self) -> None:
         self.finish_round()
-        has_buckets = not self.uninitialized(self.replica.trainable())
-        if has_buckets:
-            self._saved.store_correction(self._buckets_of(self.group[ROUND] - 1))
+        parameters = self._last_parameters()
+        if parameters is not None:
+            fragment = self.fragment_of(self.group[ROUND] - 1)
+            self._saved.store_correction(self._buckets.of_parameters(parameters, fragment))
         if self.second_moment is not None:
             self.second_moment.abort_step()  # a program may save after a step has raised
             self.second_moment.save_checks()
         if self.messages.all_reduce.residuals:
-            self._saved.store_reducer(self._reduced_buckets() if has_buckets else None)
+            self._saved.store_reducer(None if parameters is None else self._reduced_buckets(parameters))
         self._saved.store_last_round()
+
+    def _last_parameters(self) -> dict[str, Tensor] | None:
+        """Return the last round's parameters, or None if one lacks its global model, for example after resizing."""
+        parameters = self.last_round.parameters
+        self.replica.trainable()  # drops the entries of parameters that were replaced
+        self.own.fit(parameters)  # and those of frozen ones that were cast or resized
+        return None if self.uninitialized(parameters) else parameters
+
+    def _restore_correction(self, round: int) -> None:
+        if self._saved.is_correction_stored() and (parameters := self._last_parameters()) is not None:
+            sent = self._buckets.of_parameters(parameters, self.fragment_of(round))
+            self._saved.restore_correction(self._buckets_of(round), sent)
 
     def _restore_reducer(self) -> None:
         if self._saved.has_reducer():
-            self._saved.restore_reducer(self._reduced_buckets(), with_momentum=self._reducer.momentum is not None)
+            parameters = self._last_parameters()
+            reduced = [] if parameters is None else self._reduced_buckets(parameters)
+            self._saved.restore_reducer(reduced, with_momentum=self._reducer.momentum is not None)
 
     def on_load(self, fresh: bool = False) -> None:
         super().on_load(fresh)
-        self._copies.on_load(self.matrix, fresh)
+        self._copies.on_load(self.last_round.parameters, self.matrix, fresh)
         self._read_bucket_count()
         self.messages.clear()
         self.messages.all_reduce.jumped = False

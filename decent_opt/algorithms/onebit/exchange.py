@@ -107,7 +107,7 @@ class OneBitExchange:
         Returns:
             False if the parameters are not finite. Only the fused CPU kernel detects this.
         """
-        pending = [self.pending.get(_identity(state), []) for state in states]
+        pending = [self.pending.get(bucket_identity(state), []) for state in states]
         return correct_(self._codec, states, pending, zero_slack, momentum)
 
     def cancel_correction(self, states: Sequence[BucketState], condition: Tensor) -> None:
@@ -117,13 +117,13 @@ class OneBitExchange:
         keep = condition.logical_not()
         for state in states:
             if isinstance(state.compressor, Sign):  # other compressors may not decode zero bytes as zeros
-                messages = {id(term.message): term.message for term in self.pending.get(_identity(state), [])}
+                messages = {id(term.message): term.message for term in self.pending.get(bucket_identity(state), [])}
                 for tensor in (*map(state.encoded, messages.values()), *state.corrections):
                     tensor.mul_(keep.to(tensor.device))
 
     def add_pending(self, state: BucketState, total: list[Tensor]) -> None:
         """Add the bucket's pending correction, if it has one, to `total`."""
-        if terms := self.pending.get(_identity(state)):
+        if terms := self.pending.get(bucket_identity(state)):
             self._codec.accumulate(state, total, terms)
 
     # -- step 2: encode ------------------------------------------------------------------------------------------
@@ -290,7 +290,7 @@ class OneBitExchange:
         else:
             b = [Term(self.transport.size, mean, 1.0)]
         self._codec.accumulate(state, state.copies, b)
-        self.pending[_identity(state)] = [*b, Term(me, message, -1.0)]
+        self.pending[bucket_identity(state)] = [*b, Term(me, message, -1.0)]
 
     # -- second moments ------------------------------------------------------------------------------------------
 
@@ -326,6 +326,6 @@ class OneBitExchange:
         return second_moment_sync.nbytes(second_moment_sync.span(self._plan.pass_index, state.bucket.numel))
 
 
-def _identity(state: BucketState) -> object:
+def bucket_identity(state: BucketState) -> object:
     """Return a key that lasts while a bucket has the same elements. Parameters may move in memory; C does not."""
-    return state.bucket_id, state.copies[0].data_ptr(), state.layout
+    return state.bucket_id, tuple(copy.data_ptr() for copy in state.copies), state.layout

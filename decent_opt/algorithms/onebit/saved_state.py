@@ -2,8 +2,11 @@
 
 During training, the pending correction exists only as messages, and the reducer's state is kept per bucket. This
 file writes both into the optimizer's state before a save, and the first round after it takes them out again. State that
-belongs to buckets rather than parameters goes into the entries of the first mixed parameter.
+belongs to buckets rather than parameters goes into the entries of the first parameter.
 `state/optimizer_state.py` lists the keys.
+
+Everything is stored for the parameters and buckets of the last round, whichever parameters are trainable by now. The
+next round then keeps or drops the same state as in a run that was never saved.
 """
 
 from __future__ import annotations
@@ -15,8 +18,9 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.onebit import second_moment_sync
-from decent_opt.algorithms.onebit.exchange import OneBitExchange
+from decent_opt.algorithms.onebit.exchange import OneBitExchange, bucket_identity
 from decent_opt.buckets.compressed import BucketState, cut_alike
+from decent_opt.state.last_round import LastRound, are_same
 from decent_opt.state.optimizer_state import (
     COPY,
     DRIFT,
@@ -35,8 +39,9 @@ from decent_opt.state.replica import Replica
 class SavedState:
     """Stores and restores the state of a `OneBitExchange`."""
 
-    def __init__(self, replica: Replica, exchange: OneBitExchange) -> None:
+    def __init__(self, replica: Replica, exchange: OneBitExchange, last_round: LastRound) -> None:
         self._replica = replica
+        self._last_round = last_round
         self._exchange = exchange
         self._all_reduce = exchange.all_reduce
 
@@ -44,18 +49,19 @@ class SavedState:
 
     def store_correction(self, buckets: Sequence[BucketState]) -> None:
         """Decode the pending correction of the last round's buckets into one tensor per parameter."""
-        for parameter, entries in zip(self._replica.mixed.values(), self._entries(), strict=True):
+        parameters = self._last_round.parameters
+        for parameter, entries in zip(parameters.values(), self._entries(parameters), strict=True):
             if PENDING_CORRECTION not in entries:
                 entries[PENDING_CORRECTION] = like(parameter, entries[COPY].dtype)
         for state in buckets:
-            self._exchange.add_pending(state, self._correction_of(state))
+            self._exchange.add_pending(state, self._correction_of(state, parameters))
         self._exchange.pending = {}
 
     def store_reducer(self, reduced: Sequence[BucketState] | None) -> None:
         """Store the residuals and momentum of this worker's buckets, each concatenated into one tensor.
 
         Args:
-            reduced: the buckets that this worker reduces now; None if the model has yet to be split into buckets.
+            reduced: the buckets of the last round's parameters that this worker reduces; None if they have no buckets.
         """
         residuals = sorted(self._all_reduce.residuals.items())
         entries = self._first_entries()
@@ -83,13 +89,19 @@ class SavedState:
 
     def has_correction(self) -> bool:
         """Return whether the state holds a nonzero pending correction."""
-        return any(entries[PENDING_CORRECTION].any() for entries in self._entries() if PENDING_CORRECTION in entries)
+        stored = (entries.get(PENDING_CORRECTION) for entries in self._entries(self._last_round.parameters))
+        return any(correction is not None and correction.any() for correction in stored)
 
-    def restore_correction(self, buckets: Sequence[BucketState]) -> None:
-        """Attach the stored pending correction, if there is one, to these buckets."""
-        if all(PENDING_CORRECTION in entries for entries in self._entries()):
-            for state in buckets:
-                state.corrections = self._correction_of(state)
+    def is_correction_stored(self) -> bool:
+        """Return whether the state holds a pending correction, even a zero one, for all of the last round."""
+        return all(PENDING_CORRECTION in entries for entries in self._entries(self._last_round.parameters))
+
+    def restore_correction(self, buckets: Sequence[BucketState], sent: Sequence[BucketState]) -> None:
+        """Attach the stored pending correction to those of these buckets that are among the ones that were `sent`."""
+        unchanged = set(map(bucket_identity, sent))
+        for state in buckets:
+            if bucket_identity(state) in unchanged:
+                state.corrections = self._correction_of(state, self._replica.mixed)
 
     def has_reducer(self) -> bool:
         """Return whether the state holds a reducer's residuals."""
@@ -124,7 +136,7 @@ class SavedState:
         """Take the stored second moments out of the state, and drop received ones that are about other buckets."""
         stored = self._first_entries().pop(MOMENTS, None)
         received = self._exchange.received_moments
-        if stored is not None and not received:
+        if stored is not None and not received and are_same(self._last_round.parameters, self._replica.mixed):
             spans = [second_moment_sync.span(pass_index, state.bucket.numel) for state in buckets]
             sizes = list(map(second_moment_sync.nbytes, spans))
             if sum(sizes) == stored.shape[1]:
@@ -138,31 +150,36 @@ class SavedState:
 
     def discard_correction(self) -> None:
         """Remove the stored pending correction."""
-        for entries in self._entries():
-            entries.pop(PENDING_CORRECTION, None)
+        self._discard(PENDING_CORRECTION)
 
-    def discard_moments(self) -> None:
-        """Remove the stored second moments."""
-        self._first_entries().pop(MOMENTS, None)
+    def discard_bucket_state(self) -> None:
+        """Remove the stored second moments, and the reducer's residuals and momentum."""
+        self._discard(MOMENTS, RESIDUALS, RESIDUAL_BUCKETS, VELOCITIES)
 
     def restart(self) -> None:
         """Discard what an exact average makes obsolete: corrections, residuals and momentum."""
-        for key in (MOMENTS, RESIDUALS, RESIDUAL_BUCKETS, VELOCITIES, JUMPED):
-            self._first_entries().pop(key, None)
-        self.discard_correction()
-        for entries in self._entries():
+        self.restore_idle()  # it outlasts the average, and the next round may have another first parameter
+        self.discard_bucket_state()
+        self._discard(JUMPED, PENDING_CORRECTION)
+        for entries in self._entries(self._replica.mixed):
             if DRIFT in entries:
                 entries[DRIFT].zero_()
 
-    def _correction_of(self, state: BucketState) -> list[Tensor]:
-        return cut_alike(state.bucket, [entries[PENDING_CORRECTION] for entries in self._entries()])
+    def _discard(self, *keys: str) -> None:
+        """Remove these keys from the state of all parameters, including frozen ones."""
+        for entries in self._replica.optimizer.state.values():
+            for key in keys:
+                entries.pop(key, None)
 
-    def _entries(self) -> list[dict[str, Any]]:
-        """Return the state of each mixed parameter."""
-        return [self._replica.optimizer.state.get(p, {}) for p in self._replica.mixed.values()]
+    def _correction_of(self, state: BucketState, parameters: dict[str, Tensor]) -> list[Tensor]:
+        """Return the stored correction of a bucket that was cut from these parameters."""
+        return cut_alike(state.bucket, [entries.get(PENDING_CORRECTION) for entries in self._entries(parameters)])
+
+    def _entries(self, parameters: dict[str, Tensor]) -> list[dict[str, Any]]:
+        return [self._replica.optimizer.state.get(p, {}) for p in parameters.values()]
 
     def _first_entries(self) -> dict[str, Any]:
-        first = next(iter(self._replica.mixed.values()), None)
+        first = next(iter(self._last_round.parameters.values()), None)
         return {} if first is None else self._replica.optimizer.state.get(first, {})
 
 
