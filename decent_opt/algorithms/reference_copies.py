@@ -20,7 +20,7 @@ from typing import NamedTuple, cast
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import Fragment, flatten, not_finite
+from decent_opt.buckets.bucket import Fragment, bytes_of, flatten, not_finite
 from decent_opt.buckets.compressed import BucketState, Mixable, cut, restart
 from decent_opt.buckets.fused_ops import has_sign_kernels
 from decent_opt.buckets.host_copy import HostCopy
@@ -377,5 +377,5 @@ def digests(parameters: dict[str, Tensor]) -> dict[str, str]:
 
 
 def _digest(tensor: Tensor) -> str:
-    data = tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
+    data = bytes_of(tensor.cpu()).numpy()
     return hashlib.sha256(data.tobytes()).hexdigest()[:12]

@@ -247,6 +247,11 @@ def flatten(tensor: Tensor) -> tuple[Tensor, bool]:
     return tensor.contiguous().view(-1), True  # `reshape` would return a strided view of `x[::2]`
 
 
+def bytes_of(tensor: Tensor) -> Tensor:
+    """Return a tensor's bytes in row-major order: a view if the tensor is contiguous, and a copy otherwise."""
+    return flatten(tensor.detach().contiguous())[0].view(torch.uint8)
+
+
 def piece_of(tensor: Tensor, start: int, stop: int) -> Tensor:
     """Return `flatten(tensor)[0][start:stop]` for a tensor that needs no gradient, usually with a single torch op."""
     if tensor.is_contiguous() and not tensor.is_complex() and stop <= tensor.numel():

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import MIXABLE, Bucket, indices, make_buckets, not_finite
+from decent_opt.buckets.bucket import MIXABLE, Bucket, bytes_of, indices, make_buckets, not_finite
 from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Transport
 
@@ -77,9 +77,9 @@ def broadcast_(transport: Transport, tensors: Sequence[Tensor], bucket_bytes: in
     for tensor in tensors:
         if tensor.dtype not in MIXABLE and tensor.numel():
             # Send raw bytes, because the backends do not support every dtype.
-            value = tensor.detach().reshape(-1).clone()
-            transport.broadcast_([value.view(torch.uint8)], source)
-            tensor.detach().copy_(value.view(tensor.shape))
+            value = tensor.detach().clone(memory_format=torch.contiguous_format)
+            transport.broadcast_([bytes_of(value)], source)
+            tensor.detach().copy_(value)
 
 
 def _scratch(buckets: Sequence[Bucket], dtypes: Sequence[torch.dtype]) -> list[Tensor]:

@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import bytes_of
 from decent_opt.checkpoint.files import Part, check_complete, saved_ranks
 from decent_opt.checkpoint.layout import Here
 from decent_opt.checkpoint.replica import Replica
@@ -118,8 +119,7 @@ def write(file: Path, sizes: Mapping[str, Tensor], read: Callable[[str], Tensor]
         with unfinished.open("wb") as stream:
             stream.write(len(text).to_bytes(8, "little") + text)
             for name in sizes:
-                data = read(name).contiguous().reshape(-1).view(torch.uint8)
-                stream.write(data.numpy().data)
+                stream.write(bytes_of(read(name)).numpy().data)
         return unfinished.replace(file)
     finally:
         unfinished.unlink(missing_ok=True)

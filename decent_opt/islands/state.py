@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeAlias
 import torch
 from torch import Tensor, nn
 
+from decent_opt.buckets.bucket import bytes_of
 from decent_opt.errors import ConfigError
 from decent_opt.islands.connections import MembersChanging
 from decent_opt.islands.inbox import Channel, Gone
@@ -53,7 +54,7 @@ def send_state(island: Island, request: StateRequest, state: Mapping[str, Any]) 
 
     send(head)
     for tensor in tensors:
-        for chunk in _bytes_of(tensor.to("cpu", copy=True).contiguous()).split(CHUNK) if tensor.numel() else ():
+        for chunk in bytes_of(tensor.to("cpu", copy=True)).split(CHUNK) if tensor.numel() else ():
             send(chunk)
 
 
@@ -99,15 +100,11 @@ def _receive(frame: Callable[[], bytearray]) -> State:
     tensors = []
     for shape, dtype in layouts:
         tensor = torch.empty(shape, dtype=dtype)
-        for chunk in _bytes_of(tensor).split(CHUNK) if tensor.numel() else ():
+        for chunk in bytes_of(tensor).split(CHUNK) if tensor.numel() else ():
             chunk.copy_(torch.frombuffer(frame(), dtype=torch.uint8))
         tensors.append(tensor)
     state: State = deserialize(text, tensors)
     return state
-
-
-def _bytes_of(tensor: Tensor) -> Tensor:
-    return tensor.view(-1).view(torch.uint8)
 
 
 class HasState(Protocol):

@@ -15,6 +15,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
+from decent_opt.buckets.bucket import bytes_of
 from decent_opt.communication import Traffic
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.errors import PeerLost
@@ -97,8 +98,8 @@ class IslandTransport:
 
     def _swap(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> int:
         """Exchange tensors with other members, and return the bytes sent. Nothing is received from this rank."""
-        buffers = {rank: buffer.view(torch.uint8) for rank, buffer in receives.items() if rank != self.rank}
-        traffic = self._post(COLLECTIVE, {rank: t.view(torch.uint8) for rank, t in sends.items()}, buffers, -1).wait()
+        buffers = {rank: bytes_of(buffer) for rank, buffer in receives.items() if rank != self.rank}
+        traffic = self._post(COLLECTIVE, {rank: bytes_of(t) for rank, t in sends.items()}, buffers, -1).wait()
         return sum(traffic.sent.values())
 
     def _post(
