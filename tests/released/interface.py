@@ -33,8 +33,8 @@ import decent_opt
 DOCUMENTED = {"", *(f".{name}" for name in (
     "checkpoint", "communication", "compression", "config", "errors", "monitoring", "optim", "simulation",
     "sparsification", "testing", "theory", "topology", "integrations.accelerate", "integrations.ddp",
-    "integrations.ddp_blocks", "integrations.ddp_compressed", "integrations.deepspeed", "integrations.fsdp",
-    "integrations.fsdp_blocks", "integrations.horovod", "integrations.transformers",
+    "integrations.ddp_blocks", "integrations.ddp_compressed", "integrations.ddp_quantized", "integrations.deepspeed",
+    "integrations.fsdp", "integrations.fsdp_blocks", "integrations.horovod", "integrations.transformers",
 ))}  # fmt: skip
 
 
@@ -58,7 +58,7 @@ def interface() -> Iterator[str]:
     with horovod():
         found = pkgutil.walk_packages(decent_opt.__path__, "decent_opt.")
         names = ["decent_opt", *sorted(module.name for module in found)]
-        modules = {name: import_module(name) for name in names if not name.split(".")[-1].startswith("_")}
+        modules = {name: import_module(name) for name in names if "._" not in name}
         for name, module in modules.items():
             documented = name.removeprefix("decent_opt") in DOCUMENTED or name.startswith("decent_opt.recipes.")
             # Functions of the command line are called by its lines.

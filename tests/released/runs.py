@@ -132,6 +132,54 @@ def no_option(stored: Stored) -> list[float]:
     return values(model)
 
 
+def rmsprop(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.RMSprop(model.parameters(), lr=0.01)
+
+
+def allreduce(base: Callable[[nn.Module], Any], **options: Any) -> Callable[[Stored], Any]:
+    """A DDP run with the quantized all-reduce, which the options name or the base optimizer gets by default."""
+
+    def run(stored: Stored) -> list[float]:
+        from decent_opt.integrations.ddp import decentralize
+
+        model = DistributedDataParallel(net())
+        optimizer = decentralize(model, base(model), **options)
+        if stored.writes:
+            train(model, optimizer, stored.rank, STEPS)
+            checkpoint.save(stored.folder, model=model, optimizer=optimizer)
+        else:
+            checkpoint.load(stored.folder, model=model, optimizer=optimizer)
+        assert optimizer.allreduce_worker is not None
+        assert optimizer.decent_step == STEPS
+        train(model, optimizer, stored.rank, STEPS, STEPS + MORE)
+        return values(model)
+
+    return run
+
+
+def pickled_quantized_hook(stored: Stored) -> list[float]:
+    """The state of `quantized_hook`, pickled whole. It connects again at first use."""
+    from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+
+    file = stored.folder / f"{stored.rank}.pt"
+    model = DistributedDataParallel(net())
+    optimizer = sgd(model)
+    if stored.writes:
+        state = QuantizedState(bits=3, model=model)
+    else:
+        weights, momenta, state = torch.load(file, weights_only=False)
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(momenta)
+    assert state.bits == 3
+    model.register_comm_hook(state, quantized_hook)
+    if stored.writes:
+        train(model, optimizer, stored.rank, STEPS)
+        torch.save((model.state_dict(), optimizer.state_dict(), state), file)
+    train(model, optimizer, stored.rank, STEPS, STEPS + MORE)
+    state.close()
+    return values(model)
+
+
 def with_hook(make: Callable[[DistributedDataParallel, Any], tuple[Any, Any]], kept: bool) -> Callable[[Stored], Any]:
     """A run with a DDP hook: `make` returns its state and the hook; `kept`: the state is in the checkpoint, too."""
 
@@ -392,6 +440,11 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "pickled_default_sgd": pickled(lambda m: Decentralized(sgd(m), model=m)),
     "pickled_blocks_hook": pickled_hook(blocks),
     "pickled_signs_hook": pickled_hook(signs),
+    "allreduce": allreduce(adamw, algorithm="allreduce"),
+    "default_rmsprop": allreduce(rmsprop),
+    "pickled_allreduce": pickled(lambda m: Decentralized(adamw(m), model=m, bits=3)),
+    "pickled_default_rmsprop": pickled(lambda m: Decentralized(rmsprop(m), model=m, choose_method=True)),
+    "pickled_quantized_hook": pickled_quantized_hook,
 }
 RANKS = {"zero": 4, "fsdp": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
 """Two by default. A sharded replica takes two ranks itself, and reducers keep residuals only with three or more."""

@@ -70,6 +70,8 @@ def flags(recipe: str, folder: Path) -> list[str]:
 def test_a_copy_runs_under_torchrun(file: Path, tmp_path: Path) -> None:
     if file.stem == "horovod_lm":
         pytest.skip("needs horovodrun")
+    if file.stem in ("machines", "sft"):
+        pytest.skip("needs a setup of its own, so only its imports are checked")
     shutil.copytree(file.parent, tmp_path / "copy")
     command = ["torchrun", "--nproc-per-node=4", f"--master-port={free_port()}", file.name]
     run_command([*command, *flags(file.stem, tmp_path)], tmp_path / "copy")
