@@ -1,0 +1,66 @@
+"""What the scripts in this folder share. None of them imports decent_opt."""
+
+import gc
+import os
+import sys
+from pathlib import Path
+from unittest import mock
+
+gc.set_threshold(200_000)  # Collecting during the imports would take a quarter of a launch's time.
+
+import torch  # noqa: E402
+import torch.distributed as dist  # noqa: E402
+
+STEPS = 8
+SAVED_STEP = 4
+
+
+def main(scenarios):
+    """Run `SCRIPT train|resume SCENARIO...`. Each scenario is a function of its folder and of whether it resumes."""
+    mode, *names = sys.argv[1:]
+    dist.init_process_group("gloo")
+    for name in names:
+        with mock.patch.dict(os.environ):  # The frameworks export their settings.
+            report(name, **scenarios[name](Path(name), mode == "resume"))
+    dist.barrier()
+    dist.destroy_process_group()
+    gc.freeze()  # for a faster exit
+
+
+def report(scenario, **values):
+    """Store this rank's results for the test."""
+    folder = Path(os.environ["RESULTS"], scenario)
+    folder.mkdir(exist_ok=True)
+    torch.save(values, folder / f"{dist.get_rank()}.pt")
+
+
+def weights_of(model):
+    """Return all parameters as one float32 vector, however they are sharded. Collective."""
+    return torch.cat([_whole(parameter).float().flatten() for parameter in model.parameters()])
+
+
+def _whole(parameter):
+    if hasattr(parameter, "ds_id"):
+        with import_deepspeed().zero.GatheredParameters(parameter):
+            return parameter.detach().clone()
+    return (parameter.full_tensor() if hasattr(parameter, "full_tensor") else parameter).detach()
+
+
+def import_deepspeed():
+    """Import DeepSpeed for the CPU."""
+    os.environ["DS_ACCELERATOR"] = "cpu"
+    import deepspeed
+
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would compile for minutes.
+    return deepspeed
+
+
+def pretend_gpus():
+    """Make Accelerate and the Trainer take the paths that they take on GPUs with bf16, but with gloo and the CPU."""
+    os.environ.update(ACCELERATE_USE_CPU="false", ACCELERATE_TORCH_DEVICE="cpu")
+    os.environ["ACCELERATE_BYPASS_DEVICE_MAP"] = "true"  # DDP then gets no device_ids.
+    from accelerate import DistributedType, PartialState
+    from transformers import training_args
+
+    PartialState._prepare_backend = lambda *args, **kwargs: ("gloo", DistributedType.MULTI_GPU)
+    training_args.is_torch_bf16_gpu_available = lambda: True

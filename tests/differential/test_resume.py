@@ -1,0 +1,72 @@
+"""Unchanged scripts train, save and resume in a new job behind `decent-opt run`, on 2 hosts x 2 ranks."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.helpers.differential import Launch, assert_resumed_exactly, assert_same_training, launch, with_and_without
+
+pytestmark = pytest.mark.timeout(900)
+
+# The first scenario loads its checkpoint in a process in which nothing else has used decent-opt yet.
+SCENARIOS = [
+    "fsdp2",
+    "fsdp2-from-rank-0",
+    "fsdp2-used-before-training",
+    "ddp",
+    "ddp-loaded-before-wrapping",
+    "zero3",
+    "trainer-ddp",
+    "trainer-fsdp2",
+    "trainer-zero3",
+]
+# The quantizer's relative error is 0.1, which Adam amplifies for small gradients. The gradients of one host alone would
+# be off by more than 0.5.
+TOLERANCE = 0.3
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("resume")
+
+
+@pytest.fixture(scope="module")
+def plain(folder: Path) -> Launch:
+    return launch("resume.py", folder / "plain", ["train", *SCENARIOS], options=None)
+
+
+@pytest.fixture(scope="module")
+def trained(folder: Path) -> Launch:
+    return launch("resume.py", folder / "ours", ["train", *SCENARIOS], options=[])
+
+
+@pytest.fixture(scope="module")
+def resumed(folder: Path, trained: Launch) -> Launch:
+    return launch("resume.py", folder / "ours", ["resume", *SCENARIOS], options=[])
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_training_matches_the_plain_run(trained: Launch, plain: Launch, scenario: str) -> None:
+    assert_same_training(trained, plain, scenario, TOLERANCE)
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_a_new_job_resumes_bit_exactly(resumed: Launch, trained: Launch, scenario: str) -> None:
+    assert_resumed_exactly(resumed, trained, scenario)
+
+
+def test_every_scenario_is_announced_as_compressed(trained: Launch, resumed: Launch) -> None:
+    for run in (trained, resumed):
+        assert len(re.findall("decent-opt: .*4 ranks .* 4-bit all-reduce", run.output)) == len(SCENARIOS)
+
+
+@pytest.mark.long
+def test_a_checkpoint_loads_before_any_model_is_wrapped(tmp_path: Path) -> None:
+    scenario = "ddp-loaded-before-wrapping"
+    ours, plain = with_and_without("resume.py", tmp_path, ["train", scenario], ["resume", scenario], hosts=(1, 1))
+    assert_same_training(ours[0], plain[0], scenario, TOLERANCE)
+    assert_resumed_exactly(plain[1], plain[0], scenario)
+    assert_resumed_exactly(ours[1], ours[0], scenario)

@@ -1,0 +1,124 @@
+"""Run an unchanged script in new processes, with and without `decent-opt run`, and compare the results.
+
+Each host is one torchrun on loopback. The script runs in the given folder, so that a later launch finds the checkpoints
+of an earlier one. It stores its results with `report` from `tests/differential/scripts/harness.py`. Starting the
+processes takes most of the time, so one launch may run several scenarios.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import uuid
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from tests.recipes.launching import ROOT, free_port, marked
+
+SCRIPTS = ROOT / "tests" / "differential" / "scripts"
+LIMIT = 400  # seconds per launch
+
+
+@dataclass(frozen=True)
+class Launch:
+    """What one launch has printed, and what each rank has reported for each scenario."""
+
+    output: str
+    results: dict[str, list[dict[str, Any]]]
+
+
+def launch(
+    script: str, folder: Path, arguments: Sequence[str], options: Sequence[str] | None, hosts: Sequence[int] = (2, 2)
+) -> Launch:
+    """Run a script once on all hosts, and fail the test unless all succeed and leave no process behind.
+
+    Args:
+        script: The name of a file in `SCRIPTS`.
+        options: The options of `decent-opt run`, or None to run without it.
+        hosts: The number of ranks on each host.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    records = Path(tempfile.mkdtemp(prefix="launch-", dir=folder))
+    programs = Path(sys.executable).parent
+    launcher = [] if options is None else [programs / "decent-opt", "run", *options, "--"]
+    torchrun = [programs / "torchrun", f"--nnodes={len(hosts)}", "--master-addr=127.0.0.1", "--local-addr=127.0.0.1"]
+    torchrun.append(f"--master-port={free_port()}")
+    commands = [
+        [*launcher, *torchrun, f"--node-rank={host}", f"--nproc-per-node={ranks}", SCRIPTS / script, *arguments]
+        for host, ranks in enumerate(hosts)
+    ]
+    output = _run_together(commands, folder, records)
+    results = {}
+    for scenario in filter(Path.is_dir, records.iterdir()):
+        results[scenario.name] = [torch.load(scenario / f"{rank}.pt") for rank in range(sum(hosts))]
+    return Launch(output, results)
+
+
+def with_and_without(
+    script: str, folder: Path, *launches: Sequence[str], options: Sequence[str] = (), hosts: Sequence[int] = (2, 2)
+) -> tuple[list[Launch], list[Launch]]:
+    """Run the launches, each given by its arguments, with decent-opt and in another folder without it."""
+    plain = [launch(script, folder / "plain", arguments, None, hosts) for arguments in launches]
+    ours = [launch(script, folder / "ours", arguments, options, hosts) for arguments in launches]
+    return ours, plain
+
+
+def assert_same_training(ours: Launch, plain: Launch, scenario: str, tolerance: float) -> None:
+    """Check that all ranks hold one model, which differs from the plain run's only by the error of compression.
+
+    Args:
+        tolerance: The largest distance between the two runs' final weights, relative to the plain run's update.
+    """
+    first, *others = ours.results[scenario]
+    expected = plain.results[scenario][0]
+    assert all(torch.equal(other["weights"], first["weights"]) for other in others)
+    assert torch.equal(first["initial"], expected["initial"])
+    error = (first["weights"] - expected["weights"]).norm() / (expected["weights"] - expected["initial"]).norm()
+    assert 0 < error < tolerance  # Without any error, nothing would have been compressed.
+
+
+def assert_resumed_exactly(resumed: Launch, uninterrupted: Launch, scenario: str) -> None:
+    """Check that a launch took fewer steps than another, and ended with bit-identical weights on every rank."""
+    for own, expected in zip(resumed.results[scenario], uninterrupted.results[scenario], strict=True):
+        assert 0 < own["steps"] < expected["steps"]
+        assert torch.equal(own["weights"], expected["weights"])
+
+
+def _run_together(commands: Sequence[Sequence[str | Path]], folder: Path, records: Path) -> str:
+    """Run the hosts' commands until all have ended or one has failed, and return their output."""
+    token = str(uuid.uuid4())
+    environment = os.environ | {"DECENT_OPT_TEST": token, "RESULTS": str(records), "HF_HOME": str(folder / "hf")}
+    environment |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
+    logs = [records / f"host{host}.log" for host in range(len(commands))]
+    processes = []
+    try:
+        for command, log in zip(commands, logs, strict=True):
+            with log.open("w") as file:
+                processes.append(subprocess.Popen(command, cwd=folder, env=environment, stdout=file, stderr=file))
+        deadline = time.monotonic() + LIMIT
+        codes: list[int | None] = [None]
+        while None in codes and not any(codes) and time.monotonic() < deadline:
+            time.sleep(0.1)
+            codes = [process.poll() for process in processes]
+    finally:
+        left = marked(f"DECENT_OPT_TEST={token}")
+        for process_id in left:
+            with suppress(ProcessLookupError):
+                os.kill(process_id, signal.SIGKILL)
+        for process in processes:
+            process.wait()
+    output = "".join(log.read_text("utf-8", "replace") for log in logs)
+    if codes != [0] * len(commands):
+        pytest.fail(f"The hosts ended with {codes}, where None means that one was still running.\n{output}", False)
+    assert left == []
+    return output
