@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 import time
@@ -63,7 +64,6 @@ def say(path: Path, what: Any) -> None:
 
 
 def main(folder: Path, host: int, meet: str) -> None:
-    dist.init_process_group("gloo")
     worker, stop = 2 * host + dist.get_rank(), folder / "stop"
     model = DistributedDataParallel(network())
     base = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
@@ -80,8 +80,10 @@ def main(folder: Path, host: int, meet: str) -> None:
     optimizer.consensus_()
     say(folder / f"{worker}-loss.json", loss_of(model))
     optimizer.close()
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
+    dist.init_process_group("gloo")
     main(Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3])
+    gc.collect()  # freeing DDP after its group can deadlock; see "Crash at exit" in docs/troubleshooting.md
+    dist.destroy_process_group()

@@ -3,6 +3,8 @@
 Usage: python train_installed.py FOLDER, where FOLDER is the folder that the package must be imported from.
 """
 
+import faulthandler
+import gc
 import importlib.util
 import os
 import sys
@@ -21,6 +23,7 @@ from decent_opt.recipes import catalogue
 
 WORLD_SIZE = 2
 STEPS = 10
+RANK_SECONDS = 150  # less than the time limit in test_install.py
 
 
 def check_files(folder: Path) -> None:
@@ -35,9 +38,19 @@ def check_files(folder: Path) -> None:
         assert importlib.util.find_spec(name) is None, f"{name} is importable as a top-level package"
 
 
-def train(rank: int, store: str) -> None:
+def run_rank(rank: int, store: str) -> None:
+    # A rank that is stuck in native code ignores the signal that torch sends when its parent is killed.
+    faulthandler.dump_traceback_later(RANK_SECONDS, exit=True)
     timeout = timedelta(seconds=60)
     dist.init_process_group("gloo", init_method=store, rank=rank, world_size=WORLD_SIZE, timeout=timeout)
+    train(rank)
+    # DDP must not be the last owner of the group. Its destructor would join gloo's threads while holding the GIL, which
+    # one of them may still need to release the tensors of the last collective.
+    gc.collect()
+    dist.destroy_process_group()
+
+
+def train(rank: int) -> None:
     torch.manual_seed(rank)
     inputs = torch.randn(64, 8)
     targets = inputs.sum(dim=1, keepdim=True)
@@ -58,7 +71,6 @@ def train(rank: int, store: str) -> None:
     weights = [torch.empty_like(weight) for _ in range(WORLD_SIZE)]
     dist.all_gather(weights, weight)
     torch.testing.assert_close(*weights)
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
@@ -70,4 +82,4 @@ if __name__ == "__main__":
     importlib.import_module("torch._dynamo")
     with tempfile.TemporaryDirectory() as temporary:
         store = Path(temporary, "store").as_uri()
-        torch.multiprocessing.start_processes(train, args=(store,), nprocs=WORLD_SIZE, start_method="fork")
+        torch.multiprocessing.start_processes(run_rank, args=(store,), nprocs=WORLD_SIZE, start_method="fork")
