@@ -117,7 +117,6 @@ LOCAL_STEPS = PrivateApi(
             *_foreach("mul mul_ neg_ norm pow reciprocal_ sqrt_ sub_ zero_"),
             "_fused_sgd_",
             "Tensor._version",
-            "optim.Optimizer()._optimizer_step_pre_hooks",
         ),
     },
 )
@@ -141,6 +140,8 @@ DDP_NO_SYNC = PrivateApi(
         "torch.nn.parallel": ("DistributedDataParallel()._static_graph_delay_allreduce_enqueued",),
     },
 )
+
+GOSSIP_HOOK = PrivateApi("gossip_hook", {"torch.optim": ("Optimizer()._optimizer_step_pre_hooks",)})
 
 DDP_HOSTS = PrivateApi(
     "host_size with DDP",

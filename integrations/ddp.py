@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import islands
+from decent_opt._private_api import GOSSIP_HOOK
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
@@ -197,6 +198,7 @@ class GossipState:
                 "optimizer must be a plain torch optimizer, got one that is already decentralized. Pass its `.base`, "
                 "or do not register gossip_hook."
             )
+        GOSSIP_HOOK.check(optimizer)
         if isinstance(optimizer, LearnsFromAverages):
             raise ConfigError(
                 f"{type(optimizer).__name__} is not supported with a communication hook, because it needs the "

@@ -30,7 +30,7 @@ def make_setup(replica: Replica, requested: DecentConfig, transports: Transports
             'algorithm must be "onebit", "pd" or "cpd" for a hook that runs rounds, such as gossip_hook, got '
             '"allreduce". Register quantized_hook with a QuantizedState, or call decentralize().'
         )
-    LOCAL_STEPS.check(replica.optimizer)
+    LOCAL_STEPS.check()
     preset = preset_of(requested, replica)
     if preset is None and not has_exchange_options(requested):
         # This run cannot use the default method, so options that only adjust the default must raise.
