@@ -23,6 +23,7 @@ FRAMEWORK_FOLDERS = {"integrations", "recipes"}
 # Their files take long even if they have few tests, because they start interpreters or train with a framework.
 SLOW_FOLDERS = FRAMEWORK_FOLDERS | {
     "benchmarks",
+    "differential",
     "docs",
     "faults",
     "gpu",

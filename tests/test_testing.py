@@ -19,6 +19,7 @@ def read(rank: int) -> list[int]:
     return [int(batch.sum()) for batch in DataLoader(range(4), batch_size=2, num_workers=1)]  # type: ignore[arg-type]
 
 
+@pytest.mark.long
 def test_ranks_may_have_workers_that_read_their_data(ranks: RankPool) -> None:
     assert ranks.run(read, 2) == [[1, 5]] * 2
 

@@ -112,7 +112,9 @@ def goes_on(rank: int, saved_with: dict[str, Any], age: str, then: dict[str, Any
     return first, train(again, resumed, rank, range(10, 20)), resumed.param_groups[0]["period"]
 
 
-@pytest.mark.parametrize(("saved_with", "age"), [({}, "new"), (OLD, "new"), (OLD, "old")])
+@pytest.mark.parametrize(
+    ("saved_with", "age"), [pytest.param({}, "new", marks=pytest.mark.long), (OLD, "new"), (OLD, "old")]
+)
 def test_a_run_goes_on_with_the_rule_that_it_was_saved_with(saved_with: dict[str, Any], age: str) -> None:
     for first, again, _ in run_ranks(goes_on, 3, "loopback", (saved_with, age, {})):
         assert torch.equal(first, again)

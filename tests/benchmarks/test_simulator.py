@@ -29,6 +29,7 @@ def with_the_package(rank, case, options):
     return None if rank else own.loss(torch.nn.utils.parameters_to_vector(parameters).detach()), bits
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("method", "optimizer", "lr", "options"),
     [

@@ -42,7 +42,7 @@ def train(rank: int, options: dict[str, Any], elsewhere: bool, members: list[int
 
 
 @pytest.mark.parametrize("options", [{}, {"period": 2}, {"period": 2, "overlap_steps": 1, "message_dtype": "bfloat16"}])
-@pytest.mark.parametrize("members", [[0, 1, 2], [0, 2]])
+@pytest.mark.parametrize("members", [pytest.param([0, 1, 2], marks=pytest.mark.long), [0, 2]])
 def test_any_way_gives_the_same_bits(ranks: RankPool, options: dict[str, Any], members: list[int]) -> None:
     plain = ranks.run(train, 3, (options, False, members))
     through = ranks.run(train, 3, (options, True, members))

@@ -31,6 +31,7 @@ def mix_one_unit(rank: int, dtype: torch.dtype, rounds: int) -> tuple[Tensor, Te
     return before, after / unit
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", quick([torch.bfloat16], [torch.bfloat16, torch.float16]))
 def test_one_unit_apart(dtype: torch.dtype) -> None:
     results = run_ranks(mix_one_unit, 8, "loopback", (dtype, 200))

@@ -15,6 +15,7 @@ from decent_opt.buckets import fused_ops
 from decent_opt.buckets.fused_ops import FEW, moves_
 from decent_opt.native import cpu
 from decent_opt.testing import run_ranks
+from tests.combinations import quick
 from tests.native.in_torch import in_torch
 
 N = 3
@@ -44,9 +45,9 @@ SIGNS = {"algorithm": "cpd", "compressor": "sign"}
 @pytest.mark.parametrize(
     ("options", "dtype", "native"),
     [
-        ({}, torch.float32, True),
-        ({}, torch.float32, False),
-        ({}, torch.bfloat16, True),
+        pytest.param({}, torch.float32, True, marks=pytest.mark.long),
+        pytest.param({}, torch.float32, False, marks=pytest.mark.long),
+        pytest.param({}, torch.bfloat16, True, marks=pytest.mark.long),
         ({**SIGNS, "period": 2, "order": "fresh", "outer_momentum": 0.3}, torch.float32, True),
         ({**SIGNS, "period": 2, "gamma": "auto"}, torch.float32, True),
         ({**SIGNS, "compressor": "topk:share=0.2"}, torch.float32, True),
@@ -74,7 +75,7 @@ def padded(rank: int, warmup: int) -> Tensor:
     return torch.stack(rows)
 
 
-@pytest.mark.parametrize(("workers", "warmup"), [(2, 0), (4, 0), (4, 10), (6, 10)])
+@pytest.mark.parametrize(("workers", "warmup"), quick([(2, 0)], [(2, 0), (4, 0), (4, 10), (6, 10)]))
 def test_a_padding_row_stays_zero_in_adams_first_steps(workers: int, warmup: int) -> None:
     assert not any(rows.any() for rows in run_ranks(padded, workers, "loopback", (warmup,)))
 
@@ -92,7 +93,7 @@ def from_zero(rank: int, sparse: bool) -> tuple[Tensor, Tensor]:
     return before, x.detach()
 
 
-@pytest.mark.parametrize("sparse", [False, True])
+@pytest.mark.parametrize("sparse", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_what_begins_at_zero_is_trained_as_without(sparse: bool) -> None:
     found = run_ranks(from_zero, N, "loopback", (sparse,))
     with patch.object(fused_ops, "FEW", -1.0):  # everything moves

@@ -82,6 +82,7 @@ def switch_to_onebit(rank: int, folder: Path, saved: dict[str, Any]) -> None:
     assert final_loss < loss_at_switch / 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "saved",
     [

@@ -130,7 +130,7 @@ def assert_same(left: list[dict[str, Tensor]], right: list[dict[str, Tensor]]) -
 
 
 @pytest.mark.parametrize(
-    ("name", "stop"), quick([*zip([*RUNS][::3], itertools.cycle(HALF))], itertools.product(RUNS, HALF))
+    ("name", "stop"), quick([("pd", 6), ("cpd paper fp16", 6), ("cpd paper argmax", 6)], itertools.product(RUNS, HALF))
 )
 def test_resume_is_exact_on_virtual_ranks(name: str, stop: int, tmp_path: Path) -> None:
     options, folder, end = RUNS[name], str(tmp_path), 2 * stop

@@ -43,7 +43,9 @@ def one_after_the_other(rank: int, way: str) -> list[tuple[int, int]]:
     return left
 
 
-@pytest.mark.parametrize("way", ["optimizer", "hook", "error"])
+@pytest.mark.parametrize(
+    "way", [pytest.param("optimizer", marks=pytest.mark.long), "hook", pytest.param("error", marks=pytest.mark.long)]
+)
 def test_dropped_optimizers_leave_nothing_behind(ranks: RankPool, way: str) -> None:
     for left in ranks.run(one_after_the_other, 2, (way,)):
         assert left[-1] <= left[0], left

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix, bands_of, matrices_of_slice, matrix_of, tiles_of
 from decent_opt.native import build, cpu
+from tests.combinations import quick
 
 # The squared error over the squared input of EDEN with Lloyd-Max levels: D / (1 - D) for a distortion D.
 ERROR = {2: 0.133, 3: 0.0358, 4: 0.0096}
@@ -55,8 +56,8 @@ def test_the_error_is_the_quantizers_own(round_trip, bits, shape):
     assert squared_error(round_trip(x, bits), x) == pytest.approx(ERROR[bits], rel=0.05)
 
 
-@pytest.mark.parametrize("bits", hadamard.BITS)
-@pytest.mark.parametrize("columns", [256, 40])
+@pytest.mark.parametrize("bits", quick([2], hadamard.BITS))
+@pytest.mark.parametrize("columns", [pytest.param(256, marks=pytest.mark.long), 40])
 def test_the_estimate_is_unbiased(round_trip, bits, columns):
     x = torch.randn(32, columns) ** 3 + 1
     # Unbiased, independent errors fall as 1 / n. A least-squares scale would stall at 0.014 with 2 bits.
@@ -130,7 +131,10 @@ def compare_c_with_torch(bits, dtype, senders):
 
 
 @pytest.mark.parametrize("bits", hadamard.BITS)
-@pytest.mark.parametrize(("dtype", "senders"), [(torch.float32, 1), (torch.float32, 3), (torch.bfloat16, 2)])
+@pytest.mark.parametrize(
+    ("dtype", "senders"),
+    [(torch.float32, 1), pytest.param(torch.float32, 3, marks=pytest.mark.long), (torch.bfloat16, 2)],
+)
 def test_c_decodes_the_same_bits_as_torch(bits, dtype, senders):
     assert cpu.available()
     compare_c_with_torch(bits, dtype, senders)

@@ -357,6 +357,7 @@ values = st.recursive(
 keys = st.sampled_from(sorted(DecentConfig.model_fields)) | st.text(max_size=12) | st.integers() | st.none()
 
 
+@pytest.mark.long
 @settings(deadline=None)
 @given(st.dictionaries(keys, values, max_size=5))
 def test_any_mapping_is_a_configuration_or_one_sentence(options: dict[Any, Any]) -> None:

@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 
 from decent_opt.cli import app
 from decent_opt.testing import RankPool
+from tests.combinations import quick
 from tests.docs import test_blocks
 from tests.docs.test_blocks import COMMANDS, PROGRAMS
 from tests.recipes.launching import free_port, run
@@ -35,9 +36,10 @@ def launch(line: str, folder: Path) -> str:
     return run(["sh", "-c", f"GLOO_SOCKET_IFNAME=lo {line} 2>&1"], folder)
 
 
-@pytest.mark.parametrize(
-    "line", [*commands("quickstart.md", "torchrun --nproc"), *commands("troubleshooting.md", "torchrun")]
-)
+TRAINING = [*commands("quickstart.md", "torchrun --nproc"), *commands("troubleshooting.md", "torchrun")]
+
+
+@pytest.mark.parametrize("line", quick(commands("troubleshooting.md", "decent_opt.run train.py"), TRAINING))
 def test_the_quickstart_script_trains(line: str, tmp_path: Path) -> None:
     has_launcher = re.search(r"decent.opt.run", line)
     (tmp_path / "train.py").write_text(PLAIN_SCRIPT if has_launcher else SCRIPT, "utf-8")

@@ -64,7 +64,12 @@ def run(devices: str, steps: range, saved: list[Any] | None = None, **options: A
 
 @pytest.mark.usefixtures("tiny_model_counts_as_large")
 @pytest.mark.parametrize(
-    ("devices", "options", "buckets"), [("ccc", {}, SMALL), ("cgc", {}, LARGE), ("ggg", {"bucket_mb": 25}, SMALL)]
+    ("devices", "options", "buckets"),
+    [
+        ("ccc", {}, SMALL),
+        pytest.param("cgc", {}, LARGE, marks=pytest.mark.long),
+        pytest.param("ggg", {"bucket_mb": 25}, SMALL, marks=pytest.mark.long),
+    ],
 )
 def test_accelerators_choose_unless_a_size_is_set(devices: str, options: dict[str, Any], buckets: int) -> None:
     for result in run(devices, range(1), **options):
@@ -73,7 +78,9 @@ def test_accelerators_choose_unless_a_size_is_set(devices: str, options: dict[st
 
 
 @pytest.mark.usefixtures("tiny_model_counts_as_large")
-@pytest.mark.parametrize(("before", "after", "buckets"), [("ccc", "ggg", SMALL), ("gcc", "ccc", LARGE)])
+@pytest.mark.parametrize(
+    ("before", "after", "buckets"), [("ccc", "ggg", SMALL), pytest.param("gcc", "ccc", LARGE, marks=pytest.mark.long)]
+)
 def test_a_saved_run_keeps_its_buckets_on_another_device(before: str, after: str, buckets: int) -> None:
     """A checkpoint of a CPU has the format that those of GPUs had before their buckets grew."""
     resumed = run(after, range(2, 4), run(before, range(2)))
@@ -96,6 +103,7 @@ def without_bucket_state(saved: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return saved
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny_model_counts_as_large")
 def test_the_residuals_of_other_buckets_are_dropped() -> None:
     resumed = run("ccc", range(2, 5), run("gcc", range(2)), bucket_mb=25)

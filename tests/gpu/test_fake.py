@@ -134,10 +134,7 @@ CASES: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize(
     ("path", "case"),
     quick(
-        [
-            ("device", "overlap"),
-            *(("host", case) for case in ("unasked", "AdamW", "int8")),
-        ],
+        [("host", "int8")],
         itertools.product(["host", "device"], CASES),
     ),
     indirect=["path"],
@@ -175,7 +172,7 @@ QUICK = ("neighbours, buffers", "unasked, buffers", "overlap", "exact", "warm-up
 @pytest.mark.parametrize(
     ("path", "case"),
     quick(
-        [("device", "dense"), *(("host", case) for case in QUICK)],
+        [("host", "exact")],
         itertools.product(["host", "device"], WAITS),
     ),
     indirect=["path"],
@@ -198,6 +195,7 @@ def test_the_host_hardly_waits(path: str, case: str) -> None:
             assert (of_four - of_one) / 3 <= kernels
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", quick(["host"], ["host", "device"]), indirect=True)
 def test_who_is_not_finite_is_restored(path: str) -> None:
     """By its neighbours, a round later than on the CPU; nobody else is touched."""

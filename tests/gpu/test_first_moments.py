@@ -44,6 +44,7 @@ def train(rank: int, device: str, pull: float, lr_there: bool = False) -> tuple[
     return moments.cpu(), norm.cpu() / gradients.norm(), stops
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lr_there", [False, True])
 @pytest.mark.parametrize("path", ["host"], indirect=True)
 def test_both_are_as_on_the_cpu_and_the_host_does_not_wait(

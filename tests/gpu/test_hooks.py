@@ -16,6 +16,7 @@ from decent_opt.integrations._internal.ddp import block_routes, hook_state
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
 from decent_opt.testing import RankPool, seeded
+from tests.combinations import quick
 from tests.gpu import fake
 from tests.gpu.fake import Cuda, Log, Mode, fake_cuda, fake_triton, module_to_cuda, to_cuda
 
@@ -145,7 +146,7 @@ def gradients(
     return found, nccl.unsaid, log
 
 
-@pytest.mark.parametrize("kind", HOOKS)
+@pytest.mark.parametrize("kind", quick(["blocks"], HOOKS))
 def test_the_gradients_of_the_cpu_and_no_memory_that_is_given_away(ranks: RankPool, kind: str) -> None:
     ((expected, _, _),) = ranks.run(gradients, 1, (kind, "cpu", 4))
     ((found, unsaid, log),) = ranks.run(gradients, 1, (kind, "cuda", 4))

@@ -63,6 +63,7 @@ def train(rank: int, device: str, steps: range, saved: list[Any] | None = None, 
     return tree_map_only(Cuda, lambda tensor: tensor.inner, result)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [pytest.param(2, marks=pytest.mark.long), 3])
 def test_second_moments_arrive_as_on_the_cpu_also_after_a_resume(workers: int) -> None:
     expected = run_ranks(train, workers, "loopback", ("cpu", range(STEPS)))
@@ -88,6 +89,7 @@ def test_the_mean_of_whole_second_moments_does_not_depend_on_the_pieces(workers:
     assert torch.equal(found, expected.inner)
 
 
+@pytest.mark.long
 def test_whole_second_moments_stay_in_host_memory_which_is_then_released() -> None:
     def watch(messages: exchange.OneBitExchange) -> tuple[Any, ...]:
         on_device = [(one.data_ptr(), len(one)) for both in messages._codec._buffers.values() for one in both]
@@ -106,6 +108,7 @@ def test_whole_second_moments_stay_in_host_memory_which_is_then_released() -> No
     assert release.call_count == 3  # once on each worker
 
 
+@pytest.mark.long
 def test_waves_are_sent_and_uploaded_one_by_one() -> None:
     events: list[str] = []
     stops: Counter[str] = Counter()

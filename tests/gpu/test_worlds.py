@@ -88,6 +88,7 @@ def in_world(rank: int, size: int, way: str, store: str, options: dict[str, Any]
             return train(rank, "cuda", options)[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", quick(["far", "a mesh"], WAYS))
 def test_every_way_gives_the_values_of_the_cpu(ranks: RankPool, own_ranks: RankPool, tmp_path: Path, way: str) -> None:
     options = {"warmup_steps": 2, "bucket_mb": 1}

@@ -105,6 +105,7 @@ def train_plain(rank: int) -> tuple[Tensor, int]:
     return result, sent
 
 
+@pytest.mark.long
 def test_it_is_what_integrations_fsdp_does(ranks: RankPool) -> None:
     found, wanted = ranks.run(train, 4, (None, "", 0)), ranks.run(train_plain, 4, ())
     for one, other in zip(found, wanted, strict=True):

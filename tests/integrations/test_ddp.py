@@ -115,7 +115,7 @@ def against_ddp(rank: int, form: str, warmup: int, steps: int) -> float:
 
 
 @pytest.mark.parametrize("form", ["decentralize", "hook"])
-@pytest.mark.parametrize("warmup", [0, 12])
+@pytest.mark.parametrize("warmup", [0, pytest.param(12, marks=pytest.mark.long)])
 def test_complete_graph_at_period_one_and_the_warmup_equal_ddp(ranks: RankPool, form: str, warmup: int) -> None:
     # float32: the mean of parameters and the parameters of the mean gradient differ by rounding only
     assert max(ranks.run(against_ddp, 4, (form, warmup, 12))) <= 1e-6
@@ -148,7 +148,7 @@ def both_forms(rank: int, use_amp: bool) -> list[tuple[Tensor, int, int]]:
     return results
 
 
-@pytest.mark.parametrize("use_amp", [False, True])
+@pytest.mark.parametrize("use_amp", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_the_registered_form_does_what_decentralize_does(ranks: RankPool, use_amp: bool) -> None:
     for (ours, rounds, sent), (hooked, hooked_rounds, hooked_sent) in ranks.run(both_forms, 3, (use_amp,)):
         # Warm-up gradients are summed in another order (DDP's buckets), which Adam's division keeps at rounding level.

@@ -232,9 +232,14 @@ def against_ddp(rank: int, variant: str, options: dict[str, Any]) -> float:
 
 
 @pytest.mark.parametrize("variant", ["plain", "unused", "no_sync", "static"])
-@pytest.mark.parametrize("options", [{"estimator": e, "aggregation": a} for e, a in zip(
-    ESTIMATORS, ("gather", "server", "gather"), strict=True
-)])  # fmt: skip
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"estimator": "unbiased", "aggregation": "gather"},
+        pytest.param({"estimator": "error_feedback", "aggregation": "server"}, marks=pytest.mark.long),
+        pytest.param({"estimator": "control_variate", "aggregation": "gather"}, marks=pytest.mark.long),
+    ],
+)
 def test_all_blocks_are_an_all_reduce(ranks: RankPool, variant: str, options: dict[str, Any]) -> None:
     # float32: DDP divides each gradient by n and then sums; a control variate subtracts and adds again
     assert max(ranks.run(against_ddp, 3, (variant, {"tau": 1.0, **options}))) <= 1e-6
@@ -354,7 +359,11 @@ def copied(rank: int, how: str, options: dict[str, Any]) -> tuple[bool, str]:
 
 @pytest.mark.parametrize("how", ["deepcopy", "pickle"])
 @pytest.mark.parametrize(
-    "options", [{"estimator": "control_variate", "aggregation": "server"}, {"estimator": "error_feedback"}]
+    "options",
+    [
+        pytest.param({"estimator": "control_variate", "aggregation": "server"}, marks=pytest.mark.long),
+        {"estimator": "error_feedback"},
+    ],
 )
 def test_a_copy_goes_on_where_the_original_was(ranks: RankPool, how: str, options: dict[str, Any]) -> None:
     for same, complaint in ranks.run(copied, 2, (how, options)):

@@ -67,7 +67,7 @@ def simulated(spec: str, n: int, error_feedback: bool) -> tuple[Tensor, list[dic
     return flat(model), residuals
 
 
-@pytest.mark.parametrize("error_feedback", [True, False])
+@pytest.mark.parametrize("error_feedback", [pytest.param(True, marks=pytest.mark.long), False])
 @pytest.mark.parametrize(("spec", "n"), [*((spec, 2) for spec in LAWS), ("sign", 3), ("random-blocks", 4)])
 def test_equals_the_plain_simulation(ranks: RankPool, spec: str, n: int, error_feedback: bool) -> None:
     results = ranks.run(distributed, n, (spec, {"error_feedback": error_feedback, "seed": 7}, {}))
@@ -171,7 +171,7 @@ def resumed(rank: int, folder: str, spec: str) -> bool:
     return same and before["step"] == after["step"] == 10 and torch.equal(flat(straight), flat(second))
 
 
-@pytest.mark.parametrize("spec", ["sign", "random-blocks"])
+@pytest.mark.parametrize("spec", [pytest.param("sign", marks=pytest.mark.long), "random-blocks"])
 def test_resume_is_exact(ranks: RankPool, tmp_path: Path, spec: str) -> None:
     assert ranks.run(resumed, 3, (str(tmp_path), spec)) == [True] * 3
 

@@ -16,6 +16,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import ConfigError, Disagreement, PeerLost, QuantizedState, quantized_hook
+from tests.combinations import quick
 
 # The squared error of one 4-bit quantization is 0.0095 of the squared gradient, and a mean passes through two.
 TOLERANCE = 0.2
@@ -93,13 +94,13 @@ def beside_plain_ddp(rank, dtype=torch.float32, channels_last=False, sparse=Fals
     [
         (2, {}),
         (3, {}),
-        (4, {"host_size": 2}),
+        pytest.param(4, {"host_size": 2}, marks=pytest.mark.long),
         (3, {"dtype": torch.bfloat16}),
-        (4, {"dtype": torch.float16, "host_size": 2}),
-        (3, {"dtype": torch.float64}),
+        pytest.param(4, {"dtype": torch.float16, "host_size": 2}, marks=pytest.mark.long),
+        pytest.param(3, {"dtype": torch.float64}, marks=pytest.mark.long),
         (3, {"channels_last": True}),
         (3, {"sparse": True}),
-        (4, {"sparse": True, "host_size": 2}),
+        pytest.param(4, {"sparse": True, "host_size": 2}, marks=pytest.mark.long),
         (3, {"find_unused_parameters": True}),
         (3, {"static_graph": True}),
         (3, {"gradient_as_bucket_view": True}),
@@ -151,7 +152,7 @@ def resumed_and_uninterrupted(rank, host_size):
     return train(3, 6, saved, host_size, bucket_cap_mb=25)[0], train(0, 6, host_size=host_size)[0]
 
 
-@pytest.mark.parametrize(("workers", "host_size"), [(2, 1), (3, 1), (6, 3), (6, 2)])
+@pytest.mark.parametrize(("workers", "host_size"), quick([(2, 1)], [(2, 1), (3, 1), (6, 3), (6, 2)]))
 def test_a_plain_checkpoint_resumes_bit_exactly_with_any_buckets(ranks, workers, host_size):
     results = ranks.run(resumed_and_uninterrupted, workers, [host_size])
     assert_identical([uninterrupted for _, uninterrupted in results])
@@ -230,6 +231,7 @@ def compiled_and_eager(rank):
     return found
 
 
+@pytest.mark.long
 def test_torch_compile(ranks):
     assert_identical([gradient for found in ranks.run(compiled_and_eager, 2) for gradient in found])
 

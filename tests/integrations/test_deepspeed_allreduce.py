@@ -123,7 +123,7 @@ def mean_gradient(cell: Cell) -> Tensor:
     [
         (Cell(0, "bf16", accumulation=2), {}),
         (Cell(2, "fp16", groups=2, accumulation=2), OFFLOAD),
-        (Cell(3, "fp32", groups=2, accumulation=2), {}),
+        pytest.param(Cell(3, "fp32", groups=2, accumulation=2), {}, marks=long),
         pytest.param(Cell(0, "fp32", groups=2), {}, marks=long),
         pytest.param(Cell(1, "fp32", accumulation=2), {}, marks=long),
         pytest.param(Cell(1, "fp16", groups=2), {}, marks=long),

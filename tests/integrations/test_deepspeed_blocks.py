@@ -70,7 +70,11 @@ def by_hand(rank: int, cell: Cell, options: dict[str, Any], steps: int) -> Tenso
     ("cell", "options"),
     [
         pytest.param(Cell(groups=2, accumulation=2), OPTIONS, marks=pytest.mark.long),
-        (Cell(), {**OPTIONS, "estimator": "control_variate", "warmup_steps": 2, "aggregation": "server"}),
+        pytest.param(
+            Cell(),
+            {**OPTIONS, "estimator": "control_variate", "warmup_steps": 2, "aggregation": "server"},
+            marks=pytest.mark.long,
+        ),
         (Cell(), {"tau": 0.5, "masks": "permutation", "block": 4}),
     ],
     ids=str,

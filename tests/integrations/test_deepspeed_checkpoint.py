@@ -120,7 +120,16 @@ def export(rank: int, cell: Cell, folder: str) -> tuple[Tensor, Tensor]:
     return before, after
 
 
-@pytest.mark.parametrize("cell", [Cell(0), Cell(0, "bf16"), Cell(2), Cell(3, "bf16")], ids=str)
+@pytest.mark.parametrize(
+    "cell",
+    [
+        Cell(0),
+        Cell(0, "bf16"),
+        pytest.param(Cell(2), marks=pytest.mark.long),
+        pytest.param(Cell(3, "bf16"), marks=pytest.mark.long),
+    ],
+    ids=str,
+)
 def test_what_is_exported_is_the_average(pool: RankPool, tmp_path: Path, cell: Cell) -> None:
     found = pool.run(export, 4, (cell, str(tmp_path)))
     model = torch.load(tmp_path / "model.bin", weights_only=True)

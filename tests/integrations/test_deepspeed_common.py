@@ -72,6 +72,7 @@ def beside_ddp(rank: int) -> tuple[Tensor, Tensor]:
     return found, nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
+@pytest.mark.long
 def test_stage_0_without_an_option_is_ddp_to_the_bit(deepspeed_ranks: RankPool) -> None:
     for found, expected in deepspeed_ranks.run(beside_ddp, 4):
         assert torch.equal(found, expected)

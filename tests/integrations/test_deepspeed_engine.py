@@ -245,7 +245,45 @@ REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [  # block, settings
 ]
 
 
-@pytest.mark.parametrize(("block", "more", "beginning"), REFUSED, ids=[r[2].partition(":")[0] for r in REFUSED])
+@pytest.mark.parametrize(
+    ("block", "more", "beginning"),
+    quick(
+        [
+            ({"period": 0}, {}, "period must be an integer from 1 to 10**15"),
+            (
+                {"shard_group_size": 2, "host_size": 4},
+                {"zero_optimization": {"stage": 2}},
+                "host_size must be unset or equal to shard_group_size",
+            ),
+            (
+                {"shard_group_size": 2},
+                {"zero_optimization": {"stage": 0}},
+                "shard_group_size must be None with ZeRO stage 0, where every rank holds a replica, got 2",
+            ),
+            (
+                {"shard_group_size": 2},
+                {"zero_optimization": {"stage": 2, "offload_optimizer": {"device": "nvme"}}},
+                "zero_optimization.offload_optimizer.device must be unset or 'none' or 'cpu' with decent_opt",
+            ),
+            (
+                {"shard_group_size": 2},
+                {"zero_optimization": {"stage": 3, "zero_hpz_partition_size": 2}},
+                "zero_optimization.zero_hpz_partition_size must be unset or 1 with decent_opt",
+            ),
+            ({}, {"tensor_parallel": {"autotp_size": 2}}, "tensor_parallel.autotp_size must be unset or 0 or 1"),
+            ({}, {"sequence_parallel_size": 2, "data_parallel_size": 2}, "sequence_parallel_size must be unset or 1"),
+            ({}, {"fp16": {"enabled": True}}, "fp16 must be disabled with ZeRO stage 0, "),
+            ({"on_peer_loss": "continue"}, {}, 'on_peer_loss must be "raise" with DeepSpeed'),
+            (
+                {"algorithm": "cpd", "dense": ["*bias"], "shard_group_size": 2},
+                {"zero_optimization": {"stage": 1}},
+                "dense must be unset with ZeRO stage 1",
+            ),
+        ],
+        REFUSED,
+    ),
+    ids=[r[2].partition(":")[0] for r in REFUSED],
+)
 def test_what_cannot_work_is_refused_before_any_process_group(
     block: dict[str, Any], more: dict[str, Any], beginning: str
 ) -> None:

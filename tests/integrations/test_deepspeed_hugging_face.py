@@ -81,7 +81,7 @@ def without_accelerate(rank: int) -> Tensor:
     return weights
 
 
-@pytest.mark.parametrize("how", ["block", "config"])
+@pytest.mark.parametrize("how", [pytest.param("block", marks=pytest.mark.long), "config"])
 def test_accelerate_needs_nothing_but_the_block(deepspeed_ranks: RankPool, tmp_path: Path, how: str) -> None:
     found = deepspeed_ranks.run(with_accelerate, 2, (how, str(tmp_path)))
     expected = deepspeed_ranks.run(without_accelerate, 2)
@@ -128,7 +128,7 @@ def with_trainer(rank: int, how: str, folder: str, resume: bool) -> dict[str, An
 
 
 @needs_new
-@pytest.mark.parametrize("how", ["block", "argument"])
+@pytest.mark.parametrize("how", ["block", pytest.param("argument", marks=pytest.mark.long)])
 def test_the_trainer_mixes_evaluates_the_average_and_resumes(
     deepspeed_ranks: RankPool, tmp_path: Path, how: str
 ) -> None:

@@ -155,6 +155,7 @@ def together_and_alone(rank: int, stages: tuple[int, int]) -> list[bool]:
     return equal
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "stages",
     [pytest.param((0, 0), marks=pytest.mark.long), pytest.param((0, 1), marks=pytest.mark.long), (3, 2)],

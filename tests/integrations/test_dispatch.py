@@ -36,8 +36,10 @@ def both_ways(rank, kind, algorithm):
     return [trained(rank, function, kind, algorithm) for function in (decentralize, specific)]
 
 
-@pytest.mark.parametrize("algorithm", ["allreduce", "onebit"])
-@pytest.mark.parametrize("kind", ["plain", "ddp", "fsdp", "hsdp"])
+@pytest.mark.parametrize("algorithm", ["allreduce", pytest.param("onebit", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "kind", ["plain", "ddp", pytest.param("fsdp", marks=pytest.mark.long), pytest.param("hsdp", marks=pytest.mark.long)]
+)
 def test_one_function_serves_every_kind_of_model(ranks, kind, algorithm):
     results = ranks.run(both_ways, 4, (kind, algorithm))
     initial = torch.cat([p.detach().flatten() for p in small_fsdp.Net(0).parameters()])

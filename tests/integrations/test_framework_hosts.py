@@ -25,6 +25,7 @@ from decent_opt.integrations._internal.hugging_face.workers import Workers
 from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.recipes.trainer_report import run_of_trainer
 from decent_opt.testing import RankPool
+from tests.combinations import quick
 from tests.integrations.hugging_face import flat, launched, net, on_hosts
 from tests.integrations.test_trainer import Texts, arguments, gpt2
 
@@ -157,18 +158,18 @@ def test_accelerate_equals_the_loop_by_hand(ranks: RankPool, names: str, config:
 @pytest.mark.parametrize(
     ("names", "config", "workers", "lines"),
     [
-        ("aabb", None, 4, 1),
+        pytest.param("aabb", None, 4, 1, marks=pytest.mark.long),
         ("aabb", {"period": 2}, 4, 1),
-        ("aaaa", None, 4, 0),
-        ("abcd", None, 4, 0),
-        ("aaab", None, 4, 0),
-        ("aabb", {"host_size": 1}, 4, 0),
+        pytest.param("aaaa", None, 4, 0, marks=pytest.mark.long),
+        pytest.param("abcd", None, 4, 0, marks=pytest.mark.long),
+        pytest.param("aaab", None, 4, 0, marks=pytest.mark.long),
+        pytest.param("aabb", {"host_size": 1}, 4, 0, marks=pytest.mark.long),
         ("aabb", {"overlap_steps": 1}, 4, 0),
-        ("aabb", {"on_peer_loss": "continue"}, 4, 0),
-        ("aabb", {**AUTO, "period": "auto"}, 2, 0),
-        ("abcd", AUTO, 4, 0),
+        pytest.param("aabb", {"on_peer_loss": "continue"}, 4, 0, marks=pytest.mark.long),
+        pytest.param("aabb", {**AUTO, "period": "auto"}, 2, 0, marks=pytest.mark.long),
+        pytest.param("abcd", AUTO, 4, 0, marks=pytest.mark.long),
         ("a", AUTO, 1, 0),
-        ("aaaa", {"host_size": 2}, 2, 0),
+        pytest.param("aaaa", {"host_size": 2}, 2, 0, marks=pytest.mark.long),
     ],
     ids=str,
 )
@@ -183,7 +184,7 @@ def test_the_average_has_one_value_of_buffers(ranks: RankPool) -> None:
     assert found[0]["workers"] == 2 and same(found, found[:1] * 4, "average")
 
 
-@pytest.mark.parametrize("does", ["unused", "bypasses", "joins", "unfreezes", "skips"])
+@pytest.mark.parametrize("does", quick(["unused"], ["unused", "bypasses", "joins", "unfreezes", "skips"]))
 def test_without_the_option_hosts_change_nothing(ranks: RankPool, does: str) -> None:
     assert same(run(ranks, "aabb", accelerated, does=does), run(ranks, "aaaa", accelerated, does=does))
 
@@ -203,9 +204,11 @@ def test_without_the_option_hosts_change_nothing(ranks: RankPool, does: str) -> 
         (AUTO, "ours", "host_size must be None or 1 here, got 'auto'. It applies to a torch optimizer"),
         (AUTO, "sparse", "when the model has sparse gradients"),
         (AUTO, "expert", "when each rank has parameters or buffers that DDP ignores"),
-        (AUTO, "unfreezes", "when the ranks of a host differ in the gradient of 0.weight"),
+        pytest.param(
+            AUTO, "unfreezes", "when the ranks of a host differ in the gradient of 0.weight", marks=pytest.mark.long
+        ),
         (AUTO, "bypasses", "when the ranks of a host differ in the gradient of 0.weight"),
-        (AUTO, "changes", "when the ranks of a host differ in 0."),
+        pytest.param(AUTO, "changes", "when the ranks of a host differ in 0.", marks=pytest.mark.long),
     ],
 )
 def test_every_rank_refuses(ranks: RankPool, config: Any, does: str, sentence: str) -> None:
@@ -305,6 +308,7 @@ def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
     return {**result, "workers": trainer.decent.rounds.transport.size}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("finds_unused", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_the_trainer_equals_the_loop_by_hand(ranks: RankPool, tmp_path: Path, finds_unused: bool) -> None:
     found = run(ranks, "aabb", trainer_and_loop, folder=tmp_path, finds_unused=finds_unused)
@@ -316,8 +320,17 @@ def with_own_checkpoint(rank: int, **options: Any) -> Result:
     return accelerated(rank, does="own checkpoint", **options)
 
 
-@pytest.mark.parametrize("train", [accelerated, trained, with_own_checkpoint])
-@pytest.mark.parametrize(("before", "after", "workers"), [(MIXED, MIXED, 2), ("aaaa", "aabb", 4)])
+@pytest.mark.parametrize(
+    "train",
+    [
+        pytest.param(accelerated, marks=pytest.mark.long),
+        trained,
+        pytest.param(with_own_checkpoint, marks=pytest.mark.long),
+    ],
+)
+@pytest.mark.parametrize(
+    ("before", "after", "workers"), [(MIXED, MIXED, 2), pytest.param("aaaa", "aabb", 4, marks=pytest.mark.long)]
+)
 def test_a_run_resumes_to_the_bit_with_the_workers_it_had(
     ranks: RankPool, tmp_path: Path, train: Any, before: str, after: str, workers: int
 ) -> None:
@@ -338,7 +351,10 @@ def test_three_ranks_a_host_resume_to_the_bit(ranks: RankPool, tmp_path: Path) -
 
 @pytest.mark.parametrize(
     ("before", "exact", "size"),
-    [("abcd", True, 2), (MIXED, True, 2), ("aabb", True, None), ("abcd", False, 2), ("aabb", False, None)],
+    quick(
+        [("abcd", False, 2)],
+        [("abcd", True, 2), (MIXED, True, 2), ("aabb", True, None), ("abcd", False, 2), ("aabb", False, None)],
+    ),
 )
 def test_other_workers_resume_from_the_mean(
     ranks: RankPool, tmp_path: Path, before: str, exact: bool, size: int | None
@@ -351,8 +367,8 @@ def test_other_workers_resume_from_the_mean(
     assert size is None or (torch.equal(first["model"], second["model"]) and first["scale"] == second["scale"])
 
 
-@pytest.mark.parametrize("train", [trained, with_own_checkpoint])
-@pytest.mark.parametrize(("before", "after"), [(None, AUTO), (AUTO, None)], ids=str)
+@pytest.mark.parametrize("train", [pytest.param(trained, marks=pytest.mark.long), with_own_checkpoint])
+@pytest.mark.parametrize(("before", "after"), [pytest.param(None, AUTO, marks=pytest.mark.long), (AUTO, None)], ids=str)
 def test_the_option_may_change_at_a_resume(
     ranks: RankPool, tmp_path: Path, train: Any, before: Any, after: Any
 ) -> None:

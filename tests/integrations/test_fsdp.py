@@ -102,7 +102,7 @@ def train_whole(rank: int, cell: str, clip: float | None, start: dict[str, Tenso
 @pytest.mark.parametrize(
     ("cell", "clip"),
     quick(
-        [("adamw", 0.1), *((cell, None) for cell in [*CELLS][::3])],
+        [("overlap", None)],
         [*((cell, None) for cell in CELLS), ("pd", 0.1), ("adamw", 0.1)],
     ),
 )
@@ -146,6 +146,7 @@ def distances(rank: int, spec: str) -> tuple[float, float, int, list[float]]:
     return told, square, sent, losses
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("spec", quick(["sign"], ["sign", "topk:share=0.2", "int8", "random-blocks:share=0.5"]))
 def test_compressed_shards_train_and_the_distance_is_of_whole_replicas(ranks: RankPool, spec: str) -> None:
     results = ranks.run(distances, 4, (spec,))
@@ -187,6 +188,7 @@ def evaluate_between(rank: int, evaluates: bool) -> tuple[Tensor, list[float]]:
     return whole(net), seen
 
 
+@pytest.mark.long
 def test_evaluation_sees_the_average_and_leaves_no_trace(ranks: RankPool) -> None:
     with_evaluation = ranks.run(evaluate_between, 4, (True,))
     without = ranks.run(evaluate_between, 4, (False,))
@@ -264,6 +266,7 @@ def clipped(rank: int, folder: str, resumes: bool) -> tuple[Tensor, ...]:
     return torch.stack(norms), torch.stack(own), torch.stack(factors), whole(net)
 
 
+@pytest.mark.long
 def test_shards_are_clipped_by_one_norm_and_resume_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
     wanted, found = (ranks.run(clipped, 4, (str(tmp_path / "saved"), resumes)) for resumes in (False, True))
     torch.testing.assert_close(found, wanted, rtol=0, atol=0)
@@ -303,7 +306,7 @@ def resume_whole(rank: int, folder: str) -> Tensor:
     return torch.cat([p.detach().flatten() for p in net.parameters()])
 
 
-@pytest.mark.parametrize("exact", [True, False])
+@pytest.mark.parametrize("exact", [pytest.param(True, marks=pytest.mark.long), False])
 def test_shards_open_on_another_mesh_with_the_average(ranks: RankPool, tmp_path: Path, exact: bool) -> None:
     folder = str(tmp_path / "saved")
     saved = ranks.run(resume_elsewhere, 4, (folder, 2, 2, exact))
@@ -353,6 +356,7 @@ def mixed_precision(rank: int) -> tuple[Tensor, float, float]:
     return whole(net), sum(losses[:5]), sum(losses[-5:])
 
 
+@pytest.mark.long
 def test_bfloat16_with_float32_shards(ranks: RankPool) -> None:
     results = ranks.run(mixed_precision, 4, ())
     assert torch.equal(results[0][0], results[1][0])
@@ -479,7 +483,33 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize("case", REFUSED)
+@pytest.mark.parametrize(
+    "case",
+    quick(
+        [
+            "plain",
+            "layers only",
+            "ddp",
+            "fsdp1",
+            "world",
+            "no mesh",
+            "one rank",
+            "meta",
+            "one dimension",
+            "option",
+            "differs",
+            "on_peer_loss",
+            "adafactor",
+            "mixes already",
+            "no optimizer",
+            "not the model's",
+            "scaler",
+            "copy",
+            "pickle",
+        ],
+        REFUSED,
+    ),
+)
 def test_what_cannot_work_is_refused_on_every_rank(ranks: RankPool, case: str) -> None:
     for answer in ranks.run(refused, 4, (case,)):
         assert REFUSED[case] in answer
@@ -501,6 +531,7 @@ ROWS: dict[str, str] = {
 }
 
 
+@pytest.mark.long
 def test_the_table_says_what_is_refused_and_what_to_use(ranks: RankPool) -> None:
     for (beginning, case), (row, advice) in zip(ROWS.items(), table("support.md", "FSDP2").items(), strict=True):
         assert row.startswith(beginning)

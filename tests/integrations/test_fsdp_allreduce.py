@@ -159,7 +159,7 @@ def one_backward(rank: int, case: str, hybrid: bool) -> tuple[dict[str, Tensor],
 @pytest.mark.parametrize(
     ("case", "hybrid"),
     quick(
-        [("plain", False), ("bf16", True), ("frozen", True), ("divide factor", True), ("offload", True)],
+        [("divide factor", True)],
         [(case, hybrid) for case in ("plain", *POLICIES, *CHANGES) for hybrid in (True, False)],
     ),
 )
@@ -233,12 +233,15 @@ def accumulate(rank: int, switch: str | None, hybrid: bool) -> tuple[Any, list[i
 
 @pytest.mark.parametrize(
     ("switch", "hybrid", "expected"),
-    [
-        ("set_requires_gradient_sync", True, [0, 0, 1]),
-        ("set_requires_all_reduce", True, [0, 0, 1]),
-        ("set_requires_all_reduce", False, [0, 0, 1]),
-        (None, True, [1, 2, 3]),
-    ],
+    quick(
+        [("set_requires_all_reduce", False, [0, 0, 1])],
+        [
+            ("set_requires_gradient_sync", True, [0, 0, 1]),
+            ("set_requires_all_reduce", True, [0, 0, 1]),
+            ("set_requires_all_reduce", False, [0, 0, 1]),
+            (None, True, [1, 2, 3]),
+        ],
+    ),
 )
 def test_gradient_accumulation(ranks: RankPool, switch: str | None, hybrid: bool, expected: list[int]) -> None:
     results = ranks.run(accumulate, 4, (switch, hybrid))
@@ -284,6 +287,7 @@ def overflow(rank: int, fused: bool) -> tuple[list[Tensor], float]:
     return path, scaler.get_scale()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fused", quick([False], [False, True]))
 def test_an_overflow_on_one_rank_skips_the_step_on_all(ranks: RankPool, fused: bool) -> None:
     results = ranks.run(overflow, 4, (fused,))

@@ -58,6 +58,7 @@ def train_hsdp(rank: int, name: str) -> Tensor:
     return whole(net)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "options"), each_once(["sgdm", "adamw"], [{"tau": 1.0}, {"tau": 0.5, "warmup_steps": STEPS}])
 )
@@ -187,7 +188,7 @@ def refused(rank: int, options: dict[str, Any]) -> str:
         ({"masks": "mine"}, "masks"),
         ({"aggregation": "ring"}, "aggregation"),
         ({"warmup_steps": -1}, "warmup_steps"),
-        ({"seed": "rank"}, "seed"),
+        pytest.param({"seed": "rank"}, "seed", marks=pytest.mark.long),
     ],
     ids=str,
 )

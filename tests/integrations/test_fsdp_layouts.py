@@ -47,6 +47,7 @@ def train(rank: int, hybrid: bool) -> tuple[list[Tensor], int]:
     return path, sent
 
 
+@pytest.mark.long
 def test_a_model_over_replicas_and_shards_trains_as_one_over_shards(ranks: RankPool) -> None:
     found, wanted = ranks.run(train, 4, (True,)), ranks.run(train, 4, (False,))
     for (path, sent), (expected, sent_there) in zip(found, wanted, strict=True):
@@ -120,6 +121,7 @@ def whole_replicas(rank: int) -> list[Tensor]:
     return path
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hybrid", [False, True])
 def test_tensor_parallelism_inside_a_replica(ranks: RankPool, hybrid: bool) -> None:
     wanted = run_ranks(whole_replicas, 2, "loopback")
@@ -129,6 +131,7 @@ def test_tensor_parallelism_inside_a_replica(ranks: RankPool, hybrid: bool) -> N
     assert not torch.equal(wanted[0][0], wanted[1][0])
 
 
+@pytest.mark.long
 def test_tensor_parallel_replicas_resume_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
     wanted = ranks.run(tensor_parallel, 8, (False,))
     for found, expected in zip(ranks.run(tensor_parallel, 8, (False, str(tmp_path / "saved"))), wanted, strict=True):

@@ -61,7 +61,12 @@ def train(rank: int, options: dict[str, Any]) -> tuple[Tensor, int, bool]:
 
 @pytest.mark.parametrize(
     "options",
-    [{"period": 3}, {"period": 3, "outer_momentum": 0.5}, {"period": 2, "warmup_steps": 4}, {"period": 1}],
+    [
+        pytest.param({"period": 3}, marks=pytest.mark.long),
+        {"period": 3, "outer_momentum": 0.5},
+        {"period": 2, "warmup_steps": 4},
+        pytest.param({"period": 1}, marks=pytest.mark.long),
+    ],
     ids=str,
 )
 def test_two_by_two_equals_the_twin_of_two_hosts(ranks: RankPool, options: dict[str, Any]) -> None:
@@ -122,8 +127,8 @@ def signs(rank: int, kind: type[torch.optim.Optimizer], options: dict[str, Any],
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
-        (torch.optim.AdamW, {}),
-        (torch.optim.SGD, {}),
+        pytest.param(torch.optim.AdamW, {}, marks=pytest.mark.long),
+        pytest.param(torch.optim.SGD, {}, marks=pytest.mark.long),
         (torch.optim.SGD, {"algorithm": "cpd", "compressor": "int8", "topology": "complete", "period": 2}),
     ],
     ids=["AdamW", "SGD", "int8"],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -45,6 +46,7 @@ def train(rank: int) -> tuple[list[float], bool, int, Tensor]:
     return losses, torch.equal(model.codes, codes), sent, model.up.detach().clone()
 
 
+@pytest.mark.long
 def test_adapters_train_and_what_is_quantised_stays(ranks: RankPool) -> None:
     results = ranks.run(train, 4)
     for losses, same, sent, adapter in results:

@@ -19,6 +19,7 @@ from decent_opt.optim import LocalAdamW
 from decent_opt.state.optimizer_state import OF_BUCKETS
 from decent_opt.testing import RankPool, seeded
 from decent_opt.theory import memory
+from tests.combinations import quick
 from tests.integrations.test_framework_hosts import AUTO, accelerated, run, same, trained
 from tests.integrations.test_hosts import flat, loss_of
 
@@ -72,9 +73,10 @@ def train(rank: int, kind: Any, options: dict[str, Any], count: int = 12, clip: 
 @pytest.mark.parametrize(
     ("kind", "options", "count"),
     [
-        (SGD, {"period": 3, "outer_momentum": 0.5, "warmup_steps": 2}, 12),
-        (SGD, EXACT, 12),
-        (ADAMW, {**EXACT, "averaged_moment": False}, 70),  # from round 64 on messages travel during a step
+        pytest.param(SGD, {"period": 3, "outer_momentum": 0.5, "warmup_steps": 2}, 12, marks=pytest.mark.long),
+        pytest.param(SGD, EXACT, 12, marks=pytest.mark.long),
+        # From round 64 on, communication overlaps with the step.
+        pytest.param(ADAMW, {**EXACT, "averaged_moment": False}, 70, marks=pytest.mark.long),
         (partial(torch.optim.Adagrad, lr=0.1), {"period": 2, "global_every": 2}, 12),  # has state from the start
     ],
     ids=["parameters", "differences", "common model", "Adagrad"],
@@ -88,6 +90,7 @@ def test_it_changes_no_value(ranks: RankPool, kind: Any, options: dict[str, Any]
         assert found["distance"] == pytest.approx(wanted["distance"], rel=1e-3, abs=1e-6)
 
 
+@pytest.mark.long
 def test_the_default_with_clipping_ends_alike(ranks: RankPool) -> None:
     sharded, whole = (ranks.run(train, 4, (ADAMW, {**EXACT, "shard_state": on}, 40, 0.02)) for on in (True, False))
     assert torch.equal(sharded[0]["own"], sharded[1]["own"])
@@ -180,6 +183,7 @@ def changed(rank: int, does: str, on: bool, folder: Path) -> tuple[Tensor, list[
     return flat(network), [int(optimizer.state.get(p, {}).get("step", 0)) for p in network.parameters()]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "does", ["freezes", "unfreezes", "resumes unfrozen", "resumes appended", "draws anew", "shares memory"]
 )
@@ -212,7 +216,15 @@ def with_frozen(rank: int, options: dict[str, Any], at: int) -> Tensor:
 
 @pytest.mark.parametrize("at", [0, 3])
 @pytest.mark.parametrize(
-    "options", [{}, {"period": "auto"}, {"period": 2}, {"period": 2, "overlap_steps": 1}, {"warmup_steps": 2}], ids=str
+    "options",
+    [
+        pytest.param({}, marks=pytest.mark.long),
+        {"period": "auto"},
+        pytest.param({"period": 2}, marks=pytest.mark.long),
+        {"period": 2, "overlap_steps": 1},
+        {"warmup_steps": 2},
+    ],
+    ids=str,
 )
 def test_a_rank_may_have_nothing_to_train(ranks: RankPool, options: dict[str, Any], at: int) -> None:
     first, *others = ranks.run(with_frozen, 4, (options, at))
@@ -291,14 +303,17 @@ def test_a_run_resumes_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("before", "exact", "after", "workers"),
-    [
-        ((2, True), True, (2, False), 4),
-        ((2, True), True, (1, False), 3),
-        ((2, True), True, (4, True), 4),
-        ((2, True), False, (2, True), 4),
-        ((2, True), False, (1, False), 2),
-        ((1, False), True, (2, True), 4),
-    ],
+    quick(
+        [((2, True), False, (1, False), 2)],
+        [
+            ((2, True), True, (2, False), 4),
+            ((2, True), True, (1, False), 3),
+            ((2, True), True, (4, True), 4),
+            ((2, True), False, (2, True), 4),
+            ((2, True), False, (1, False), 2),
+            ((1, False), True, (2, True), 4),
+        ],
+    ),
     ids=str,
 )
 def test_other_hosts_go_on_with_the_mean_of_all_moments(
@@ -314,6 +329,7 @@ def test_other_hosts_go_on_with_the_mean_of_all_moments(
     assert all(one["step"] == 6 and one["end"].isfinite().all() for one in loaded)
 
 
+@pytest.mark.long
 def test_the_option_may_be_set_at_a_resume(ranks: RankPool, tmp_path: Path) -> None:
     saved = ranks.run(saves, 4, (tmp_path, 2, False, True, 66))
     loaded = ranks.run(loads, 4, (tmp_path, 2, True, 66))
@@ -331,7 +347,7 @@ def test_the_average_is_exported(ranks: RankPool, tmp_path: Path) -> None:
     torch.testing.assert_close(flat(network), (saved[0]["saved"] + saved[2]["saved"]) / 2)
 
 
-@pytest.mark.parametrize("train", [accelerated, trained])
+@pytest.mark.parametrize("train", [accelerated, pytest.param(trained, marks=pytest.mark.long)])
 def test_frameworks_resume_to_the_bit_and_without_the_option(ranks: RankPool, tmp_path: Path, train: Any) -> None:
     config = {**AUTO, "shard_state": True}
     whole = run(ranks, "aabb", train, config=config, save=tmp_path)

@@ -41,7 +41,11 @@ def train_until_the_second_host_is_full(rank, root, kind, options):
 
 @pytest.mark.parametrize(
     ("kind", "options"),
-    [("zero2", ALLREDUCE), ("fsdp", ALLREDUCE), pytest.param("zero3", ONE_BIT, marks=pytest.mark.long)],
+    [
+        ("zero2", ALLREDUCE),
+        pytest.param("fsdp", ALLREDUCE, marks=pytest.mark.long),
+        pytest.param("zero3", ONE_BIT, marks=pytest.mark.long),
+    ],
 )
 def test_a_full_disk_on_one_host_keeps_the_earlier_checkpoint_on_all(deepspeed_ranks, tmp_path, kind, options):
     save_base(tmp_path)

@@ -38,7 +38,9 @@ def gathers_per_step(rank: int, cell: Cell) -> list[int]:
     return counts
 
 
-@pytest.mark.parametrize("cell", [Cell(stage=1), Cell(stage=2, dtype="bf16", accumulation=2)], ids=str)
+@pytest.mark.parametrize(
+    "cell", [pytest.param(Cell(stage=1), marks=pytest.mark.long), Cell(stage=2, dtype="bf16", accumulation=2)], ids=str
+)
 def test_zero_gathers_the_model_once_in_steps_with_and_without_a_round(deepspeed_ranks: RankPool, cell: Cell) -> None:
     assert deepspeed_ranks.run(gathers_per_step, 4, (cell,)) == [[1] * 4] * 4
 

@@ -142,7 +142,7 @@ CELLS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize(
     ("name", "n"),
     quick(
-        [("accumulation", 4), ("activation checkpointing", 2)],
+        [("activation checkpointing", 2)],
         [("plain", 4), ("accumulation", 4), *((name, 2) for name in CELLS)],
     ),
 )
@@ -198,6 +198,7 @@ def evaluated(rank: int, folder: str) -> dict[str, Any]:
     }
 
 
+@pytest.mark.long
 def test_evaluation_and_saving_see_the_average_and_leave_no_trace(ranks: RankPool, tmp_path: Path) -> None:
     results = ranks.run(evaluated, 4, (str(tmp_path),))
     for result in results:
@@ -328,7 +329,7 @@ def after_a_loss(rank: int, base: str, exact: bool) -> tuple[list[str], str, Ten
     return left, said, run(6, str(saved))
 
 
-@pytest.mark.parametrize("exact", [True, False])
+@pytest.mark.parametrize("exact", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_each_machine_keeps_the_model_if_asked(ranks: RankPool, tmp_path: Path, exact: bool) -> None:
     results = ranks.run(after_a_loss, 2, (str(tmp_path), exact))
     for rank, (left, said, _) in enumerate(results):

@@ -21,6 +21,7 @@ from transformers import Trainer, TrainerCallback
 from decent_opt import ConfigError
 from decent_opt.integrations.transformers import DecentTrainer
 from decent_opt.testing import RankPool
+from tests.combinations import quick
 from tests.integrations.hugging_face import launched
 from tests.integrations.sharded_trainer import (
     ALLREDUCE,
@@ -113,8 +114,8 @@ def check(pool: RankPool, root: Path, setup: Setup, shards: int = 2, is_saved: b
     assert not list(root.glob("b/**/*model.safetensors"))  # Resuming has not sent the weights to the second host.
 
 
-@pytest.mark.parametrize("method", METHODS)
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("method", quick(["1-bit"], METHODS))
+@pytest.mark.parametrize("kind", quick(["zero3", "fsdp"], KINDS))
 def test_it_trains_saves_and_resumes_without_a_shared_folder(
     deepspeed_ranks: RankPool, tmp_path: Path, kind: str, method: str
 ) -> None:

@@ -41,7 +41,7 @@ def train_and_resume(rank: int, folder: Path, averages: bool) -> tuple[dict[str,
     return first, train(folder / "resumed", folder / "first" / "checkpoint-2")
 
 
-@pytest.mark.parametrize("averages", [True, False])
+@pytest.mark.parametrize("averages", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_the_1_bit_sync_honors_it_and_resumes_as_it_was_trained(
     ranks: RankPool, tmp_path: Path, averages: bool
 ) -> None:

@@ -148,7 +148,7 @@ CONFIGURATIONS = {
 }
 
 
-@pytest.mark.parametrize("name", quick(["signs", "overlap and outer momentum", "shared moments"], CONFIGURATIONS))
+@pytest.mark.parametrize("name", quick(["overlap and outer momentum"], CONFIGURATIONS))
 def test_islands_join_and_die_while_the_others_train(name: str, caplog: pytest.LogCaptureFixture) -> None:
     address, options = free_address(), CONFIGURATIONS[name]
     workers = [Worker(address, 0, options)]

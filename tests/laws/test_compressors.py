@@ -79,7 +79,26 @@ def error_and_square(compressor: Compressor, x: Tensor, key: Key, factor: float)
     return float((factor * y.double() - x.double()).square().sum()), float(x.double().square().sum())
 
 
-@pytest.mark.parametrize("spec", quick({*SPECS} - {*RANDOM} | {"randk", "int4"}, SPECS))
+@pytest.mark.parametrize(
+    "spec",
+    quick(
+        [
+            "identity",
+            "bf16",
+            "fp16",
+            "sign",
+            "sign:chunk=50",
+            "topk",
+            "topk:share=0.1,block=200",
+            "topk:block=300",
+            "randk",
+            "argmax",
+            "topk-global",
+            "topk-global:share=0.1",
+        ],
+        SPECS,
+    ),
+)
 @given(x=vectors)
 @relaxed
 def test_contraction_or_omega(spec: str, x: Tensor) -> None:
@@ -103,7 +122,11 @@ def test_contraction_or_omega(spec: str, x: Tensor) -> None:
 
 
 @pytest.mark.parametrize(
-    "spec", ["random-blocks:block=16,unbiased=yes", "randk:share=0.3,unbiased=yes", "int8", "int4", "int2"]
+    "spec",
+    quick(
+        ["random-blocks:block=16,unbiased=yes", "randk:share=0.3,unbiased=yes"],
+        ["random-blocks:block=16,unbiased=yes", "randk:share=0.3,unbiased=yes", "int8", "int4", "int2"],
+    ),
 )
 @pytest.mark.parametrize("kind", quick(["normal"], ["normal", "ties", "magnitudes"]))
 def test_unbiased(spec: str, kind: str) -> None:
@@ -122,7 +145,7 @@ def test_unbiased(spec: str, kind: str) -> None:
 
 
 @pytest.mark.parametrize("spec", ["int8", "int4", "int2"])
-@pytest.mark.parametrize("sign", [-1.0, 1.0])
+@pytest.mark.parametrize("sign", [-1.0, pytest.param(1.0, marks=pytest.mark.long)])
 def test_values_far_below_a_step_are_unbiased_too(spec: str, sign: float) -> None:
     compressor, draws = make_compressor(spec), 300
     small = sign * 2.0**-12  # of a step, once the largest of every chunk is put to s
@@ -137,7 +160,7 @@ def test_values_far_below_a_step_are_unbiased_too(spec: str, sign: float) -> Non
 
 
 @pytest.mark.parametrize("spec", ["int8", "int4", "int2"])
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.float64, marks=pytest.mark.long)])
 def test_the_largest_values_stay_on_the_last_level(spec: str, dtype: torch.dtype) -> None:
     compressor = make_compressor(spec)
     for scale in (1.0, 0.7, 1e-3, 3.3e7):

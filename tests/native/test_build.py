@@ -28,6 +28,7 @@ def unoptimized(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build, "OPTIONS", (*build.OPTIONS, "-O0"))
 
 
+@pytest.mark.long
 @needs_compiler
 def test_the_second_process_finds_what_the_first_has_made(empty_cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     build.load()
@@ -62,6 +63,7 @@ def test_a_cache_that_cannot_be_written_or_read_is_done_without(empty_cache: Pat
     assert kept.stat().st_size > 1000
 
 
+@pytest.mark.long
 @needs_compiler
 @pytest.mark.usefixtures("unoptimized")
 def test_unlike_machines_do_not_share_a_file(empty_cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,6 +73,7 @@ def test_unlike_machines_do_not_share_a_file(empty_cache: Path, monkeypatch: pyt
     assert len(list(empty_cache.iterdir())) == 2
 
 
+@pytest.mark.long
 @needs_compiler
 @pytest.mark.usefixtures("unoptimized")
 def test_a_compiler_that_cannot_write_to_the_cache_writes_elsewhere(

@@ -53,7 +53,7 @@ def flat(x: list[Tensor], moments: list[Moments | Drift | None]) -> Tensor:
     return torch.cat([*x, *(one[0] for one in moments if one is not None)])
 
 
-@pytest.mark.parametrize("kind", ["adam", "drift"])
+@pytest.mark.parametrize("kind", [pytest.param("adam", marks=pytest.mark.long), "drift"])
 @pytest.mark.parametrize("terms", [0, 2, 3, 5])  # a table holds the sums of 2 or 3
 def test_a_pull_from_messages_has_the_bits_of_one_in_memory(kind: str, terms: int) -> None:
     sign, layout, copies = Sign(chunk=256), Layout.join(RUNS), pieces(3)

@@ -52,7 +52,14 @@ def one_after_the_other(rank: int, options: dict[str, Any]) -> tuple[list[tuple[
 
 
 @pytest.mark.skipif(not os.path.isdir("/proc/self/task"), reason="counts threads and files as Linux shows them")
-@pytest.mark.parametrize("options", [{}, {"algorithm": "cpd"}, {"on_peer_loss": "continue"}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({}, marks=pytest.mark.long),
+        {"algorithm": "cpd"},
+        pytest.param({"on_peer_loss": "continue"}, marks=pytest.mark.long),
+    ],
+)
 def test_ten_trainings_leave_what_the_first_left(ranks: RankPool, options: dict[str, Any]) -> None:
     for counts, gone, refusal in ranks.run(one_after_the_other, 2, (options,)):
         assert gone

@@ -164,6 +164,7 @@ def test_installed_wheel_trains(installed_wheel: Environment) -> None:
     installed_wheel.train()
 
 
+@pytest.mark.long
 def test_installed_wheel_copies_the_recipes(installed_wheel: Environment, tmp_path: Path) -> None:
     code = """
 import sys
@@ -191,6 +192,7 @@ def test_sdist_contains_each_file_once_despite_a_stale_egg_info(expected: set[st
     assert names >= set(BUILD_FILES)
 
 
+@pytest.mark.long
 def test_editable_install_without_symlinks_imports_from_the_root(environment: Environment, tmp_path: Path) -> None:
     source = copy_checkout(tmp_path / "source", symlinks=False)
     environment.install("--editable", ".", cwd=source)

@@ -111,7 +111,7 @@ def test_a_zip_is_what_is_in_it(tmp_path: Path) -> None:
     assert read_text([str(tmp_path / "archive.zip")]) == "one\ntwo"
 
 
-@pytest.mark.parametrize("name", ["a.txt.gz", "a.jsonl.gz"])
+@pytest.mark.parametrize("name", ["a.txt.gz", pytest.param("a.jsonl.gz", marks=pytest.mark.long)])
 def test_a_corpus_is_not_in_memory(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "PIECE", 10_000)
     texts = [f"{number} " * 500 for number in range(4000)]  # 9 MB
@@ -126,7 +126,7 @@ def test_a_corpus_is_not_in_memory(name: str, tmp_path: Path, monkeypatch: pytes
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize(("name", "mark"), [("a.csv.gz", ","), ("a.tsv.gz", "\t")])
+@pytest.mark.parametrize(("name", "mark"), [("a.csv.gz", ","), pytest.param("a.tsv.gz", "\t", marks=pytest.mark.long)])
 def test_a_corpus_in_csv_is_not_in_memory(name: str, mark: str, tmp_path: Path) -> None:
     file = packed(tmp_path / name, f"id{mark}text\n" + f"1{mark}{'word ' * 1000}\n" * 5000)  # 25 MB
     tracemalloc.start()

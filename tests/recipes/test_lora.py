@@ -73,6 +73,7 @@ def learnt(toy: dict[str, str], folder: Path) -> dict[str, Any]:
     return numbers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("gossip", "workers", "name"),
     [
@@ -135,7 +136,14 @@ def test_one_process_trains_without_gossip(ranks: RankPool, toy: dict[str, str],
     assert (numbers["workers"], numbers["bytes_sent"], numbers["rounds"]) == (1, 0, 0)
 
 
-@pytest.mark.parametrize(("first", "then"), [(GOSSIP, GOSSIP), (None, None), (None, GOSSIP)])
+@pytest.mark.parametrize(
+    ("first", "then"),
+    [
+        pytest.param(GOSSIP, GOSSIP, marks=pytest.mark.long),
+        (None, None),
+        pytest.param(None, GOSSIP, marks=pytest.mark.long),
+    ],
+)
 def test_save_steps_saves_and_a_resumed_run_counts_its_own_steps(
     first: dict[str, Any] | None, then: dict[str, Any] | None, ranks: RankPool, toy: dict[str, str], tmp_path: Path
 ) -> None:

@@ -65,6 +65,7 @@ def learnt(folder: Path) -> dict[str, Any]:
     return numbers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("gossip", "workers", "name"),
     [

@@ -89,7 +89,7 @@ def test_it_is_as_fast_as_proved() -> None:
     assert rate**steps > 1e-6  # as fast, or faster
 
 
-@pytest.mark.parametrize("slow", [1.0, 10.0])
+@pytest.mark.parametrize("slow", [pytest.param(1.0, marks=pytest.mark.long), 10.0])
 def test_the_noise_stays_below_its_floor(slow: float) -> None:
     problem = least_squares(N, 50, D, noise=1.0, seed=6)
     variance = float(problem.sample_gradients(problem.optimum, torch.arange(50 * N)).square().sum(dim=1).mean())

@@ -48,7 +48,7 @@ def gradients(x: Tensor, step: int) -> Tensor:
     return torch.stack([PROBLEM.gradient(worker, x, step) for worker in range(N)])
 
 
-@pytest.mark.parametrize("backend", ["loopback", "gloo"])
+@pytest.mark.parametrize("backend", ["loopback", pytest.param("gloo", marks=pytest.mark.long)])
 @pytest.mark.parametrize("tau", [0.25, 1.0])
 def test_it_is_the_twin_for_an_order_of_arrivals(ranks: RankPool, backend: str, tau: float) -> None:
     sampler = BlockSampler.over(D, tau, block=1, seed=SEED)

@@ -58,7 +58,10 @@ def twin_of(n: int, estimator: str, tau: float, masks: Any) -> Tensor:
     return torch.stack(path)
 
 
-@pytest.mark.parametrize(("n", "masks"), [(1, "independent"), (2, "shared"), (4, "permutation"), (8, "independent")])
+@pytest.mark.parametrize(
+    ("n", "masks"),
+    [(1, "independent"), (2, "shared"), (4, "permutation"), pytest.param(8, "independent", marks=pytest.mark.long)],
+)
 @pytest.mark.parametrize("estimator", ESTIMATORS)
 def test_virtual_ranks_are_the_twin(n: int, estimator: str, masks: str) -> None:
     twin = twin_of(n, estimator, 1 / n, masks)

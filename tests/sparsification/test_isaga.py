@@ -79,7 +79,9 @@ def default_lr(problem: twins.FiniteSum, n: int, tau: float) -> float:
     return isaga_step(problem.sample_L, n, sampler.kept / sampler.blocks.count)
 
 
-@pytest.mark.parametrize(("n", "loss"), [(1, "logistic"), (2, "squared"), (8, "logistic")])
+@pytest.mark.parametrize(
+    ("n", "loss"), [(1, "logistic"), (2, "squared"), pytest.param(8, "logistic", marks=pytest.mark.long)]
+)
 @pytest.mark.parametrize("data", ["distributed", "shared"])
 def test_virtual_ranks_are_the_reference(n: int, loss: str, data: str) -> None:
     problem = problem_of(n, loss, 0.1)
@@ -116,7 +118,7 @@ def test_virtual_ranks_are_the_matrix_twin(loss: Any, data: str, monkeypatch: py
 
 
 @pytest.mark.parametrize("n", quick([4], [2, 4, 8]))
-@pytest.mark.parametrize("data", ["distributed", "shared"])
+@pytest.mark.parametrize("data", [pytest.param("distributed", marks=pytest.mark.long), "shared"])
 def test_real_ranks_and_both_ways_are_equal_to_the_bit(ranks: RankPool, n: int, data: str) -> None:
     found = []
     for aggregation in ("gather", "server"):

@@ -55,7 +55,7 @@ def _isega(rank: int, n: int) -> Tensor:
     return torch.stack(path)
 
 
-@pytest.mark.parametrize("n", quick([2, 4], [2, 4, 8]))
+@pytest.mark.parametrize("n", quick([2], [2, 4, 8]))
 def test_after_sgd_it_is_isega_with_a_prox(ranks: RankPool, n: int) -> None:
     problem = least_squares(n, 8, D, noise=1.0, heterogeneity=1.0, seed=1)
     sampler = BlockSampler.over(D, 0.3, block=2)

@@ -7,6 +7,7 @@ import torch
 
 from decent_opt.errors import ConfigError
 from decent_opt.sparsification import BlockSampler, Masks
+from tests.combinations import quick
 
 MASKS: list[Masks] = ["independent", "permutation", "shared"]
 
@@ -24,7 +25,7 @@ def test_blocks_shrink_until_there_are_enough(numel: int, tau: float) -> None:
         assert sampler.kept == m
 
 
-@pytest.mark.parametrize("masks", MASKS)
+@pytest.mark.parametrize("masks", quick(["shared"], MASKS))
 def test_every_block_comes_as_often_as_the_others(masks: Masks) -> None:
     sampler, steps = BlockSampler.over(100, 0.3, block=10, masks=masks), 3000  # 14 blocks of 7, 4 kept; the last of 2
     m, k = sampler.blocks.count, sampler.kept

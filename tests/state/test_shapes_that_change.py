@@ -72,11 +72,11 @@ def work(rank: int, options: dict[str, Any], seed: int) -> tuple[Tensor, Tensor]
     return table.detach().double(), expected
 
 
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     "options",
     [
-        {},
+        pytest.param({}, marks=pytest.mark.long),
         {"algorithm": "cpd", "compressor": "topk:share=0.3", "period": 2, "order": "fresh"},
         {"algorithm": "cpd", "period": 4, "parts": 2},
         {"period": 1},

@@ -51,7 +51,15 @@ def test_one_of_them_mixes_it(turns: str, mixed: str) -> None:
         assert average == same == pytest.approx(2.0, abs=1.0)
 
 
-@pytest.mark.parametrize("options", [GOSSIP, {}, {"period": 1, "overlap_steps": 1}, {"algorithm": "cpd", "period": 2}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        GOSSIP,
+        pytest.param({}, marks=pytest.mark.long),
+        {"period": 1, "overlap_steps": 1},
+        {"algorithm": "cpd", "period": 2},
+    ],
+)
 @pytest.mark.parametrize("own_size", [0, 4])
 @pytest.mark.parametrize("turns", ["ab" * 20, "bbbaaa" * 6])
 def test_workers_stay_together(turns: str, own_size: int, options: dict[str, Any]) -> None:

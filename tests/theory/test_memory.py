@@ -14,6 +14,7 @@ from decent_opt.testing import run_ranks
 from decent_opt.theory import memory
 from decent_opt.theory.methods import methods
 from decent_opt.theory.time import Job
+from tests.combinations import quick
 
 WIDTH = 1024
 
@@ -46,15 +47,18 @@ def train(rank: int, local_adamw: bool, options: dict[str, Any]) -> list[object]
 
 @pytest.mark.parametrize(
     ("workers", "name"),
-    [
-        (4, "cpd"),
-        (4, "onebit"),
-        (2, "onebit"),
-        (4, "onebit, sparse"),
-        (2, "onebit, period 8, outer momentum"),
-        (4, "pd, period 4, LocalAdamW"),
-        (4, "pd, period 8, overlapped"),
-    ],
+    quick(
+        [(2, "onebit")],
+        [
+            (4, "cpd"),
+            (4, "onebit"),
+            (2, "onebit"),
+            (4, "onebit, sparse"),
+            (2, "onebit, period 8, outer momentum"),
+            (4, "pd, period 4, LocalAdamW"),
+            (4, "pd, period 8, overlapped"),
+        ],
+    ),
 )
 def test_a_worker_holds_what_is_planned(workers: int, name: str) -> None:
     job = Job(workers, 2 * WIDTH**2, 1.0)

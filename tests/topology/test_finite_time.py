@@ -40,7 +40,7 @@ def test_base_graphs_are_exact_for_every_size(make, k, sizes):
             assert (np.count_nonzero(W, axis=1) - 1).max() <= k
 
 
-@pytest.mark.parametrize("k", [1, 2, 3, 4])
+@pytest.mark.parametrize("k", [pytest.param(1, marks=pytest.mark.long), 2, 3, 4])
 def test_base_graphs_need_no_more_rounds_than_the_paper_says(k):
     for size in range(2, 101):
         assert len(base(size, k)) <= len(simple_base(size, k)) <= 2 * np.log(size) / np.log(k + 1) + 2

@@ -68,19 +68,26 @@ def operator(spec: str, n: int) -> Callable[[int, Tensor, int], Tensor]:
 @pytest.mark.parametrize(
     ("n", "spec", "options"),
     [
-        (4, "sign:chunk=64", {"period": 1}),
-        (4, "int8", {"period": 3, "warmup_steps": 5}),
+        pytest.param(4, "sign:chunk=64", {"period": 1}, marks=pytest.mark.long),
+        pytest.param(4, "int8", {"period": 3, "warmup_steps": 5}, marks=pytest.mark.long),
         (4, "topk:share=0.1", {"period": [(0, 2), (8, 3)], "global_every": 4}),
-        (4, "sign", {"period": 2, "outer_momentum": 0.4}),
+        pytest.param(4, "sign", {"period": 2, "outer_momentum": 0.4}, marks=pytest.mark.long),
         (2, "sign:chunk=64", {"period": 1, "global_every": 7}),
         (2, "int8", {"period": 2}),
-        (4, "argmax", {"period": 1, "outer_rate": 1.75, "global_every": 15}),
+        pytest.param(4, "argmax", {"period": 1, "outer_rate": 1.75, "global_every": 15}, marks=pytest.mark.long),
         (2, "argmax", {"period": 2, "outer_rate": 3}),
-        (4, "sign:chunk=64", {"period": 2, "owner_momentum": 0.7, "outer_rate": 0.8, "global_every": 9}),
-        (2, "sign:chunk=64", {"period": 1, "owner_momentum": 0.8}),
-        (4, "sign:chunk=64", {"period": 1, "momentum_pull": 0.55, "global_every": 15}),
+        pytest.param(
+            4,
+            "sign:chunk=64",
+            {"period": 2, "owner_momentum": 0.7, "outer_rate": 0.8, "global_every": 9},
+            marks=pytest.mark.long,
+        ),
+        pytest.param(2, "sign:chunk=64", {"period": 1, "owner_momentum": 0.8}, marks=pytest.mark.long),
+        pytest.param(
+            4, "sign:chunk=64", {"period": 1, "momentum_pull": 0.55, "global_every": 15}, marks=pytest.mark.long
+        ),
         (2, "sign:chunk=64", {"period": 1, "momentum_pull": 0.55, "warmup_steps": 3}),
-        (3, "int8", {"period": 2, "momentum_pull": 0.3}),
+        pytest.param(3, "int8", {"period": 2, "momentum_pull": 0.3}, marks=pytest.mark.long),
     ],
     ids=str,
 )
@@ -103,7 +110,11 @@ def test_threads_equal_the_twin(n: int, spec: str, options: dict[str, Any], monk
 
 @pytest.mark.parametrize(
     ("n", "options"),
-    [(4, {"period": 1}), (2, {"period": 2, "global_every": 20}), (4, {"period": 1, "warmup_steps": 5})],
+    [
+        pytest.param(4, {"period": 1}, marks=pytest.mark.long),
+        (2, {"period": 2, "global_every": 20}),
+        pytest.param(4, {"period": 1, "warmup_steps": 5}, marks=pytest.mark.long),
+    ],
     ids=str,
 )
 def test_first_moments_equal_the_twin(n: int, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,7 +132,14 @@ def test_first_moments_equal_the_twin(n: int, options: dict[str, Any], monkeypat
     assert worst(found, torch.stack(rows, 1)) < 1e-10  # rounding in another order
 
 
-@pytest.mark.parametrize(("n", "spec"), [(4, "sign:chunk=64"), (5, "sign:chunk=64"), (5, "int8")])
+@pytest.mark.parametrize(
+    ("n", "spec"),
+    [
+        pytest.param(4, "sign:chunk=64", marks=pytest.mark.long),
+        (5, "sign:chunk=64"),
+        pytest.param(5, "int8", marks=pytest.mark.long),
+    ],
+)
 def test_many_workers_that_wait_for_signs_move_ahead(n: int, spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("before_step", "receive"):
         monkeypatch.setattr(SecondMomentEstimator, name, lambda *_: None)
@@ -136,6 +154,7 @@ def test_many_workers_that_wait_for_signs_move_ahead(n: int, spec: str, monkeypa
     assert worst(found, torch.stack(rows, 1)) < 1e-10
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("spec", ["sign:chunk=64", "int8"])
 def test_processes_equal_threads(ranks: RankPool, spec: str) -> None:
     arguments = (3, WAITING_ROUNDS + 10, torch.float32, {"compressor": spec, "period": 1})
@@ -217,13 +236,15 @@ def train_with_defaults(rank: int, scenario: Scenario) -> dict[str, Tensor]:
 @pytest.mark.parametrize(
     "scenario",
     [
-        Scenario(2, "constant", LONG_RAMP),
+        pytest.param(Scenario(2, "constant", LONG_RAMP), marks=pytest.mark.long),
         Scenario(2, "warm-up from 0", SHORT_RAMP, saves=True),
         Scenario(2, "constant", SHORT_RAMP, signal=0.2, steps=10),  # just on the noise side of the first-gradient test
         Scenario(3, "late rise", SHORT_RAMP, betas=(0.6, 0.95), steps=16),  # a small beta1 caps the weight of m^2
-        Scenario(4, "drop", LONG_RAMP),
-        Scenario(4, "constant", SHORT_RAMP, signal=0.0, steps=10, saves=True),
-        Scenario(5, "warm-up", SHORT_RAMP, saves=True),  # more than 4 workers: a lower gain, and the reducer leads
+        pytest.param(Scenario(4, "drop", LONG_RAMP), marks=pytest.mark.long),
+        pytest.param(Scenario(4, "constant", SHORT_RAMP, signal=0.0, steps=10, saves=True), marks=pytest.mark.long),
+        pytest.param(
+            Scenario(5, "warm-up", SHORT_RAMP, saves=True), marks=pytest.mark.long
+        ),  # more than 4 workers: a lower gain, and the reducer leads
         # The partial syncs of second moments wrap around in round 128.
         pytest.param(Scenario(3, "constant", LONG_RAMP, steps=132), marks=pytest.mark.long),
         # More than 8 workers block for n^2 rounds.

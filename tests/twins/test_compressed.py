@@ -129,7 +129,24 @@ def test_every_registered_compressor_is_compared() -> None:
 @pytest.mark.parametrize(
     ("spec", "options"),
     quick(
-        [*((spec, {"order": "paper"}) for spec in SPECS), *(("sign", options) for options in OPTIONS)],
+        [
+            ("identity", {"order": "paper"}),
+            ("bf16", {"order": "paper"}),
+            ("fp16", {"order": "paper"}),
+            ("sign", {"order": "paper"}),
+            ("sign:chunk=100", {"order": "paper"}),
+            ("topk:share=0.1", {"order": "paper"}),
+            ("topk-global:share=0.1", {"order": "paper"}),
+            ("random-blocks:block=64", {"order": "paper"}),
+            ("argmax", {"order": "paper"}),
+            ("randk", {"order": "paper"}),
+            ("randk:share=0.3,unbiased=yes", {"order": "paper"}),
+            ("int8", {"order": "paper"}),
+            ("int4", {"order": "paper"}),
+            ("sign", {"order": "paper", "outer_momentum": 0.4, "warmup_steps": 5}),
+            ("sign", {"order": "fresh", "outer_momentum": 0.4, "global_every": 3}),
+            ("sign", {"order": "paper", "global_every": 4, "period": [(0, 2), (8, 3)]}),
+        ],
         [
             *((spec, {"order": order}) for order in ("paper", "fresh") for spec in SPECS),
             *((spec, options) for options in OPTIONS for spec in ("sign", "randk:share=0.3,unbiased=yes")),

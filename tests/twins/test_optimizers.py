@@ -106,7 +106,7 @@ def check(ranks: RankPool, rule: str, n: int, topology: Any, options: dict[str, 
 
 
 @pytest.mark.parametrize("rule", quick(["sgdm"], ["sgdm", "adamw"]))
-@pytest.mark.parametrize(("n", "name"), quick(QUICK, cases()))
+@pytest.mark.parametrize(("n", "name"), quick([(1, "ring")], cases()))
 def test_every_topology_and_size(ranks: RankPool, rule: str, n: int, name: str) -> None:
     check(ranks, rule, n, topology_of(name, n), {}, FEW_STEPS)
 
@@ -134,6 +134,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 COMBINED = [("sgdm", "overlap and more"), ("adamw", "everything")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("rule", "name"), quick(COMBINED, itertools.product(["sgdm", "adamw"], OPTIONS)))
 def test_every_option(ranks: RankPool, rule: str, name: str) -> None:
     check(ranks, rule, 4, "one-peer-exponential", OPTIONS[name])
@@ -151,6 +152,7 @@ def test_shared_second_moments(ranks: RankPool, rule: str, n: int) -> None:
     check(ranks, rule, n, "ring", options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", quick(["matrix"], ["ring", "exponential", "matrix"]))
 def test_the_average_follows_sgdm_on_the_mean_gradient(name: str) -> None:
     """xbar_{t+1} = xbar_t - lr mbar_t with mbar from the gradients at each worker's own parameters, for any W."""

@@ -65,7 +65,7 @@ PLAIN: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("options", PLAIN, ids=str)
-@pytest.mark.parametrize("topology", ["ring", "one-peer-exponential"])
+@pytest.mark.parametrize("topology", [pytest.param("ring", marks=pytest.mark.long), "one-peer-exponential"])
 def test_parameters(topology: str, options: dict[str, Any]) -> None:
     twin = PeriodicSimulator(START, TASK.gradient, SGDM(0.05, 0.9), make_topology(topology, WORKERS), **options)
     if options.get("overlap_steps"):
@@ -96,7 +96,7 @@ def test_signs(order: Any, more: dict[str, Any]) -> None:
     ("kind", "options"),
     [
         (PDSGDM, {"parts": 4, "period": 8, "overlap_steps": 2, "outer_momentum": 0.3}),
-        (CPDSGDM, {"parts": 3, "period": 3}),
+        pytest.param(CPDSGDM, {"parts": 3, "period": 3}, marks=pytest.mark.long),
     ],
     ids=str,
 )

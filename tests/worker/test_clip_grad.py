@@ -34,8 +34,12 @@ def on_all(*args, workers=WORKERS, **kwargs):
     return map(torch.stack, zip(*found, strict=True))
 
 
-@pytest.mark.parametrize(("kind", "workers"), [(torch.optim.AdamW, 4), (SGDM, 5)], ids=["AdamW", "SGD"])
-@pytest.mark.parametrize("mean", [0.0, 0.5, 5.0])
+@pytest.mark.parametrize(
+    ("kind", "workers"), [pytest.param(torch.optim.AdamW, 4, marks=pytest.mark.long), (SGDM, 5)], ids=["AdamW", "SGD"]
+)
+@pytest.mark.parametrize(
+    "mean", [pytest.param(0.0, marks=pytest.mark.long), pytest.param(0.5, marks=pytest.mark.long), 5.0]
+)
 def test_the_mean_is_as_long_as_under_ddp(mean, kind, workers):
     gradients, left, norms = on_all(mean, kind, workers=workers)
     # The moment has noise, too. A worker's own norm is up to twice as large.
@@ -43,7 +47,10 @@ def test_the_mean_is_as_long_as_under_ddp(mean, kind, workers):
     assert float(left.mean(0).norm()) == pytest.approx(1, rel=0.08)
 
 
-@pytest.mark.parametrize(("last", "length"), [(0.0, 0.0), (2.0, 2 / 1.25), (1e4, 1.0)])
+@pytest.mark.parametrize(
+    ("last", "length"),
+    [pytest.param(0.0, 0.0, marks=pytest.mark.long), (2.0, 2 / 1.25), pytest.param(1e4, 1.0, marks=pytest.mark.long)],
+)
 def test_a_hard_batch_keeps_its_weight_and_a_spike_does_not(last, length):
     _, left, _ = on_all(0.0, last=last)
     assert float(left.mean(0).norm()) == pytest.approx(length, rel=0.08)
@@ -61,7 +68,13 @@ def test_an_overflow_shows_in_the_norm():
 
 @pytest.mark.parametrize(
     "how",
-    [{"kind": torch.optim.SGD}, {"kind": SGDM}, {"options": {"period": 4}}, {"steps": 0}, {"norm_type": math.inf}],
+    [
+        {"kind": torch.optim.SGD},
+        {"kind": SGDM},
+        {"options": {"period": 4}},
+        {"steps": 0},
+        pytest.param({"norm_type": math.inf}, marks=pytest.mark.long),
+    ],
     ids=["no momentum", "SGD with few workers", "parameters", "first step", "largest element"],
 )
 def test_else_the_own_norm_counts(how):

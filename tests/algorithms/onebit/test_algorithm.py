@@ -13,6 +13,7 @@ from decent_opt import Decentralized
 from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.errors import ConfigError
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
+from tests.combinations import quick
 
 COMMON = {"algorithm": "cpd", "compressor": "sign:chunk=64,gain=1.75", "topology": "common", "period": 1}
 COMMON["waiting_rounds"] = 5  # most rounds of these short runs send their messages during the next step
@@ -51,17 +52,20 @@ def resumed(rank: int, options: dict[str, Any], save_at: int) -> tuple[list[Tens
 
 @pytest.mark.parametrize(
     ("workers", "options", "save_at"),
-    [
-        (3, {"averaged_moment": True}, 37),
-        (2, {"averaged_moment": True}, 37),
-        (3, {"period": 3}, 20),
-        (3, {"compressor": "int8"}, 7),
-        (3, {"compressor": "identity", "averaged_moment": True}, 20),  # it writes all of what it is given
-        (3, {"averaged_moment": True, "global_every": 6}, 37),  # an exact average is a round, too
-        (3, {"period": 4, "parts": 4}, 3),  # not all parts have had a turn
-        (2, {"averaged_moment": True, "period": 4, "parts": 4}, 1),
-        (3, {"averaged_moment": True, "period": 4, "parts": 4}, 2),
-    ],
+    quick(
+        [(3, {"period": 3}, 20)],
+        [
+            (3, {"averaged_moment": True}, 37),
+            (2, {"averaged_moment": True}, 37),
+            (3, {"period": 3}, 20),
+            (3, {"compressor": "int8"}, 7),
+            (3, {"compressor": "identity", "averaged_moment": True}, 20),  # it writes all of what it is given
+            (3, {"averaged_moment": True, "global_every": 6}, 37),  # an exact average is a round, too
+            (3, {"period": 4, "parts": 4}, 3),  # not all parts have had a turn
+            (2, {"averaged_moment": True, "period": 4, "parts": 4}, 1),
+            (3, {"averaged_moment": True, "period": 4, "parts": 4}, 2),
+        ],
+    ),
     ids=str,
 )
 def test_a_saved_run_goes_on_in_the_same_bits(workers: int, options: dict[str, Any], save_at: int) -> None:
@@ -88,7 +92,7 @@ def frozen_for_a_while(rank: int, save_at: int) -> Tensor:
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
-@pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.parametrize("workers", [2, pytest.param(3, marks=pytest.mark.long)])
 def test_so_does_one_whose_first_parameter_is_frozen(workers: int) -> None:
     whole, again = (run_ranks(frozen_for_a_while, workers, "loopback", (at,), timeout=60) for at in (-1, 10))
     assert all(map(torch.equal, whole, again))
@@ -104,7 +108,9 @@ def known_to_all(rank: int, options: dict[str, Any]) -> tuple[list[Tensor], set[
 
 
 @pytest.mark.parametrize("workers", [2, 3])
-@pytest.mark.parametrize("options", [{}, {"compressor": "int8", "period": 2, "parts": 2}], ids=str)
+@pytest.mark.parametrize(
+    "options", [{}, pytest.param({"compressor": "int8", "period": 2, "parts": 2}, marks=pytest.mark.long)], ids=str
+)
 def test_all_workers_hold_one_model_to_the_bit(workers: int, options: dict[str, Any]) -> None:
     (first, keys), *others = run_ranks(known_to_all, workers, "loopback", (options,), timeout=60)
     assert "decent_pull" not in keys  # 4 bytes a parameter; messages say as much
@@ -120,6 +126,7 @@ def everybody(rank: int) -> tuple[float, float]:
     return apart, sum(float(p.detach().sum()) for p in model.parameters())
 
 
+@pytest.mark.long
 def test_workers_stay_near_each_other_and_agree_in_the_end() -> None:
     found = run_ranks(everybody, 5, "loopback", timeout=60)
     assert len({total for _, total in found}) == 1
@@ -212,7 +219,13 @@ def first_hidden_round(rank: int, options: dict[str, Any]) -> int:
 
 
 @pytest.mark.parametrize(
-    ("workers", "options", "expected"), [(2, {}, 64), (9, {}, 81), (9, {"waiting_rounds": 3}, 3)], ids=str
+    ("workers", "options", "expected"),
+    [
+        pytest.param(2, {}, 64, marks=pytest.mark.long),
+        pytest.param(9, {}, 81, marks=pytest.mark.long),
+        (9, {"waiting_rounds": 3}, 3),
+    ],
+    ids=str,
 )
 def test_the_first_rounds_wait(workers: int, options: dict[str, Any], expected: int) -> None:
     assert run_ranks(first_hidden_round, workers, "loopback", (options,), timeout=100) == [expected] * workers
@@ -231,6 +244,7 @@ def test_waiting_rounds_without_a_common_model_are_not_ignored_in_silence(caplog
     assert [message.partition(".")[0] for message in caplog.messages] == ["waiting_rounds=0 has no effect here"]
 
 
+@pytest.mark.long
 def test_a_compiled_step_leaves_the_second_moment_to_us() -> None:
     """In a graph, tables for kernels would be made at every step, and their reads and writes not be seen."""
     operations = list[str]()

@@ -43,6 +43,7 @@ def moments(count=100, **options):
     return torch.stack(run_ranks(first_moment, WORKERS, "loopback", (options, count), timeout=280))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.bfloat16, marks=pytest.mark.long)])
 def test_moments_come_together_and_their_mean_stays(dtype):
     pulled = moments(500, dtype=dtype)  # at first a worker with large gradients has a larger v, and counts for less
@@ -76,6 +77,7 @@ def test_gradients_may_be_cleared_before_the_round():
     assert run_ranks(first_of_two_optimizers, 2, "loopback", timeout=60) == pytest.approx([0.13] * 2, abs=0.03)
 
 
+@pytest.mark.long
 def test_compiled_code_pulls_as_torch_does():
     common = {"algorithm": "cpd", "topology": "common", "period": 1, "averaged_moment": True, "momentum_pull": 0.4}
     compiled = moments(**common, dense=["*"])
@@ -91,6 +93,7 @@ def head_of_one(rank, pull):
     return parameters[1].detach()
 
 
+@pytest.mark.long
 def test_what_one_worker_trains_alone_is_not_held_back():
     alone, pulled = (run_ranks(head_of_one, WORKERS, "loopback", (pull,), timeout=60)[0] for pull in (0.0, 0.4))
     assert float(alone.mean()) < 0.7
@@ -133,7 +136,9 @@ def after_a_pause(rank, rate):
     return float((parameters[0].detach() - before).abs().max()) / 0.01
 
 
-@pytest.mark.parametrize("rate", [0.0, 1e-12, 1e-42])
+@pytest.mark.parametrize(
+    "rate", [pytest.param(0.0, marks=pytest.mark.long), pytest.param(1e-12, marks=pytest.mark.long), 1e-42]
+)
 def test_no_leap_comes_of_a_learning_rate_near_0(rate):
     # m is 2 sqrt(v) at most, and the move ahead 1.7 x 0.9 x 0.4 x 6.
     assert max(run_ranks(after_a_pause, WORKERS, "loopback", (rate,), timeout=60)) < 6
@@ -152,6 +157,7 @@ def beside_untrained(rank, beta1):
     return float((x.detach() - 3)[trained].square().mean().sqrt())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("beta1", [0.9, 0.95])
 def test_elements_among_untrained_ones_do_not_run_away(beta1):
     assert max(run_ranks(beside_untrained, WORKERS, "loopback", (beta1,), timeout=100)) < 0.1

@@ -14,6 +14,7 @@ from decent_opt.algorithms.adam.detect import always_updates
 from decent_opt.algorithms.onebit import second_moment
 from decent_opt.algorithms.onebit.guarded_estimate import GuardedEstimate
 from decent_opt.testing import run_ranks
+from tests.combinations import quick
 
 SIZE, AT = 500, 14
 METHODS = {"1-bit sync": {}, "local correction": {"period": 4, "averaged_moment": True}}
@@ -77,7 +78,7 @@ def weighted(*weights: float) -> Callable[[Any], Any]:
     return disturb
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", quick(["local correction"], METHODS))
 @pytest.mark.parametrize("weights", [(0, 0), (1, 0), (0.3, 0.01)], ids=str)
 def test_second_moments_stay_positive(method: str, weights: tuple[float, float]) -> None:
     arguments = Weighted, 30.0, weighted(*weights), METHODS[method]

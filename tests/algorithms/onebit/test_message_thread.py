@@ -100,7 +100,7 @@ def train_adam(rank: int, slowly: bool, inference: bool = False) -> list[Tensor]
 
 
 @pytest.mark.skipif(not available(), reason="only compiled code encodes on the message thread")
-@pytest.mark.parametrize("inference", [False, True])
+@pytest.mark.parametrize("inference", [pytest.param(False, marks=pytest.mark.long), True])
 def test_a_slow_thread_changes_no_bit_of_adam(ranks: RankPool, inference: bool) -> None:
     for slow, fast in zip(ranks.run(train_adam, N, (True, inference)), ranks.run(train_adam, N, (False,)), strict=True):
         assert all(torch.equal(a, b) for a, b in zip(slow, fast, strict=True))

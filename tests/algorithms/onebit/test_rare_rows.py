@@ -52,9 +52,9 @@ def train(rank: int, steps: int, rows: Rows = random_rows, saved_at: int = 0) ->
 @pytest.mark.parametrize(
     ("rows", "expected"),
     [
-        (random_rows, "0"),
+        pytest.param(random_rows, "0", marks=pytest.mark.long),
         (lambda rank, step: torch.arange(24), None),  # as in a table of positions
-        (lambda rank, step: random_rows(rank, step, ROWS), None),
+        pytest.param(lambda rank, step: random_rows(rank, step, ROWS), None, marks=pytest.mark.long),
         (lambda rank, step: torch.arange(0), None),
     ],
     ids=["rare", "shared", "dense", "unused"],
@@ -63,6 +63,7 @@ def test_which_tables_have_rare_rows(rows: Rows, expected: str | None) -> None:
     assert [found for _, found in run_ranks(train, WORKERS, "loopback", (17, rows), timeout=60)] == [expected] * WORKERS
 
 
+@pytest.mark.long
 def test_a_row_that_one_worker_sees_once_moves_as_under_ddp() -> None:
     def rows(rank: int, step: int) -> Tensor:
         return torch.arange(8) + 8 * (WORKERS * step + rank)
@@ -78,7 +79,9 @@ def test_a_row_that_one_worker_sees_once_moves_as_under_ddp() -> None:
     assert 0.7 < float((found - START)[seen].mean() / (table.detach() - START)[seen].mean()) < 1.1
 
 
-@pytest.mark.parametrize("saved_at", [0, 16, 22])
+@pytest.mark.parametrize(
+    "saved_at", [pytest.param(0, marks=pytest.mark.long), pytest.param(16, marks=pytest.mark.long), 22]
+)
 def test_it_equals_the_reference_also_after_a_resume(saved_at: int) -> None:
     twin = GlobalModelSimulator.one_bit_sync(
         START.flatten(),

@@ -15,6 +15,7 @@ from decent_opt import Decentralized
 from decent_opt.algorithms.onebit import second_moment
 from decent_opt.integrations.ddp import GossipState, gossip_hook
 from decent_opt.testing import run_ranks
+from tests.combinations import quick
 from tests.native.in_torch import in_torch
 
 SIZE, WORKERS, STEPS = 3000, 8, 70
@@ -69,6 +70,7 @@ def unbiased_estimate(monkeypatch: pytest.MonkeyPatch) -> None:
     assert weight_of_mean == pytest.approx(1 - 1 / WORKERS), "the patch of POWER had no effect"
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("unbiased_estimate")
 @pytest.mark.parametrize(
     ("mean", "options"),
@@ -83,6 +85,7 @@ def test_the_workers_have_the_second_moment_of_ddp(mean: float, options: dict[st
         assert float(x.mean()) == pytest.approx(float(right[1].mean()), rel=0.1, abs=0.001)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("unbiased_estimate")
 @pytest.mark.parametrize("warmup", [2, 30])
 def test_it_is_that_of_ddp_after_a_warm_up_too(warmup: int) -> None:
@@ -111,10 +114,10 @@ def first_steps(rank: int, rates: list[float], alike: bool, saved_at: int | None
 @pytest.mark.parametrize(
     ("rates", "alike", "ramp"),
     [
-        ([1e-3] * 13, True, 24),
-        ([1e-3] * 13, False, 8),
-        ([1e-3 * 0.99**step for step in range(13)], True, 24),
-        ([1e-4 * (step + 1) for step in range(13)], True, 8),
+        pytest.param([1e-3] * 13, True, 24, marks=pytest.mark.long),
+        pytest.param([1e-3] * 13, False, 8, marks=pytest.mark.long),
+        pytest.param([1e-3 * 0.99**step for step in range(13)], True, 24, marks=pytest.mark.long),
+        pytest.param([1e-4 * (step + 1) for step in range(13)], True, 8, marks=pytest.mark.long),
         ([1e-4 * max(0, step - 1) for step in range(13)], True, 8),  # as DeepSpeed's WarmupLR begins
     ],
 )
@@ -167,10 +170,13 @@ def pulled_to_one(rank: int, how: str, options: dict[str, Any]) -> Tensor:
 
 @pytest.mark.parametrize(
     ("how", "options"),
-    [
-        *((how, {}) for how in ("late", "seldom", "outlier", "not finite", "held")),
-        ("held", {**COMMON, "compressor": "sign:chunk=64,gain=1.9"}),
-    ],
+    quick(
+        [("not finite", {})],
+        [
+            *((how, {}) for how in ("late", "seldom", "outlier", "not finite", "held")),
+            ("held", {**COMMON, "compressor": "sign:chunk=64,gain=1.9"}),
+        ],
+    ),
     ids=str,
 )
 def test_no_leap_comes_of_what_is_seldom_or_set_by_hand(how: str, options: dict[str, Any]) -> None:
@@ -195,7 +201,7 @@ def second_moment_after(rank: int, steps: int, size: Any, dtype: torch.dtype = t
 
 
 @pytest.mark.parametrize("workers", [2, 3])
-@pytest.mark.parametrize(("seen", "steps"), [(10, 32), (70, 140)])
+@pytest.mark.parametrize(("seen", "steps"), [(10, 32), pytest.param(70, 140, marks=pytest.mark.long)])
 def test_what_one_worker_has_seen_comes_to_all(workers: int, seen: int, steps: int) -> None:
     """Also of the elements whose message was on its way just then."""
     size = lambda rank, step: 1000.0 if (rank, step) == (0, seen) else 1.0  # noqa: E731
@@ -207,7 +213,7 @@ def test_what_one_worker_has_seen_comes_to_all(workers: int, seen: int, steps: i
     assert 0.7 < float(ratios.min()) < float(ratios.max()) < 1.4  # three roundings, and m^2 of the steps after it
 
 
-@pytest.mark.parametrize("compiled", [True, False])
+@pytest.mark.parametrize("compiled", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_it_follows_growing_gradients_without_a_message(compiled: bool) -> None:
     with nullcontext() if compiled else in_torch():
         found = run_ranks(
@@ -239,7 +245,7 @@ def test_a_skipped_step_changes_nothing_and_another_as_much_as_without_a_scaler(
     torch.testing.assert_close(found, v)
 
 
-@pytest.mark.parametrize("compiled", [True, False])
+@pytest.mark.parametrize("compiled", [True, pytest.param(False, marks=pytest.mark.long)])
 @pytest.mark.parametrize("directions", [1, 4, 64])
 def test_noise_of_few_directions_counts_as_noise(compiled: bool, directions: int) -> None:
     """As a classifier's, whose gradients often point against the first moment by chance."""

@@ -111,7 +111,14 @@ def set_by_hand(rank, share, value):
     return float((optimizer.state[parameters[0]][COPY][mask] - value).std())
 
 
-@pytest.mark.parametrize(("workers", "share", "value"), [(2, 1.0, 1.0), (4, 0.9, 0.0), (4, 1.0, 1.0)])
+@pytest.mark.parametrize(
+    ("workers", "share", "value"),
+    [
+        (2, 1.0, 1.0),
+        pytest.param(4, 0.9, 0.0, marks=pytest.mark.long),
+        pytest.param(4, 1.0, 1.0, marks=pytest.mark.long),
+    ],
+)
 def test_weights_that_are_set_by_hand_do_not_swing(workers, share, value):
     assert run_ranks(set_by_hand, workers, "loopback", (share, value), timeout=120)[0] < 10 * LR * 1.3  # a step
 

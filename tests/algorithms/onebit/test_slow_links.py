@@ -124,6 +124,7 @@ def there_and_back(rank):
     return optimizer.state[x][COPY]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("link")
 def test_a_run_follows_its_link():
     first, *others = run_ranks(there_and_back, WORKERS, "loopback")
@@ -140,7 +141,7 @@ def resumed(rank, at):
     assert torch.equal(x, y)
 
 
-@pytest.mark.parametrize("at", [2, 3, 70])
+@pytest.mark.parametrize("at", [2, 3, pytest.param(70, marks=pytest.mark.long)])
 @pytest.mark.usefixtures("link")
 def test_it_resumes_to_the_bit(at):
     run_ranks(resumed, WORKERS, "loopback", (at,))
@@ -191,6 +192,7 @@ def speed(rank, momentum):
     return (ends[1] - ends[0]) / 300
 
 
+@pytest.mark.long
 def test_the_momentum_makes_a_lasting_move_longer():
     assert run_ranks(speed, 2, "loopback", (0.75,)) == pytest.approx([1.5 / (1 - 0.75)] * 2, rel=0.01)
 
@@ -206,6 +208,7 @@ def untrained(rank, options):
     return int(x[~trained].count_nonzero())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {**slow_exchange(64, 60), "period": 6}], ids=["default", "momentum"])
 def test_what_no_worker_trains_stays_0(options):
     assert run_ranks(untrained, 4, "loopback", (options,), timeout=100) == [0] * 4
@@ -227,6 +230,7 @@ def moved(rank, rate):
     return first, agreed + rate * (x.detach() - agreed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rate", [1.0, 1.75])
 @pytest.mark.usefixtures("link")
 def test_no_move_is_lost_when_the_period_changes(rate):
@@ -242,6 +246,7 @@ def masked(rank, options):
     return optimizer.state[x][COPY][~mask].std()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [SPARSE_EXCHANGE, *({**slow_exchange(64, period), "period": 2, "parts": 2} for period in (15, 60))],
@@ -264,6 +269,7 @@ def rows_set_back(rank):
     return optimizer.state[x][COPY].std()
 
 
+@pytest.mark.long
 def test_owners_that_lead_bear_rows_that_are_set_by_hand():
     assert run_ranks(rows_set_back, 5, "loopback", timeout=200)[0] < 0.1  # five steps
 

@@ -24,6 +24,7 @@ from decent_opt.integrations.ddp import decentralize
 from decent_opt.native.cpu import available
 from decent_opt.state.optimizer_state import COPY
 from decent_opt.testing import RankPool, run_ranks
+from tests.combinations import quick
 from tests.gpu.fake import Log, Mode, catch_up, to_cuda
 from tests.gpu.test_fake import path as path
 
@@ -98,7 +99,25 @@ JUMPS: dict[str, tuple[Edit, Tensor, dict[str, Any]]] = {
 }
 
 
-@pytest.mark.parametrize(("name", "workers"), [("through .data", 2), *((name, 3) for name in JUMPS)])
+@pytest.mark.parametrize(
+    ("name", "workers"),
+    quick(
+        [
+            ("through .data", 2),
+            ("through .data", 3),
+            ("new storage", 3),
+            ("merged adapter", 3),
+            ("two rows", 3),
+            ("one rank", 3),
+            ("blocking", 3),
+            ("SGD", 3),
+            ("parts", 3),
+            ("reducers' momentum", 3),
+            ("outer momentum", 3),
+        ],
+        [("through .data", 2), *((name, 3) for name in JUMPS)],
+    ),
+)
 def test_a_jump_restarts_the_global_model_once(name: str, workers: int) -> None:
     edit, expected, options = JUMPS[name]
     found = run_ranks(train, workers, "loopback", (edit, options), timeout=60)
@@ -250,6 +269,7 @@ def on_device(rank: int, device: str) -> tuple[Tensor, list[int]]:
         return x.detach().cpu(), [step for step in +stops if step > 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", ["host"], indirect=True)
 def test_on_an_accelerator_the_host_waits_only_for_the_restart(path: str) -> None:
     expected, found = (run_ranks(on_device, 3, "loopback", (device,), timeout=60) for device in ("cpu", "cuda"))

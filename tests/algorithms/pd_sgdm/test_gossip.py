@@ -50,7 +50,7 @@ def mix(rank: int, name: str, rounds: int, limit: int) -> tuple[list[Tensor], in
     return tensors, sent, received
 
 
-@pytest.mark.parametrize("limit", quick([50, 10**6], [4, 50, 10**6]))
+@pytest.mark.parametrize("limit", quick([1000000], [4, 50, 10**6]))
 @pytest.mark.parametrize("name", ["ring", "one-peer-exponential", "star"])
 def test_a_round_is_w_times_x(ranks: RankPool, name: str, limit: int) -> None:
     n, rounds = 4, 3

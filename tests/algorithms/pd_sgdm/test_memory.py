@@ -31,6 +31,7 @@ def peak_growth_mb(rank: int, name: str) -> float:
     return peak_mb() - before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "degree"), quick([("ring", 2)], [("ring", 2), ("complete", 3)]))
 def test_a_round_holds_degree_plus_two_buckets(name: str, degree: int) -> None:
     with RankPool(timeout=100) as pool:  # fresh processes: a peak is for a process's whole life

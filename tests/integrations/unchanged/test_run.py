@@ -113,6 +113,7 @@ def test_run_clm(ranks: RankPool, tmp_path: Path, config: str, method: str) -> N
     assert check_trainer(out, told, "Trainer", method)[-1] == pytest.approx(last, rel=1e-6)
 
 
+@pytest.mark.long
 def test_run_glue_with_the_best_model(ranks: RankPool, tmp_path: Path) -> None:
     table, out = write_csv(tmp_path / "a.csv", ("text", "label"), texts(80, 0)), tmp_path / "out"
     flags = ["--model_name_or_path", write_encoder(tmp_path / "model"), "--train_file", table]
@@ -142,6 +143,7 @@ def test_other_trainers(ranks: RankPool, tmp_path: Path, kind: str) -> None:
     check_trainer(out, told, "Seq2SeqTrainer" if kind == "summarization" else f"{kind}Trainer")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("config", quick([""], ["", "onebit"]))
 def test_nlp_example(ranks: RankPool, tmp_path: Path, config: str) -> None:
     from safetensors.torch import load_file
@@ -170,9 +172,7 @@ def test_nlp_example(ranks: RankPool, tmp_path: Path, config: str) -> None:
     assert json.loads(again.splitlines()[-1])["loss"] == pytest.approx(entries[1]["loss"], rel=0.12)
 
 
-@pytest.mark.parametrize(
-    "flag", quick(["accumulate", "closure", "clip"], ["", "accumulate", "closure", "clip", "unused", "views"])
-)
+@pytest.mark.parametrize("flag", quick(["accumulate"], ["", "accumulate", "closure", "clip", "unused", "views"]))
 def test_a_plain_loop_with_onebit_resumes_with_it(ranks: RankPool, tmp_path: Path, flag: str) -> None:
     for flags, config in (([flag], "onebit"), ([flag, "resume"], "")):
         (_, told), _ = ranks.run(run, 2, ("loop.py", [str(tmp_path), *flags], str(tmp_path), config))
@@ -236,7 +236,9 @@ def test_an_accelerate_script_keeps_its_metrics(ranks: RankPool, tmp_path: Path,
     final_weights(tmp_path)
 
 
-@pytest.mark.parametrize("config", ["", "onebit", '{"bits": 2}'])
+@pytest.mark.parametrize(
+    "config", [pytest.param("", marks=pytest.mark.long), pytest.param("onebit", marks=pytest.mark.long), '{"bits": 2}']
+)
 def test_an_accelerate_script_resumes_with_its_method(ranks: RankPool, tmp_path: Path, config: str) -> None:
     (printed, _), _ = ranks.run(run, 2, ("accelerate_kinds.py", [str(tmp_path), "together"], str(tmp_path), config))
     uninterrupted = final_weights(tmp_path)
@@ -256,7 +258,11 @@ def run_on_nodes(rank: int, config: dict[str, Any], *args: Any) -> str:
         return run(rank, *args)[1]
 
 
-@pytest.mark.parametrize("config", [AUTO, {**AUTO, "warmup_steps": 2}, {"host_size": 2, "period": 2}], ids=str)
+@pytest.mark.parametrize(
+    "config",
+    [pytest.param(AUTO, marks=pytest.mark.long), {**AUTO, "warmup_steps": 2}, {"host_size": 2, "period": 2}],
+    ids=str,
+)
 def test_a_plain_loop_on_hosts_equals_one_by_hand(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
     told, *_ = ranks.run(run_on_nodes, 4, (config, "on_hosts.py", [], str(tmp_path)))
     assert "Sequential with AdamW: 4 ranks exchange" in told
@@ -272,6 +278,7 @@ def test_an_accelerate_script_on_hosts_resumes_with_onebit(ranks: RankPool, tmp_
     torch.testing.assert_close(final_weights(tmp_path), uninterrupted, rtol=0, atol=0)
 
 
+@pytest.mark.long
 def test_late_unfreezing_is_refused_with_hosts_only(ranks: RankPool, tmp_path: Path) -> None:
     script = "loop.py", [str(tmp_path), "unfreeze"], str(tmp_path)
     assert " must be " not in "".join(ranks.run(run_on_nodes, 4, (ONEBIT_CONFIG, *script)))
@@ -280,7 +287,13 @@ def test_late_unfreezing_is_refused_with_hosts_only(ranks: RankPool, tmp_path: P
 
 
 @pytest.mark.parametrize(
-    ("before", "after"), [(AUTO, AUTO), (ONEBIT_CONFIG, {"host_size": "auto"}), (AUTO, {})], ids=str
+    ("before", "after"),
+    [
+        pytest.param(AUTO, AUTO, marks=pytest.mark.long),
+        (ONEBIT_CONFIG, {"host_size": "auto"}),
+        pytest.param(AUTO, {}, marks=pytest.mark.long),
+    ],
+    ids=str,
 )
 def test_a_plain_loop_resumes_with_any_workers(ranks: RankPool, tmp_path: Path, before: Any, after: Any) -> None:
     for given, more in ((before, []), (after, ["resume"])):
@@ -386,7 +399,10 @@ def observed(ranks: RankPool, folder: Path, kind: str, framework: str = "DDP") -
 
 @pytest.mark.parametrize(
     ("kind", "framework"),
-    [("skip_by_norm", "DDP"), ("skip_by_norm", "Accelerate"), ("skip_by_query", "DDP"), ("skip_nonfinite", "DDP")],
+    quick(
+        [("skip_nonfinite", "DDP")],
+        [("skip_by_norm", "DDP"), ("skip_by_norm", "Accelerate"), ("skip_by_query", "DDP"), ("skip_nonfinite", "DDP")],
+    ),
 )
 def test_all_ranks_skip_the_bad_batch_of_one(ranks: RankPool, tmp_path: Path, kind: str, framework: str) -> None:
     first, second = observed(ranks, tmp_path, kind, framework)
