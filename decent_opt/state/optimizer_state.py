@@ -190,11 +190,21 @@ def like(parameter: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def for_base(state_dict: dict[str, Any]) -> dict[str, Any]:
-    """Return a state dict that the base optimizer can load, omitting parameters that have only decent_opt's entries.
+    """Return a state dict that the base optimizer can load, without the tensors that `restore_own_entries` adds.
 
-    Adam reads `step` for every parameter that has any state, even one that has never had a gradient.
+    torch would cast them to the parameter's dtype, with a warning. Parameters that have only decent_opt's entries are
+    omitted, because Adam reads `step` for every parameter that has any state, even one that has never had a gradient.
     """
-    return {**state_dict, "state": {index: own for index, own in state_dict["state"].items() if not _is_bare(own)}}
+    state = {
+        index: {key: value for key, value in entries.items() if not _is_own_tensor(key, value)}
+        for index, entries in state_dict["state"].items()
+        if not _is_bare(entries)
+    }
+    return {**state_dict, "state": state}
+
+
+def _is_own_tensor(key: object, value: object) -> bool:
+    return str(key).startswith(OWN_PREFIX) and isinstance(value, Tensor)
 
 
 def apart_from_base(base: torch.optim.Optimizer) -> tuple[torch.optim.Optimizer, dict[Tensor, dict[str, Any]]]:
@@ -213,7 +223,7 @@ def apart_from_base(base: torch.optim.Optimizer) -> tuple[torch.optim.Optimizer,
 
 
 def restore_own_entries(optimizer: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
-    """Restore the precision of decent_opt's entries after `load_state_dict` has cast them to the parameter's dtype.
+    """Add decent_opt's tensors, in their saved dtype, after the base optimizer has loaded `for_base(state_dict)`.
 
     This also gives all entries, including the base optimizer's, the parameter's memory order (such as channels_last),
     which a checkpoint does not preserve.
@@ -223,7 +233,7 @@ def restore_own_entries(optimizer: torch.optim.Optimizer, state_dict: dict[str, 
     for index, parameter in zip(saved, live, strict=True):
         for key, value in state_dict["state"].get(index, {}).items():
             entries = optimizer.state[parameter]
-            if str(key).startswith(OWN_PREFIX) and isinstance(value, Tensor):
+            if _is_own_tensor(key, value):
                 entries[key] = value.detach().to(parameter.device, copy=True)
             entry: Any = entries.get(key)
             dense = type(entry) is Tensor and not entry.is_sparse and entry.device == parameter.device
