@@ -188,7 +188,8 @@ def _decode_tile(
 ) -> None:  # fmt: skip
     row, column = _positions(block, columns, ALIGNED)
     total = tl.zeros((BATCH, TILE), tl.float32)
-    for sender in range(senders):
+    # Hoisting the addresses out of this loop would keep them all in registers, and spill.
+    for sender in tl.range(senders, disable_licm=True):
         own = encoded + sender * gap
         blocks, seed_field, block_scales, column_scales, row_scales, _ = _fields(own, rows, columns, BITS)
         codes = _load_codes(own, block, blocks, BITS)

@@ -76,9 +76,15 @@ def load(address: tl.tensor, element: tl.tensor, inside: tl.tensor, dtype: tl.te
 
 
 @triton.jit
+def if_nonzero(inside: tl.tensor, scalar: tl.tensor) -> tl.tensor:
+    """Return the mask, or an empty one if the scalar is 0. With `&`, Triton 3.9's interpreter would reject it."""
+    return tl.where(scalar != 0, inside, False)
+
+
+@triton.jit
 def load_if_present(address: tl.tensor, element: tl.tensor, inside: tl.tensor) -> tl.tensor:
     """Load float32 elements, or zeros if the operand is absent. Unlike a branch, a mask lets loads overlap."""
-    return tl.load(address.to(tl.pointer_type(tl.float32)) + element, inside & (address != 0), 0.0)
+    return tl.load(address.to(tl.pointer_type(tl.float32)) + element, if_nonzero(inside, address), 0.0)
 
 
 @triton.jit
@@ -303,8 +309,8 @@ def correct(
         element = first + lane
         # These loads come first, so that they are in flight together.
         z = load_if_present(stored, element, inside)
-        moment = load(m, element, inside & (m != 0), tl.where(v != 0, dtype, FLOAT32))
-        second = load(v, element, inside & (v != 0), dtype)
+        moment = load(m, element, if_nonzero(inside, m), tl.where(v != 0, dtype, FLOAT32))
+        second = load(v, element, if_nonzero(inside, v), dtype)
         value = load(x, element, inside, dtype)
         if remainder != 0:
             value += load_if_present(remainder, element, inside)
@@ -403,7 +409,7 @@ def encode(
             element = start + within
             piece = piece_of(element, start + first, start + last, cuts, count)
             place = place_of(copies, piece, element)
-            copy = tl.load(place, inside & (has_copies != 0), 0.0)
+            copy = tl.load(place, if_nonzero(inside, has_copies), 0.0)
             difference = tl.load(place_of(x, piece, element), inside, 0.0) - copy
             scale = tl.load(scales + tl.load(segment + 3) + within // width)
             factor = tl.math.div_rn(slope, scale)
