@@ -100,7 +100,8 @@ class Float16(Compressor):
         buffer = torch.empty(min(step, layout.numel), dtype=scale.dtype, device=x.device)
         for begin in range(0, layout.numel, step):
             part = x[begin : begin + step]
-            halves[begin : begin + step].copy_(torch.div(part, divisor, out=buffer[: len(part)]))
+            # Whether torch rounds float64 to float16 directly or through float32 depends on its version.
+            halves[begin : begin + step].copy_(torch.div(part, divisor, out=buffer[: len(part)]).float())
 
     def decode_add_(self, acc: Tensor, layout: Layout, message: Tensor, weight: float, key: Key) -> None:
         scale, halves = wire.cut(message, *self._sections(layout, acc.dtype))
