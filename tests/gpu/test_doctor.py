@@ -66,6 +66,7 @@ def doctor(path: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str
     cuda = SimpleNamespace(
         is_available=lambda: True, device_count=lambda: 1, set_device=id, get_device_properties=lambda _: PROPERTIES
     )
+    cuda.nccl = SimpleNamespace(version=lambda: (2, 30, 0))  # read only with a CUDA build
     # Only the command may believe in a GPU: torch itself would try to initialize it.
     monkeypatch.setattr(doctor_gpu, "torch", mock.Mock(wraps=torch, cuda=cuda, version=torch.version, __version__="2"))
     with fake_triton():

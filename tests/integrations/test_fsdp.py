@@ -415,7 +415,7 @@ def refused(rank: int, case: str) -> str:
     elif case == "fsdp1":
         model = FullyShardedDataParallel(net, device_id=torch.device("cpu"))
     elif case == "world":
-        fully_shard(net)
+        fully_shard(net, mesh=init_device_mesh("cpu", (4,)))
     elif case == "layers only":
         fully_shard(net.first, mesh=mesh["shard"])
     elif case == "meta":

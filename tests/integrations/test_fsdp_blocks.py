@@ -88,13 +88,13 @@ def test_replicas_stay_equal_and_send_a_share(ranks: RankPool, estimator: str, m
 
 
 def given_away(rank: int) -> tuple[int, int]:
-    """How many gradients FSDP2 has dropped, and how many of them had not been said to be used by the exchange."""
+    """Return how many gradients were exchanged, and how many of them FSDP2 was free to reuse in the meantime."""
     net, mesh = sharded(mp_policy=MixedPrecisionPolicy(param_dtype=torch.bfloat16))
     blocks, used, given = ShardedBlocks(net, mesh, tau=0.5, block=2, timeout=60), [], []
     exchange = BlockMean.mean_
 
     def noted(mean: BlockMean, gradient: Tensor) -> Tensor:
-        given.append((weakref.ref(gradient), any(gradient is tensor() for tensor in used)))
+        given.append(any(gradient is tensor() for tensor in used))
         return exchange(mean, gradient)
 
     def use(tensor: Tensor) -> None:
@@ -103,8 +103,7 @@ def given_away(rank: int) -> tuple[int, int]:
     with mock.patch.object(fsdp_blocks, "use_stream", use, create=True), mock.patch.object(BlockMean, "mean_", noted):
         loss_of(net, rows(rank, 0)).backward()
     blocks.close()
-    dropped = [held for gradient, held in given if gradient() is None]
-    return len(dropped), dropped.count(False)
+    return len(given), given.count(False)
 
 
 def test_no_gradient_is_given_away_while_it_is_exchanged(ranks: RankPool) -> None:

@@ -160,7 +160,7 @@ def refused(rank: int, case: str) -> str:
         fully_shard(model, mesh=mesh["shard"])
     else:
         mesh = init_device_mesh("cpu", (2, 4), mesh_dim_names=("replicate", "shard"))
-        fully_shard(model)
+        fully_shard(model, mesh=init_device_mesh("cpu", (8,)))
     with mock.patch.dict(os.environ, LOCAL_WORLD_SIZE="4"), pytest.raises(ConfigError) as error:
         decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), mesh=mesh if case != "no mesh" else None)
     return str(error.value)

@@ -72,7 +72,7 @@ def with_and_without_the_launcher(rank: int, folder: Path) -> dict[str, Any]:
     with two_hosts(rank) as broadcasts:
         watch_fsdp(launcher_options)
         with mock.patch.object(fsdp, "fully_shard", fsdp.fully_shard.__wrapped__):
-            plain = fsdp_script(rank, range(2))
+            plain = fsdp_script(rank, range(2), mesh=init_device_mesh("cpu", (4,)))
         model = fsdp_script(rank, range(2), save=folder)
         mesh = init_device_mesh("cpu", (4,))
         resumed = fsdp_script(rank, range(1, 2), load=folder, mesh=mesh, reshard_after_forward=4)

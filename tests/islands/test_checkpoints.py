@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
@@ -35,7 +37,7 @@ def make(kind: str, address: str, options: dict[str, Any]) -> tuple[nn.Module, D
     with seeded(5):
         model: nn.Module = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 1))
     if kind == "shards":
-        fully_shard(model)
+        fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
     whole = DistributedDataParallel(model) if kind == "copies" else model
     base = torch.optim.AdamW(model.parameters(), lr=1e-2)
     join = fsdp.decentralize if kind == "shards" else ddp.decentralize

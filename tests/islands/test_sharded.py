@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
@@ -29,8 +31,9 @@ def sharded() -> nn.Module:
     """17 features: the shards differ in size, and one of the last bias is empty."""
     with seeded(5):
         model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 1))
-    fully_shard(model[0])
-    return fully_shard(model)
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+    fully_shard(model[0], mesh=mesh)
+    return fully_shard(model, mesh=mesh)
 
 
 def train(rank: int, address: str, last: str, options: dict[str, Any]) -> dict[str, Any]:

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+import torch
 
 from decent_opt.testing import RankPool
 from tests.released.runs import RANKS, run
@@ -13,6 +14,10 @@ from tests.released.runs import RANKS, run
 ENDS = {
     folder: json.loads((folder / "ends.json").read_text("utf-8")) for folder in Path(__file__).parent.glob("format_*/")
 }
+if torch.__version__ >= "2.16":
+    # Its `add` rounds bfloat16 differently. These are the results of commit 5fe6065 with that version.
+    FIRST = Path(__file__).with_name("format_1")
+    ENDS[FIRST] |= json.loads((FIRST / "ends-torch-2.16.json").read_text("utf-8"))
 STORED = [(folder, name) for folder, ends in ENDS.items() for name in ends]
 # Sums of a few numbers, in whatever order this processor adds them up. What is not loaded moves them by more than 1e-3.
 TOLERANCE = 1e-5

@@ -86,7 +86,7 @@ def _default_mesh() -> DeviceMesh:
     """Return the mesh that `fully_shard` uses if it is given none."""
     if not dist.is_initialized():
         dist.init_process_group()
-    device = torch.accelerator.current_accelerator() or torch.device("cpu")
+    device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
     return init_device_mesh(device.type, (dist.get_world_size(),))
 
 

@@ -16,6 +16,7 @@ from torch.distributed.checkpoint.state_dict import (
     set_state_dict,
 )
 from torch.distributed.checkpoint.stateful import Stateful
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
@@ -26,8 +27,9 @@ def network():
 
 
 def sharded(model):
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),))  # A CUDA build would default to GPUs.
     for module in (model[0], model[2], model):
-        fully_shard(module)
+        fully_shard(module, mesh=mesh)
     return model
 
 
