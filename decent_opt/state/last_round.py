@@ -79,7 +79,7 @@ class LastRound:
         """Return the ids of the parameters that the last round left out, except in groups added since the last step."""
         found: set[int] = set()
         for group in self._groups:
-            positions = set(map(int, group.get(UNMIXED, "").split()))
+            positions = set(map(int, group.get(UNMIXED, {}).get("positions", "").split()))
             found.update(id(p) for i, p in enumerate(group["params"]) if i in positions)
         return found
 
@@ -93,5 +93,7 @@ def are_same(first: dict[str, Tensor], second: dict[str, Tensor]) -> bool:
     return first is second or list(map(id, first.values())) == list(map(id, second.values()))
 
 
-def _entry(positions: Iterable[int]) -> str:
-    return " ".join(map(str, positions))
+def _entry(positions: Iterable[int]) -> dict[str, str]:
+    """Return a group's record. `torch.distributed.checkpoint` skips an empty dict, so older checkpoints still load."""
+    text = " ".join(map(str, positions))
+    return {"positions": text} if text else {}

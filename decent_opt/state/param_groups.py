@@ -34,8 +34,9 @@ Keys that are present only in some runs:
 
     Key                    Contents
     ---------------------  ---------------------------------------------------------------------------------------------
-    decent_unmixed         The positions in this group of the parameters that the last round left out, such as "0 1" if
-                           those were frozen. It exists from the group's first step on. See `last_round.py`.
+    decent_unmixed         The positions in this group of the parameters that the last round left out, such as
+                           {"positions": "0 1"} if those were frozen, or {}. It exists from the group's first step on.
+                           See `last_round.py`.
     decent_first_lr        The initial learning rate. It is in the first group only, during the first steps of 1-bit
                            sync, while `LONG_RAMP` of `algorithms/onebit/second_moment.py` applies.
     decent_own_moment      The reason why 1-bit sync must not modify this group's second moment, if there is one.

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, checkpoint
@@ -187,3 +188,20 @@ def resumed_without_record(rank: int) -> bool:
 
 def test_state_of_an_earlier_release_resumes_with_a_frozen_parameter() -> None:
     assert all(run_ranks(resumed_without_record, 3, "loopback", timeout=60))
+
+
+def rolled_back_with_dcp(rank: int, folder: Path) -> int:
+    run = Run(rank, "pd", "adamw", "freeze-first").start(0)
+    run.train(0, 2)
+    _, earlier = run.save()
+    del earlier["param_groups"][0][UNMIXED]
+    dcp.save(earlier, checkpoint_id=folder / str(rank), no_dist=True)
+    run.train(2, FIRST_CHANGE)
+    template = run.optimizer.state_dict()
+    dcp.load(template, checkpoint_id=folder / str(rank), no_dist=True)
+    run.optimizer.load_state_dict(template)
+    return run.optimizer.decent_step
+
+
+def test_dcp_loads_a_state_of_an_earlier_release_into_a_trained_optimizer(tmp_path: Path) -> None:
+    assert run_ranks(rolled_back_with_dcp, 2, "loopback", (tmp_path,), timeout=60) == [2, 2]
