@@ -121,6 +121,8 @@ LOCAL_STEPS = PrivateApi(
     },
 )
 
+COMPRESSED_GRADIENTS = PrivateApi("compressed gradients", {"torch": _foreach("add_ copy_")})
+
 BUFFERS = PrivateApi("synchronizing buffers", {"torch.nn": ("Module()._non_persistent_buffers_set",)})
 
 BLOCKS = PrivateApi("m/n blocks", {"torch": (*_foreach("add_ div_ lerp_ mul_ sub_"), "Tensor._version")})

@@ -27,6 +27,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from decent_opt._private_api import COMPRESSED_GRADIENTS
 from decent_opt.algorithms.gradient_allreduce.all_gather import ErrorFeedbackCodec, Piece
 from decent_opt.compression import MT19937, PHILOX, Compressor, CompressorSpec, Layout, make_compressor
 from decent_opt.compression.base import wide
@@ -87,6 +88,7 @@ class CompressedState(GradientHookState):
         sinks: Iterable[Callable[[RoundRecord], object]] = (),
         process_group: dist.ProcessGroup | None = None,
     ) -> None:
+        COMPRESSED_GRADIENTS.check()
         super().__init__(model, sinks, process_group)
         self.error_feedback = error_feedback
         self.seed = seed

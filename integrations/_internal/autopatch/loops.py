@@ -188,7 +188,7 @@ def _has_gradient(optimizer: Optimizer) -> bool:
     """Return whether any of the optimizer's gradients is nonzero on this rank. Nothing is communicated."""
     gradients = (p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None)
     shards = (gradient.to_local() if hasattr(gradient, "to_local") else gradient for gradient in gradients)
-    return any(shard.is_sparse or bool(shard.any()) for shard in shards)
+    return any(shard.is_sparse or bool(shard.any()) for shard in shards if not shard.is_meta)
 
 
 def _report_unserved(optimizer: Optimizer) -> None:

@@ -17,6 +17,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
+from decent_opt._private_api import PROCESS_GROUPS
 from decent_opt.communication.distributed import time_limit
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.autopatch.activity import MARKER, report_as_first_rank
@@ -39,6 +40,7 @@ def watch_process_group() -> None:
         if dist.get_rank() == 0:
             report_as_first_rank()
         if dist.get_world_size() > 1 and dist.get_backend() not in ("fake", "mpi"):  # Those two have no real store.
+            PROCESS_GROUPS.check()
             _leave_children_alone()
             # Rank 0 may host the store, and a short program ends before the others have read it.
             with suppress(dist.DistNetworkError):

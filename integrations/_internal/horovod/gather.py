@@ -25,7 +25,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt._private_api import HOROVOD, HOROVOD_OPTIMIZER, check_instance
+from decent_opt._private_api import COMPRESSED_GRADIENTS, HOROVOD, HOROVOD_OPTIMIZER, check_instance
 from decent_opt.algorithms.gradient_allreduce.all_gather import ErrorFeedbackCodec, Piece
 from decent_opt.compression import CompressorSpec, Key
 from decent_opt.compression.base import wide
@@ -56,6 +56,7 @@ def gather_compressed(
         ConfigError, Disagreement: On every rank, if the configuration is invalid or differs between ranks.
     """
     HOROVOD.check()
+    COMPRESSED_GRADIENTS.check()
     if not hasattr(optimizer, "_allreduce_grad_async"):
         raise ConfigError(f"optimizer must come from hvd.DistributedOptimizer, got {type(optimizer).__name__}.")
     horovod: Any = optimizer
