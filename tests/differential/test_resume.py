@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -18,11 +19,13 @@ SCENARIOS = [
     "fsdp2-used-before-training",
     "ddp",
     "ddp-loaded-before-wrapping",
-    "zero3",
-    "trainer-ddp",
-    "trainer-fsdp2",
-    "trainer-zero3",
 ]
+# Even without decent-opt, DeepSpeed 0.18 can read parameters before gloo has gathered them, and the Trainer of
+# transformers 4 can neither shard nor resume on CPUs.
+if not version("deepspeed").startswith("0.18."):
+    SCENARIOS += ["zero3"]
+if not version("transformers").startswith("4."):
+    SCENARIOS += ["trainer-ddp", "trainer-fsdp2", "trainer-zero3"]
 # The quantizer's relative error is 0.1, which Adam amplifies for small gradients. The gradients of one host alone would
 # be off by more than 0.5.
 TOLERANCE = 0.3
