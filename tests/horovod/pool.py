@@ -29,7 +29,10 @@ class HorovodPool:
         self.size, self.timeout, self.environment = size, timeout, environment
         self._context = multiprocessing.get_context("forkserver")
         # Workers are forked from a process that has these imported already.
-        self._context.set_forkserver_preload(["horovod.torch", "decent_opt.integrations.horovod", "numpy"])
+        # Importing the last two in every worker would use up much of a call's time limit on a busy machine.
+        modules = ["horovod.torch", "decent_opt.integrations.horovod", "numpy"]
+        modules += ["torch._dynamo", "transformers.models.gpt2.modeling_gpt2"]
+        self._context.set_forkserver_preload(modules)
         self._processes: list[Any] = []
         self._pipes: list[Connection] = []
         self._server: Any = None
