@@ -4,7 +4,7 @@
     torchrun --nproc-per-node 8 -m decent_opt.run [--config run.yaml] train.py --its-own-flags
 
 The first form is the same as `decent-opt run`. The second runs the script in this process. The launcher is in
-integrations/_internal/launch/, and its patches are in integrations/_internal/autopatch/.
+integrations/_internal/launcher/.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launch.start import is_python_file, run_command, run_script
+from decent_opt.integrations._internal.launcher.start import is_python_file, run_command, run_script
 
 
 def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:

@@ -32,7 +32,7 @@ from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_opti
 from decent_opt.integrations._internal.hugging_face.checks import check_accelerator, check_accelerator_for_local_steps
 from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
-from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, meet
+from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, average_replicas
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE
@@ -225,7 +225,9 @@ class _SavedState:
             self.parts.save(folder, exact, in_files=False)
             return
         if exact:
-            meet(self.optimizer)  # `weights` shares the model's storage, so the checkpoint stores the model only once.
+            average_replicas(
+                self.optimizer
+            )  # `weights` shares the model's storage, so the checkpoint stores the model only once.
         else:
             with self.optimizer.averaged():
                 place = models.index(self.model)

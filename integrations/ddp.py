@@ -31,7 +31,7 @@ from decent_opt.communication import DistributedTransport, Hosts, connect, host_
 from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
-from decent_opt.integrations._internal.ddp.no_sync import silence
+from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync
 from decent_opt.integrations._internal.ddp.quantized_option import register_quantized_hook
 from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.monitoring import Monitor, RoundRecord
@@ -42,7 +42,7 @@ from decent_opt.state.optimizer_state import for_base, restore_own_entries
 from decent_opt.worker.local_step import Scaling, called
 from decent_opt.worker.worker import Worker
 
-__all__ = ["GossipState", "Hosts", "decentralize", "gossip_hook", "host_groups", "silence"]
+__all__ = ["GossipState", "Hosts", "decentralize", "disable_grad_sync", "gossip_hook", "host_groups"]
 
 logger = logging.getLogger(__name__)
 _SUSPICIOUS_BACKWARDS = 256
@@ -158,7 +158,7 @@ def _take_over(model: nn.Module, optimizer: Decentralized, hosts: Hosts | None) 
     if (worker := optimizer.allreduce_worker) is not None and not optimizer.defaulted_to_allreduce:
         register_quantized_hook(model, worker, inside_hosts=hosts is not None)
     elif hosts is None:
-        silence(model)
+        disable_grad_sync(model)
 
 
 class GossipState:

@@ -29,7 +29,13 @@ from decent_opt.integrations._internal.deepspeed import island
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
 from decent_opt.integrations._internal.deepspeed.blocks import BlockGradients, check_blocks
 from decent_opt.integrations._internal.deepspeed.checkpoint import Checkpoints
-from decent_opt.integrations._internal.deepspeed.checks import check, check_world, group_size, stage_of, told_to_all
+from decent_opt.integrations._internal.deepspeed.checks import (
+    check,
+    check_world,
+    group_size,
+    raise_on_all_ranks,
+    stage_of,
+)
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences
@@ -96,13 +102,13 @@ def initialize(
     if settings is None or not (address or has_block(settings)):
         return deepspeed.initialize(**given)
     resolved = _resolved(settings.get(BLOCK, {}))
-    with told_to_all():
+    with raise_on_all_ranks():
         ready = _ready(resolved)
         if address and BLOCKS in settings:
             raise ConfigError(f"{BLOCKS} must be unset with meet, got {settings[BLOCKS]!r}.")
     if address:
         return island.initialize(given, settings, ready, address)
-    with told_to_all():
+    with raise_on_all_ranks():
         if BLOCKS in settings:
             check_blocks(settings, settings[BLOCKS], stage_of(settings))
         check(settings, model, optimizer, ready)
@@ -114,7 +120,7 @@ def initialize(
             )
     init_distributed(distributed_port=distributed_port, dist_init_required=dist_init_required)
     stage = stage_of(settings)
-    with told_to_all() as fingerprint:  # ranks that differ in these would wait in different collectives
+    with raise_on_all_ranks() as fingerprint:  # ranks that differ in these would wait in different collectives
         fingerprint["zero_optimization.stage"] = str(stage)
         fingerprint.update(_method(ready))
     if stage and mpu is None:
@@ -153,7 +159,7 @@ def attach(engine: Any, config: Source = None) -> Any:
         if resolved != present.config:
             raise ConfigError(f"config must match the engine's existing options, {present.config!r}, got {resolved!r}.")
         return engine
-    with told_to_all() as fingerprint:
+    with raise_on_all_ranks() as fingerprint:
         refuse_to_meet("DeepSpeed")
         ready = _ready(resolved)
         fingerprint.update(_method(ready))
@@ -185,7 +191,7 @@ def attach(engine: Any, config: Source = None) -> Any:
 
 def _attach_blocks(engine: Any, settings: dict[str, Any]) -> Any:
     if "decent" not in engine.__dict__:
-        with told_to_all():
+        with raise_on_all_ranks():
             check_blocks(settings, settings[BLOCKS], stage_of(settings))
             check(settings, engine.module, engine.basic_optimizer, DecentConfig())
             check_engine(engine)
@@ -208,7 +214,7 @@ def shard_groups(size: int | None = None) -> ShardGroups:
         ConfigError: If the world size is not a multiple of `size`.
     """
     init_distributed()
-    with told_to_all():
+    with raise_on_all_ranks():
         check_world(DecentConfig(shard_group_size=size), dist.get_world_size())
     return ShardGroups(groups_of(shard_ranks(size), time_limit()))
 

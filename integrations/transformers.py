@@ -28,7 +28,7 @@ from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
 from decent_opt.integrations._internal.hugging_face.saving import raising_if_not_saved
 from decent_opt.integrations._internal.hugging_face.sharding import engines_by_host
-from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerSide
+from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerHooks
 from decent_opt.integrations._internal.hugging_face.trainer_method import choose_for_new_run, choose_for_training
 from decent_opt.integrations.accelerate import shard_within_hosts
 
@@ -93,7 +93,7 @@ class DecentTrainerMixin(_Base):
 
     def __init__(self, *args: Any, decent_opt: Source = None, **kwargs: Any) -> None:
         # Keep all our state under one attribute, so that it cannot collide with the names of other Trainer subclasses.
-        self.decent = TrainerSide(self, decent_opt)
+        self.decent = TrainerHooks(self, decent_opt)
         given = next((item for item in (*args, *kwargs.values()) if isinstance(item, TrainingArguments)), None)
         # TRL's constructors build an engine for their reference model.
         with engines_by_host(getattr(given, "deepspeed_plugin", None), _source(decent_opt, given)):

@@ -252,9 +252,9 @@ tree_map_only, profiler_enabled = torch.utils._pytree.tree_map_only, torch.autog
 del torch.utils._pytree.tree_map_only, torch.autograd._profiler_enabled
 
 import decent_opt
-from decent_opt.integrations._internal.autopatch.install import switch_on
+from decent_opt.integrations._internal.launcher.install import apply_patches
 
-switch_on()
+apply_patches()
 # torch's own optimizers need these two.
 torch.utils._pytree.tree_map_only, torch.autograd._profiler_enabled = tree_map_only, profiler_enabled
 model = torch.nn.Linear(2, 2)
@@ -274,7 +274,7 @@ def test_the_trainer_under_the_launcher_loads_without_the_private_apis_of_shardi
         "import accelerate, deepspeed\n"
         "del accelerate.Accelerator._prepare_fsdp2, deepspeed.DeepSpeedEngine._take_model_step\n"
         "del deepspeed.zero.Init._post_init_method\n"
-        "from decent_opt.integrations._internal.autopatch.install import switch_on; switch_on()\n"
+        "from decent_opt.integrations._internal.launcher.install import apply_patches; apply_patches()\n"
         "import decent_opt.integrations.transformers, sys\n"
         "assert 'decent_opt.integrations._internal.fsdp.private_api' not in sys.modules"
     )

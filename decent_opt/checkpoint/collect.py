@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from decent_opt.buckets.bucket import MIXABLE
 from decent_opt.checkpoint.files import as_bytes, emptied, entries_of, filled, is_complete, part_of
-from decent_opt.checkpoint.layout import About, Here, bare
+from decent_opt.checkpoint.layout import PartMetadata, RankLayout, bare
 from decent_opt.checkpoint.origin import run_ids
 from decent_opt.checkpoint.rank_local import OF_ONE_WORKER, without
 from decent_opt.checkpoint.sharing import Held, Kind, averages, deal_out, kinds, stop_marking, who_sees, with_averages
@@ -37,7 +37,7 @@ class HasState(Protocol):
     def load_state_dict(self, state_dict: dict[str, Any], /) -> object: ...
 
 
-class Given(NamedTuple):
+class SaveRequest(NamedTuple):
     """The objects that a rank is asked to save."""
 
     model: nn.Module | None
@@ -64,12 +64,12 @@ class Given(NamedTuple):
             "extra": self.extra,
         }
 
-    def about(self, here: Here, tensors: dict[str, Tensor]) -> About:
+    def about(self, here: RankLayout, tensors: dict[str, Tensor]) -> PartMetadata:
         """Return the metadata of this rank's part."""
         rounds = self.optimizer.rounds if isinstance(self.optimizer, Decentralized) else None
         options = {} if rounds is None else rounds.config.to_dict()
         options.pop("report", None)  # it does not affect training
-        return About(
+        return PartMetadata(
             replica=here.replica,
             cuts={name: here.cuts_as_numbers(name) for name, tensor in tensors.items() if here.is_cut(name, tensor)},
             machines={here.rank: socket.gethostname()},
@@ -114,14 +114,14 @@ def base_of(optimizer: torch.optim.Optimizer | None) -> str:
 
 
 def collect(
-    folder: str | os.PathLike[str], given: Given, process_group: dist.ProcessGroup | None
+    folder: str | os.PathLike[str], given: SaveRequest, process_group: dist.ProcessGroup | None
 ) -> tuple[Path, dict[str, Tensor]]:
     """Return the path and the tensors of a part that holds this rank's own state.
 
     This needs no communication, except with `hosts=`, where it is collective over the ranks of the host.
     """
     path, rank, ranks = given.part(folder, process_group)
-    here = Here.of(given.bare, given.optimizer, rank, ranks)
+    here = RankLayout.of(given.bare, given.optimizer, rank, ranks)
     rest, tensors = emptied(given.state())
     about = given.about(here, tensors)
     if len(here.replica) > 1 and not here.cuts:
@@ -132,7 +132,7 @@ def collect(
 
 
 def collect_together(
-    folder: str | os.PathLike[str], given: Given, process_group: dist.ProcessGroup | None, exact: bool
+    folder: str | os.PathLike[str], given: SaveRequest, process_group: dist.ProcessGroup | None, exact: bool
 ) -> tuple[Path, dict[str, Tensor]]:
     """Return the path and the tensors of this rank's part, deduplicated across ranks. This is a collective operation.
 
@@ -147,7 +147,7 @@ def collect_together(
             path, rank, ranks = given.part(folder, process_group)
             path.parent.mkdir(parents=True, exist_ok=True)
         sees = who_sees(path.parent, rank, transport)
-        here = Here.of(given.bare, given.optimizer, rank, ranks)
+        here = RankLayout.of(given.bare, given.optimizer, rank, ranks)
         with nullcontext() if exact else _averaged_parameters(given.optimizer):
             rest, tensors = emptied(given.state() if exact else without(given.state(), OF_ONE_WORKER))
             about = given.about(here, tensors)
@@ -192,13 +192,13 @@ def to_all(process_group: dist.ProcessGroup | None) -> Transport:
     return connect(process_group, time_limit(process_group) if dist.is_initialized() else None)
 
 
-def _non_tensors(given: Given, rest: dict[str, Any], about: About, ranks: int) -> dict[str, Tensor]:
+def _non_tensors(given: SaveRequest, rest: dict[str, Any], about: PartMetadata, ranks: int) -> dict[str, Tensor]:
     """Return the entry of a part that holds everything but the tensors."""
     return as_bytes({**rest, "about": about.write(), "run_ids": run_ids(given.optimizer, ranks)})
 
 
 def _share_to_write(
-    about: About, held: Held, everyone: Sequence[Held], tensors: dict[str, Tensor]
+    about: PartMetadata, held: Held, everyone: Sequence[Held], tensors: dict[str, Tensor]
 ) -> dict[str, Tensor]:
     """Return the tensors that this rank writes, and record in `about` where the others are stored."""
     places = deal_out(everyone, held)
@@ -208,8 +208,8 @@ def _share_to_write(
 
 
 def _averaged_share(
-    given: Given,
-    about: About,
+    given: SaveRequest,
+    about: PartMetadata,
     held: Held,
     everyone: Sequence[Held],
     tensors: dict[str, Tensor],

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from decent_opt.buckets.bucket import bytes_of
 from decent_opt.checkpoint.files import Part, check_complete, saved_ranks
-from decent_opt.checkpoint.layout import Here
+from decent_opt.checkpoint.layout import RankLayout
 from decent_opt.checkpoint.replica import Replica
 from decent_opt.checkpoint.summary import parts_of
 from decent_opt.errors import ConfigError
@@ -74,7 +74,7 @@ def _export(source: Path, target: Path) -> Path:
 
 def _average(folder: Path, target: Path) -> Path:
     check_complete(folder)
-    ranks, whole = saved_ranks(folder), Here(0, 1, [0], {})
+    ranks, whole = saved_ranks(folder), RankLayout(0, 1, [0], {})
     about = Part(folder, 0, ranks).about
     count = len(about.replicas(ranks)) if about.exact and not about.identical else 1
     saved = [Replica(folder, ranks, members, members[0], whole) for members in about.replicas(ranks)[:count]]

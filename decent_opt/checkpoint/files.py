@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from decent_opt.checkpoint.layout import About
+from decent_opt.checkpoint.layout import PartMetadata
 from decent_opt.checkpoint.origin import Origin, check_same_save, step_of
 from decent_opt.checkpoint.storage import MANIFEST, Storage, readable, store
 from decent_opt.checkpoint.storage import reason as reason  # earlier releases had it here
@@ -149,7 +149,7 @@ class Part:
         with readable(path):
             data = self.storage.read(_REST).numpy().tobytes()
             self.rest: dict[str, Any] = torch.load(io.BytesIO(data), weights_only=True)
-            self.about = About.read(self.rest.pop("about", {}), rank)
+            self.about = PartMetadata.read(self.rest.pop("about", {}), rank)
         if "run_ids" in self.rest and not self.storage.has_manifest:  # both were introduced together
             raise ConfigError(f"{os.fspath(path / MANIFEST)!r} cannot be read: it is missing")
         self.origin = Origin(step_of(self.rest), self.rest.pop("run_ids", {}))

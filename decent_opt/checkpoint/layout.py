@@ -20,7 +20,7 @@ from decent_opt.communication import DistributedTransport
 from decent_opt.optim import Decentralized
 
 
-class Cut(NamedTuple):
+class ShardSpec(NamedTuple):
     """A rank's shard of a tensor: `size` of the `whole` elements along `dimension`, starting at `first`."""
 
     dimension: int
@@ -30,7 +30,7 @@ class Cut(NamedTuple):
 
 
 @dataclass
-class About:
+class PartMetadata:
     """The metadata that a part stores next to its rank's state.
 
     Attributes:
@@ -38,7 +38,7 @@ class About:
         exact: Whether each worker saved its own state. If False, all parts hold the workers' average.
         elsewhere: For each tensor that is stored in another part or under another name, that part's rank and that name.
         zeros: The tensors that are all zeros, as expanded scalars that take no space.
-        cuts: The fields of the `Cut` of each sharded tensor.
+        cuts: The fields of the `ShardSpec` of each sharded tensor.
         machines: The host name of each rank that wrote a part, as far as it is known.
         options: The options of the run, as JSON.
         blocks: The layout of tensors that are sharded along several dimensions, as with tensor parallelism. Such a
@@ -57,7 +57,7 @@ class About:
     hosts: list[list[int]] = field(default_factory=list)
 
     @classmethod
-    def read(cls, saved: dict[str, Any], rank: int) -> About:
+    def read(cls, saved: dict[str, Any], rank: int) -> PartMetadata:
         """Parse the saved metadata. Parts of earlier releases have none, and have one replica per rank."""
         return cls(**{"replica": [rank], **saved})
 
@@ -93,24 +93,24 @@ def replicas(one: Sequence[int], ranks: int) -> list[list[int]]:
 
 
 @dataclass(frozen=True)
-class Here:
+class RankLayout:
     """This rank's position in the current run, and the sharding of its tensors.
 
     Attributes:
         rank, ranks: This rank and the number of ranks.
         replica: The ranks that hold this rank's replica, including this one.
         cuts: This rank's shards, keyed by name for the model's tensors and by index for the optimizer's parameters.
-        blocks: See `About`.
+        blocks: See `PartMetadata`.
     """
 
     rank: int
     ranks: int
     replica: list[int]
-    cuts: dict[str, Cut]
+    cuts: dict[str, ShardSpec]
     blocks: str = ""
 
     @classmethod
-    def of(cls, model: nn.Module | None, optimizer: torch.optim.Optimizer | None, rank: int, ranks: int) -> Here:
+    def of(cls, model: nn.Module | None, optimizer: torch.optim.Optimizer | None, rank: int, ranks: int) -> RankLayout:
         """Describe this rank from its model and optimizer. The model must be unwrapped (see `bare`)."""
         tensors: dict[str, Any] = {}
         if model is not None:
@@ -142,7 +142,7 @@ class Here:
         """The index of this rank's replica."""
         return next(index for index, ranks in enumerate(self.replicas) if self.rank in ranks)
 
-    def cut_of(self, name: str) -> Cut | None:
+    def cut_of(self, name: str) -> ShardSpec | None:
         """Return this rank's shard of a tensor. Optimizer state is sharded like its parameter."""
         return self.cuts.get(name) or self.cuts.get(name.rpartition("/")[0])
 
@@ -191,7 +191,7 @@ def _block(tensor: DTensor) -> str:
     return " x ".join(f"{tensor.placements[i]} of {tensor.device_mesh.size(i)}" for i in over)
 
 
-def _cut(tensor: DTensor) -> Cut:
+def _cut(tensor: DTensor) -> ShardSpec:
     """Return this rank's shard. As with `torch.chunk`, all shards but the last ones have the same size."""
     ((over,), mesh) = _cut_over(tensor), tensor.device_mesh
     placement: Any = tensor.placements[over]
@@ -199,4 +199,4 @@ def _cut(tensor: DTensor) -> Cut:
     whole = tensor.shape[dimension]
     step = -(-whole // mesh.size(over))
     first = min(step * mesh.get_local_rank(over), whole)
-    return Cut(dimension, first, min(step, whole - first), whole)
+    return ShardSpec(dimension, first, min(step, whole - first), whole)

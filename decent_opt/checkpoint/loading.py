@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor
 from decent_opt._moved import earlier_names
 from decent_opt.checkpoint.collect import HasState, base_of, check_optimizer, to_all
 from decent_opt.checkpoint.files import Part, part_of
-from decent_opt.checkpoint.layout import Here, bare
+from decent_opt.checkpoint.layout import RankLayout, bare
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.checkpoint.origin import Origin, check_same_save
 from decent_opt.checkpoint.resized import resized
@@ -132,7 +132,7 @@ def _read(
     transport: Transport,
 ) -> dict[str, Any]:
     """Return the state that this rank resumes from, with the tensors under `keys` loaded. Collective."""
-    here = Here.of(model, optimizer, transport.rank, transport.size)
+    here = RankLayout.of(model, optimizer, transport.rank, transport.size)
     own = goes_on(found, here) and all(transport.gather(_has_its_host(found, here, optimizer)))
     if not own and model is not None and ddp_ignored_tensors(model):
         raise ConfigError(
@@ -181,7 +181,7 @@ def _check_parts(folder: Path, ranks: int, needed: set[int], transport: Transpor
     check_same_save({path: origin for origins in gathered for path, origin in origins.items()})
 
 
-def _has_its_host(found: Found, here: Here, optimizer: torch.optim.Optimizer | None) -> bool:
+def _has_its_host(found: Found, here: RankLayout, optimizer: torch.optim.Optimizer | None) -> bool:
     """Return whether the ranks that share this rank's replica also shared one in the saved run."""
     saved = found.about
     if saved.shard_state and optimizer is not None and SHARD not in optimizer.param_groups[0]:
@@ -193,7 +193,7 @@ def _has_its_host(found: Found, here: Here, optimizer: torch.optim.Optimizer | N
     return here.replica in saved.hosts if saved.hosts else len(saved.replica) == len(here.replica)
 
 
-def _say_what_begins_anew(found: Found, here: Here) -> None:
+def _say_what_begins_anew(found: Found, here: RankLayout) -> None:
     if here.rank == 0:
         logger.warning(
             "Resumed with %d workers from a checkpoint of %d. All workers start from the mean of the saved models and "

@@ -25,7 +25,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.checkpoint.api import CheckpointException
 
-from decent_opt.checkpoint.collect import Given, HasState, collect, collect_together
+from decent_opt.checkpoint.collect import HasState, SaveRequest, collect, collect_together
 from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.files import latest, saved_ranks, write
 from decent_opt.checkpoint.loading import load
@@ -68,7 +68,7 @@ def save(
     Raises:
         ConfigError: If this rank's part already exists, or if `extra` cannot be loaded without running code.
     """
-    _write(*_collect(folder, Given(model, optimizer, hook, extra), process_group, exact))
+    _write(*_collect(folder, SaveRequest(model, optimizer, hook, extra), process_group, exact))
 
 
 def async_save(
@@ -88,7 +88,7 @@ def async_save(
     Returns:
         A future whose result is False if the disk is full. Call its `result()` before the next save.
     """
-    part, entries = _collect(folder, Given(model, optimizer, hook, extra), process_group, exact)
+    part, entries = _collect(folder, SaveRequest(model, optimizer, hook, extra), process_group, exact)
     copies = {name: tensor.detach().to("cpu", copy=True) for name, tensor in entries.items()}
     return _threads.submit(_write, part, copies)
 
@@ -101,11 +101,11 @@ def save_together(
     exact: bool,
 ) -> bool:
     """Save collectively, writing tensors that are identical across ranks once. Return False if the disk is full."""
-    return _write(*collect_together(folder, Given(model, optimizer, None, extra), None, exact))
+    return _write(*collect_together(folder, SaveRequest(model, optimizer, None, extra), None, exact))
 
 
 def _collect(
-    folder: str | os.PathLike[str], given: Given, process_group: dist.ProcessGroup | None, exact: bool
+    folder: str | os.PathLike[str], given: SaveRequest, process_group: dist.ProcessGroup | None, exact: bool
 ) -> tuple[Path, dict[str, Tensor]]:
     with own_is_wanted():
         if exact:

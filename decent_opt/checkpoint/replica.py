@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.checkpoint.files import Part, filled, names_in
-from decent_opt.checkpoint.layout import Cut, Here
+from decent_opt.checkpoint.layout import RankLayout, ShardSpec
 from decent_opt.errors import ConfigError
 from decent_opt.state.param_groups import KEEPERS, SHARD
 
@@ -30,7 +30,7 @@ class Replica:
         ConfigError: If the replica cannot be read. The methods raise it too.
     """
 
-    def __init__(self, folder: Path, ranks: int, members: Sequence[int], home: int, here: Here | None) -> None:
+    def __init__(self, folder: Path, ranks: int, members: Sequence[int], home: int, here: RankLayout | None) -> None:
         self.home, self._here = Part(folder, home, ranks), here
         self._others = [(folder, member, ranks) for member in members if member != home]
 
@@ -105,14 +105,14 @@ class Replica:
                 found[name] = torch.empty(shape, dtype=tensor.dtype, device="meta")
         return found
 
-    def _wanted(self, name: str) -> Cut | None:
+    def _wanted(self, name: str) -> ShardSpec | None:
         """Return the slice of a tensor to read, or None to read it as it was saved."""
         if self._here is None:
             return None
         saved, live = self.home.about.cuts.get(name), self._here.cut_of(name)
         if saved is None:
             return live if name in self._to_be_cut else None
-        wanted = live or Cut(saved[0], 0, saved[3], saved[3])
+        wanted = live or ShardSpec(saved[0], 0, saved[3], saved[3])
         return None if tuple(wanted) == tuple(saved) else wanted
 
     @cached_property
@@ -133,7 +133,7 @@ class Replica:
         return found
 
 
-def _span(saved: Sequence[int] | None, wanted: Cut) -> tuple[int, int] | None:
+def _span(saved: Sequence[int] | None, wanted: ShardSpec) -> tuple[int, int] | None:
     """Return the overlap of a saved and a wanted shard as (offset in the saved shard, length), or None."""
     first, size = (saved[1], saved[2]) if saved else (0, wanted.whole)
     start, end = max(first, wanted.first), min(first + size, wanted.first + wanted.size)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple, cast
 
 from decent_opt.checkpoint.files import parts_in
-from decent_opt.checkpoint.layout import Here
+from decent_opt.checkpoint.layout import RankLayout
 from decent_opt.checkpoint.replica import Replica
 from decent_opt.checkpoint.transfer import Found
 from decent_opt.communication import Transport
@@ -29,12 +29,12 @@ class Source(NamedTuple):
     parts: Sequence[int]
     home: int
 
-    def open(self, folder: Path, found: Found, here: Here | None) -> Replica:
+    def open(self, folder: Path, found: Found, here: RankLayout | None) -> Replica:
         """Open the replica. Raises `ConfigError` if it cannot be read."""
         return Replica(folder, found.ranks, self.parts, self.home, here)
 
 
-def goes_on(found: Found, here: Here) -> bool:
+def goes_on(found: Found, here: RankLayout) -> bool:
     """Return whether each rank can resume from its own part."""
     if found.ranks != here.ranks:
         return False
@@ -49,7 +49,7 @@ def saved_replicas(found: Found) -> list[list[int]]:
     return found.about.replicas(found.ranks)
 
 
-def source_of(index: int, found: Found, here: Here) -> Source:
+def source_of(index: int, found: Found, here: RankLayout) -> Source:
     """Return the source of the saved replica with the given index, modulo the number of replicas."""
     saved = saved_replicas(found)
     ranks = saved[index % len(saved)]
@@ -59,13 +59,13 @@ def source_of(index: int, found: Found, here: Here) -> Source:
     return Source([home] if in_one_part else ranks, home)
 
 
-def first_there(found: Found, here: Here) -> Source:
+def first_there(found: Found, here: RankLayout) -> Source:
     """Return the saved replica with this rank's replica index, or the next one that some machine still has."""
     every = [source_of(here.index + step, found, here) for step in range(len(saved_replicas(found)))]
     return next((source for source in every if found.parts.issuperset(source.parts)), every[0])
 
 
-def share_of(folder: Path, found: Found, here: Here, across: Transport) -> list[Source]:
+def share_of(folder: Path, found: Found, here: RankLayout, across: Transport) -> list[Source]:
     """Return the replicas that this rank reads. Each goes to a rank that has it locally, if any does. Collective."""
     have = cast("list[set[int]]", across.gather(set(parts_in(folder).get(found.ranks, ()))))
     shares = []

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from decent_opt.checkpoint.files import Part, identity, part_of, parts_in, the_one_number
-from decent_opt.checkpoint.layout import About
+from decent_opt.checkpoint.layout import PartMetadata
 from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.communication import Transport, agreement
 from decent_opt.errors import ConfigError, Disagreement
@@ -38,7 +38,7 @@ class Found(NamedTuple):
 
     ranks: int
     parts: frozenset[int]
-    about: About
+    about: PartMetadata
 
 
 def find(folder: Path, transport: Transport) -> Found:
@@ -120,7 +120,7 @@ class _Seen(NamedTuple):
 
     parts: dict[int, list[int]]
     identities: dict[int, str]
-    about: About | None
+    about: PartMetadata | None
 
 
 def _copy(
@@ -146,7 +146,7 @@ def _scan_folder(folder: Path) -> _Seen:
         about = Part(folder, known[0], ranks).about if known else None
         identities = {rank: identity(part_of(folder, rank, ranks)) for rank in known}
     except (ConfigError, OSError):  # reported later, by the rank that needs this part
-        return _Seen(parts, {}, About([known[0]]))
+        return _Seen(parts, {}, PartMetadata([known[0]]))
     return _Seen(parts, identities, about)
 
 

@@ -15,7 +15,7 @@ import typer
 
 from decent_opt.cli import quantities as ask
 from decent_opt.cli.plan_model import read_shape
-from decent_opt.cli.plan_shown import as_data, show, wrapped
+from decent_opt.cli.plan_output import as_data, show, wrapped
 from decent_opt.cli.quantities import Quantity
 from decent_opt.config.sources import VARIABLE, short_repr
 from decent_opt.errors import ConfigError
@@ -196,7 +196,7 @@ def plan(
         place = int(Quantity("row", f"an integer from 1 to {count}", {"": 1}, 1, count, whole=True).read(row))
         written = [] if write is None else [write_row(rows[place - 1], write, trainer)]
         if picture is not None:
-            from decent_opt.cli.plan_picture import draw  # imports matplotlib
+            from decent_opt.cli.plan_plot import draw  # imports matplotlib
 
             written.append(draw(replace(job, single_host=False), link_of, processor, picture))
     except ConfigError as error:

@@ -35,7 +35,7 @@ def run(
     decent-opt run --config '{"bits": 2}' -- deepspeed train.py
     decent-opt run --config onebit -- srun python train.py
     """  # noqa: D301, E501 (the help keeps line breaks, and \b keeps the examples apart)
-    from decent_opt.integrations._internal.launch.start import run_command
+    from decent_opt.integrations._internal.launcher.start import run_command
 
     try:
         run_command(config, command)

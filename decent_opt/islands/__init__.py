@@ -7,11 +7,11 @@ number, members = shard(optimizer)                                    # for the 
 views, partitions                                   membership, also after a network partition
 link, listener, connections, inbox, serialization   messages and authentication
 island, transport                                   membership and messages combined; the members as a `Transport`
-meeting, state, training                            starting or joining a run, state transfer to joiners, rounds
+rendezvous, state, training                         starting or joining a run, state transfer to joiners, rounds
 ranks, sharded                                      islands with several ranks
 """
 
-from decent_opt.islands.meeting import (
+from decent_opt.islands.rendezvous import (
     VARIABLE,
     decentralize,
     decentralize_copies,

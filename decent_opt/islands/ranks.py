@@ -128,7 +128,7 @@ class IslandRanks:
         self._agree()
 
     def hand_over(self, extra: dict[str, HasState]) -> None:
-        """See `meeting.hand_over`."""
+        """See `rendezvous.hand_over`."""
         self._small_state.hand_over(extra)
 
     def shard(self) -> tuple[int, int]:

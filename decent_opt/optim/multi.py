@@ -43,17 +43,17 @@ def together(optimizers: Sequence[torch.optim.Optimizer], **options: Any) -> lis
             raise ConfigError(
                 f"Each optimizer in a list must be a plain torch optimizer, got {type(optimizer).__name__}"
             )
-    last = Last(optimizers, **options)
-    last.earlier = [Earlier(optimizer, last) for optimizer in optimizers[:-1]]
+    last = PrimaryOptimizer(optimizers, **options)
+    last.earlier = [SecondaryOptimizer(optimizer, last) for optimizer in optimizers[:-1]]
     return [*last.earlier, last]
 
 
-class Last(Decentralized):
+class PrimaryOptimizer(Decentralized):
     """Wrapper of the last optimizer, which counts the steps and mixes the parameters of all optimizers."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer], **options: Any) -> None:
-        self._joined = Joined(optimizers)
-        self.earlier: list[Earlier] = []
+        self._joined = CombinedOptimizer(optimizers)
+        self.earlier: list[SecondaryOptimizer] = []
         super().__init__(optimizers[-1], **options)
 
     def fall_back_to_rounds(self) -> None:
@@ -76,16 +76,16 @@ class Last(Decentralized):
         return self._joined
 
 
-class Earlier(Decentralized):
+class SecondaryOptimizer(Decentralized):
     """Wrapper of an optimizer that steps before the last one and shares its `Worker`."""
 
     counts_steps: ClassVar[bool] = False
 
-    def __init__(self, base: torch.optim.Optimizer, last: Last) -> None:
+    def __init__(self, base: torch.optim.Optimizer, last: PrimaryOptimizer) -> None:
         self.__setstate__({"base": base})
         self.follow(last)
 
-    def follow(self, last: Last) -> None:
+    def follow(self, last: PrimaryOptimizer) -> None:
         """Share the last optimizer's method and worker."""
         self._config = last._config
         self._default = last._default
@@ -115,7 +115,7 @@ class Earlier(Decentralized):
             yield
 
     @property
-    def _leader(self) -> Last:
+    def _leader(self) -> PrimaryOptimizer:
         if "_last" not in self.__dict__:
             raise ConfigError(_COPIED)
         return self._last
@@ -126,13 +126,13 @@ class Earlier(Decentralized):
         return self._leader.mixed
 
 
-class Joined(torch.optim.Optimizer):
+class CombinedOptimizer(torch.optim.Optimizer):
     """Combined view of the parameter groups and state of several optimizers. It is used by rounds and never steps."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         # Skip torch's constructor, which would create separate parameter groups and state.
         self.optimizers = list(optimizers)
-        self.state = JoinedState(self.optimizers)  # type: ignore[assignment]
+        self.state = CombinedState(self.optimizers)  # type: ignore[assignment]
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
@@ -140,7 +140,7 @@ class Joined(torch.optim.Optimizer):
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
 
-class JoinedState(MutableMapping[Tensor, dict[str, Any]]):
+class CombinedState(MutableMapping[Tensor, dict[str, Any]]):
     """Mapping from each parameter to its state in the optimizer that holds it.
 
     As in torch, indexing creates a missing entry.

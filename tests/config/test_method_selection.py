@@ -22,8 +22,8 @@ from typer.testing import CliRunner
 from decent_opt import ConfigError, DecentConfig, Decentralized, decentralize
 from decent_opt.cli import app
 from decent_opt.integrations import deepspeed, fsdp
-from decent_opt.integrations._internal.autopatch.options import launcher_options
 from decent_opt.integrations._internal.hugging_face.method import SavedMethod, allreduce_config
+from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.optim.default_method import reason_for_allreduce
 from decent_opt.testing import run_ranks
 

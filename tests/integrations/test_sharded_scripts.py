@@ -20,9 +20,9 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from decent_opt import ConfigError
 from decent_opt.errors import Disagreement
-from decent_opt.integrations._internal.autopatch.deepspeed_scripts import watch_deepspeed
-from decent_opt.integrations._internal.autopatch.fsdp_scripts import watch_fsdp
-from decent_opt.integrations._internal.autopatch.options import launcher_options
+from decent_opt.integrations._internal.launcher.deepspeed_scripts import patch_deepspeed
+from decent_opt.integrations._internal.launcher.fsdp_scripts import patch_fsdp
+from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations.fsdp import decentralize
 from decent_opt.integrations.fsdp_blocks import ShardedBlocks
 from decent_opt.testing import RankPool
@@ -70,7 +70,7 @@ def fsdp_script(rank: int, steps: range, load: Path | None = None, save: Path | 
 
 def with_and_without_the_launcher(rank: int, folder: Path) -> dict[str, Any]:
     with two_hosts(rank) as broadcasts:
-        watch_fsdp(launcher_options)
+        patch_fsdp(launcher_options)
         with mock.patch.object(fsdp, "fully_shard", fsdp.fully_shard.__wrapped__):
             plain = fsdp_script(rank, range(2), mesh=init_device_mesh("cpu", (4,)))
         model = fsdp_script(rank, range(2), save=folder)
@@ -98,7 +98,7 @@ def test_an_fsdp_script_is_sharded_by_host_and_quantized(deepspeed_ranks: RankPo
 
 def other_methods(rank: int) -> None:
     with two_hosts(rank):
-        watch_fsdp(launcher_options)
+        patch_fsdp(launcher_options)
         model = fsdp.fully_shard(Model())
         optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), period=8)
         model(rank, 0).backward()
@@ -150,7 +150,7 @@ def deepspeed_script(rank: int, stage: int, steps: range, load: Path | None = No
 
 def save_and_resume(rank: int, stage: int, options: str, folder: Path) -> dict[str, Any]:
     with two_hosts(rank):
-        watch_deepspeed(launcher_options)
+        patch_deepspeed(launcher_options)
         with configured(options):
             engine = deepspeed_script(rank, stage, range(3), save=folder)
         resumed = deepspeed_script(rank, stage, range(1, 3), load=folder)

@@ -15,7 +15,7 @@ from torch import nn
 
 from decent_opt import ConfigError
 from decent_opt.integrations.ddp import decentralize
-from decent_opt.islands import hand_over, link, meeting
+from decent_opt.islands import hand_over, link, rendezvous
 from decent_opt.islands.listener import SECRET, open_link
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.state import SmallState
@@ -88,7 +88,7 @@ def test_nobody_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
     def elsewhere(*_: object, **__: object) -> None:
         raise OSError("Cannot assign requested address")  # it belongs to another machine
 
-    monkeypatch.setattr(meeting, "Island", elsewhere)
+    monkeypatch.setattr(rendezvous, "Island", elsewhere)
     refuse(free_address(), "No island is listening at 127.0.0.1:")
 
 
@@ -110,7 +110,7 @@ def test_addresses(address: str, pattern: str, monkeypatch: pytest.MonkeyPatch) 
 def test_a_machine_that_knows_itself_as_the_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SECRET, "of this test")
     monkeypatch.setattr(socket, "gethostbyname", lambda _: "127.0.1.1")
-    monkeypatch.setattr(meeting, "open_link", lambda _: None)  # nobody is there
+    monkeypatch.setattr(rendezvous, "open_link", lambda _: None)  # nobody is there
     refuse("this-machine:29700", "meet must be .*, got this-machine, which resolves to the loopback address 127.0.1.1")
 
 

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from decent_opt import LocalAdamW
 from decent_opt.cli import app
 from decent_opt.integrations.ddp import decentralize
-from decent_opt.islands import hand_over, meeting, partitions, shard
+from decent_opt.islands import hand_over, partitions, rendezvous, shard
 from decent_opt.islands.connections import Connections, ask_status
 from decent_opt.islands.island import Island
 from decent_opt.islands.link import Link
@@ -354,8 +354,8 @@ def test_an_island_accepts_messages_of_buckets_that_grow_with_the_model(monkeypa
         limits.append(most)
         raise NotImplementedError
 
-    monkeypatch.setattr(meeting, "Island", island)
-    monkeypatch.setattr(meeting, "CHUNK", 1)
+    monkeypatch.setattr(rendezvous, "Island", island)
+    monkeypatch.setattr(rendezvous, "CHUNK", 1)
     model = nn.Linear(256, 256)
     with pytest.raises(NotImplementedError):
         decentralize(model, torch.optim.AdamW(model.parameters()), meet=free_address(), bucket_mb=0.001, timeout=2)

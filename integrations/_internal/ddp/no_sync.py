@@ -10,7 +10,7 @@ from decent_opt._private_api import DDP_NO_SYNC
 from decent_opt.errors import ConfigError
 
 
-def silence(ddp: DistributedDataParallel) -> None:
+def disable_grad_sync(ddp: DistributedDataParallel) -> None:
     """Disable DDP's gradient all-reduce, its exchange of the used-parameter map and its buffer broadcast."""
     DDP_NO_SYNC.check()
     ddp.require_backward_grad_sync = False
@@ -29,8 +29,8 @@ def silence(ddp: DistributedDataParallel) -> None:
         ddp.logger = None
 
 
-def is_silenced(ddp: DistributedDataParallel) -> bool:
-    """Return whether `silence` was called on this model."""
+def is_grad_sync_disabled(ddp: DistributedDataParallel) -> bool:
+    """Return whether `disable_grad_sync` was called on this model."""
     return ddp.join_hook is _no_join
 
 

@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.ddp.no_sync import is_silenced
+from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.worker.allreduce import AllReduceWorker
 
@@ -42,7 +42,7 @@ def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorke
     Raises:
         ConfigError: the model has another hook, or DDP cannot know which parameters other hosts have used.
     """
-    if is_silenced(ddp):
+    if is_grad_sync_disabled(ddp):
         return  # it is a plain module now, so the worker averages the gradients in the step
     if inside_hosts and (ddp.find_unused_parameters or ddp.static_graph):
         raise ConfigError(

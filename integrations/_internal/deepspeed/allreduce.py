@@ -21,7 +21,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import Transport, time_limit
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
-from decent_opt.integrations._internal.deepspeed.checks import said_by_all
+from decent_opt.integrations._internal.deepspeed.checks import all_gather_object
 from decent_opt.integrations._internal.deepspeed.equal_start import bucket_bytes, connected, local_parameters
 from decent_opt.integrations._internal.deepspeed.extension import EngineExtension
 from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
@@ -108,7 +108,7 @@ class AllReduceEngine(EngineExtension):
         local = local_parameters(self.engine)
         with self.counterparts() as transport:
             for tensors in (self.master_weights(), local | dict(module.named_buffers())):
-                if any(said_by_all(bool(broadcast_differing_(transport, tensors, self._bucket_bytes)))):
+                if any(all_gather_object(bool(broadcast_differing_(transport, tensors, self._bucket_bytes)))):
                     self.masters.refresh()
 
     @torch.no_grad()

@@ -20,7 +20,7 @@ from decent_opt.communication import connect, ring_all_reduce_bytes
 from decent_opt.config.sources import unknown
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.checkpoint import described, tag_of
-from decent_opt.integrations._internal.deepspeed.checks import told_to_all
+from decent_opt.integrations._internal.deepspeed.checks import raise_on_all_ranks
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.sparsification import BlockMean
 
@@ -99,7 +99,7 @@ class BlockGradients:
         """Load a DeepSpeed checkpoint and, if it has one, this rank's estimator state."""
         tag = tag_of(load_dir, tag)
         saved: dict[str, Any] | None = None
-        with told_to_all() as fingerprint:
+        with raise_on_all_ranks() as fingerprint:
             fingerprint["tag of the checkpoint"] = described(tag)
             fingerprint["folder of the checkpoint"] = "one" if Path(load_dir, tag or "").is_dir() else "none"
             if tag is not None and (part := self._part(load_dir, tag)).exists():
@@ -107,7 +107,7 @@ class BlockGradients:
             fingerprint["part of a checkpoint"] = "none" if saved is None else f"one of step {saved['steps']}"
         result = self._load(load_dir, tag, *args, **kwargs)
         if result[0] is not None and saved is not None:
-            with told_to_all():
+            with raise_on_all_ranks():
                 self.mean.load_state_dict(saved)
         return result
 

@@ -21,7 +21,13 @@ from decent_opt._private_api import DEEPSPEED
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import deepspeed as integration
-from decent_opt.integrations._internal.deepspeed.checks import check, group_size, has_optimizer, stage_of, told_to_all
+from decent_opt.integrations._internal.deepspeed.checks import (
+    check,
+    group_size,
+    has_optimizer,
+    raise_on_all_ranks,
+    stage_of,
+)
 from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences, keep_equal
 from decent_opt.integrations._internal.deepspeed.extension import give_each_rank_own_data
 from decent_opt.integrations._internal.deepspeed.global_settings import (
@@ -74,7 +80,7 @@ def initialize_by_host(
     original = _original_initialize()
     given = dict(inspect.signature(original).bind(*args, **kwargs).arguments)
     init_distributed(**{name: given[name] for name in ("distributed_port", "dist_init_required") if name in given})
-    with told_to_all() as fingerprint:
+    with raise_on_all_ranks() as fingerprint:
         settings = without_cross_host_sharding(settings_in(given))
         given = _without_settings(given) | {"config": with_batch_per_rank(settings, dist.get_world_size())}
         stage = stage_of(settings)

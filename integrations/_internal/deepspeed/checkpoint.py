@@ -25,7 +25,7 @@ from decent_opt.checkpoint.disk_full import say_not_saved
 from decent_opt.config import DecentConfig
 from decent_opt.config.fields import ALLREDUCE_OPTIONS
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.checks import said_by_all, told_to_all
+from decent_opt.integrations._internal.deepspeed.checks import all_gather_object, raise_on_all_ranks
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, written_by
 from decent_opt.state.param_groups import STEP
@@ -37,7 +37,7 @@ class Checkpoints:
     def __init__(self, decent: DecentEngine) -> None:
         self.decent = decent
         engine = decent.engine
-        self._run = str(said_by_all(secrets.token_hex(4))[0])  # distinguishes runs that saved at the same step
+        self._run = str(all_gather_object(secrets.token_hex(4))[0])  # distinguishes runs that saved at the same step
         self._save = engine.save_checkpoint
         self._load = engine.load_checkpoint
         self._save_model = engine.save_16bit_model
@@ -76,7 +76,7 @@ class Checkpoints:
             path.parent.mkdir(parents=True, exist_ok=True)
             engine.checkpoint_engine.save(part, str(path))
             self._save(str(folder), tag, client_state or {}, False, **kwargs)
-        if any(said_by_all(bool(disk_full_errors))):
+        if any(all_gather_object(bool(disk_full_errors))):
             shutil.rmtree(folder / tag, ignore_errors=True)
             if engine.global_rank == 0:
                 say_not_saved(folder / tag)
@@ -110,7 +110,7 @@ class Checkpoints:
         load_optimizer_states &= not load_module_only  # otherwise ZeRO 3 silently loads no parameters
         self.decent.rounds.flush_state()  # messages from neighbors must be received even if they are discarded
         saved: dict[str, Any] | None = None
-        with told_to_all() as fingerprint:
+        with raise_on_all_ranks() as fingerprint:
             fingerprint["tag of the checkpoint"] = described(tag)
             if tag is not None and load_optimizer_states:
                 saved = self._read(load_dir, tag)
@@ -224,11 +224,11 @@ def saved_options(folder: Any, tag: Any) -> dict[str, Any] | None:
     The result is empty if they were not recorded. It is rank 0's, because other hosts may lack the first replica.
     """
     found = None
-    with told_to_all():
+    with raise_on_all_ranks():
         if dist.get_rank() == 0 and (tag := tag_of(folder, tag)) is not None:
             for path in parts_in(Path(folder), tag)[:1]:
                 found = json.loads(load_part(path).get("options", "{}"))
-    return cast("dict[str, Any] | None", said_by_all(found)[0])
+    return cast("dict[str, Any] | None", all_gather_object(found)[0])
 
 
 def described(tag: str | None) -> str:

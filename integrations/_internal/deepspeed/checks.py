@@ -67,7 +67,7 @@ def group_size(config: DecentConfig) -> int | None:
 
 
 @contextmanager
-def told_to_all() -> Iterator[dict[str, str]]:
+def raise_on_all_ranks() -> Iterator[dict[str, str]]:
     """Raise on every rank if the block fails on any rank or the fingerprints differ between ranks.
 
     Before `torch.distributed` is initialized, errors are only raised locally.
@@ -86,7 +86,7 @@ def told_to_all() -> Iterator[dict[str, str]]:
         transport.close()
 
 
-def said_by_all(item: object) -> list[object]:
+def all_gather_object(item: object) -> list[object]:
     """All-gather one object from every rank. Collective."""
     transport = connect(None, time_limit())
     try:

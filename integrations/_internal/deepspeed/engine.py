@@ -24,9 +24,14 @@ from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters
 from decent_opt.integrations._internal.deepspeed.extension import EngineExtension
-from decent_opt.integrations._internal.deepspeed.master_optimizer import Carrier
+from decent_opt.integrations._internal.deepspeed.master_optimizer import MasterWeightOptimizer
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
-from decent_opt.integrations._internal.deepspeed.private_api import before_update, scale_first, silence, unsilence
+from decent_opt.integrations._internal.deepspeed.private_api import (
+    before_update,
+    disable_grad_sync,
+    enable_grad_sync,
+    scale_first,
+)
 from decent_opt.monitoring import RoundRecord
 from decent_opt.state.initial_sync import broadcast_differing_
 from decent_opt.state.param_groups import DUE, ROUND
@@ -59,7 +64,7 @@ class DecentEngine(EngineExtension):
         super().__init__(engine, config)
         self.masters = masters
         self.warmup_steps = config.warmup_steps
-        self.carrier = Carrier(masters)
+        self.carrier = MasterWeightOptimizer(masters)
         with agreement(transport) as fingerprint:
             fingerprint.update(
                 {
@@ -145,9 +150,9 @@ class DecentEngine(EngineExtension):
         if self.rounds.alone or self.masters.shares:
             return
         if self.rounds.averages_gradients:
-            unsilence(self.engine)
+            enable_grad_sync(self.engine)
         else:
-            silence(self.engine)
+            disable_grad_sync(self.engine)
 
     def _record_all_reduce(self) -> None:
         """Record DeepSpeed's warm-up all-reduce, which sends all trainable gradients in its communication dtype."""
@@ -168,7 +173,7 @@ class DecentEngine(EngineExtension):
         """Restore decent-opt's state after DeepSpeed has loaded a checkpoint.
 
         Args:
-            state_dict: the saved state of the `Carrier`, or None if the checkpoint has none.
+            state_dict: the saved state of the `MasterWeightOptimizer`, or None if the checkpoint has none.
         """
         self.carrier.load_state_dict(state_dict)
         self.rounds.enter_loaded()

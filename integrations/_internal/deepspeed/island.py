@@ -14,9 +14,9 @@ from decent_opt import islands
 from decent_opt.communication import LoopbackTransport
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.checks import check_settings, stage_of, told_to_all
+from decent_opt.integrations._internal.deepspeed.checks import check_settings, raise_on_all_ranks, stage_of
 from decent_opt.integrations._internal.deepspeed.init import init_distributed
-from decent_opt.islands.meeting import check as check_island
+from decent_opt.islands.rendezvous import check as check_island
 from decent_opt.optim import Decentralized
 
 
@@ -28,7 +28,7 @@ def initialize(given: dict[str, Any], settings: dict[str, Any], config: DecentCo
     """
     import deepspeed
 
-    with told_to_all():
+    with raise_on_all_ranks():
         _check(given, settings)
         check_settings(settings, given["model"], given["optimizer"], config)
         check_island(address, config, several=True)

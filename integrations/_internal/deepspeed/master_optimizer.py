@@ -20,7 +20,7 @@ _COPIED_HYPERPARAMETERS = ("lr", "betas")
 _DEEPSPEED_ADAMS = {"FusedAdam", "DeepSpeedCPUAdam"}
 
 
-class Carrier:
+class MasterWeightOptimizer:
     """Present the master weights to `Worker` as an optimizer, with a separate state that DeepSpeed never sees.
 
     Attributes:

@@ -17,7 +17,7 @@ from decent_opt.checkpoint.disk_full import say_not_saved
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
 from decent_opt.integrations._internal.deepspeed.checkpoint import described, load_part, parts_in, tag_of, write_latest
-from decent_opt.integrations._internal.deepspeed.checks import said_by_all, told_to_all
+from decent_opt.integrations._internal.deepspeed.checks import all_gather_object, raise_on_all_ranks
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing, written_by
 from decent_opt.state.initial_sync import differing
 
@@ -58,8 +58,8 @@ class PlainCheckpoints:
         deferred = save_latest and engine.checkpoint_engine.is_decoupled()
         with written_by(engine, writes, folder) as disk_full_errors:
             self._save(os.fspath(folder), tag, client_state or {}, deferred, exclude_frozen_parameters)
-        saved = not any(said_by_all(bool(disk_full_errors)))
-        with told_to_all():  # no rank may return before `latest` is written
+        saved = not any(all_gather_object(bool(disk_full_errors)))
+        with raise_on_all_ranks():  # no rank may return before `latest` is written
             if not saved and rank == min(sharing):
                 shutil.rmtree(folder / tag, ignore_errors=True)
                 say_not_saved(folder / tag)
@@ -87,7 +87,7 @@ class PlainCheckpoints:
                 from replicas that differ.
         """
         load_optimizer_states &= not load_module_only  # otherwise ZeRO 3 silently loads no parameters
-        with told_to_all() as fingerprint:
+        with raise_on_all_ranks() as fingerprint:
             if not self.decent.engine.load_universal_checkpoint():  # whose tag DeepSpeed reads from another file
                 tag = tag_of(load_dir, tag)
             fingerprint["tag of the checkpoint"] = described(tag)
@@ -111,7 +111,7 @@ class PlainCheckpoints:
         self.decent.masters.clean()
         with self.decent.counterparts() as transport:
             names = differing(transport, self.decent.master_weights())
-        if any(said_by_all(bool(names))):
+        if any(all_gather_object(bool(names))):
             raise Disagreement(
                 f"The checkpoint in {os.fspath(load_dir)!r} must be the same on all hosts, got different weights. "
                 "Copy one host's checkpoint to the others."

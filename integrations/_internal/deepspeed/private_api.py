@@ -104,7 +104,7 @@ def settings_of(config: Any, args: Any = None) -> dict[str, Any] | None:
     return settings
 
 
-def silence(engine: Any) -> None:
+def disable_grad_sync(engine: Any) -> None:
     """Disable all communication in the step of a stage 0 engine."""
     engine.enable_backward_allreduce = False
     # DeepSpeed's own clipping all-reduces the gradient norm at every step.
@@ -120,7 +120,7 @@ def silence(engine: Any) -> None:
         checker.check_using_norm = partial(type(checker).check_using_norm, checker, reduce_overflow=False)
 
 
-def unsilence(engine: Any) -> None:
+def enable_grad_sync(engine: Any) -> None:
     """Restore DeepSpeed's gradient all-reduce and its clipping of the mean gradient in a stage 0 engine."""
     engine.enable_backward_allreduce = True
     engine.__dict__.pop("clip_fp32_gradients", None)

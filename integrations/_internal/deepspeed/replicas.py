@@ -18,7 +18,7 @@ from torch import Tensor
 from decent_opt.checkpoint.disk_full import is_full
 from decent_opt.checkpoint.sharing import stop_marking, who_sees
 from decent_opt.communication import connect, time_limit
-from decent_opt.integrations._internal.deepspeed.checks import told_to_all
+from decent_opt.integrations._internal.deepspeed.checks import raise_on_all_ranks
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.worker.averaging import averaged
 
@@ -75,7 +75,7 @@ def is_first_here(decent: DecentEngine, folder: Path) -> bool:
 
 def ranks_sharing(folder: Path) -> tuple[int, ...]:
     """Create `folder` and return the ranks whose files this rank sees in it. Collective."""
-    with told_to_all():
+    with raise_on_all_ranks():
         folder.mkdir(parents=True, exist_ok=True)
     transport = connect(None, time_limit())
     try:

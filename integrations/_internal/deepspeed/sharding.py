@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from decent_opt.errors import ConfigError, Disagreement
-from decent_opt.integrations._internal.deepspeed.checks import said_by_all, told_to_all
+from decent_opt.integrations._internal.deepspeed.checks import all_gather_object, raise_on_all_ranks
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.integrations._internal.deepspeed.private_api import partition_again
 
@@ -41,8 +41,8 @@ def reshard(model: nn.Module, groups: ShardGroups, settings: dict[str, Any]) -> 
 def check_same_slices(engine: Any) -> None:
     """Raise on every rank unless the ranks in each `inter_node` group hold the same slices of the model. Collective."""
     groups: ShardGroups = engine.mpu
-    layouts = said_by_all(_layout(engine))
-    with told_to_all():
+    layouts = all_gather_object(_layout(engine))
+    with raise_on_all_ranks():
         for name, parameter in _misplaced(engine.module, groups).items():
             raise ConfigError(
                 f"Parameters must be sharded over their shard group, ranks {_ranks(groups.intra_node)}, got {name} "

@@ -76,7 +76,7 @@ class AveragedView:
         """Whether all replicas were permanently replaced by their average at the current step."""
         return self._synchronized_at == self._step()
 
-    def meet(self, consensus_: Callable[[], None]) -> None:
+    def average_replicas(self, consensus_: Callable[[], None]) -> None:
         """Permanently replace all replicas with their average by calling `consensus_`, at most once per step."""
         if not self.are_equal:
             self._exit_average()

@@ -20,7 +20,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 
 from decent_opt._private_api import FSDP
 from decent_opt.config import Source
-from decent_opt.integrations._internal.deepspeed.checks import said_by_all
+from decent_opt.integrations._internal.deepspeed.checks import all_gather_object
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, hosts, is_sharded, shard_groups
 from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
@@ -89,7 +89,7 @@ def _prepare_model(prepare: Callable[..., nn.Module], accelerator: Any, model: n
     all_hosts = hosts()
     rank = dist.get_rank()
     is_first = any(ranks[0] == rank for ranks in all_hosts)
-    if any(said_by_all(is_first and any(p.is_meta for p in model.parameters()))):
+    if any(all_gather_object(is_first and any(p.is_meta for p in model.parameters()))):
         return prepare(accelerator, model)  # The script has loaded the weights on one host only.
     groups = [dist.new_group(ranks) for ranks in all_hosts]
     group = next(group for group, ranks in zip(groups, all_hosts, strict=True) if rank in ranks)

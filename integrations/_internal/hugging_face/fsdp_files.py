@@ -33,7 +33,7 @@ from torch.optim import Optimizer
 
 from decent_opt._private_api import FSDP_FILES
 from decent_opt.checkpoint.unpickling import RestrictedReader
-from decent_opt.integrations._internal.deepspeed.checks import said_by_all
+from decent_opt.integrations._internal.deepspeed.checks import all_gather_object
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
@@ -142,7 +142,7 @@ def _save_shards(save: Callable[[], None], accelerator: Accelerator, folder: Pat
     sharing = set(ranks_sharing(folder))
     mesh = accelerator.torch_device_mesh
     group = mesh.get_group(SHARD)
-    groups_see_one_folder = all(said_by_all(sharing >= set(dist.get_process_group_ranks(group))))
+    groups_see_one_folder = all(all_gather_object(sharing >= set(dist.get_process_group_ranks(group))))
     if len(sharing) == dist.get_world_size() or not groups_see_one_folder:
         save()
     elif dist.get_rank() == min(sharing & set(dist.get_process_group_ranks(mesh.get_group(REPLICATE)))):
@@ -153,7 +153,7 @@ def _save_shards(save: Callable[[], None], accelerator: Accelerator, folder: Pat
 def _read(accelerator: Accelerator, file: Path) -> Any:
     """Map a file into memory, which the ranks of a host then share. Return None if any rank lacks the file."""
     accelerator.wait_for_everyone()  # It may have been saved a moment ago.
-    if not all(said_by_all(file.is_file())):
+    if not all(all_gather_object(file.is_file())):
         return None
     return torch.load(file, map_location="cpu", mmap=True, weights_only=True)
 

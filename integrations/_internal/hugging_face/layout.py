@@ -7,7 +7,12 @@ from typing import TYPE_CHECKING, Any, cast
 from decent_opt.communication.hosts import ranks_by_name
 from decent_opt.communication.two_levels import host_name
 from decent_opt.config import DecentConfig, Source
-from decent_opt.integrations._internal.deepspeed.checks import group_size, said_by_all, stage_of, told_to_all
+from decent_opt.integrations._internal.deepspeed.checks import (
+    all_gather_object,
+    group_size,
+    raise_on_all_ranks,
+    stage_of,
+)
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK
 from decent_opt.integrations._internal.shard_ranks import shard_ranks
 
@@ -48,11 +53,11 @@ def shard_groups(accelerator: Accelerator, source: Source) -> list[list[int]]:
     Raises:
         ConfigError, Disagreement: On every rank, if the ranks cannot be divided into such groups.
     """
-    with told_to_all():
+    with raise_on_all_ranks():
         size = group_size(load_options(source, accelerator.state.deepspeed_plugin))
     return shard_ranks(size)
 
 
 def hosts() -> list[list[int]]:
     """Return the ranks of each host. This is a collective call."""
-    return list(ranks_by_name(cast("list[str]", said_by_all(host_name()))).values())
+    return list(ranks_by_name(cast("list[str]", all_gather_object(host_name()))).values())

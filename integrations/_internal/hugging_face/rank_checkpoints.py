@@ -76,7 +76,7 @@ class OwnValues:
 
 
 @torch.no_grad()
-def meet(optimizer: Decentralized) -> None:
+def average_replicas(optimizer: Decentralized) -> None:
     """Permanently replace all replicas with their average. This is a collective call.
 
     With 1-bit sync, Adam's second moments are averaged too, so that a checkpoint stores them only once.

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from accelerate import Accelerator
 
 
-class NoRoom(Exception):
+class DiskFullError(Exception):
     """Raised on every rank when the disk of any rank is full."""
 
 
@@ -50,7 +50,7 @@ class Saving:
         try:
             with self.step():
                 yield
-        except NoRoom:
+        except DiskFullError:
             full = True
         finally:
             folder = self.folder
@@ -72,7 +72,7 @@ class Saving:
         full = False
         try:
             yield
-        except NoRoom:
+        except DiskFullError:
             raise
         except Exception as error:
             if not is_full(error, self.folder):
@@ -80,7 +80,7 @@ class Saving:
             full = True
         self._wait()
         if on_any_rank(self._transports(), full):
-            raise NoRoom
+            raise DiskFullError
 
 
 def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable[[Path], object]) -> Callable[..., Any]:
@@ -98,7 +98,7 @@ def give_up_together(accelerator: Accelerator, saving: Saving, discard: Callable
 
 
 def raising_if_not_saved(engine: Any) -> AbstractContextManager[None]:
-    """Return a context in which a DeepSpeed engine with decent-opt raises `NoRoom` on all ranks if a disk is full.
+    """Return a context in which a DeepSpeed engine of ours raises `DiskFullError` on all ranks if a disk is full.
 
     Otherwise its `save_checkpoint` returns False, which the Trainer would ignore before deleting earlier checkpoints.
     """
@@ -109,7 +109,7 @@ def raising_if_not_saved(engine: Any) -> AbstractContextManager[None]:
     @wraps(save)  # The Trainer inspects the signature.
     def save_checkpoint(*args: Any, **kwargs: Any) -> None:
         if save(*args, **kwargs) is False:
-            raise NoRoom
+            raise DiskFullError
 
     return replaced(engine, save_checkpoint=save_checkpoint)
 

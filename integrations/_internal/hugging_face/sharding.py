@@ -19,11 +19,11 @@ from torch import nn
 
 from decent_opt._private_api import ACCELERATE_DEEPSPEED, ACCELERATE_FSDP
 from decent_opt.config import DecentConfig, Source
-from decent_opt.integrations._internal.autopatch.after_import import after_import
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
 from decent_opt.integrations._internal.hugging_face.layout import is_sharded, load_options
 from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, allreduce_config
 from decent_opt.integrations._internal.hugging_face.patching import replaced
+from decent_opt.integrations._internal.launcher.after_import import after_import
 
 if TYPE_CHECKING:
     from accelerate import Accelerator

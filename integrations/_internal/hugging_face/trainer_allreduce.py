@@ -16,7 +16,7 @@ from decent_opt.integrations._internal.hugging_face.allreduce import attach_allr
 from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics
 from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE, restore_metrics, write_run_file
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation
-from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
+from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
 from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.islands import refuse_to_meet
 from decent_opt.monitoring.estimate import RESUMED
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from transformers import Trainer
 
 
-class AllReduceSide(TrainerSide):
+class AllReduceHooks(TrainerHooks):
     """Register the quantized all-reduce on the Trainer's model or DeepSpeed engine, and log its metrics.
 
     Attributes:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from transformers import Trainer
 
 
-class TrainerSide:
+class TrainerHooks:
     """The hooks of a training method in a Trainer, and the state that all methods have.
 
     Attributes:

@@ -1,4 +1,4 @@
-"""Choose the `TrainerSide` of a Trainer: when it is constructed, and again when the checkpoint to resume is known."""
+"""Choose the `TrainerHooks` of a Trainer: when it is constructed, and again when the checkpoint to resume is known."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, agree_on_config, allreduce_config
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
-from decent_opt.integrations._internal.hugging_face.trainer_allreduce import AllReduceSide
-from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
-from decent_opt.integrations._internal.hugging_face.trainer_state import LocalStepsSide
+from decent_opt.integrations._internal.hugging_face.trainer_allreduce import AllReduceHooks
+from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
+from decent_opt.integrations._internal.hugging_face.trainer_state import LocalStepsHooks
 
 
 def choose_for_new_run(trainer: Any) -> None:
@@ -28,14 +28,16 @@ def choose_for_training(trainer: Any, checkpoint: str | None) -> None:
         ConfigError, Disagreement: On every rank, if the checkpoint cannot be resumed with these options or by this
             Trainer, or if the ranks chose different methods.
     """
-    side: TrainerSide = trainer.decent
+    side: TrainerHooks = trainer.decent
     timeout = trainer.args.ddp_timeout
     saved = None if checkpoint is None else saved_method(checkpoint, timeout)
-    default = ALLREDUCE if isinstance(side, AllReduceSide) else None
+    default = ALLREDUCE if isinstance(side, AllReduceHooks) else None
     config = agree_on_config(trainer.accelerator, side.config, _optimizer_of(trainer), default, saved, timeout)
     if not side.connected:
         _install(trainer, config)
-    elif isinstance(side, AllReduceSide) and saved is not None and (config is None or config.bits != side.options.bits):
+    elif (
+        isinstance(side, AllReduceHooks) and saved is not None and (config is None or config.bits != side.options.bits)
+    ):
         raise ConfigError(
             "resume_from_checkpoint must be a checkpoint of the method that this Trainer has already trained with, "
             f'algorithm="allreduce" and bits={side.options.bits}, got {checkpoint!r}. Resume it with a new Trainer.'
@@ -44,16 +46,16 @@ def choose_for_training(trainer: Any, checkpoint: str | None) -> None:
 
 def _install(trainer: Any, config: DecentConfig | None) -> None:
     """Set `trainer.decent` to the all-reduce with `config`, or to the methods with local steps if that is None."""
-    previous: TrainerSide = trainer.decent
+    previous: TrainerHooks = trainer.decent
     if config is None:
-        if isinstance(previous, LocalStepsSide):
+        if isinstance(previous, LocalStepsHooks):
             return
-        side: TrainerSide = LocalStepsSide(trainer, previous.config)
-    elif isinstance(previous, AllReduceSide):
+        side: TrainerHooks = LocalStepsHooks(trainer, previous.config)
+    elif isinstance(previous, AllReduceHooks):
         previous.options = config
         return
     else:
-        side = AllReduceSide(trainer, previous.config, config)
+        side = AllReduceHooks(trainer, previous.config, config)
     side.install()
     trainer.decent = side
 

@@ -28,14 +28,14 @@ from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mea
 from decent_opt.integrations._internal.hugging_face.final_sync import take_last_changes
 from decent_opt.integrations._internal.hugging_face.fsdp_files import write_empty_optimizer
 from decent_opt.integrations._internal.hugging_face.patching import replaced
-from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, meet
+from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, average_replicas
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation, shown_as, without_tensors
 from decent_opt.integrations._internal.hugging_face.token_average import (
     settle_token_average,
     settle_token_average_early,
 )
-from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerSide
+from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
 from decent_opt.integrations._internal.hugging_face.workers import Workers, on_any_rank
 from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.integrations.ddp import decentralize
@@ -52,7 +52,7 @@ LOOKS = ("evaluate", "predict", "evaluation_loop", "prediction_loop", "save_mode
 """Trainer methods that read the model. Subclasses override some of them and call others directly."""
 
 
-class LocalStepsSide(TrainerSide):
+class LocalStepsHooks(TrainerHooks):
     """Connect a Trainer to this worker's decentralized optimizer or DeepSpeed engine."""
 
     def __init__(self, trainer: Trainer, config: Source) -> None:
@@ -96,7 +96,7 @@ class LocalStepsSide(TrainerSide):
     def _with_sync_before(self, save: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(save)
         def call(*args: Any, **kwargs: Any) -> Any:
-            self.meet()
+            self.average_replicas()
             return save(*args, **kwargs)
 
         return call
@@ -195,17 +195,17 @@ class LocalStepsSide(TrainerSide):
         """Return one averaged context for evaluation, saving, and the callbacks that are notified of them."""
         control = self.trainer.control
         if control.should_save:
-            self.meet()
+            self.average_replicas()
         return self.average() if control.should_evaluate or control.should_save else nullcontext()
 
     def average(self) -> AbstractContextManager[None]:
         """Return a context that holds the averaged model during training and restores the local model on exit."""
         return nullcontext() if self._view is None else self._view.average()
 
-    def meet(self) -> None:
+    def average_replicas(self) -> None:
         """Replace the replicas with their average before an exact checkpoint, so that it stores the model once."""
         if self._view is not None and self.saves_parts and self.exact:
-            self._view.meet(lambda: meet(self.mixing))
+            self._view.average_replicas(lambda: average_replicas(self.mixing))
 
     def own(self) -> AbstractContextManager[None]:
         """Return a context that restores the local model inside an `average` context."""

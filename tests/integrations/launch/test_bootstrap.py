@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from decent_opt.integrations._internal.autopatch.activity import MARKER
-from decent_opt.integrations._internal.autopatch.process_group import BOOTSTRAP
+from decent_opt.integrations._internal.launcher.activity import MARKER
+from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
 
-ENVIRONMENT = "decent_opt/integrations/_internal/launch/environment.py"
+ENVIRONMENT = "decent_opt/integrations/_internal/launcher/environment.py"
 STAND_INS = {
     "torch/__init__.py": "import torch.nn\nprint('torch')",
     "torch/nn.py": "",

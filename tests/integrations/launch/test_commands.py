@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from decent_opt import Disagreement
 from decent_opt.cli import app
-from decent_opt.integrations._internal.autopatch import process_group
+from decent_opt.integrations._internal.launcher import process_group
 from decent_opt.run import read_arguments
 
 ROOT = Path(__file__).parents[3]

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from decent_opt.integrations._internal.launch import supervisor
+from decent_opt.integrations._internal.launcher import supervisor
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from decent_opt.integrations._internal.autopatch.loops import _has_gradient
+from decent_opt.integrations._internal.launcher.loops import _has_gradient
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ import torch.distributed as dist
 
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import has_exchange_options
-from decent_opt.integrations._internal.autopatch.activity import record_active
-from decent_opt.integrations._internal.autopatch.options import launcher_options
+from decent_opt.integrations._internal.launcher.activity import record_active
+from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring import report
 
 replaced: list[str] = []  # Descriptions of what the patches have taken over in this process.

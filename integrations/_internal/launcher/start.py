@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import NoReturn
 
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.autopatch.activity import MARKER, create_marker
-from decent_opt.integrations._internal.launch import supervisor
-from decent_opt.integrations._internal.launch.environment import activate, export_bootstrap, export_options
+from decent_opt.integrations._internal.launcher import supervisor
+from decent_opt.integrations._internal.launcher.activity import MARKER, create_marker
+from decent_opt.integrations._internal.launcher.environment import activate, export_bootstrap, export_options
 
 
 def run_command(config: str | None, command: Sequence[str]) -> NoReturn:

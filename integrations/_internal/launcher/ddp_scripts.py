@@ -26,9 +26,9 @@ from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.autopatch.messages import print_rank0, tell_replaced
-from decent_opt.integrations._internal.autopatch.options import launcher_options, uses_allreduce
-from decent_opt.integrations._internal.ddp.no_sync import is_silenced
+from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
+from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced
+from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
@@ -44,7 +44,7 @@ trainer_accelerators: WeakSet[Any] = WeakSet()  # Whatever these prepare belongs
 _in_integration = ContextVar("in_integration", default=False)
 
 
-def watch_ddp() -> None:
+def patch_ddp() -> None:
     """Patch DistributedDataParallel so that it averages gradients with the quantized all-reduce."""
     ddp: Any = DistributedDataParallel
     original_init = ddp.__init__
@@ -162,7 +162,7 @@ def _register_hook(model: DistributedDataParallel) -> None:
         return
     hooks = [hook for hook, _ in model._comm_hooks]
     has_own_hook = any(getattr(hook, "__module__", "").startswith("decent_opt.") for hook in hooks)
-    if has_own_hook or is_silenced(model) or any(trains(optimizer, model) for optimizer in _own_optimizers):
+    if has_own_hook or is_grad_sync_disabled(model) or any(trains(optimizer, model) for optimizer in _own_optimizers):
         state.close()
         return
     refuse_to_meet("an unmodified loop")

@@ -11,7 +11,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-_MARKER = "PYTHON_DECENT_OPT_MARKER"  # See autopatch/activity.py.
+_MARKER = "PYTHON_DECENT_OPT_MARKER"  # See launcher/activity.py.
 _RANK_VARIABLES = ("LOCAL_RANK", "SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
 
 # These programs import torch, but only start the processes that train.
@@ -65,7 +65,7 @@ class _Finder:
 
 def _activate() -> None:
     try:
-        from decent_opt.integrations._internal.launch.environment import activate
+        from decent_opt.integrations._internal.launcher.environment import activate
     except ImportError as error:
         if _is_rank():
             sys.stderr.write(f"decent-opt: not active in {sys.executable}, which cannot import it: {error}\n")

@@ -22,8 +22,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from decent_opt._compile import untraced
-from decent_opt.integrations._internal.autopatch.after_import import after_import
-from decent_opt.integrations._internal.autopatch.rendezvous import Point, Rendezvous
+from decent_opt.integrations._internal.launcher.after_import import after_import
+from decent_opt.integrations._internal.launcher.rendezvous import Point, Rendezvous
 from decent_opt.state.param_groups import STEP, WARMUP
 from decent_opt.worker.worker import Worker
 
@@ -86,8 +86,8 @@ class _Script:
 script = _Script()
 
 
-def will_meet(mixing: Any) -> None:
-    """Register an optimizer or engine whose replicas `meet` should average. This is a collective call.
+def register_for_averaging(mixing: Any) -> None:
+    """Register an optimizer or engine whose replicas `average_replicas` should average. This is a collective call.
 
     Args:
         mixing: An optimizer with `consensus_`, or a DeepSpeed engine.
@@ -113,7 +113,7 @@ def will_meet(mixing: Any) -> None:
     rounds.before_step = count_step  # type: ignore[method-assign]
 
 
-def meet_before(model: nn.Module, rounds: Worker, *methods: str) -> None:
+def average_before(model: nn.Module, rounds: Worker, *methods: str) -> None:
     """Average the replicas when all ranks call one of these methods of a model: "eval" or "state_dict"."""
     if script.rendezvous is None:
         return
@@ -133,7 +133,7 @@ def registered() -> list[Worker]:
     return [_rounds(mixing) for mixing in script.averaged_at]
 
 
-def meet() -> None:
+def average_replicas() -> None:
     """Average the replicas of each registered model that has been stepped since it was last averaged.
 
     Raises:
@@ -144,10 +144,10 @@ def meet() -> None:
     _average()
 
 
-def watch_meetings() -> None:
+def patch_averaging_points() -> None:
     """Patch distributed data loaders, `dist.barrier` and the methods that read a model to average the replicas."""
     DataLoader.__iter__ = _average_if_distributed(DataLoader.__iter__)  # type: ignore[method-assign]
-    after_import("accelerate.data_loader", _watch_accelerate)
+    after_import("accelerate.data_loader", _patch_accelerate)
     barrier = dist.barrier
     train = nn.Module.train
     state_dict = nn.Module.state_dict
@@ -155,7 +155,7 @@ def watch_meetings() -> None:
     @functools.wraps(barrier)
     def average_at_barrier(group: dist.ProcessGroup | None = None, *args: Any, **kwargs: Any) -> Any:
         if group is None or group is dist.group.WORLD:
-            meet()
+            average_replicas()
         return barrier(group, *args, **kwargs)
 
     @functools.wraps(train)
@@ -218,7 +218,7 @@ def _before_read(model: nn.Module, method: str) -> None:
             _meet_if_all_arrive()
 
 
-def _watch_accelerate(module: Any) -> None:
+def _patch_accelerate(module: Any) -> None:
     loader = module.DataLoaderShard
     loader.__iter__ = _average_before_and_after(loader.__iter__)
 
@@ -244,7 +244,7 @@ def _average_before_and_after(iterate: Callable[[Any], Any]) -> Callable[[Any], 
             yield batch
         # An epoch has a batch for each step. A loader that one rank samples from now and then has fewer.
         if any(0 < rounds.group[STEP] - before.get(id(rounds), 0) <= batches for rounds in registered()):
-            meet()
+            average_replicas()
         else:
             _meet_if_all_arrive()
 

@@ -15,21 +15,21 @@ import torch.distributed as dist
 
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import deepspeed as integration
-from decent_opt.integrations._internal.autopatch.activity import record_active
-from decent_opt.integrations._internal.autopatch.after_import import after_import
-from decent_opt.integrations._internal.autopatch.averaging import meet, will_meet
-from decent_opt.integrations._internal.autopatch.loops import watch_local_steps
-from decent_opt.integrations._internal.autopatch.messages import tell_replaced
-from decent_opt.integrations._internal.autopatch.options import launcher_options
-from decent_opt.integrations._internal.autopatch.sharded_scripts import called_by_integration, tell_one_shard_group
 from decent_opt.integrations._internal.deepspeed.by_host import initialize_by_host, settings_in, shard_by_host
 from decent_opt.integrations._internal.deepspeed.checkpoint import saved_options
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
+from decent_opt.integrations._internal.launcher.activity import record_active
+from decent_opt.integrations._internal.launcher.after_import import after_import
+from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
+from decent_opt.integrations._internal.launcher.loops import patch_local_steps
+from decent_opt.integrations._internal.launcher.messages import tell_replaced
+from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.sharded_scripts import called_by_integration, tell_one_shard_group
 
 _options: Callable[[], DecentConfig] = DecentConfig
 
 
-def watch_deepspeed(options: Callable[[], DecentConfig]) -> None:
+def patch_deepspeed(options: Callable[[], DecentConfig]) -> None:
     """Patch `deepspeed.initialize` and `zero.Init` as soon as DeepSpeed is imported. Idempotent.
 
     Args:
@@ -86,19 +86,19 @@ def _attach(engine: Any, config: DecentConfig) -> None:
         tell_replaced(f"{name} with {what}", dist.get_world_size(), [], config)
     if config.algorithm == "allreduce":
         return
-    watch_local_steps()
-    will_meet(engine)
+    patch_local_steps()
+    register_for_averaging(engine)
     save = engine.save_checkpoint
     load = engine.load_checkpoint
 
     def save_checkpoint(*args: Any, **kwargs: Any) -> Any:
-        meet()  # Otherwise DeepSpeed's barriers would average the replicas halfway through saving.
+        average_replicas()  # Otherwise DeepSpeed's barriers would average the replicas halfway through saving.
         return save(*args, **kwargs)
 
     def load_checkpoint(*args: Any, **kwargs: Any) -> Any:
-        meet()
+        average_replicas()
         result = load(*args, **kwargs)
-        will_meet(engine)
+        register_for_averaging(engine)
         return result
 
     engine.save_checkpoint = save_checkpoint

@@ -21,10 +21,15 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.autopatch.activity import is_active
-from decent_opt.integrations._internal.autopatch.advice import engines, lines_to_add
-from decent_opt.integrations._internal.autopatch.averaging import meet_before, watch_meetings, will_meet
-from decent_opt.integrations._internal.autopatch.ddp_scripts import (
+from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
+from decent_opt.integrations._internal.launcher.activity import is_active
+from decent_opt.integrations._internal.launcher.advice import engines, lines_to_add
+from decent_opt.integrations._internal.launcher.averaging import (
+    average_before,
+    patch_averaging_points,
+    register_for_averaging,
+)
+from decent_opt.integrations._internal.launcher.ddp_scripts import (
     has_allreduce,
     is_in_integration,
     leave_to_local_steps,
@@ -32,11 +37,10 @@ from decent_opt.integrations._internal.autopatch.ddp_scripts import (
     trainer_accelerators,
     trains,
 )
-from decent_opt.integrations._internal.autopatch.messages import print_rank0, tell_replaced, workers
-from decent_opt.integrations._internal.autopatch.options import uses_allreduce
-from decent_opt.integrations._internal.autopatch.scalars import watch_scalars, with_shared_norm
-from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
-from decent_opt.integrations.ddp import GossipState, gossip_hook, silence
+from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, workers
+from decent_opt.integrations._internal.launcher.options import uses_allreduce
+from decent_opt.integrations._internal.launcher.scalars import patch_scalars, with_shared_norm
+from decent_opt.integrations.ddp import GossipState, disable_grad_sync, gossip_hook
 from decent_opt.islands import refuse_to_meet
 from decent_opt.optim import Decentralized
 from decent_opt.state.sharding import needs_closure
@@ -48,7 +52,7 @@ _resumed: WeakSet[Optimizer] = WeakSet()  # Optimizers that have loaded the stat
 _in_first_step: WeakKeyDictionary[Optimizer, DistributedDataParallel] = WeakKeyDictionary()
 
 
-def watch_loops() -> None:
+def patch_loops() -> None:
     """Observe DDP models and optimizers, to find those that need local steps and those that are not supported."""
     original_init = DistributedDataParallel.__init__
     original_load = Optimizer.load_state_dict
@@ -66,7 +70,7 @@ def watch_loops() -> None:
         if takes_local_steps(self):  # A saved run resumes with the method that it was saved with.
             _resumed.add(self)
             leave_to_local_steps(self)
-            watch_local_steps()
+            patch_local_steps()
 
     DistributedDataParallel.__init__ = __init__  # type: ignore[method-assign]
     Optimizer.load_state_dict = load_state_dict  # type: ignore[method-assign]
@@ -75,7 +79,7 @@ def watch_loops() -> None:
 
 
 @functools.cache
-def watch_local_steps() -> None:
+def patch_local_steps() -> None:
     """Patch the functions that a script uses as if all replicas were identical."""
     original = torch.nn.utils.clip_grad_norm_
     clip = with_shared_norm(_clip_for_mean(original))
@@ -83,8 +87,8 @@ def watch_local_steps() -> None:
     for name, module in list(sys.modules.items()):
         if getattr(module, "__dict__", {}).get("clip_grad_norm_") is original and not name.startswith("decent_opt."):
             vars(module)["clip_grad_norm_"] = clip
-    watch_meetings()
-    watch_scalars()
+    patch_averaging_points()
+    patch_scalars()
 
 
 def ddp_around(module: nn.Module) -> DistributedDataParallel | None:
@@ -92,7 +96,7 @@ def ddp_around(module: nn.Module) -> DistributedDataParallel | None:
     return next((model for model in _models if model.module is module), None)
 
 
-class InPlace(GossipState):
+class LauncherGossipState(GossipState):
     """A `GossipState` that works with any DDP model.
 
     After the warm-up, DDP's synchronization is disabled, so it no longer all-reduces the map of used parameters. With
@@ -126,10 +130,10 @@ class InPlace(GossipState):
             average_inside(self.model, self._hosts.intra_node)
         elif self.model.require_backward_grad_sync:
             # Keep DDP's reducer even though it costs memory: a loop that accumulates gradients may re-enable it.
-            # `silence` would free it if gradient_as_bucket_view were set.
+            # `disable_grad_sync` would free it if gradient_as_bucket_view were set.
             as_bucket_view = self.model.gradient_as_bucket_view
             self.model.gradient_as_bucket_view = False
-            silence(self.model)
+            disable_grad_sync(self.model)
             self.model.gradient_as_bucket_view = as_bucket_view
 
     def consensus_(self) -> None:
@@ -144,7 +148,7 @@ def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
     def clip_grad_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
         parameters = clip_grad.listed(parameters)
         for state in (state for model in _models for _, state in model._comm_hooks):
-            if isinstance(state, InPlace) and clip_grad.estimates_mean(state.rounds, parameters):
+            if isinstance(state, LauncherGossipState) and clip_grad.estimates_mean(state.rounds, parameters):
                 return clip_grad.clip_grad_norm_(state.rounds, parameters, max_norm, *args, **kwargs)
         return clip(parameters, max_norm, *args, **kwargs)
 
@@ -169,7 +173,9 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
     if model is None:
         _report_unserved(optimizer)
         return
-    has_own_hook = any(hook is gossip_hook and not isinstance(state, InPlace) for hook, state in model._comm_hooks)
+    has_own_hook = any(
+        hook is gossip_hook and not isinstance(state, LauncherGossipState) for hook, state in model._comm_hooks
+    )
     if not has_own_hook and not has_allreduce(model) and (optimizer in _resumed or not uses_allreduce()):
         _check(model, optimizer)
         _in_first_step[optimizer] = model
@@ -177,9 +183,9 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
 
 def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     if (model := _in_first_step.pop(optimizer, None)) is not None:
-        state = InPlace(optimizer, model)
-        will_meet(state)
-        meet_before(model.module, state.rounds, "eval", "state_dict")
+        state = LauncherGossipState(optimizer, model)
+        register_for_averaging(state)
+        average_before(model.module, state.rounds, "eval", "state_dict")
         names = f"{type(model.module).__name__} with {type(optimizer).__name__}"
         tell_replaced(names, workers(), [], DecentConfig.load())
 
@@ -224,7 +230,7 @@ def _check(model: DistributedDataParallel, optimizer: Optimizer) -> None:
             f"The optimizer must compute the loss once per step, got {type(optimizer).__name__}. "
             f"Add to the script:{lines_to_add(optimizer)}"
         )
-    if any(isinstance(state, InPlace) for _, state in model._comm_hooks):
+    if any(isinstance(state, LauncherGossipState) for _, state in model._comm_hooks):
         raise ConfigError(
             'A model must have one optimizer with local steps, got a second one. Use algorithm="allreduce", or add to '
             "the script:"

@@ -53,7 +53,7 @@ def is_active() -> bool:
     return _process.is_active
 
 
-def watch_own_use() -> None:
+def patch_own_use() -> None:
     """Count a script that calls decent_opt itself as active. Every optimizer, hook and engine creates a `Monitor`."""
     original_init = Monitor.__init__
 

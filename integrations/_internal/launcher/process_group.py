@@ -20,22 +20,22 @@ from torch.distributed import device_mesh, distributed_c10d
 from decent_opt._private_api import PROCESS_GROUPS
 from decent_opt.communication.distributed import time_limit
 from decent_opt.errors import Disagreement
-from decent_opt.integrations._internal.autopatch.activity import MARKER, report_as_first_rank
-from decent_opt.integrations._internal.autopatch.options import uses_allreduce
+from decent_opt.integrations._internal.launcher.activity import MARKER, report_as_first_rank
+from decent_opt.integrations._internal.launcher.options import uses_allreduce
 
-BOOTSTRAP = str(Path(__file__).parents[1] / "launch" / "bootstrap")  # The folder of our sitecustomize.
+BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
 PATIENCE = 30.0  # Seconds until missing ranks are reported.
 _ADVICE = "Put `decent-opt run --` in front of the command on every host, and install decent-opt on all of them."
 
 
-def watch_process_group() -> None:
+def patch_process_group() -> None:
     """Patch `init_process_group` wherever torch has bound it."""
     original = dist.init_process_group
 
     @functools.wraps(original)
     def init_process_group(*args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
-        if MARKER not in os.environ:  # The script has called `switch_on` itself.
+        if MARKER not in os.environ:  # The script has called `apply_patches` itself.
             return result
         if dist.get_rank() == 0:
             report_as_first_rank()

@@ -14,9 +14,9 @@ from pathlib import Path
 from decent_opt.compression import make_compressor, names
 from decent_opt.config import VARIABLE, DecentConfig
 from decent_opt.config.resolved import tell_if_unheard
-from decent_opt.integrations._internal.autopatch.install import switch_on
-from decent_opt.integrations._internal.autopatch.process_group import BOOTSTRAP
-from decent_opt.integrations._internal.autopatch.slurm import enter_variables
+from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
+from decent_opt.integrations._internal.launcher.slurm import enter_variables
 from decent_opt.topology.factory import check_names
 
 OPTIONS = "PYTHON_DECENT_OPT_OPTIONS"  # In base64, because launchers paste values into shell commands.
@@ -60,4 +60,4 @@ def activate() -> None:
         tell_if_unheard(text)
         os.environ[VARIABLE] = text
     enter_variables()
-    switch_on()
+    apply_patches()

@@ -8,12 +8,12 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-from decent_opt.integrations._internal.autopatch.accelerators import leave_to_trainer
-from decent_opt.integrations._internal.autopatch.after_import import after_import
-from decent_opt.integrations._internal.autopatch.options import DEFAULT_ALGORITHM
+from decent_opt.integrations._internal.launcher.accelerators import leave_to_trainer
+from decent_opt.integrations._internal.launcher.after_import import after_import
+from decent_opt.integrations._internal.launcher.options import DEFAULT_ALGORITHM
 
 
-def watch_trainers() -> None:
+def patch_trainers() -> None:
     """Patch transformers so that every new Trainer uses decent-opt."""
     after_import("transformers.trainer", _patch_trainer)
 
@@ -39,7 +39,7 @@ def _with_mixin(trainer: type) -> type:
     # Import lazily: these modules import transformers, which may still be initializing when the patch is applied.
     from transformers import TrainerCallback
 
-    from decent_opt.integrations._internal.autopatch.accelerate_prepare import announce
+    from decent_opt.integrations._internal.launcher.accelerate_prepare import announce
     from decent_opt.integrations.transformers import DecentTrainerMixin
 
     if issubclass(trainer, DecentTrainerMixin):

@@ -18,8 +18,8 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import LAUNCHER_LOCAL_STEPS
-from decent_opt.integrations._internal.autopatch.averaging import registered, script
-from decent_opt.integrations._internal.autopatch.rendezvous import Point, Rendezvous
+from decent_opt.integrations._internal.launcher.averaging import registered, script
+from decent_opt.integrations._internal.launcher.rendezvous import Point, Rendezvous
 from decent_opt.worker.clip_grad import listed
 
 QUERY_NORM = 1e6  # A call with at least this `max_norm` only measures the norm, which one rank may do alone.
@@ -27,7 +27,7 @@ QUERY_NORM = 1e6  # A call with at least this `max_norm` only measures the norm,
 _is_clipping = ContextVar("is_clipping", default=False)
 
 
-def watch_scalars() -> None:
+def patch_scalars() -> None:
     """Patch GradScaler and `ReduceLROnPlateau` to make the same decision on all ranks."""
     LAUNCHER_LOCAL_STEPS.check(GradScaler("cpu"))
     update = GradScaler.update

@@ -10,8 +10,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decent_opt._private_api import ACCELERATE, ACCELERATE_CPU
-from decent_opt.integrations._internal.autopatch.after_import import after_import
-from decent_opt.integrations._internal.autopatch.ddp_scripts import (
+from decent_opt.integrations._internal.launcher.after_import import after_import
+from decent_opt.integrations._internal.launcher.ddp_scripts import (
     in_integration,
     is_in_integration,
     trainer_accelerators,
@@ -20,7 +20,7 @@ from decent_opt.integrations._internal.autopatch.ddp_scripts import (
 from decent_opt.optim import Decentralized
 
 
-def watch_accelerators() -> None:
+def patch_accelerators() -> None:
     """Patch Accelerate so that each prepared model with an optimizer uses decent-opt."""
     after_import("accelerate.state", _connect_cpu_ranks)
     after_import("accelerate.accelerator", _patch_accelerator)
@@ -61,7 +61,7 @@ def _patch_accelerator(module: Any) -> None:
 
     @functools.wraps(original_prepare)
     def prepare(self: Any, *objects: Any, device_placement: list[Any] | None = None) -> Any:
-        from decent_opt.integrations._internal.autopatch.accelerate_prepare import prepare_pairs
+        from decent_opt.integrations._internal.launcher.accelerate_prepare import prepare_pairs
 
         if self in trainer_accelerators or is_in_integration():
             with in_integration():
@@ -75,7 +75,7 @@ def _patch_accelerator(module: Any) -> None:
 
     @functools.wraps(original_load_state)
     def load_state(self: Any, *args: Any, **kwargs: Any) -> Any:
-        from decent_opt.integrations._internal.autopatch.accelerate_prepare import OtherMethod, switch_method
+        from decent_opt.integrations._internal.launcher.accelerate_prepare import OtherMethod, switch_method
 
         try:
             return original_load_state(self, *args, **kwargs)

@@ -23,11 +23,11 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from decent_opt._private_api import LAUNCHER_FSDP
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.autopatch.activity import record_active
-from decent_opt.integrations._internal.autopatch.after_import import after_import
-from decent_opt.integrations._internal.autopatch.messages import tell_replaced
-from decent_opt.integrations._internal.autopatch.sharded_scripts import called_by_integration, tell_one_shard_group
 from decent_opt.integrations._internal.deepspeed.checks import group_size
+from decent_opt.integrations._internal.launcher.activity import record_active
+from decent_opt.integrations._internal.launcher.after_import import after_import
+from decent_opt.integrations._internal.launcher.messages import tell_replaced
+from decent_opt.integrations._internal.launcher.sharded_scripts import called_by_integration, tell_one_shard_group
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 from decent_opt.integrations._internal.shard_ranks import shard_ranks
 from decent_opt.integrations._internal.timeouts import mesh_of_shard_groups
@@ -38,7 +38,7 @@ _options: Callable[[], DecentConfig] = DecentConfig
 _meshes: WeakKeyDictionary[Any, dict[tuple[str, int | None], DeviceMesh | None]] = WeakKeyDictionary()
 
 
-def watch_fsdp(options: Callable[[], DecentConfig]) -> None:
+def patch_fsdp(options: Callable[[], DecentConfig]) -> None:
     """Patch `fully_shard` as soon as it is imported. Idempotent.
 
     Args:

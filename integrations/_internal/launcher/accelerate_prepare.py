@@ -17,18 +17,18 @@ from torch.optim import Optimizer
 
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import accelerate
-from decent_opt.integrations._internal.autopatch.averaging import meet_before, script, will_meet
-from decent_opt.integrations._internal.autopatch.loops import ddp_around, watch_local_steps
-from decent_opt.integrations._internal.autopatch.messages import tell_replaced
-from decent_opt.integrations._internal.autopatch.options import DEFAULT_ALGORITHM
-from decent_opt.integrations._internal.autopatch.rendezvous import Point
-from decent_opt.integrations._internal.autopatch.scalars import with_shared_norm
-from decent_opt.integrations._internal.autopatch.sharded_scripts import tell_one_shard_group
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
 from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, is_sharded, load_options
 from decent_opt.integrations._internal.hugging_face.method import allreduce_config
 from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
+from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging, script
+from decent_opt.integrations._internal.launcher.loops import ddp_around, patch_local_steps
+from decent_opt.integrations._internal.launcher.messages import tell_replaced
+from decent_opt.integrations._internal.launcher.options import DEFAULT_ALGORITHM
+from decent_opt.integrations._internal.launcher.rendezvous import Point
+from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
+from decent_opt.integrations._internal.launcher.sharded_scripts import tell_one_shard_group
 
 Pair = tuple[nn.Module, Optimizer]
 
@@ -128,7 +128,7 @@ def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: Decent
 
 def _attach_local_steps(accelerator: Any, pairs: list[Pair], rest: list[Any]) -> dict[int, Any]:
     """Prepare each optimizer with its first model, and the other objects with the last optimizer."""
-    watch_local_steps()
+    patch_local_steps()
     ready: dict[int, Any] = {}
     for model, optimizer in pairs:
         if id(optimizer) in ready:
@@ -137,11 +137,11 @@ def _attach_local_steps(accelerator: Any, pairs: list[Pair], rest: list[Any]) ->
         ready |= _prepare(accelerator, [model, optimizer, *(rest if optimizer is pairs[-1][1] else ())], None)
         engine = ready[id(model)]
         if hasattr(engine, "decent"):
-            will_meet(engine)
+            register_for_averaging(engine)
         else:
             decentralized = accelerate.decentralized(ready[id(optimizer)])
-            will_meet(decentralized)
-            meet_before(model, decentralized.rounds, "eval")
+            register_for_averaging(decentralized)
+            average_before(model, decentralized.rounds, "eval")
             wrap_clipping(accelerator, with_shared_norm)
             _require_all_ranks_to_save(accelerator)
     return ready

@@ -1,1 +1,0 @@
-"""Framework patches that let `decent_opt.run` run unmodified training scripts."""

@@ -1,0 +1,64 @@
+"""Install the patches in this process and in the processes that it spawns."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import torch.multiprocessing
+
+from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding
+from decent_opt.integrations._internal.launcher.accelerators import patch_accelerators
+from decent_opt.integrations._internal.launcher.activity import patch_own_use
+from decent_opt.integrations._internal.launcher.ddp_scripts import patch_ddp
+from decent_opt.integrations._internal.launcher.deepspeed_scripts import patch_deepspeed
+from decent_opt.integrations._internal.launcher.fsdp_scripts import patch_fsdp
+from decent_opt.integrations._internal.launcher.loops import patch_local_steps, patch_loops
+from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
+from decent_opt.integrations._internal.launcher.process_group import patch_process_group
+from decent_opt.integrations._internal.launcher.trainers import patch_trainers
+
+
+def apply_patches() -> None:
+    """Make every Trainer, Accelerator and distributed model in this process use decent-opt. Idempotent."""
+    _install()
+    if not uses_allreduce():
+        patch_local_steps()
+
+
+@functools.cache
+def _install() -> None:
+    """Install the patches that all methods need. They read the options when they are used."""
+    patch_own_use()
+    patch_process_group()
+    patch_trainers()
+    patch_accelerators()
+    prepare_for_sharding(launcher_options)
+    patch_ddp()
+    patch_loops()
+    patch_fsdp(launcher_options)
+    patch_deepspeed(launcher_options)
+    _patch_spawn()
+
+
+def _patch_spawn() -> None:
+    """Activate decent-opt in spawned processes even if a script calls `apply_patches` itself, without the launcher."""
+    spawn = torch.multiprocessing.spawn
+
+    @functools.wraps(spawn)
+    def spawn_with_patches(fn: Callable[..., object], *args: Any, **kwargs: Any) -> Any:
+        return spawn(_WithPatches(fn), *args, **kwargs)
+
+    torch.multiprocessing.spawn = spawn_with_patches
+
+
+class _WithPatches:
+    """A picklable wrapper that calls `apply_patches` in a spawned process before running the script's function."""
+
+    def __init__(self, fn: Callable[..., object]) -> None:
+        self.fn = fn
+
+    def __call__(self, *args: Any) -> None:
+        apply_patches()
+        self.fn(*args)
