@@ -33,7 +33,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync
 from decent_opt.integrations._internal.ddp.quantized_option import register_quantized_hook
-from decent_opt.integrations._internal.timeouts import wait_as_long_as
+from decent_opt.integrations._internal.distributed import wait_as_long_as
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim import Decentralized
 from decent_opt.optim.decentralized import is_state_probe

@@ -29,13 +29,7 @@ from decent_opt.integrations._internal.deepspeed import island
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
 from decent_opt.integrations._internal.deepspeed.blocks import BlockGradients, check_blocks
 from decent_opt.integrations._internal.deepspeed.checkpoint import Checkpoints
-from decent_opt.integrations._internal.deepspeed.checks import (
-    check,
-    check_world,
-    group_size,
-    raise_on_all_ranks,
-    stage_of,
-)
+from decent_opt.integrations._internal.deepspeed.checks import check, check_world, stage_of
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences
@@ -43,8 +37,7 @@ from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_d
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import PlainCheckpoints
 from decent_opt.integrations._internal.deepspeed.private_api import check_engine, masters_of, settings_of
 from decent_opt.integrations._internal.deepspeed.sharding import check_same_slices, reshard
-from decent_opt.integrations._internal.shard_ranks import shard_ranks
-from decent_opt.integrations._internal.timeouts import wait_as_long_as
+from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks, shard_ranks, wait_as_long_as
 from decent_opt.islands import VARIABLE, refuse_to_meet
 
 __all__ = [

@@ -34,13 +34,13 @@ from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import agreement, connect
 from decent_opt.config import Source, resolve
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.distributed import wait_as_long_as
 from decent_opt.integrations._internal.fsdp.allreduce import quantize_all_reduce
 from decent_opt.integrations._internal.fsdp.full_model import WholeModel, free_gathered
 from decent_opt.integrations._internal.fsdp.groups import mesh_of, shard_groups
 from decent_opt.integrations._internal.fsdp.muon import orthogonalize_whole
 from decent_opt.integrations._internal.fsdp.shards import ShardedModel, check_parameters
 from decent_opt.integrations._internal.fsdp.slices import check_same_slices
-from decent_opt.integrations._internal.timeouts import wait_as_long_as
 from decent_opt.islands import VARIABLE, decentralize_shards
 from decent_opt.optim import Decentralized
 from decent_opt.optim.default_method import leaves_method_open

@@ -461,7 +461,7 @@ class Algorithm(ABC):
 
 def bytes_of_buckets(config: DecentConfig) -> int:
     """Return the maximum size of a bucket, in bytes."""
-    return int(config.bucket_mb * 1e6)
+    return max(int(config.bucket_mb * 1e6), 1)
 
 
 def exact_average_stats(sent: int, began: float) -> RoundStats:

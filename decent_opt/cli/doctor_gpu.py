@@ -27,6 +27,7 @@ from decent_opt._version import __version__
 from decent_opt.cli import doctor_checks
 from decent_opt.cli.doctor import installed_version
 from decent_opt.communication import Transport, connect
+from decent_opt.communication.hosts import find_hosts
 from decent_opt.errors import DecentError
 from decent_opt.native import gpu
 from decent_opt.testing import RankFailed
@@ -65,7 +66,7 @@ def report(device: torch.device) -> bool:
     with closing(connect(timeout=_PATIENCE)) as transport:
         hosts = set(map(str, transport.gather(socket.gethostname())))
         devices = list(map(str, transport.gather(_describe(device))))
-        _print(transport, _header(devices, len(hosts)))
+        _print(transport, _header(devices, len(find_hosts(transport))))
         for name, check in doctor_checks.all_checks():
             check_start = time.monotonic()
             passed, found = _of_all_ranks(transport, _attempt(check, device))

@@ -17,7 +17,7 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache
@@ -61,8 +61,8 @@ def host_groups(host_size: int | None = None) -> Hosts:
 
     Args:
         host_size: the number of consecutive ranks per host, as numbered by torchrun. If None, ranks are grouped by
-            host name, regardless of how the launcher numbered them. Rank 0 warns if all ranks have the same host name,
-            unless the launcher reports that they are on one machine.
+            host name and torchrun's node rank, regardless of how the launcher numbered them. Rank 0 warns if this
+            finds only one host, unless the launcher reports that all ranks are on one machine.
 
     Raises:
         ConfigError: if the hosts have different numbers of ranks.
@@ -70,9 +70,27 @@ def host_groups(host_size: int | None = None) -> Hosts:
     return groups_of(_named_hosts(dist.get_world_size()) if host_size is None else consecutive_ranks(host_size))
 
 
-def consecutive_ranks(host_size: int) -> list[list[int]]:
+def find_hosts(transport: Transport, host_size: int | str | None = None) -> list[list[int]]:
+    """Return the transport's ranks on each host. All its ranks must call this function with the same `host_size`.
+
+    Args:
+        host_size: the number of consecutive ranks per host. With "auto" or None, ranks are grouped by `host_name`, and
+            the hosts may have different numbers of ranks.
+    """
+    if host_size is None or isinstance(host_size, str):
+        return list(_detect_hosts(transport.gather).values())
+    return consecutive_ranks(host_size, transport.size)
+
+
+def host_name() -> str:
+    """Return a name that the ranks of one host share. Containers on two nodes may have the same hostname."""
+    node = os.environ.get("GROUP_RANK")
+    return socket.gethostname() if node is None else f"{socket.gethostname()} (node {node})"
+
+
+def consecutive_ranks(host_size: int, world: int | None = None) -> list[list[int]]:
     """Return the ranks of each host. Raises `ConfigError` unless `host_size` divides the world size."""
-    world = dist.get_world_size()
+    world = world or dist.get_world_size()
     if host_size < 1 or world % host_size:
         raise ConfigError(f"host_size must be a divisor of the {world} ranks, got {host_size}")
     return [list(range(first, first + host_size)) for first in range(0, world, host_size)]
@@ -164,16 +182,23 @@ class HostTransport:
         """Do nothing, since both underlying transports are owned by the caller."""
 
 
+def _detect_hosts(gather: Callable[[str], Sequence[Any]]) -> dict[str, list[int]]:
+    return ranks_by_name(gather(host_name()))
+
+
 def _named_hosts(world: int) -> list[list[int]]:
-    names = [""] * world
-    dist.all_gather_object(names, socket.gethostname())
-    hosts = ranks_by_name(names)
+    def gather(name: str) -> list[str]:
+        names = [""] * world
+        dist.all_gather_object(names, name)
+        return names
+
+    hosts = _detect_hosts(gather)
     if len({len(ranks) for ranks in hosts.values()}) > 1:
         counts = ", ".join(f"{len(ranks)} on {name}" for name, ranks in hosts.items())
         raise ConfigError(f"All hosts must have the same number of ranks, got {counts}")
     # torchrun sets LOCAL_WORLD_SIZE. If it equals the world size, the job is on one machine and needs no warning.
     if len(hosts) == 1 and world > 1 and dist.get_rank() == 0 and os.environ.get("LOCAL_WORLD_SIZE") != str(world):
-        _warn_of_one_host(names[0], world)
+        _warn_of_one_host(socket.gethostname(), world)
     return list(hosts.values())
 
 

@@ -11,9 +11,9 @@ from functools import partial
 import torch.distributed as dist
 
 from decent_opt.communication.distributed import DistributedTransport
+from decent_opt.communication.hosts import host_name
 from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.communication.transport import Transport
-from decent_opt.communication.two_levels import host_name
 from decent_opt.monitoring.report import Network
 
 _MIN_LATENCY = 1e-3  # seconds; waking threads takes about this long on any network

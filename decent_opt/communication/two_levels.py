@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import logging
-import os
-import socket
 from collections.abc import Callable, Mapping, Sequence
 from numbers import Integral, Real
-from typing import cast
 
 import torch.distributed as dist
 
 from decent_opt.communication.agreement import agreement
 from decent_opt.communication.connect import check_group, connect
 from decent_opt.communication.distributed import DistributedTransport, time_limit
-from decent_opt.communication.hosts import ranks_by_name
+from decent_opt.communication.hosts import find_hosts
 from decent_opt.communication.transport import Transport
 from decent_opt.errors import ConfigError
 
@@ -56,7 +53,7 @@ def connect_two_levels(
     if not isinstance(everyone, DistributedTransport):
         return everyone, None
 
-    hosts = _hosts(everyone, host_size)
+    hosts = find_hosts(everyone, host_size)
     if len(hosts) in (1, everyone.size):
         return everyone, None
     if len({len(ranks) for ranks in hosts}) > 1:
@@ -78,11 +75,6 @@ def connect_two_levels(
     return transports
 
 
-def host_name() -> str:
-    """Return a name that the ranks of one host share. Containers on two nodes may have the same hostname."""
-    return f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}"
-
-
 def _checked_host_size(host_size: object, ranks: int) -> str:
     if host_size is None or host_size == "auto":
         return "auto"
@@ -94,10 +86,3 @@ def _checked_host_size(host_size: object, ranks: int) -> str:
 def _check_timeout(timeout: object) -> None:
     if timeout is not None and not (isinstance(timeout, Real) and 0 < float(timeout) < 1e9):
         raise ConfigError(f"timeout must be None or a positive number of seconds, got {timeout!r}")
-
-
-def _hosts(everyone: Transport, host_size: int | str | None) -> list[list[int]]:
-    """Return the ranks of each host."""
-    if host_size is None or isinstance(host_size, str):
-        return list(ranks_by_name(cast("list[str]", everyone.gather(host_name()))).values())
-    return [list(range(first, first + host_size)) for first in range(0, everyone.size, host_size)]

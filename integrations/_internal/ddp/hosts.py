@@ -24,8 +24,7 @@ from decent_opt.checkpoint.collect import to_all
 from decent_opt.checkpoint.layout import bare
 from decent_opt.communication import Hosts, Transport, agreement
 from decent_opt.communication.distributed import time_limit
-from decent_opt.communication.hosts import consecutive_ranks, groups_of, ranks_by_name
-from decent_opt.communication.two_levels import host_name
+from decent_opt.communication.hosts import find_hosts, groups_of
 from decent_opt.errors import ConfigError
 from decent_opt.state.checksums import checksums
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
@@ -167,11 +166,12 @@ def _suggest(ranks: int) -> None:
     )
 
 
-def _survey(world: Transport, model: nn.Module, base: Optimizer, size: object) -> tuple[list[list[int]], str | None]:
+def _survey(
+    world: Transport, model: nn.Module, base: Optimizer, size: int | str | None
+) -> tuple[list[list[int]], str | None]:
     """Return the ranks of each host, and any rank's reason why hosts cannot act as workers, or None."""
-    name = host_name()
-    names, obstacles = zip(*cast("list[Any]", world.gather((name, _obstacle(model, base)))), strict=True)
-    hosts = consecutive_ranks(size) if isinstance(size, int) else list(ranks_by_name(names).values())
+    hosts = find_hosts(world, size)
+    obstacles = cast("list[str | None]", world.gather(_obstacle(model, base)))
     if len(hosts) == 1:
         return hosts, "all ranks would form a single worker"
     counts = [len(ranks) for ranks in hosts]

@@ -17,16 +17,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Transport, time_limit
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
-from decent_opt.integrations._internal.deepspeed.checks import all_gather_object
-from decent_opt.integrations._internal.deepspeed.equal_start import bucket_bytes, connected, local_parameters
+from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters
 from decent_opt.integrations._internal.deepspeed.extension import EngineExtension
 from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import before_zero_step
+from decent_opt.integrations._internal.distributed import all_gather_object, connected
 from decent_opt.state.initial_sync import broadcast_differing_
 
 logger = logging.getLogger(__name__)
@@ -50,7 +51,7 @@ class AllReduceEngine(EngineExtension):
     def __init__(self, engine: Any, masters: Masters, config: DecentConfig) -> None:
         super().__init__(engine, config)
         self.masters = masters
-        self._bucket_bytes = bucket_bytes(config)
+        self._bucket_bytes = bytes_of_buckets(config)
         masters.clean()
         if config.sync_init:
             self._equalize_replicas()

@@ -20,7 +20,7 @@ from decent_opt.communication import connect, ring_all_reduce_bytes
 from decent_opt.config.sources import unknown
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.checkpoint import described, tag_of
-from decent_opt.integrations._internal.deepspeed.checks import raise_on_all_ranks
+from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.sparsification import BlockMean
 

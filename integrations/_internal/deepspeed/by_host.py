@@ -21,13 +21,7 @@ from decent_opt._private_api import DEEPSPEED
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import deepspeed as integration
-from decent_opt.integrations._internal.deepspeed.checks import (
-    check,
-    group_size,
-    has_optimizer,
-    raise_on_all_ranks,
-    stage_of,
-)
+from decent_opt.integrations._internal.deepspeed.checks import check, has_optimizer, stage_of
 from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences, keep_equal
 from decent_opt.integrations._internal.deepspeed.extension import give_each_rank_own_data
 from decent_opt.integrations._internal.deepspeed.global_settings import (
@@ -38,6 +32,7 @@ from decent_opt.integrations._internal.deepspeed.global_settings import (
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_distributed
 from decent_opt.integrations._internal.deepspeed.private_api import settings_of
 from decent_opt.integrations._internal.deepspeed.sharding import answering_rank, reshard
+from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 
 # `deepspeed.initialize` takes its settings from one of these arguments, or from one of these attributes of `args`.

@@ -25,9 +25,9 @@ from decent_opt.checkpoint.disk_full import say_not_saved
 from decent_opt.config import DecentConfig
 from decent_opt.config.fields import ALLREDUCE_OPTIONS
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.checks import all_gather_object, raise_on_all_ranks
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, written_by
+from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.state.param_groups import STEP
 
 

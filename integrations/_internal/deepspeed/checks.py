@@ -7,17 +7,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
-from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.compression import make_compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.distributed import group_size
 from decent_opt.optim import Decentralized
 from decent_opt.topology import make_topology
 
@@ -59,40 +58,6 @@ def stage_of(settings: dict[str, Any]) -> int:
 def has_optimizer(settings: dict[str, Any], optimizer: Any) -> bool:
     """Return whether an engine gets an optimizer, as an argument or from its settings."""
     return optimizer is not None or _lookup(settings, "optimizer.type") is not None
-
-
-def group_size(config: DecentConfig) -> int | None:
-    """Return the number of ranks in a shard group, or None if the groups are the detected hosts."""
-    return config.shard_group_size or (config.host_size if isinstance(config.host_size, int) else None)
-
-
-@contextmanager
-def raise_on_all_ranks() -> Iterator[dict[str, str]]:
-    """Raise on every rank if the block fails on any rank or the fingerprints differ between ranks.
-
-    Before `torch.distributed` is initialized, errors are only raised locally.
-
-    Yields:
-        The fingerprint, a dict to fill with values that must be equal on all ranks.
-    """
-    if not dist.is_initialized():
-        yield {}
-        return
-    transport = connect(None, time_limit())  # a rank may be busy for up to DeepSpeed's timeout
-    try:
-        with agreement(transport) as fingerprint:
-            yield fingerprint
-    finally:
-        transport.close()
-
-
-def all_gather_object(item: object) -> list[object]:
-    """All-gather one object from every rank. Collective."""
-    transport = connect(None, time_limit())
-    try:
-        return transport.gather(item)
-    finally:
-        transport.close()
 
 
 def check(settings: dict[str, Any], model: Any, optimizer: Any, config: DecentConfig) -> None:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from functools import cache, partial, wraps
 from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.communication import Transport, connect, time_limit
+from decent_opt.algorithms.base import bytes_of_buckets
+from decent_opt.communication import connect, time_limit
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.deepspeed.private_api import instead_of_broadcast
+from decent_opt.integrations._internal.distributed import connected
 from decent_opt.state.initial_sync import broadcast_differing_
 
 
@@ -21,8 +23,8 @@ def broadcasting_differences(config: DecentConfig) -> Iterator[None]:
     """Make a stage 0 engine that is built in this context broadcast only the parameters that differ between ranks."""
 
     def broadcast(engine: Any) -> None:
-        with connected(None) as transport:
-            broadcast_differing_(transport, dict(engine.module.named_parameters()), bucket_bytes(config))
+        with connected() as transport:
+            broadcast_differing_(transport, dict(engine.module.named_parameters()), bytes_of_buckets(config))
 
     with instead_of_broadcast(broadcast):
         yield
@@ -35,7 +37,7 @@ def keep_equal(engine: Any, config: DecentConfig) -> None:
     a reference model. DeepSpeed passes the new values on only within the first shard group.
     """
     transport = connect(engine.mpu.inter_node, time_limit())
-    equalize = partial(broadcast_differing_, transport, bucket_bytes=bucket_bytes(config))
+    equalize = partial(broadcast_differing_, transport, bucket_bytes=bytes_of_buckets(config))
     equalize(local_parameters(engine) | dict(engine.module.named_buffers()))
     for parameter in engine.module.parameters():
         parameter.decent_equalize = equalize
@@ -46,16 +48,6 @@ def local_parameters(engine: Any, frozen_only: bool = False) -> dict[str, Tensor
     """Return, by name, what this rank holds of the model's parameters."""
     parameters = engine.module.named_parameters()
     return {name: _local_part(p) for name, p in parameters if not (frozen_only and p.requires_grad)}
-
-
-def connected(process_group: Any) -> closing[Transport]:
-    """Connect the ranks of a process group for the duration of a `with` block. Collective."""
-    return closing(connect(process_group, time_limit()))
-
-
-def bucket_bytes(config: DecentConfig) -> int:
-    """Return the option `bucket_mb` in bytes."""
-    return max(int(config.bucket_mb * 1e6), 1)
 
 
 @cache

@@ -17,8 +17,8 @@ from decent_opt.checkpoint.disk_full import say_not_saved
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
 from decent_opt.integrations._internal.deepspeed.checkpoint import described, load_part, parts_in, tag_of, write_latest
-from decent_opt.integrations._internal.deepspeed.checks import all_gather_object, raise_on_all_ranks
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing, written_by
+from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.state.initial_sync import differing
 
 

@@ -17,9 +17,8 @@ from torch import Tensor
 
 from decent_opt.checkpoint.disk_full import is_full
 from decent_opt.checkpoint.sharing import stop_marking, who_sees
-from decent_opt.communication import connect, time_limit
-from decent_opt.integrations._internal.deepspeed.checks import raise_on_all_ranks
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
+from decent_opt.integrations._internal.distributed import connected, raise_on_all_ranks
 from decent_opt.worker.averaging import averaged
 
 
@@ -77,12 +76,9 @@ def ranks_sharing(folder: Path) -> tuple[int, ...]:
     """Create `folder` and return the ranks whose files this rank sees in it. Collective."""
     with raise_on_all_ranks():
         folder.mkdir(parents=True, exist_ok=True)
-    transport = connect(None, time_limit())
-    try:
+    with connected() as transport:
         sharing_ranks = who_sees(folder, transport.rank, transport)
         transport.gather("has looked")
-    finally:
-        transport.close()
     stop_marking(folder, transport.rank)
     return sharing_ranks
 

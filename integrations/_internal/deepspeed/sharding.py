@@ -13,9 +13,9 @@ import torch.distributed as dist
 from torch import nn
 
 from decent_opt.errors import ConfigError, Disagreement
-from decent_opt.integrations._internal.deepspeed.checks import all_gather_object, raise_on_all_ranks
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.integrations._internal.deepspeed.private_api import partition_again
+from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 
 logger = logging.getLogger(__name__)
 

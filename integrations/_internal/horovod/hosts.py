@@ -15,9 +15,8 @@ import torch
 from torch import Tensor
 
 from decent_opt.communication import Traffic, Transport
-from decent_opt.communication.hosts import ranks_by_name
+from decent_opt.communication.hosts import find_hosts
 from decent_opt.communication.transport import Pending
-from decent_opt.communication.two_levels import host_name
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -29,12 +28,9 @@ def split_by_host(everyone: Transport, host_size: int | str) -> tuple[Transport,
     As in `connect_two_levels`, the result is `everyone` and None if all ranks run on one host, or if the hosts have
     different numbers of ranks. This is a collective, and all ranks must pass the same `host_size`.
     """
-    if isinstance(host_size, str):
-        hosts = list(ranks_by_name(cast(list[str], everyone.gather(host_name()))).values())
-    elif everyone.size % host_size:
+    if not isinstance(host_size, str) and everyone.size % host_size:
         raise ConfigError(f'host_size must be "auto" or a divisor of the {everyone.size} ranks, got {host_size}.')
-    else:
-        hosts = [list(range(first, first + host_size)) for first in range(0, everyone.size, host_size)]
+    hosts = find_hosts(everyone, host_size)
     if len(hosts) in (1, everyone.size):
         return everyone, None
     sizes = [len(ranks) for ranks in hosts]

@@ -19,12 +19,12 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, distribute_tensor
 
 from decent_opt._private_api import FSDP
+from decent_opt.communication.hosts import find_hosts
 from decent_opt.config import Source
-from decent_opt.integrations._internal.deepspeed.checks import all_gather_object
-from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, hosts, is_sharded, shard_groups
+from decent_opt.integrations._internal.distributed import all_gather_object, connected, mesh_of_shard_groups
+from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, is_sharded, shard_groups
 from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
-from decent_opt.integrations._internal.timeouts import mesh_of_shard_groups
 
 logger = logging.getLogger(__name__)
 
@@ -86,7 +86,8 @@ def _prepare_model(prepare: Callable[..., nn.Module], accelerator: Any, model: n
     is_prepared = isinstance(getattr(model, "_orig_mod", model), FSDPModule)
     if is_prepared or not accelerator.state.fsdp_plugin.cpu_ram_efficient_loading:
         return prepare(accelerator, model)
-    all_hosts = hosts()
+    with connected() as transport:
+        all_hosts = find_hosts(transport)
     rank = dist.get_rank()
     is_first = any(ranks[0] == rank for ranks in all_hosts)
     if any(all_gather_object(is_first and any(p.is_meta for p in model.parameters()))):

@@ -33,8 +33,8 @@ from torch.optim import Optimizer
 
 from decent_opt._private_api import FSDP_FILES
 from decent_opt.checkpoint.unpickling import RestrictedReader
-from decent_opt.integrations._internal.deepspeed.checks import all_gather_object
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
+from decent_opt.integrations._internal.distributed import all_gather_object
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import shard_like

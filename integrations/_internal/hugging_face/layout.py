@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
-from decent_opt.communication.hosts import ranks_by_name
-from decent_opt.communication.two_levels import host_name
 from decent_opt.config import DecentConfig, Source
-from decent_opt.integrations._internal.deepspeed.checks import (
-    all_gather_object,
-    group_size,
-    raise_on_all_ranks,
-    stage_of,
-)
+from decent_opt.integrations._internal.deepspeed.checks import stage_of
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK
-from decent_opt.integrations._internal.shard_ranks import shard_ranks
+from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks, shard_ranks
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -56,8 +49,3 @@ def shard_groups(accelerator: Accelerator, source: Source) -> list[list[int]]:
     with raise_on_all_ranks():
         size = group_size(load_options(source, accelerator.state.deepspeed_plugin))
     return shard_ranks(size)
-
-
-def hosts() -> list[list[int]]:
-    """Return the ranks of each host. This is a collective call."""
-    return list(ranks_by_name(cast("list[str]", all_gather_object(host_name()))).values())

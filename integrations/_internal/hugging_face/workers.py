@@ -24,7 +24,7 @@ from decent_opt.integrations._internal.ddp.hosts import (
     settle_buckets,
     suggest_hosts,
 )
-from decent_opt.integrations._internal.timeouts import wait_as_long_as
+from decent_opt.integrations._internal.distributed import wait_as_long_as
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.optim import Decentralized
 

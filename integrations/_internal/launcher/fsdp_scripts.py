@@ -23,14 +23,12 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from decent_opt._private_api import LAUNCHER_FSDP
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.checks import group_size
+from decent_opt.integrations._internal.distributed import group_size, mesh_of_shard_groups, shard_ranks
 from decent_opt.integrations._internal.launcher.activity import record_active
 from decent_opt.integrations._internal.launcher.after_import import after_import
 from decent_opt.integrations._internal.launcher.messages import tell_replaced
 from decent_opt.integrations._internal.launcher.sharded_scripts import called_by_integration, tell_one_shard_group
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
-from decent_opt.integrations._internal.shard_ranks import shard_ranks
-from decent_opt.integrations._internal.timeouts import mesh_of_shard_groups
 from decent_opt.islands import VARIABLE
 
 _options: Callable[[], DecentConfig] = DecentConfig

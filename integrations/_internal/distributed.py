@@ -1,0 +1,100 @@
+"""Collectives, shard groups and timeouts that all integrations share. A shard group holds one replica."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+
+from decent_opt.communication import DistributedTransport, Transport, agreement, connect, time_limit
+from decent_opt.communication.groups import set_time_limit
+from decent_opt.communication.hosts import find_hosts
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+from decent_opt.worker.worker import Worker
+
+
+def connected(process_group: dist.ProcessGroup | None = None) -> closing[Transport]:
+    """Connect the ranks of a process group for the duration of a `with` block. Collective."""
+    return closing(connect(process_group, time_limit()))  # a rank may be busy for up to the framework's timeout
+
+
+@contextmanager
+def raise_on_all_ranks() -> Iterator[dict[str, str]]:
+    """Raise on every rank if the block fails on any rank or the fingerprints differ between ranks.
+
+    Before `torch.distributed` is initialized, errors are only raised locally.
+
+    Yields:
+        The fingerprint, a dict to fill with values that must be equal on all ranks.
+    """
+    if not dist.is_initialized():
+        yield {}
+        return
+    with connected() as transport, agreement(transport) as fingerprint:
+        yield fingerprint
+
+
+def all_gather_object(item: object) -> list[object]:
+    """All-gather one object from every rank. Collective."""
+    with connected() as transport:
+        return transport.gather(item)
+
+
+def group_size(config: DecentConfig) -> int | None:
+    """Return the number of ranks in a shard group, or None if the groups are the detected hosts."""
+    return config.shard_group_size or (config.host_size if isinstance(config.host_size, int) else None)
+
+
+def shard_ranks(size: int | None) -> list[list[int]]:
+    """Return the ranks of each shard group: `size` consecutive ones, or a host's if it is None. Collective.
+
+    Raises:
+        ConfigError, Disagreement: on every rank, if the ranks cannot be divided into such groups.
+    """
+    world = dist.get_world_size()
+    with connected() as transport:
+        with agreement(transport) as fingerprint:
+            fingerprint["shard_group_size"] = str(size)
+            if size is not None and world % size:
+                raise ConfigError(f"shard_group_size must be a divisor of the {world} ranks, got {size}.")
+        hosts = find_hosts(transport, size)
+    sizes = [len(ranks) for ranks in hosts]
+    if len(set(sizes)) > 1:
+        raise ConfigError(
+            f"All hosts must have the same number of ranks to form shard groups, got {sizes}. Set shard_group_size."
+        )
+    return hosts
+
+
+def wait_as_long_as(process_group: dist.ProcessGroup | None, rounds: Worker) -> None:
+    """Apply the timeout of a framework's process group to a worker, unless the user set `timeout`.
+
+    The Trainer, Accelerate and DeepSpeed configure that group from `ddp_timeout`, `InitProcessGroupKwargs` and
+    `DEEPSPEED_TIMEOUT`. With `on_peer_loss="continue"` the worker keeps its own timeout, because it determines when
+    the remaining workers continue without a peer.
+
+    Args:
+        process_group: the framework's process group, or None for the default group.
+        rounds: the worker whose transports get the timeout.
+    """
+    config = rounds.config
+    if "timeout" in config.model_fields_set or config.on_peer_loss == "continue":
+        return
+    for transport in rounds.transports:
+        if isinstance(transport, DistributedTransport) and (limit := time_limit(process_group)) is not None:
+            transport.wait_up_to(limit)
+
+
+def mesh_of_shard_groups(device_type: str, groups: list[list[int]], names: tuple[str, str]) -> DeviceMesh:
+    """Return a mesh with one row per shard group, whose process groups have the default group's timeout. Collective.
+
+    They replace the default group for FSDP2, and would otherwise get the backend's timeout of 10 or 30 minutes.
+    """
+    mesh = DeviceMesh(device_type, groups, mesh_dim_names=names)
+    if (limit := time_limit()) is not None:
+        for group in mesh.get_all_groups():
+            set_time_limit(group, limit)
+    return mesh
