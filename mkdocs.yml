@@ -68,6 +68,7 @@ nav:
   - Options and support:
       - docs/configuration.md
       - docs/support.md
+      - docs/patches.md
   - Development:
       - docs/architecture.md
       - CONTRIBUTING.md

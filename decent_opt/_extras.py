@@ -40,7 +40,7 @@ class _Missing(MetaPathFinder):
 def _importer() -> str:
     """Return the name of the importing module, or "" if the caller only checks whether a module exists."""
     frame = sys._getframe(2)
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("importlib"):
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(("importlib", "decent_opt._patching")):
         if frame.f_globals["__name__"] == "importlib.util":
             return ""
         frame = frame.f_back

@@ -16,13 +16,15 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
 from importlib import import_module
-from importlib.abc import Loader, MetaPathFinder
+from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from inspect import isfunction
 from types import ModuleType
 from typing import Any
 
 from torch import Tensor
+
+from decent_opt._patching import after_import, import_hook
 
 _PREFIX = "decent_opt."  # left out of all module names in the tables
 
@@ -132,7 +134,7 @@ MODULES: dict[str, str] = {
     "integrations.inside.patience": "integrations._internal.distributed",
     "integrations.inside.unchanged.accelerators": "integrations._internal.launcher.accelerators",
     "integrations.inside.unchanged.advice": "integrations._internal.launcher.advice",
-    "integrations.inside.unchanged.after_import": "integrations._internal.launcher.after_import",
+    "integrations.inside.unchanged.after_import": "_patching",
     "integrations.inside.unchanged.loops": "integrations._internal.launcher.loops",
     "integrations.inside.unchanged.meeting": "integrations._internal.launcher.averaging",
     "integrations.inside.unchanged.slurm": "integrations._internal.launcher.slurm",
@@ -448,11 +450,9 @@ _PATCHED = {*NAMES, *MEMBERS, *KEYWORDS, *_PARENTS}
 
 def keep_old_names() -> None:
     """Make the old names available, in the modules that are imported already and in all later ones."""
-    # First, because a leftover __pycache__ folder of a removed package would be imported as a namespace package.
-    sys.meta_path[:] = [OldNames(), *_other_finders()]
+    import_hook.aliases = {_PREFIX + old: OldNames().spec for old in (*MODULES, *PACKAGES)}
     for name in sorted(_PATCHED):
-        if module := sys.modules.get((_PREFIX + name).rstrip(".")):
-            _add_old_names(module)
+        after_import((_PREFIX + name).rstrip("."), _add_old_names)
     for old, current in MODULES.items():
         # An import binds the module in its package. That must not replace a function such as `optim.proximal`.
         package, _, child = old.rpartition(".")
@@ -466,34 +466,12 @@ def earlier_names(name: str) -> set[str]:
     return {old for old, location in renames if location.rpartition(":")[2] == name}
 
 
-class OldNames(MetaPathFinder, Loader):
-    """Import hook that finds modules by their old paths, and adds old names to current modules."""
+class OldNames(Loader):
+    """Loads modules by their old paths."""
 
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Return a spec for a module in one of the tables, and None for any other."""
-        if not name.startswith(_PREFIX):
-            return None
-        short = name.removeprefix(_PREFIX)
-        if short in MODULES or short in PACKAGES:
-            return ModuleSpec(name, self, is_package=short in PACKAGES)
-        if short in _PATCHED:
-            return self._find_current(name, path, target)
-        return None
-
-    def _find_current(self, name: str, path: Sequence[str] | None, target: ModuleType | None) -> ModuleSpec | None:
-        """Let the other finders find a module, and add its old names once it has run."""
-        specs = (finder.find_spec(name, path, target) for finder in _other_finders())
-        spec = next(filter(None, specs), None)
-        if spec is None or spec.loader is None:
-            return spec
-        execute = spec.loader.exec_module
-
-        def execute_and_add_names(module: ModuleType) -> None:
-            execute(module)
-            _add_old_names(module)
-
-        spec.loader.exec_module = execute_and_add_names
-        return spec
+    def spec(self, name: str) -> ModuleSpec:
+        """Return the spec of an old module or package."""
+        return ModuleSpec(name, self, is_package=name.removeprefix(_PREFIX) in PACKAGES)
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         """Return the current module for an old path; None lets Python create an empty package."""
@@ -511,11 +489,6 @@ class OldNames(MetaPathFinder, Loader):
             _add_old_names(module)
         else:
             module.__spec__ = module.__spec__.loader_state
-
-
-def _other_finders() -> list[Any]:
-    # Compared by module name, because importing the package a second time creates a second class `OldNames`.
-    return [finder for finder in sys.meta_path if type(finder).__module__ != __name__]
 
 
 def _add_old_names(module: ModuleType) -> None:

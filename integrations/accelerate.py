@@ -23,6 +23,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils import DummyOptim
 from torch import Tensor, nn
 
+from decent_opt._patching import in_integration
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import ConfigError
@@ -46,6 +47,7 @@ from decent_opt.optim import Decentralized
 __all__ = ["attach_deepspeed", "averaged", "check_accelerator", "decentralized", "prepare", "shard_within_hosts"]
 
 
+@in_integration()
 def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> Any:
     """Call `accelerator.prepare(*objects)` and add decent-opt's communication. The same kinds of objects are returned.
 

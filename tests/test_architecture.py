@@ -18,8 +18,8 @@ ROOT = "the package itself"  # `import decent_opt`: its public names, for those 
 
 # Low to high. Folders of the same layer do not import each other.
 LAYERS: list[set[str]] = [
-    {"_version", "_compile", "_extras", "_moved", "errors"},
-    {"_private_api"},
+    {"_version", "_compile", "_extras", "_patching", "errors"},
+    {"_moved", "_private_api"},
     {"config", "monitoring", "native"},
     {"topology", "compression", "communication"},
     {"theory", "buckets"},
@@ -35,6 +35,13 @@ LAYERS: list[set[str]] = [
     {"probe", "run"},
 ]
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
+INTEGRATION_LAYERS: list[set[str]] = [
+    {"distributed", "memory_advice"},
+    {"ddp"},
+    {"fsdp", "deepspeed", "horovod"},
+    {"hugging_face", "dispatch"},
+    {"launcher"},
+]
 ALGORITHMS = ("pd_sgdm", "cpd_sgdm", "onebit", "gradient_allreduce")
 NO_DISTRIBUTED = {"topology", "compression", "errors", "config", "native"}
 
@@ -118,6 +125,24 @@ def import_graph() -> nx.DiGraph:
             if other and other != module:
                 graph.add_edge(module, other)
     return graph
+
+
+def integration_of(module: str) -> str:
+    """Return a module's entry in `INTEGRATION_LAYERS`. Public modules belong to the folder of their framework."""
+    _, name, *rest = module.split(".")
+    if name == "_internal":
+        return rest[0]
+    return "hugging_face" if name in ("accelerate", "transformers") else name.partition("_")[0]
+
+
+def test_integrations_import_only_from_lower_layers() -> None:
+    layer_of = {name: layer for layer, names in enumerate(INTEGRATION_LAYERS) for name in names}
+    modules = {module for module in sources() if module.startswith("integrations.")} - {"integrations._internal"}
+    assert set(map(integration_of, modules)) == set(layer_of)
+    for module, imported in import_graph().subgraph(modules).edges:
+        own = integration_of(module)
+        other = integration_of(imported)
+        assert own == other or layer_of[other] < layer_of[own], f"{module} imports {imported}"
 
 
 def test_no_files_import_each_other_in_a_circle() -> None:

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from decent_opt._patching import PATCHES
 from decent_opt._version import __version__
 from decent_opt.cli import checkpoint, config, plan, recipes, reproduce, run, status, topology
 from decent_opt.cli.tables import plain_console, table
@@ -63,6 +64,7 @@ def doctor(
 ) -> None:
     """Check the installed packages, integrations and backends, and test averaging between two workers.
 
+    Also lists what decent-opt patches in other packages.
     Exits with status 1 if a requirement is missing or a check fails.
     """
     if gpu:
@@ -85,6 +87,11 @@ def doctor(
         "live checks": checks,
     }
     console = plain_console()
+    for when, patches in PATCHES.items():
+        rows = table(f"patches: {when}", "target", "reason")
+        for owner, names, reason in patches:
+            rows.add_row(f"{owner}: {', '.join(names.split())}", reason)
+        console.print(rows)
     for title, findings in sections.items():
         rows = table(title, "check", "result")
         for finding in findings:

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
+from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.estimate import Costs
 from decent_opt.monitoring.report import RunReport
 
@@ -109,6 +110,7 @@ class Monitor:
         self.sinks = list(sinks)
         self.records: deque[RoundRecord] = deque(maxlen=keep)
         self.totals: dict[str, Totals] = {kind: Totals() for kind in ("gossip", "average", "gradient")}
+        record_active()  # Every optimizer, hook and engine creates a monitor.
 
     def emit(self, record: RoundRecord) -> None:
         """Add a record."""

@@ -26,6 +26,7 @@ from decent_opt.communication import Hosts, ShardedHosts, SurvivorsTransport, Tr
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.monitoring.activity import connected_optimizers
 from decent_opt.optim.default_method import DefaultAllReduce, reason_for_allreduce
 from decent_opt.state.optimizer_state import apart_from_base, for_base, restore_own_entries, without_own_entries
 from decent_opt.state.param_groups import ROUND, STEP
@@ -152,6 +153,7 @@ class Decentralized(torch.optim.Optimizer):
             ConfigError: If both `process_group` and `transport` are given, or if the optimizer was created with one of
                 them and neither is given. They cannot be pickled, so they must be passed again.
         """
+        connected_optimizers.add(self)
         if model is not None:
             self._model = model
         if allreduce is not None:

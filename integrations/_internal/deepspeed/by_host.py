@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
+from decent_opt._patching import once, patch
 from decent_opt._private_api import DEEPSPEED
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
@@ -118,7 +119,7 @@ def _original_initialize() -> Callable[..., Any]:
     return original
 
 
-@cache
+@once
 def _patch_zero_init() -> None:
     from deepspeed import zero
 
@@ -146,9 +147,9 @@ def _patch_zero_init() -> None:
         with _advice_on_memory(getattr(self, "decent_groups", None)):
             convert(self, module)
 
-    zero.Init.__init__ = construct_by_host
+    patch("deepspeed.zero.Init", __init__=construct_by_host)
     if convert is not None:
-        zero.Init._post_init_method = convert_with_advice
+        patch("deepspeed.zero.Init", _post_init_method=convert_with_advice)
 
 
 def _shared_groups(config: DecentConfig) -> ShardGroups:

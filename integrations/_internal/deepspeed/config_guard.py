@@ -8,14 +8,12 @@ Accelerate and the Trainer build their engines this way too, and pass them to `a
 from __future__ import annotations
 
 import difflib
-import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import wraps
-from importlib.abc import MetaPathFinder
-from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
+from decent_opt._patching import after_import, patch
 from decent_opt.errors import ConfigError
 
 BLOCK = "decent_opt"
@@ -53,35 +51,15 @@ def has_block(settings: Mapping[str, Any]) -> bool:
 def refuse_unread_blocks() -> None:
     """Patch DeepSpeed's engines to raise on the first step if their config has a block that was never applied."""
     for name in _STEP_METHODS:
-        if name in sys.modules:
-            _guard_step(sys.modules[name])
-    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _Finder())
-
-
-class _Finder(MetaPathFinder):
-    """Import hook that patches DeepSpeed's engine modules as soon as they are imported."""
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path, target) if name in _STEP_METHODS else None
-        if spec is None or spec.loader is None:
-            return None
-        exec_module = spec.loader.exec_module
-
-        def exec_and_guard(module: ModuleType) -> None:
-            exec_module(module)
-            _guard_step(module)
-
-        spec.loader.exec_module = exec_and_guard  # type: ignore[method-assign]
-        return spec
+        after_import(name, _guard_step)
 
 
 def _guard_step(module: ModuleType) -> None:
-    """Wrap the step method of a module's engine class with the check, unless it is already wrapped."""
+    """Wrap the step method of a module's engine class with the check."""
     class_name, method = _STEP_METHODS[module.__name__]
     engine = getattr(module, class_name, None)
     step = getattr(engine, method, None)
-    if engine is None or step is None or hasattr(step, "refuses_unread_blocks"):
+    if step is None:
         return
 
     @wraps(step)
@@ -95,5 +73,4 @@ def _guard_step(module: ModuleType) -> None:
             )
         return step(self, *args, **kwargs)
 
-    checked.refuses_unread_blocks = True  # type: ignore[attr-defined]
-    setattr(engine, method, checked)
+    patch(f"{module.__name__}.{class_name}", **{method: checked})

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt._patching import once, patch
 from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.communication import connect, time_limit
 from decent_opt.config import DecentConfig
@@ -50,7 +51,7 @@ def local_parameters(engine: Any, frozen_only: bool = False) -> dict[str, Tensor
     return {name: _local_part(p) for name, p in parameters if not (frozen_only and p.requires_grad)}
 
 
-@cache
+@once
 def _patch_gathered_parameters() -> None:
     from deepspeed import zero
 
@@ -65,7 +66,7 @@ def _patch_gathered_parameters() -> None:
                 kept[0].decent_equalize({str(index): _local_part(parameter) for index, parameter in enumerate(kept)})
         return result
 
-    zero.GatheredParameters.__exit__ = leave_and_equalize
+    patch("deepspeed.zero.GatheredParameters", __exit__=leave_and_equalize)
 
 
 def _local_part(parameter: Any) -> Tensor:

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt._patching import replaced
 from decent_opt._private_api import TESTED, check_instance
 from decent_opt.errors import ConfigError
 
@@ -135,11 +136,12 @@ class Partitions(Masters):
 
         gather = stage_1_and_2.all_gather_dp_groups
         postponed: list[Callable[[], None]] = []
-        stage_1_and_2.all_gather_dp_groups = lambda *args, **kwargs: postponed.append(partial(gather, *args, **kwargs))
-        try:
+
+        def postpone(*args: Any, **kwargs: Any) -> None:
+            postponed.append(partial(gather, *args, **kwargs))
+
+        with replaced(stage_1_and_2, all_gather_dp_groups=postpone):
             yield postponed
-        finally:
-            stage_1_and_2.all_gather_dp_groups = gather
 
     def gradients(self) -> list[Tensor]:
         if self.engine.optimizer.cpu_offload:  # the gradients are already attached to the master weights

@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 
+from decent_opt._patching import replaced
 from decent_opt._private_api import DEEPSPEED, DEEPSPEED_LOCAL_STEPS, DEEPSPEED_RESHARDING, TESTED
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.master_weights import (
@@ -166,12 +167,8 @@ def instead_of_broadcast(function: Callable[[Any], None]) -> Iterator[None]:
     """Make the engines that are built in this context call `function(engine)` instead of broadcasting the model."""
     from deepspeed.runtime.engine import DeepSpeedEngine
 
-    broadcast = DeepSpeedEngine._broadcast_model
-    DeepSpeedEngine._broadcast_model = function
-    try:
+    with replaced(DeepSpeedEngine, _broadcast_model=function):
         yield
-    finally:
-        DeepSpeedEngine._broadcast_model = broadcast
 
 
 def partition_again(parameters: Sequence[Any], mpu: Any, settings: dict[str, Any]) -> None:

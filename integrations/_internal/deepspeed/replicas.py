@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt._patching import replaced
 from decent_opt.checkpoint.disk_full import is_full
 from decent_opt.checkpoint.sharing import stop_marking, who_sees
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
@@ -104,11 +105,8 @@ def written_by(engine: Any, writes: bool, folder: Path) -> Iterator[list[Excepti
                 raise
             disk_full_errors.append(error)
 
-    writer.save = save
-    try:
+    with replaced(writer, save=save):
         yield disk_full_errors
-    finally:
-        writer.save = write
 
 
 def _replica_tensors(decent: DecentEngine) -> list[Tensor]:

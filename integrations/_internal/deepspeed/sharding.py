@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from decent_opt._patching import replaced
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.integrations._internal.deepspeed.private_api import partition_again
@@ -64,11 +65,8 @@ def answering_rank(rank: int) -> Iterator[None]:
     DeepSpeed and transformers reserve some work for global rank 0 that the first rank of each shard group has to do.
     """
     get_rank = dist.get_rank
-    dist.get_rank = lambda group=None: rank if group is None else get_rank(group)
-    try:
+    with replaced(dist, get_rank=lambda group=None: rank if group is None else get_rank(group)):
         yield
-    finally:
-        dist.get_rank = get_rank
 
 
 def _misplaced(model: nn.Module, groups: ShardGroups) -> dict[str, Any]:

@@ -12,7 +12,7 @@ depends on the version of torch, so we read both from the arguments of its `fore
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from typing import Any
 
 import torch
@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.fsdp._fully_shard import _fsdp_param_group
 
+from decent_opt._patching import once, patch
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.errors import DecentError
@@ -96,7 +97,7 @@ class QuantizedReplicateGroup:
             self._allreduce.end_step()
 
 
-@cache
+@once
 def _patch_foreach_reduce() -> None:
     """Route the reductions that use a `QuantizedReplicateGroup` through it. Those of other models are unchanged."""
     original = _fsdp_param_group.foreach_reduce
@@ -108,7 +109,7 @@ def _patch_foreach_reduce() -> None:
                 return argument.reduce_gradients(original, *args, **kwargs)
         return original(*args, **kwargs)
 
-    _fsdp_param_group.foreach_reduce = foreach_reduce
+    patch(_fsdp_param_group.__name__, foreach_reduce=foreach_reduce)
 
 
 def _runs_of_matrices(parameters: Sequence[FSDPParam], buffer: Tensor) -> list[list[Matrix]]:

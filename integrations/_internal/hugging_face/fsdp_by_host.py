@@ -18,12 +18,12 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, distribute_tensor
 
+from decent_opt._patching import replaced
 from decent_opt._private_api import FSDP
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config import Source
 from decent_opt.integrations._internal.distributed import all_gather_object, connected, mesh_of_shard_groups
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, is_sharded, shard_groups
-from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 
 logger = logging.getLogger(__name__)

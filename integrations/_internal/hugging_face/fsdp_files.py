@@ -31,6 +31,7 @@ from torch.distributed.fsdp import StateDictType
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from decent_opt._patching import replaced
 from decent_opt._private_api import FSDP_FILES
 from decent_opt.checkpoint.unpickling import RestrictedReader
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
@@ -39,7 +40,6 @@ from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import shard_like
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD
-from decent_opt.integrations._internal.hugging_face.patching import replaced
 
 
 def files_on_every_host(module: ModuleType) -> AbstractContextManager[None]:

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from torch import nn
 
+from decent_opt._patching import replaced
 from decent_opt.checkpoint.disk_full import is_full, say_not_saved
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.communication import Transport
-from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.workers import on_any_rank
 from decent_opt.optim import Decentralized
 

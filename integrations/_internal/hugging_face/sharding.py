@@ -12,18 +12,17 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
+from decent_opt._patching import after_import, patch, replaced
 from decent_opt._private_api import ACCELERATE_DEEPSPEED, ACCELERATE_FSDP
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
 from decent_opt.integrations._internal.hugging_face.layout import is_sharded, load_options
 from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, allreduce_config
-from decent_opt.integrations._internal.hugging_face.patching import replaced
-from decent_opt.integrations._internal.launcher.after_import import after_import
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -42,7 +41,8 @@ def prepare_for_sharding(options: Callable[[], DecentConfig]) -> None:
     """
     global _options
     _options = options
-    _install_patches()
+    after_import(_TRANSFORMERS_DEEPSPEED, _patch_deepspeed_config)
+    after_import("accelerate.accelerator", _patch_accelerator)
     if _TRANSFORMERS_DEEPSPEED in sys.modules:
         _follow_deepspeed_config()
 
@@ -86,12 +86,6 @@ def engines_by_host(plugin: Any, source: Source, attach: bool = False) -> Any:
     return replaced(deepspeed, initialize=initialize)
 
 
-@cache
-def _install_patches() -> None:
-    after_import(_TRANSFORMERS_DEEPSPEED, _patch_deepspeed_config)
-    after_import("accelerate.accelerator", _patch_accelerator)
-
-
 def _patch_deepspeed_config(module: Any) -> None:
     """Watch for the object that tells `from_pretrained` to use `zero.Init`. TrainingArguments creates one."""
     construct = module.HfDeepSpeedConfig.__init__
@@ -101,7 +95,7 @@ def _patch_deepspeed_config(module: Any) -> None:
         construct(*args, **kwargs)
         _follow_deepspeed_config()
 
-    module.HfDeepSpeedConfig.__init__ = construct_and_follow
+    patch(f"{_TRANSFORMERS_DEEPSPEED}.HfDeepSpeedConfig", __init__=construct_and_follow)
 
 
 def _follow_deepspeed_config() -> None:
@@ -140,4 +134,4 @@ def _patch_accelerator(module: Any) -> None:
 
     for name in ("_prepare_deepspeed", "_prepare_fsdp2"):
         if hasattr(module.Accelerator, name):  # Otherwise `preparing_by_host` raises for the jobs that need it.
-            setattr(module.Accelerator, name, by_host(getattr(module.Accelerator, name)))
+            patch("accelerate.accelerator.Accelerator", **{name: by_host(getattr(module.Accelerator, name))})

@@ -18,10 +18,10 @@ from torch.distributed.checkpoint.state_dict import get_model_state_dict
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
+from decent_opt._patching import replaced
 from decent_opt.config import Source
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered
 from decent_opt.integrations._internal.hugging_face.layout import is_sharded
-from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations._internal.hugging_face.saving import written_where_asked
 from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host

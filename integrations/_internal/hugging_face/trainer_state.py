@@ -16,6 +16,7 @@ import transformers
 import transformers.trainer
 from transformers import TrainerCallback
 
+from decent_opt._patching import replaced
 from decent_opt.checkpoint.collect import averaged_state
 from decent_opt.communication import Transport, connect
 from decent_opt.config import Source
@@ -27,7 +28,6 @@ from decent_opt.integrations._internal.hugging_face.checks import check_trainer_
 from decent_opt.integrations._internal.hugging_face.clipping import clip_for_mean
 from decent_opt.integrations._internal.hugging_face.final_sync import take_last_changes
 from decent_opt.integrations._internal.hugging_face.fsdp_files import write_empty_optimizer
-from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import RankParts, average_replicas
 from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, write_run_file
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation, shown_as, without_tensors

@@ -11,18 +11,19 @@ import inspect
 import logging
 import os
 from collections.abc import Callable
-from functools import cache, wraps
+from functools import wraps
 from typing import Any
 
 import torch.distributed as dist
 from torch import nn
 
+from decent_opt._patching import once, patch
 from decent_opt.integrations._internal.deepspeed.sharding import answering_rank
 
 logger = logging.getLogger(__name__)
 
 
-@cache
+@once
 def load_on_every_host() -> None:
     """Make the first rank of each shard group load or initialize ZeRO-3 models. Idempotent, not collective."""
     import transformers
@@ -30,7 +31,7 @@ def load_on_every_host() -> None:
 
     load = inspect.getattr_static(transformers.PreTrainedModel, "_load_pretrained_model", None)
     if isinstance(load, staticmethod):
-        setattr(transformers.PreTrainedModel, "_load_pretrained_model", staticmethod(_per_group(load.__func__)))  # noqa: B010
+        patch("transformers.PreTrainedModel", _load_pretrained_model=staticmethod(_per_group(load.__func__)))
     elif os.environ.get("RANK", "0") == "0":
         logger.warning(
             "transformers %s has no static method PreTrainedModel._load_pretrained_model, so with ZeRO-3 only the "
@@ -39,7 +40,7 @@ def load_on_every_host() -> None:
         )
     # Without this function, too, the engine copies the first host's weights to the others.
     if hasattr(deepspeed, "initialize_weights_zero3"):
-        deepspeed.initialize_weights_zero3 = _per_group(deepspeed.initialize_weights_zero3)
+        patch(deepspeed.__name__, initialize_weights_zero3=_per_group(deepspeed.initialize_weights_zero3))
 
 
 def _per_group(function: Callable[..., Any]) -> Callable[..., Any]:

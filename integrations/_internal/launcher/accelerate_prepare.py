@@ -15,12 +15,12 @@ from accelerate import DistributedType
 from torch import nn
 from torch.optim import Optimizer
 
+from decent_opt._patching import replaced
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import accelerate
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
 from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, is_sharded, load_options
 from decent_opt.integrations._internal.hugging_face.method import allreduce_config
-from decent_opt.integrations._internal.hugging_face.patching import replaced
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging, script
 from decent_opt.integrations._internal.launcher.loops import ddp_around, patch_local_steps

@@ -9,14 +9,9 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from decent_opt._patching import after_import, in_integration, is_in_integration, patch
 from decent_opt._private_api import ACCELERATE, ACCELERATE_CPU
-from decent_opt.integrations._internal.launcher.after_import import after_import
-from decent_opt.integrations._internal.launcher.ddp_scripts import (
-    in_integration,
-    is_in_integration,
-    trainer_accelerators,
-    trains,
-)
+from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators, trains
 from decent_opt.optim import Decentralized
 
 
@@ -24,7 +19,6 @@ def patch_accelerators() -> None:
     """Patch Accelerate so that each prepared model with an optimizer uses decent-opt."""
     after_import("accelerate.state", _connect_cpu_ranks)
     after_import("accelerate.accelerator", _patch_accelerator)
-    after_import("decent_opt.integrations.accelerate", _mark_integration)
 
 
 def leave_to_trainer(accelerator: Any) -> None:
@@ -46,12 +40,7 @@ def _connect_cpu_ranks(module: Any) -> None:
     def _prepare_backend(self: Any, cpu: bool = False, *args: Any, **kwargs: Any) -> Any:
         return original(self, cpu or not torch.accelerator.is_available(), *args, **kwargs)
 
-    module.PartialState._prepare_backend = _prepare_backend
-
-
-def _mark_integration(module: Any) -> None:
-    """Let our own `prepare` reach the original one, whether a patch or the script itself calls it."""
-    module.prepare = in_integration()(module.prepare)
+    patch("accelerate.state.PartialState", _prepare_backend=_prepare_backend)
 
 
 def _patch_accelerator(module: Any) -> None:
@@ -85,8 +74,7 @@ def _patch_accelerator(module: Any) -> None:
             switch_method(self, config)
         return self.load_state(*args, **kwargs)
 
-    module.Accelerator.prepare = prepare
-    module.Accelerator.load_state = load_state
+    patch("accelerate.accelerator.Accelerator", prepare=prepare, load_state=load_state)
 
 
 def _find_pairs(accelerator: Any, objects: tuple[Any, ...]) -> list[tuple[nn.Module, Optimizer]]:

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from decent_opt._compile import untraced
-from decent_opt.integrations._internal.launcher.after_import import after_import
+from decent_opt._patching import after_import, patch
 from decent_opt.integrations._internal.launcher.rendezvous import Point, Rendezvous
 from decent_opt.state.param_groups import STEP, WARMUP
 from decent_opt.worker.worker import Worker
@@ -146,7 +146,7 @@ def average_replicas() -> None:
 
 def patch_averaging_points() -> None:
     """Patch distributed data loaders, `dist.barrier` and the methods that read a model to average the replicas."""
-    DataLoader.__iter__ = _average_if_distributed(DataLoader.__iter__)  # type: ignore[method-assign]
+    patch("torch.utils.data.DataLoader", __iter__=_average_if_distributed(DataLoader.__iter__))
     after_import("accelerate.data_loader", _patch_accelerate)
     barrier = dist.barrier
     train = nn.Module.train
@@ -169,9 +169,8 @@ def patch_averaging_points() -> None:
         _before_read(self, "state_dict")
         return state_dict(self, *args, **kwargs)
 
-    dist.barrier = average_at_barrier
-    nn.Module.train = average_at_eval  # type: ignore[method-assign]
-    nn.Module.state_dict = average_at_state_dict  # type: ignore[method-assign]
+    patch("torch.distributed", barrier=average_at_barrier)
+    patch("torch.nn.Module", train=average_at_eval, state_dict=average_at_state_dict)
 
 
 def _rounds(mixing: Any) -> Worker:
@@ -219,8 +218,7 @@ def _before_read(model: nn.Module, method: str) -> None:
 
 
 def _patch_accelerate(module: Any) -> None:
-    loader = module.DataLoaderShard
-    loader.__iter__ = _average_before_and_after(loader.__iter__)
+    patch("accelerate.data_loader.DataLoaderShard", __iter__=_average_before_and_after(module.DataLoaderShard.__iter__))
 
 
 def _average_if_distributed(iterate: Callable[[Any], Any]) -> Callable[[Any], Any]:

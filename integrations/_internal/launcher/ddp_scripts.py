@@ -8,9 +8,6 @@ method with local steps, which `loops.py` continues.
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -21,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
+from decent_opt._patching import DDP, is_in_integration, patch
 from decent_opt._private_api import LAUNCHER_DDP
 from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
@@ -31,7 +29,7 @@ from decent_opt.integrations._internal.launcher.messages import print_rank0, tel
 from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.islands import refuse_to_meet
-from decent_opt.optim import Decentralized
+from decent_opt.monitoring.activity import connected_optimizers
 from decent_opt.state.param_groups import STEP
 
 # These hooks of torch only average gradients, so ours can take their place.
@@ -39,9 +37,9 @@ _AVERAGING_HOOKS = ("allreduce_hook", "bf16_compress_hook", "fp16_compress_hook"
 
 _pending: WeakKeyDictionary[DistributedDataParallel, _State] = WeakKeyDictionary()  # Connected, but without the hook.
 _hooked: WeakSet[DistributedDataParallel] = WeakSet()
-_own_optimizers: WeakSet[Decentralized] = WeakSet()
+ddp_models: WeakSet[DistributedDataParallel] = WeakSet()
+resumed_optimizers: WeakSet[Optimizer] = WeakSet()  # These have loaded the state of a method with local steps.
 trainer_accelerators: WeakSet[Any] = WeakSet()  # Whatever these prepare belongs to the Trainer integration.
-_in_integration = ContextVar("in_integration", default=False)
 
 
 def patch_ddp() -> None:
@@ -58,6 +56,9 @@ def patch_ddp() -> None:
         LAUNCHER_DDP.check(self)
         if not is_in_integration() and self.process_group.size() > 1 and uses_allreduce():
             _pending[self] = _State(self, launcher_options())
+        ddp_models.add(self)
+        for optimizer in resumed_optimizers:  # A script may load its checkpoint before it wraps the model.
+            leave_to_local_steps(optimizer)
 
     @untraced
     def _lazy_init(self: DistributedDataParallel) -> None:
@@ -78,27 +79,9 @@ def patch_ddp() -> None:
         else:
             original_register(self, state, hook)
 
-    ddp.__init__ = __init__
+    patch(DDP, __init__=__init__, join_hook=join_hook, register_comm_hook=register_comm_hook)
     if original_lazy_init is not None:  # Otherwise the constructor raises, and scripts without DDP still work.
-        ddp._lazy_init = _lazy_init
-    ddp.join_hook = join_hook
-    ddp.register_comm_hook = register_comm_hook
-    _track_own_optimizers()
-
-
-@contextmanager
-def in_integration() -> Iterator[None]:
-    """Leave the models that are prepared inside this context to the Trainer or Accelerate integration."""
-    token = _in_integration.set(True)
-    try:
-        yield
-    finally:
-        _in_integration.reset(token)
-
-
-def is_in_integration() -> bool:
-    """Return whether the caller runs inside `in_integration`."""
-    return _in_integration.get()
+        patch(DDP, _lazy_init=_lazy_init)
 
 
 def has_allreduce(model: DistributedDataParallel) -> bool:
@@ -162,7 +145,7 @@ def _register_hook(model: DistributedDataParallel) -> None:
         return
     hooks = [hook for hook, _ in model._comm_hooks]
     has_own_hook = any(getattr(hook, "__module__", "").startswith("decent_opt.") for hook in hooks)
-    if has_own_hook or is_grad_sync_disabled(model) or any(trains(optimizer, model) for optimizer in _own_optimizers):
+    if has_own_hook or is_grad_sync_disabled(model) or any(trains(own, model) for own in connected_optimizers):
         state.close()
         return
     refuse_to_meet("an unmodified loop")
@@ -176,14 +159,3 @@ def _register_hook(model: DistributedDataParallel) -> None:
     tell_replaced(type(model.module).__name__, model.process_group.size(), [], state.config)
     if "buffers" in state.config.model_fields_set:
         print_rank0("the option buffers has no effect here, because DistributedDataParallel broadcasts them itself")
-
-
-def _track_own_optimizers() -> None:
-    original_connect = Decentralized.connect
-
-    @functools.wraps(original_connect)
-    def connect(self: Decentralized, *args: Any, **kwargs: Any) -> Any:
-        _own_optimizers.add(self)
-        return original_connect(self, *args, **kwargs)
-
-    Decentralized.connect = connect  # type: ignore[method-assign]

@@ -7,24 +7,24 @@ checkpoint that a method with local steps has saved, the engine changes to the c
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache, wraps
+from functools import wraps
 from inspect import signature
 from typing import Any
 
 import torch.distributed as dist
 
+from decent_opt._patching import after_import, patch
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import deepspeed as integration
 from decent_opt.integrations._internal.deepspeed.by_host import initialize_by_host, settings_in, shard_by_host
 from decent_opt.integrations._internal.deepspeed.checkpoint import saved_options
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
-from decent_opt.integrations._internal.launcher.activity import record_active
-from decent_opt.integrations._internal.launcher.after_import import after_import
 from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import tell_replaced
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.sharded_scripts import called_by_integration, tell_one_shard_group
+from decent_opt.monitoring.activity import record_active
 
 _options: Callable[[], DecentConfig] = DecentConfig
 
@@ -38,11 +38,6 @@ def patch_deepspeed(options: Callable[[], DecentConfig]) -> None:
     """
     global _options
     _options = options
-    _install()
-
-
-@cache
-def _install() -> None:
     after_import("deepspeed", _patch)
 
 
@@ -70,7 +65,7 @@ def _patch(deepspeed: Any) -> None:
             _attach(engine, config)
         return result
 
-    deepspeed.initialize = initialize
+    patch("deepspeed", initialize=initialize)
 
 
 def _attach(engine: Any, config: DecentConfig) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from types import TracebackType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -20,16 +20,16 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
+from decent_opt._patching import after_import, patch
 from decent_opt._private_api import LAUNCHER_FSDP
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.distributed import group_size, mesh_of_shard_groups, shard_ranks
-from decent_opt.integrations._internal.launcher.activity import record_active
-from decent_opt.integrations._internal.launcher.after_import import after_import
 from decent_opt.integrations._internal.launcher.messages import tell_replaced
 from decent_opt.integrations._internal.launcher.sharded_scripts import called_by_integration, tell_one_shard_group
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 from decent_opt.islands import VARIABLE
+from decent_opt.monitoring.activity import record_active
 
 _options: Callable[[], DecentConfig] = DecentConfig
 # For each world, the meshes of hosts by device type and requested shard group size. None stands for a single host.
@@ -44,11 +44,6 @@ def patch_fsdp(options: Callable[[], DecentConfig]) -> None:
     """
     global _options
     _options = options
-    _install()
-
-
-@cache
-def _install() -> None:
     after_import("torch.distributed.fsdp", _patch)
 
 
@@ -76,8 +71,8 @@ def _patch(fsdp: Any) -> None:
 
     # The module under `_composable` is the function's former home.
     for name in ("fsdp", "fsdp._fully_shard", "_composable.fsdp"):
-        if (home := sys.modules.get(f"torch.distributed.{name}")) is not None:
-            vars(home)["fully_shard"] = fully_shard
+        if (home := f"torch.distributed.{name}") in sys.modules:
+            patch(home, fully_shard=fully_shard)
 
 
 def _default_mesh() -> DeviceMesh:
@@ -96,7 +91,7 @@ def _mesh_of_hosts(device_type: str) -> DeviceMesh | None:
         groups = shard_ranks(size)
         mesh = mesh_of_shard_groups(device_type, groups, ("replicate", "shard")) if len(groups) > 1 else None
         meshes[device_type, size] = mesh
-        sys.excepthook = partial(_report_with_advice, sys.excepthook, len(groups[0]), dist.get_world_size())
+        patch("sys", excepthook=partial(_report_with_advice, sys.excepthook, len(groups[0]), dist.get_world_size()))
     return meshes[device_type, size]
 
 

@@ -8,9 +8,10 @@ from typing import Any
 
 import torch.multiprocessing
 
+from decent_opt._patching import once, patch
+from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding
 from decent_opt.integrations._internal.launcher.accelerators import patch_accelerators
-from decent_opt.integrations._internal.launcher.activity import patch_own_use
 from decent_opt.integrations._internal.launcher.ddp_scripts import patch_ddp
 from decent_opt.integrations._internal.launcher.deepspeed_scripts import patch_deepspeed
 from decent_opt.integrations._internal.launcher.fsdp_scripts import patch_fsdp
@@ -27,10 +28,10 @@ def apply_patches() -> None:
         patch_local_steps()
 
 
-@functools.cache
+@once
 def _install() -> None:
     """Install the patches that all methods need. They read the options when they are used."""
-    patch_own_use()
+    refuse_unread_blocks()
     patch_process_group()
     patch_trainers()
     patch_accelerators()
@@ -50,7 +51,7 @@ def _patch_spawn() -> None:
     def spawn_with_patches(fn: Callable[..., object], *args: Any, **kwargs: Any) -> Any:
         return spawn(_WithPatches(fn), *args, **kwargs)
 
-    torch.multiprocessing.spawn = spawn_with_patches
+    patch("torch.multiprocessing", spawn=spawn_with_patches)
 
 
 class _WithPatches:

@@ -8,7 +8,6 @@ local steps begin with the second one. The quantized all-reduce needs none of th
 from __future__ import annotations
 
 import functools
-import sys
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -19,10 +18,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from decent_opt._patching import add_global_hook, is_in_integration, once, patch, patch_everywhere
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
-from decent_opt.integrations._internal.launcher.activity import is_active
 from decent_opt.integrations._internal.launcher.advice import engines, lines_to_add
 from decent_opt.integrations._internal.launcher.averaging import (
     average_before,
@@ -30,9 +29,10 @@ from decent_opt.integrations._internal.launcher.averaging import (
     register_for_averaging,
 )
 from decent_opt.integrations._internal.launcher.ddp_scripts import (
+    ddp_models,
     has_allreduce,
-    is_in_integration,
     leave_to_local_steps,
+    resumed_optimizers,
     takes_local_steps,
     trainer_accelerators,
     trains,
@@ -42,58 +42,45 @@ from decent_opt.integrations._internal.launcher.options import uses_allreduce
 from decent_opt.integrations._internal.launcher.scalars import patch_scalars, with_shared_norm
 from decent_opt.integrations.ddp import GossipState, disable_grad_sync, gossip_hook
 from decent_opt.islands import refuse_to_meet
+from decent_opt.monitoring.activity import is_active
 from decent_opt.optim import Decentralized
 from decent_opt.state.sharding import needs_closure
 from decent_opt.worker import clip_grad
 
-_models: WeakSet[DistributedDataParallel] = WeakSet()
 _known: WeakSet[Optimizer] = WeakSet()  # Optimizers that have already been inspected.
-_resumed: WeakSet[Optimizer] = WeakSet()  # Optimizers that have loaded the state of a method with local steps.
 _in_first_step: WeakKeyDictionary[Optimizer, DistributedDataParallel] = WeakKeyDictionary()
 
 
 def patch_loops() -> None:
-    """Observe DDP models and optimizers, to find those that need local steps and those that are not supported."""
-    original_init = DistributedDataParallel.__init__
+    """Observe optimizers, to find those that need local steps and those that are not supported."""
     original_load = Optimizer.load_state_dict
-
-    @functools.wraps(original_init)
-    def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
-        original_init(self, *args, **kwargs)
-        _models.add(self)
-        for optimizer in _resumed:  # A script may load its checkpoint before it wraps the model.
-            leave_to_local_steps(optimizer)
 
     @functools.wraps(original_load)
     def load_state_dict(self: Optimizer, *args: Any, **kwargs: Any) -> None:
         original_load(self, *args, **kwargs)
         if takes_local_steps(self):  # A saved run resumes with the method that it was saved with.
-            _resumed.add(self)
+            resumed_optimizers.add(self)
             leave_to_local_steps(self)
             patch_local_steps()
 
-    DistributedDataParallel.__init__ = __init__  # type: ignore[method-assign]
-    Optimizer.load_state_dict = load_state_dict  # type: ignore[method-assign]
-    register_optimizer_step_pre_hook(_before_step)
-    register_optimizer_step_post_hook(_after_step)
+    patch("torch.optim.Optimizer", load_state_dict=load_state_dict)
+    add_global_hook(register_optimizer_step_pre_hook, _before_step)
+    add_global_hook(register_optimizer_step_post_hook, _after_step)
 
 
-@functools.cache
+@once
 def patch_local_steps() -> None:
     """Patch the functions that a script uses as if all replicas were identical."""
-    original = torch.nn.utils.clip_grad_norm_
-    clip = with_shared_norm(_clip_for_mean(original))
+    clip = with_shared_norm(_clip_for_mean(torch.nn.utils.clip_grad_norm_))
     # When a checkpoint selects the method, the script may already have imported the function by name.
-    for name, module in list(sys.modules.items()):
-        if getattr(module, "__dict__", {}).get("clip_grad_norm_") is original and not name.startswith("decent_opt."):
-            vars(module)["clip_grad_norm_"] = clip
+    patch_everywhere("torch.nn.utils", "clip_grad_norm_", clip)
     patch_averaging_points()
     patch_scalars()
 
 
 def ddp_around(module: nn.Module) -> DistributedDataParallel | None:
     """Return the DDP model that wraps a module, or None."""
-    return next((model for model in _models if model.module is module), None)
+    return next((model for model in ddp_models if model.module is module), None)
 
 
 class LauncherGossipState(GossipState):
@@ -147,7 +134,7 @@ def _clip_for_mean(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:
     @functools.wraps(clip)
     def clip_grad_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Tensor:
         parameters = clip_grad.listed(parameters)
-        for state in (state for model in _models for _, state in model._comm_hooks):
+        for state in (state for model in ddp_models for _, state in model._comm_hooks):
             if isinstance(state, LauncherGossipState) and clip_grad.estimates_mean(state.rounds, parameters):
                 return clip_grad.clip_grad_norm_(state.rounds, parameters, max_norm, *args, **kwargs)
         return clip(parameters, max_norm, *args, **kwargs)
@@ -162,7 +149,7 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
         _known.update((optimizer, optimizer.base))  # The base optimizer steps next.
         return
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
-    model = next((model for model in _models if trains(optimizer, model)), None)
+    model = next((model for model in ddp_models if trains(optimizer, model)), None)
     if model is None and closure is None and not _has_gradient(optimizer):
         return  # The step only creates the optimizer's state, and the script may still wrap its model.
     _known.add(optimizer)
@@ -176,7 +163,7 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
     has_own_hook = any(
         hook is gossip_hook and not isinstance(state, LauncherGossipState) for hook, state in model._comm_hooks
     )
-    if not has_own_hook and not has_allreduce(model) and (optimizer in _resumed or not uses_allreduce()):
+    if not has_own_hook and not has_allreduce(model) and (optimizer in resumed_optimizers or not uses_allreduce()):
         _check(model, optimizer)
         _in_first_step[optimizer] = model
 
@@ -210,7 +197,7 @@ def _report_unserved(optimizer: Optimizer) -> None:
             "The model must be trained by the Trainer, Accelerate, DistributedDataParallel, FSDP2 or DeepSpeed, got "
             f"{name} on a model that none of them wraps. Add to the script:{lines_to_add(optimizer)}"
         )
-    if _models and not any(hasattr(engine, "decent") for engine in engines()):
+    if ddp_models and not any(hasattr(engine, "decent") for engine in engines()):
         print_rank0(f"left alone: {name}, whose parameters belong to no model that the ranks share")
 
 

@@ -8,9 +8,9 @@ import torch.distributed as dist
 
 from decent_opt.config import DecentConfig
 from decent_opt.config.default_exchange import has_exchange_options
-from decent_opt.integrations._internal.launcher.activity import record_active
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring import report
+from decent_opt.monitoring.activity import record_active
 
 replaced: list[str] = []  # Descriptions of what the patches have taken over in this process.
 

@@ -17,11 +17,12 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
+from decent_opt._patching import patch
 from decent_opt._private_api import PROCESS_GROUPS
 from decent_opt.communication.distributed import time_limit
 from decent_opt.errors import Disagreement
-from decent_opt.integrations._internal.launcher.activity import MARKER, report_as_first_rank
 from decent_opt.integrations._internal.launcher.options import uses_allreduce
+from decent_opt.monitoring.activity import MARKER, report_as_first_rank
 
 BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
 PATIENCE = 30.0  # Seconds until missing ranks are reported.
@@ -48,7 +49,7 @@ def patch_process_group() -> None:
         return result
 
     for module in (dist, distributed_c10d, device_mesh):
-        module.init_process_group = init_process_group  # type: ignore[attr-defined]
+        patch(module.__name__, init_process_group=init_process_group)
 
 
 def check_all_ranks(store: dist.Store) -> None:

@@ -17,6 +17,7 @@ from torch.amp import GradScaler
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from decent_opt._compile import untraced
+from decent_opt._patching import patch
 from decent_opt._private_api import LAUNCHER_LOCAL_STEPS
 from decent_opt.integrations._internal.launcher.averaging import registered, script
 from decent_opt.integrations._internal.launcher.rendezvous import Point, Rendezvous
@@ -47,8 +48,8 @@ def patch_scalars() -> None:
             metrics = float(total) / rendezvous.size
         step(self, metrics, *args, **kwargs)
 
-    GradScaler.update = update_together  # type: ignore[method-assign]
-    ReduceLROnPlateau.step = step_together  # type: ignore[method-assign]
+    patch("torch.amp.GradScaler", update=update_together)
+    patch("torch.optim.lr_scheduler.ReduceLROnPlateau", step=step_together)
 
 
 def with_shared_norm(clip: Callable[..., Tensor]) -> Callable[..., Tensor]:

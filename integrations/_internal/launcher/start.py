@@ -12,8 +12,8 @@ from typing import NoReturn
 
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher import supervisor
-from decent_opt.integrations._internal.launcher.activity import MARKER, create_marker
 from decent_opt.integrations._internal.launcher.environment import activate, export_bootstrap, export_options
+from decent_opt.monitoring.activity import MARKER, create_marker
 
 
 def run_command(config: str | None, command: Sequence[str]) -> NoReturn:

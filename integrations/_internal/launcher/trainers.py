@@ -8,8 +8,8 @@ from __future__ import annotations
 import functools
 from typing import Any
 
+from decent_opt._patching import after_import, patch
 from decent_opt.integrations._internal.launcher.accelerators import leave_to_trainer
-from decent_opt.integrations._internal.launcher.after_import import after_import
 from decent_opt.integrations._internal.launcher.options import DEFAULT_ALGORITHM
 
 
@@ -25,12 +25,11 @@ def _patch_trainer(module: Any) -> None:
         return object.__new__(_with_mixin(cls))
 
     @functools.wraps(original_create)
-    def create_accelerator_and_postprocess(self: Any, *args: Any, **kwargs: Any) -> None:
+    def create(self: Any, *args: Any, **kwargs: Any) -> None:
         original_create(self, *args, **kwargs)
         leave_to_trainer(self.accelerator)
 
-    module.Trainer.__new__ = __new__
-    module.Trainer.create_accelerator_and_postprocess = create_accelerator_and_postprocess
+    patch("transformers.trainer.Trainer", __new__=__new__, create_accelerator_and_postprocess=create)
 
 
 @functools.cache

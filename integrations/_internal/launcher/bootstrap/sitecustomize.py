@@ -11,7 +11,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-_MARKER = "PYTHON_DECENT_OPT_MARKER"  # See launcher/activity.py.
+_MARKER = "PYTHON_DECENT_OPT_MARKER"  # See decent_opt/monitoring/activity.py.
 _RANK_VARIABLES = ("LOCAL_RANK", "SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
 
 # These programs import torch, but only start the processes that train.

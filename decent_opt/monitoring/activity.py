@@ -7,16 +7,15 @@ decent-opt. Where that file does not exist, as on another host, rank 0 reports f
 from __future__ import annotations
 
 import atexit
-import functools
 import os
 import sys
 import tempfile
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from weakref import WeakSet
 
-from decent_opt.monitoring import Monitor
+from torch.optim import Optimizer
 
 MARKER = "PYTHON_DECENT_OPT_MARKER"  # The variable that holds the file's path.
 
@@ -28,6 +27,7 @@ class _Process:
 
 
 _process = _Process()
+connected_optimizers: WeakSet[Optimizer] = WeakSet()  # The launcher adds no all-reduce to the models that these train.
 
 
 def create_marker() -> str:
@@ -51,18 +51,6 @@ def record_active() -> None:
 def is_active() -> bool:
     """Return whether this process uses decent-opt, through a patch or because the script calls it."""
     return _process.is_active
-
-
-def patch_own_use() -> None:
-    """Count a script that calls decent_opt itself as active. Every optimizer, hook and engine creates a `Monitor`."""
-    original_init = Monitor.__init__
-
-    @functools.wraps(original_init)
-    def __init__(self: Monitor, *args: Any, **kwargs: Any) -> None:
-        original_init(self, *args, **kwargs)
-        record_active()
-
-    Monitor.__init__ = __init__  # type: ignore[method-assign]
 
 
 def report_as_first_rank() -> None:

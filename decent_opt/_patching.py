@@ -1,0 +1,234 @@
+"""The table of all attributes that decent-opt replaces in other packages, and the functions that replace them.
+
+Only listed attributes of modules and classes can be patched. `decent-opt doctor` and docs/patches.md show the table.
+Methods that are replaced on a single object, such as an engine, are not listed, because they affect no other object.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from functools import cache, partial
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+DDP = "torch.nn.parallel.DistributedDataParallel"
+_FULLY_SHARD = "torch.distributed.fsdp._fully_shard"
+_TRANSFORMERS_ZERO = "transformers.integrations.deepspeed"
+_FSDP_FILES = "save_fsdp_model save_fsdp_optimizer load_fsdp_model load_fsdp_optimizer"
+
+# When the patches apply -> (module or class, its attributes, reason).
+PATCHES: dict[str, list[tuple[str, str, str]]] = {
+    "On import": [
+        ("deepspeed.runtime.engine.DeepSpeedEngine", "step", "Raise if the config's decent_opt block was ignored."),
+        ("deepspeed.runtime.pipe.engine.PipelineEngine", "train_batch", "Make the same check for pipelines."),
+    ],
+    "Under the launcher": [
+        ("torch.distributed", "init_process_group", "Check that all ranks run under the launcher."),
+        ("torch.distributed.distributed_c10d", "init_process_group", "Cover another import path."),
+        ("torch.distributed.device_mesh", "init_process_group", "Cover another import path."),
+        ("torch.multiprocessing", "spawn", "Apply the patches in spawned processes."),
+        (DDP, "__init__", "Track the model and connect its ranks."),
+        (DDP, "_lazy_init join_hook", "Register our communication hook before the first backward pass."),
+        (DDP, "register_comm_hook", "Skip torch's averaging hooks, which ours replaces."),
+        ("torch.optim.Optimizer", "load_state_dict", "Resume with the method that saved the state."),
+        ("torch.optim.optimizer", "register_optimizer_step_pre_hook", "A global hook finds each optimizer's model."),
+        ("torch.optim.optimizer", "register_optimizer_step_post_hook", "A global hook starts local steps."),
+        ("torch.distributed.fsdp", "fully_shard", "Shard within hosts, and compress gradients across them."),
+        (_FULLY_SHARD, "fully_shard", "Cover another import path."),
+        ("torch.distributed._composable.fsdp", "fully_shard", "Cover another import path."),
+        ("sys", "excepthook", "Add advice to out-of-memory errors, once the script has called fully_shard."),
+        ("deepspeed", "initialize", "Shard within hosts, and attach the method to the engine."),
+        ("accelerate.state.PartialState", "_prepare_backend", "Connect the ranks on machines without a GPU."),
+        ("accelerate.accelerator.Accelerator", "prepare", "Attach the method to models and optimizers."),
+        ("accelerate.accelerator.Accelerator", "load_state", "Resume with the method that saved the checkpoint."),
+        ("transformers.trainer.Trainer", "__new__", "Add DecentTrainerMixin to every Trainer."),
+        ("transformers.trainer.Trainer", "create_accelerator_and_postprocess", "Leave its accelerator to the mixin."),
+    ],
+    "Under the launcher, with local steps": [
+        ("torch.nn.utils", "clip_grad_norm_", "Clip as DDP would, also in modules that have imported it by name."),
+        ("torch.nn.Module", "train state_dict", "Average the replicas before evaluation and saving."),
+        ("torch.distributed", "barrier", "Average the replicas at barriers."),
+        ("torch.utils.data.DataLoader", "__iter__", "Average the replicas at epoch boundaries."),
+        ("accelerate.data_loader.DataLoaderShard", "__iter__", "Average the replicas at epoch boundaries."),
+        ("torch.amp.GradScaler", "update", "Keep the loss scale equal on all ranks."),
+        ("torch.optim.lr_scheduler.ReduceLROnPlateau", "step", "Use the mean of the ranks' metrics."),
+    ],
+    "With the launcher, DecentTrainingArguments or shard_within_hosts": [
+        ("accelerate.accelerator.Accelerator", "_prepare_deepspeed _prepare_fsdp2", "Shard all models within hosts."),
+        (f"{_TRANSFORMERS_ZERO}.HfDeepSpeedConfig", "__init__", "Detect ZeRO-3 before a model is loaded."),
+        (_TRANSFORMERS_ZERO, "initialize_weights_zero3", "Initialize ZeRO-3 weights on every host."),
+        ("transformers.PreTrainedModel", "_load_pretrained_model", "Load ZeRO-3 weights from each host's disk."),
+        ("deepspeed.zero.Init", "__init__", "Shard new parameters within hosts."),
+        ("deepspeed.zero.Init", "_post_init_method", "Add advice to out-of-memory errors."),
+    ],
+    "When a sharded model needs them": [
+        (f"{_FULLY_SHARD}._fsdp_param_group", "foreach_reduce", "Locate the gradients for the quantized all-reduce."),
+        ("deepspeed.zero.GatheredParameters", "__exit__", "Copy edits of a model without an optimizer to all hosts."),
+    ],
+    "For the duration of one call": [
+        ("torch.distributed", "get_rank", "Let each shard group's first rank load and gather ZeRO-3 weights."),
+        ("torch.distributed.checkpoint", "save", "Write one FSDP2 checkpoint per file system."),
+        ("torch.distributed.checkpoint", "FileSystemReader", "Restrict what a checkpoint's metadata may unpickle."),
+        ("deepspeed", "initialize", "Shard the engines of Accelerate and the Trainer within hosts."),
+        ("deepspeed.runtime.engine.DeepSpeedEngine", "_broadcast_model", "Broadcast only the parameters that differ."),
+        ("deepspeed.runtime.zero.stage_1_and_2", "all_gather_dp_groups", "Gather parameters only after the round."),
+        ("accelerate.accelerator", "fsdp2_prepare_model", "Take the weights from each host's first rank."),
+        ("accelerate.utils.fsdp_utils", "fsdp2_load_full_state_dict", "Broadcast the weights only within hosts."),
+        ("accelerate.accelerator", _FSDP_FILES, "Save and load FSDP2 checkpoints without a shared file system."),
+        ("transformers.trainer", _FSDP_FILES, "Save and load FSDP2 checkpoints without a shared file system."),
+    ],
+}
+TARGETS = {(owner, name) for rows in PATCHES.values() for owner, names, _ in rows for name in names.split()}
+
+_undo = ExitStack()
+_in_integration = ContextVar("in_integration", default=False)
+
+
+def patch(owner: str, **attributes: object) -> None:
+    """Replace attributes of an imported module or class until `revert_patches`. `owner` is its name in `PATCHES`."""
+    _check_listed(owner, attributes)
+    for name, value in attributes.items():
+        _undo.callback(_replace(_resolve(owner), name, value))
+
+
+def patch_everywhere(owner: str, name: str, value: object) -> None:
+    """Replace a module's function in every module outside decent_opt that has it under this name."""
+    _check_listed(owner, [name])
+    original = getattr(_resolve(owner), name)
+    for path, module in list(sys.modules.items()):
+        if getattr(module, "__dict__", {}).get(name) is original and not path.startswith("decent_opt."):
+            _undo.callback(_replace(module, name, value))
+
+
+def add_global_hook(register: Callable[[Any], Any], hook: Callable[..., object]) -> None:
+    """Register a process-wide hook with one of torch's functions, until `revert_patches`."""
+    _check_listed(register.__module__, [register.__name__])
+    _undo.callback(register(hook).remove)
+
+
+@contextmanager
+def replaced(owner: object, **attributes: object) -> Iterator[None]:
+    """Replace attributes of a module, a class or an instance inside the context."""
+    if isinstance(owner, ModuleType):
+        _check_listed(owner.__name__, attributes)
+    elif isinstance(owner, type):
+        _check_listed(f"{owner.__module__}.{owner.__name__}", attributes)
+    with ExitStack() as undo:
+        for name, value in attributes.items():
+            undo.callback(_replace(owner, name, value))
+        yield
+
+
+def once(install: Callable[[], None]) -> Callable[[], None]:
+    """Decorate a function that applies patches, so that it runs again only after `revert_patches`."""
+
+    @cache
+    def install_once() -> None:
+        install()
+        _undo.callback(install_once.cache_clear)
+
+    return install_once
+
+
+def after_import(name: str, change: Callable[[Any], None]) -> None:
+    """Call `change(module)` whenever the module `name` is imported, and now if it already has been. Idempotent."""
+    # Compared by module name, because importing the package a second time creates a second hook.
+    sys.meta_path[:] = [import_hook, *(finder for finder in sys.meta_path if type(finder).__module__ != __name__)]
+    changes = import_hook.changes.setdefault(name, [])
+    if change in changes:
+        return
+    if sys.modules.get(name) is not None:
+        change(sys.modules[name])
+    changes.append(change)
+    if name.partition(".")[0] != "decent_opt":  # Our own modules keep their old names.
+        _undo.callback(changes.remove, change)
+
+
+def revert_patches() -> None:
+    """Restore all originals, and cancel the patches that wait for an import. They can then be applied again."""
+    _undo.close()
+
+
+@contextmanager
+def in_integration() -> Iterator[None]:
+    """Make the launcher's patches leave the models of this context to the Trainer or Accelerate integration."""
+    token = _in_integration.set(True)
+    try:
+        yield
+    finally:
+        _in_integration.reset(token)
+
+
+def is_in_integration() -> bool:
+    """Return whether the caller runs inside `in_integration`."""
+    return _in_integration.get()
+
+
+class _ImportHook:
+    """The first finder in `sys.meta_path`. It lets the others find a module, and changes it once it has run.
+
+    Attributes:
+        changes: The callbacks of `after_import`, by module.
+        aliases: For each old import path, a function that returns its spec. These precede the other finders, which
+            would import the leftover __pycache__ folder of a removed package as a namespace package.
+    """
+
+    def __init__(self) -> None:
+        self.changes: dict[str, list[Callable[[Any], None]]] = {}
+        self.aliases: dict[str, Callable[[str], ModuleSpec]] = {}
+        self._searching: set[str] = set()
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name in self.aliases:
+            return self.aliases[name](name)
+        if not self.changes.get(name) or name in self._searching:
+            return None
+        self._searching.add(name)  # Other finders may delegate too, and so call this one again.
+        try:
+            specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if hasattr(finder, "find_spec"))
+            spec = next(filter(None, specs), None)
+        finally:
+            self._searching.remove(name)
+        if spec is not None and spec.loader is not None:
+            load = spec.loader.exec_module
+
+            def load_and_change(module: ModuleType) -> None:
+                load(module)
+                for change in list(self.changes[name]):
+                    change(module)
+
+            spec.loader.exec_module = load_and_change  # type: ignore[method-assign]
+        return spec
+
+
+import_hook = _ImportHook()
+
+
+def _check_listed(owner: str, names: Iterable[str]) -> None:
+    for name in names:
+        if (owner, name) not in TARGETS:
+            raise ValueError(f"A patch must be listed in decent_opt._patching.PATCHES, got {owner}.{name}.")
+
+
+def _resolve(path: str) -> Any:
+    """Return the module or class with this name. A module that has just run is not yet bound in its package."""
+    parent, _, name = path.rpartition(".")
+    return sys.modules[path] if path in sys.modules or not parent else getattr(_resolve(parent), name)
+
+
+def _replace(owner: object, name: str, value: object) -> Callable[[], object]:
+    """Set an attribute, and return the function that restores it. An instance's `__setattr__` is bypassed."""
+    namespace = vars(owner)
+    assign: Callable[..., None] = partial(setattr, owner) if isinstance(owner, type) else namespace.__setitem__
+    if name in namespace:
+        restore = partial(assign, name, namespace[name])
+    elif name == "__new__":  # After deleting it, CPython would reject all arguments of the constructor.
+        restore = partial(assign, name, lambda cls, *_, **__: object.__new__(cls))
+    else:
+        restore = partial(delattr, owner, name) if isinstance(owner, type) else partial(namespace.pop, name)
+    assign(name, value)
+    return restore

@@ -1,0 +1,166 @@
+"""The table of patches is complete, is shown to users, and can be reverted."""
+
+from __future__ import annotations
+
+import importlib.util
+import re
+import subprocess
+import sys
+from pathlib import Path
+from pkgutil import resolve_name
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+ROOT = Path(__file__).parents[1]
+FRAMEWORKS = ("torch", "accelerate", "transformers", "deepspeed")
+
+# This file is also a script, which takes a snapshot before it imports decent_opt. The imports are therefore local.
+
+
+def table_rows() -> list[tuple[str, str]]:
+    from decent_opt._patching import PATCHES
+
+    rows = (row for section in PATCHES.values() for row in section)
+    return [(f"{owner}: {', '.join(names.split())}", reason) for owner, names, reason in rows]
+
+
+def test_manual_matches_table() -> None:
+    from decent_opt._patching import PATCHES
+
+    page = (ROOT / "docs/patches.md").read_text("utf-8").replace("`", "")
+    assert re.findall(r"^\| (\S+: .*) \| (.*) \|$", page, re.MULTILINE) == table_rows()
+    assert re.findall(r"^## (.*)\n\n\|", page, re.MULTILINE) == list(PATCHES)
+
+
+def test_doctor_matches_table() -> None:
+    from decent_opt.cli import app
+
+    output = CliRunner().invoke(app, ["doctor"], env={"COLUMNS": "300"}).output
+    assert re.findall(r"^[│|] (\S+: .*?) +[│|] (.*?) +[│|]$", output, re.MULTILINE) == table_rows()
+
+
+def test_unlisted_targets_raise() -> None:
+    from decent_opt._patching import add_global_hook, patch, patch_everywhere, replaced
+
+    for attempt in (
+        lambda: patch("torch.nn.Module", unlisted=None),
+        lambda: patch_everywhere("torch", "unlisted", None),
+        lambda: add_global_hook(torch.nn.modules.module.register_module_forward_hook, print),
+        replaced(torch, unlisted=None).__enter__,
+        replaced(torch.nn.Module, unlisted=None).__enter__,
+    ):
+        with pytest.raises(ValueError, match="PATCHES"):
+            attempt()
+
+
+def test_temporary_patches_end_after_an_error() -> None:
+    from decent_opt._patching import replaced
+
+    model = torch.nn.Identity()
+    get_rank = torch.distributed.get_rank
+    with pytest.raises(TypeError), replaced(torch.distributed, get_rank=None), replaced(model, forward=None):
+        model(1)
+    assert model(1) == 1
+    assert torch.distributed.get_rank is get_rank
+
+
+@pytest.mark.parametrize("scenario", ["apply_and_revert", "revert_before_import"])
+def test_in_new_process(scenario: str) -> None:
+    if not all(map(importlib.util.find_spec, FRAMEWORKS)):
+        pytest.skip("a framework is not installed")
+    subprocess.run([sys.executable, "-m", "tests.test_patching", scenario], cwd=ROOT, check=True, timeout=200)
+
+
+def snapshot() -> dict[object, dict[str, object]]:
+    """Return the attributes of the frameworks' modules and of their classes."""
+    modules = [module for name, module in sys.modules.items() if module and name.partition(".")[0] in FRAMEWORKS]
+    classes = [value for module in modules for value in vars(module).values() if issubclass(type(value), type)]
+    return {owner: dict(vars(owner)) for owner in (*modules, *classes)}
+
+
+def changed_since(before: dict[object, dict[str, object]]) -> set[tuple[object, str]]:
+    """Return the functions and classes that were replaced or removed, and the methods that were added."""
+    return {
+        (owner, name)
+        for owner, old in before.items()
+        for name in old.keys() | (vars(owner).keys() if isinstance(owner, type) else ())
+        if (new := vars(owner).get(name)) is not old.get(name)
+        and any(callable(value) or hasattr(type(value), "__get__") for value in (new, old.get(name)))
+    }
+
+
+def apply_all() -> None:
+    from decent_opt.integrations._internal.deepspeed.equal_start import _patch_gathered_parameters
+    from decent_opt.integrations._internal.fsdp.replicate_group import _patch_foreach_reduce
+    from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
+    from decent_opt.integrations._internal.launcher.install import apply_patches
+    from decent_opt.integrations._internal.launcher.loops import patch_local_steps
+
+    apply_patches()
+    patch_local_steps()
+    load_on_every_host()
+    _patch_gathered_parameters()
+    _patch_foreach_reduce()
+
+
+def apply_and_revert() -> None:
+    for module in ("deepspeed", "torch.distributed._composable.fsdp"):
+        importlib.import_module(module)
+    from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+    from transformers import PreTrainedModel, Trainer
+
+    before = snapshot()
+    from decent_opt._patching import PATCHES, replaced, revert_patches
+
+    *permanent, temporary = (
+        {(resolve_name(owner), name) for owner, names, _ in rows for name in names.split()} for rows in PATCHES.values()
+    )
+    assert changed_since(before) == permanent[0]
+    expected = {
+        (owner, name)
+        for owner, name in set().union(*permanent)
+        if owner is not sys and hasattr(owner, name) and not name.startswith("register_optimizer")
+    }
+    clip = torch.nn.utils.clip_grad_norm_
+    expected |= {(owner, "clip_grad_norm_") for owner, old in before.items() if old.get("clip_grad_norm_") is clip}
+    if not isinstance(vars(PreTrainedModel)["_load_pretrained_model"], staticmethod):  # transformers 4
+        expected.remove((PreTrainedModel, "_load_pretrained_model"))
+    for _ in range(2):
+        apply_all()
+        assert not (difference := changed_since(before) ^ expected), difference
+        patched = snapshot()
+        apply_all()
+        assert not changed_since(patched)
+        assert len(_global_optimizer_pre_hooks) == len(_global_optimizer_post_hooks) == 1
+        for owner, name in temporary:
+            assert hasattr(owner, name)
+            with replaced(owner, **{name: None}):
+                assert getattr(owner, name) is None
+        revert_patches()
+        assert not _global_optimizer_pre_hooks and not _global_optimizer_post_hooks
+        # CPython cannot remove a `__new__`, so an equivalent of `object.__new__` remains.
+        assert (left := changed_since(before)) == {(Trainer, "__new__")}, left
+        subclass = type("Subclass", (Trainer,), {"__init__": lambda self, argument: None})
+        assert type(subclass(1)) is subclass
+
+
+def revert_before_import() -> None:
+    from decent_opt._patching import after_import, revert_patches
+    from decent_opt.integrations._internal.launcher.install import apply_patches
+
+    apply_patches()
+    assert sum(type(finder).__module__.startswith("decent_opt") for finder in sys.meta_path) == 2
+    imported: list[object] = []
+    after_import("tabnanny", imported.append)
+    after_import("pyclbr", imported.append)
+    first = importlib.import_module("tabnanny")
+    revert_patches()
+    importlib.import_module("pyclbr")
+    assert imported == [first]
+    assert resolve_name("decent_opt.theory.plan:neighbours"), "old names must survive"
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]]()
