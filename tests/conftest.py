@@ -17,7 +17,7 @@ from hypothesis.internal.conjecture import providers
 
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
-from tests import preload
+from tests.helpers import preload
 
 FRAMEWORK_FOLDERS = {"integrations", "recipes"}
 # Their files take long even if they have few tests, because they start interpreters or train with a framework.

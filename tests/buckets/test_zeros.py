@@ -15,7 +15,7 @@ from decent_opt.buckets import fused_ops
 from decent_opt.buckets.fused_ops import FEW, moves_
 from decent_opt.native import cpu
 from decent_opt.testing import run_ranks
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 from tests.native.in_torch import in_torch
 
 N = 3

@@ -12,7 +12,7 @@ import torch
 from decent_opt import checkpoint, decentralize
 from decent_opt.checkpoint import loading
 from decent_opt.testing import RankPool
-from tests.integrations.small_ddp import batch, net, train
+from tests.integrations.ddp.small_ddp import batch, net, train
 
 OUTER_MOMENTUM = {"algorithm": "onebit", "owner_momentum": 0.3, "period": 2, "parts": 2}
 

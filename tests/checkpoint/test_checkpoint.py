@@ -21,7 +21,7 @@ from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_ho
 from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
 from decent_opt.sparsification import BlockMean
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
-from tests.combinations import each_once, quick
+from tests.helpers.combinations import each_once, quick
 
 COMPRESSORS = [
     "identity", "bf16", "fp16", "sign:chunk=16", "topk:share=0.2,block=16", "topk-global:share=0.2",

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix, bands_of, matrices_of_slice, matrix_of, tiles_of
 from decent_opt.native import build, cpu
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 # The squared error over the squared input of EDEN with Lloyd-Max levels: D / (1 - D) for a distortion D.
 ERROR = {2: 0.133, 3: 0.0358, 4: 0.0096}

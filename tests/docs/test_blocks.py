@@ -35,9 +35,9 @@ from decent_opt.integrations.ddp import decentralize
 from decent_opt.recipes.catalogue import HERE, RECIPES
 from decent_opt.run import read_arguments
 from decent_opt.testing import RankPool
-from tests.integrations.hugging_face import side
-from tests.integrations.small_ddp import batch
-from tests.integrations.test_ddp_docs import WithLoss
+from tests.integrations.ddp.small_ddp import batch
+from tests.integrations.ddp.test_docs import WithLoss
+from tests.integrations.hugging_face.environment import side
 from tests.recipes.test_catalogue import read_flags
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -67,22 +67,22 @@ BLOCKS = [block for page in PAGES for block in blocks_of(page)]
 
 # What a block has in it -> why it does not run here. It is compiled all the same, and what it imports from us exists.
 ELSEWHERE = {
-    "FullyShardedDataParallelPlugin(": "needs accelerators; tests/integrations/test_accelerate_fsdp.py",
-    "get_model_state_dict(": "needs shards; tests/integrations/test_fsdp.py",
-    "ShardedBlocks(": "needs shards; tests/integrations/test_fsdp_blocks.py",
-    "deepspeed.zero.Init(": "needs DeepSpeed's own pool of ranks; tests/integrations/test_deepspeed_start.py",
-    "DecentSFTTrainer(": "needs data and a tokenizer; tests/integrations/test_trl.py, test_trainer.py",
+    "FullyShardedDataParallelPlugin(": "needs accelerators; tests/integrations/hugging_face/test_accelerate_fsdp.py",
+    "get_model_state_dict(": "needs shards; tests/integrations/fsdp/test_gossip.py",
+    "ShardedBlocks(": "needs shards; tests/integrations/fsdp/test_blocks.py",
+    "deepspeed.zero.Init(": "needs DeepSpeed's own pool of ranks; tests/integrations/deepspeed/test_startup.py",
+    "DecentSFTTrainer(": "needs data and a tokenizer; tests/integrations/hugging_face/test_trl.py, test_trainer.py",
     "AutoPeftModel": "loads what a training has saved; tests/recipes/test_lora.py",
     'pipeline("text-generation", "runs/sft")': "loads what a training has saved; tests/recipes/test_sft.py",
-    "from deepspeed import initialize": "tests/integrations/test_deepspeed_docs.py",
-    '"steps_per_print"': "tests/integrations/test_deepspeed_docs.py",
+    "from deepspeed import initialize": "tests/integrations/deepspeed/test_docs.py",
+    '"steps_per_print"': "tests/integrations/deepspeed/test_docs.py",
     "import horovod.torch": "needs Horovod; tests/horovod",
     "hvd.DistributedOptimizer(": "needs Horovod; tests/horovod",
-    "from accelerate import Accelerator": "tests/integrations/test_accelerate.py",
+    "from accelerate import Accelerator": "tests/integrations/hugging_face/test_accelerate.py",
     'meet="10.0.0.5:29700"': "needs a machine with that address; tests/islands",
-    "import HfArgumentParser": "tests/integrations/test_trainer.py",
-    "fully_shard(": "tests/integrations/test_fsdp.py",
-    "+ optimizer = decentralize(model, optimizer)": "tests/integrations/test_ddp_docs.py",
+    "import HfArgumentParser": "tests/integrations/hugging_face/test_trainer.py",
+    "fully_shard(": "tests/integrations/fsdp/test_gossip.py",
+    "+ optimizer = decentralize(model, optimizer)": "tests/integrations/ddp/test_docs.py",
 }
 # What stands in a block -> what stands there in the test.
 HERE_IT_IS = {

@@ -13,9 +13,9 @@ from typer.testing import CliRunner
 
 from decent_opt.cli import app
 from decent_opt.testing import RankPool
-from tests.combinations import quick
 from tests.docs import test_blocks
 from tests.docs.test_blocks import COMMANDS, PROGRAMS
+from tests.helpers.combinations import quick
 from tests.recipes.launching import free_port, run
 
 (SCRIPT,) = [block.text for block in PROGRAMS if block.page == "quickstart.md"]

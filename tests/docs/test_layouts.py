@@ -9,37 +9,37 @@ import pytest
 
 from decent_opt.theory import memory
 from decent_opt.theory.time import Job
-from tests.integrations.hugging_face import section
+from tests.integrations.hugging_face.environment import section
 
 TESTS_FOLDER = Path(__file__).resolve().parents[1]
 
-FSDP_REFUSALS = "integrations/test_fsdp.py::test_what_cannot_work_is_refused"
-FSDP_QUANTIZED = "integrations/test_fsdp_allreduce.py::test_gradients_are_identical_across_replicas"
-DEEPSPEED_REFUSALS = "integrations/test_deepspeed_docs.py::test_every_row_of_the_table_is_refused"
-DEEPSPEED_QUANTIZED = "integrations/test_deepspeed_allreduce.py::test_replicas_apply_the_same_clipped_mean_gradient"
+FSDP_REFUSALS = "integrations/fsdp/test_gossip.py::test_what_cannot_work_is_refused"
+FSDP_QUANTIZED = "integrations/fsdp/test_allreduce.py::test_gradients_are_identical_across_replicas"
+DEEPSPEED_REFUSALS = "integrations/deepspeed/test_docs.py::test_every_row_of_the_table_is_refused"
+DEEPSPEED_QUANTIZED = "integrations/deepspeed/test_allreduce.py::test_replicas_apply_the_same_clipped_mean_gradient"
 
 # The start of each row -> its tests with the quantized all-reduce and with local steps. Every "yes" needs one.
 TESTS: dict[str, tuple[str | None, str | None]] = {
     "[DDP]": (
-        "integrations/test_ddp_quantized.py::test_all_ranks_get_the_same_gradient",
-        "integrations/test_ddp.py::test_complete_graph_at_period_one_and_the_warmup_equal_ddp",
+        "integrations/ddp/test_quantized.py::test_all_ranks_get_the_same_gradient",
+        "integrations/ddp/test_gossip.py::test_complete_graph_at_period_one_and_the_warmup_equal_ddp",
     ),
     "DDP with [several GPUs": (
-        "integrations/test_ddp_quantized.py::test_hosts_are_detected",
-        "integrations/test_hosts.py::test_two_by_two_equals_the_twin_of_two_hosts",
+        "integrations/ddp/test_quantized.py::test_hosts_are_detected",
+        "integrations/ddp/test_hosts.py::test_two_by_two_equals_the_twin_of_two_hosts",
     ),
-    "DDP with [`shard_state`": (None, "integrations/test_shard_state.py::test_it_changes_no_value"),
+    "DDP with [`shard_state`": (None, "integrations/ddp/test_shard_state.py::test_it_changes_no_value"),
     "DDP with `ZeroRedundancyOptimizer`": (
-        "integrations/unchanged/test_run.py::test_a_ddp_script_gets_the_quantized_hook",
+        "integrations/launcher/test_run.py::test_a_ddp_script_gets_the_quantized_hook",
         None,
     ),
     "[Trainer]": (
-        "integrations/test_trainer_allreduce.py::test_it_equals_a_plain_trainer_with_the_hook",
-        "integrations/test_trainer.py::test_the_trainer_equals_the_loopback_run",
+        "integrations/hugging_face/test_trainer_allreduce.py::test_it_equals_a_plain_trainer_with_the_hook",
+        "integrations/hugging_face/test_trainer.py::test_the_trainer_equals_the_loopback_run",
     ),
     "[Accelerate]": (
-        "integrations/test_accelerate_allreduce.py::test_it_equals_plain_accelerate_with_the_hook",
-        "integrations/test_accelerate.py::test_the_loop_equals_the_loopback_run",
+        "integrations/hugging_face/test_accelerate_allreduce.py::test_it_equals_plain_accelerate_with_the_hook",
+        "integrations/hugging_face/test_accelerate.py::test_the_loop_equals_the_loopback_run",
     ),
     "[Horovod]": (
         "horovod/test_quantized.py::test_all_ranks_get_the_same_estimate_of_the_mean",
@@ -47,31 +47,31 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
     ),
     "[FSDP2]": (
         FSDP_QUANTIZED,
-        "integrations/test_fsdp_layouts.py::test_a_model_over_replicas_and_shards_trains_as_one",
+        "integrations/fsdp/test_layouts.py::test_a_model_over_replicas_and_shards_trains_as_one",
     ),
     "FSDP2 with Muon": (
-        "integrations/test_fsdp_allreduce.py::test_replicas_stay_bit_identical_and_train_like_hsdp",
-        "integrations/test_fsdp_muon.py::test_shards_train_as_whole_replicas",
+        "integrations/fsdp/test_allreduce.py::test_replicas_stay_bit_identical_and_train_like_hsdp",
+        "integrations/fsdp/test_muon.py::test_shards_train_as_whole_replicas",
     ),
     "FSDP2 with tensor": (
-        "integrations/test_fsdp_allreduce.py::test_tensor_parallelism_inside_a_replica",
-        "integrations/test_fsdp_layouts.py::test_tensor_parallelism_inside_a_replica",
+        "integrations/fsdp/test_allreduce.py::test_tensor_parallelism_inside_a_replica",
+        "integrations/fsdp/test_layouts.py::test_tensor_parallelism_inside_a_replica",
     ),
     "FSDP2 with expert": (
-        "integrations/test_fsdp_allreduce.py::test_a_module_that_is_sharded_over_all_ranks",
-        "integrations/test_fsdp_experts.py::test_what_is_sharded_over_all_ranks",
+        "integrations/fsdp/test_allreduce.py::test_a_module_that_is_sharded_over_all_ranks",
+        "integrations/fsdp/test_experts.py::test_what_is_sharded_over_all_ranks",
     ),
     "FSDP2 with CPU offloading": (FSDP_QUANTIZED, FSDP_REFUSALS),
-    "FSDP2 with one replica": (None, "integrations/test_fsdp_layouts.py::test_what_has_no_replicas_is_told_which_mesh"),
+    "FSDP2 with one replica": (None, "integrations/fsdp/test_layouts.py::test_what_has_no_replicas_is_told_which_mesh"),
     "FSDP1": (None, FSDP_REFUSALS),
-    "[DeepSpeed]": (DEEPSPEED_QUANTIZED, "integrations/test_deepspeed.py::test_four_ranks_equal_the_twin"),
+    "[DeepSpeed]": (DEEPSPEED_QUANTIZED, "integrations/deepspeed/test_gossip.py::test_four_ranks_equal_the_twin"),
     "ZeRO with CPU offloading": (
         DEEPSPEED_QUANTIZED,
-        "integrations/test_deepspeed.py::test_offloading_to_host_memory_changes_nothing",
+        "integrations/deepspeed/test_gossip.py::test_offloading_to_host_memory_changes_nothing",
     ),
     "DeepSpeed pipelines": (None, DEEPSPEED_REFUSALS),
     "Pipeline stages": (None, "integrations/test_pipeline.py::test_stages_train_as_whole_replicas_do"),
-    "QLoRA": (None, "integrations/test_quantized.py::test_adapters_train"),
+    "QLoRA": (None, "integrations/hugging_face/test_qlora.py::test_adapters_train"),
 }
 
 

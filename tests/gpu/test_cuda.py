@@ -23,7 +23,7 @@ from decent_opt.compression import Key, make_compressor, names
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
-from tests.gpu.test_worlds import start
+from tests.gpu.test_backends import start
 
 pytestmark = pytest.mark.gpu
 WAYS = ["nccl", "no name", "cpu:gloo,cuda:nccl", "cuda:nccl,cpu:gloo", "a mesh", "gloo"]

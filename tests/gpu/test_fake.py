@@ -26,8 +26,8 @@ from decent_opt.compression import names
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE
 from decent_opt.state import buffers
 from decent_opt.testing import run_ranks, seeded
-from tests.combinations import quick
 from tests.gpu.fake import Cuda, Log, Mode, catch_up, fake_cuda, module_to_cuda, to_cuda
+from tests.helpers.combinations import quick
 
 STEPS = 6
 

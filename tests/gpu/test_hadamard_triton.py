@@ -18,8 +18,8 @@ from decent_opt.compression.hadamard import BITS, MessageLayout
 from decent_opt.compression.hadamard_reference import LEVELS
 from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.native import hadamard_gpu
-from tests.combinations import each_once, quick
 from tests.gpu.compilation import compile_variants
+from tests.helpers.combinations import each_once, quick
 
 pytest.importorskip("triton")
 pytestmark = pytest.mark.filterwarnings("ignore:(divide by zero|invalid value|overflow) encountered")  # the interpreter

@@ -16,9 +16,9 @@ from decent_opt.integrations._internal.ddp import block_routes, hook_state
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
 from decent_opt.testing import RankPool, seeded
-from tests.combinations import quick
 from tests.gpu import fake
 from tests.gpu.fake import Cuda, Log, Mode, fake_cuda, fake_triton, module_to_cuda, to_cuda
+from tests.helpers.combinations import quick
 
 WORKERS = 3
 HOOKS: dict[str, tuple[Callable[[nn.Module], Any], Callable[..., Any]]] = {

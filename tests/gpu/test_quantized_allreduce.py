@@ -22,9 +22,9 @@ from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.native import hadamard_gpu
 from decent_opt.testing import run_ranks
-from tests.combinations import quick
 from tests.gpu import fake
 from tests.gpu.fake import DEVICE, Log, fake_cuda, fake_triton, to_cuda
+from tests.helpers.combinations import quick
 
 pytest.importorskip("triton")
 pytestmark = [

@@ -20,10 +20,10 @@ from decent_opt.compression import PHILOX, Int2, Int4, Int8, Key, Layout, Sign, 
 from decent_opt.compression.fused import Kernels
 from decent_opt.native import gpu
 from decent_opt.testing import run_ranks
-from tests.combinations import quick
 from tests.gpu.compilation import compile_variants
 from tests.gpu.fake import fake_cuda, fake_triton
 from tests.gpu.test_fake import train
+from tests.helpers.combinations import quick
 
 pytest.importorskip("triton", reason="there is none for this machine")
 pytestmark = pytest.mark.filterwarnings("ignore:(divide by zero|invalid value) encountered")  # numpy's, fake_triton

@@ -21,11 +21,11 @@ from decent_opt.integrations.horovod import HorovodTransport, decentralize
 from decent_opt.testing import run_ranks
 from tests.horovod.pool import HorovodPool
 from tests.horovod.test_shared import Words
-from tests.integrations.small_ddp import batch, flat, net, sgd, train
-from tests.twins import test_compressed as compressed_twin
-from tests.twins import test_optimizers as twin
+from tests.integrations.ddp.small_ddp import batch, flat, net, sgd, train
+from tests.reference import test_compressed as compressed_twin
+from tests.reference import test_optimizers as twin
 
-pytestmark = pytest.mark.long  # one of each: test_one_of_each.py
+pytestmark = pytest.mark.long  # test_smoke.py runs one case of each method.
 Worlds = dict[int, HorovodPool]
 
 

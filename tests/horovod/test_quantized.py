@@ -21,9 +21,9 @@ from decent_opt.integrations.horovod import decentralize, quantize_gradients
 from decent_opt.testing import seeded
 from tests.horovod.pool import HorovodPool
 from tests.horovod.test_shared import horovod_optimizer, train
-from tests.integrations.small_ddp import batch, flat, net, sgd
+from tests.integrations.ddp.small_ddp import batch, flat, net, sgd
 
-pytestmark = pytest.mark.long  # one of each: test_one_of_each.py
+pytestmark = pytest.mark.long  # test_smoke.py runs one case of each method.
 Worlds = dict[int, HorovodPool]
 # Relative error of the mean. A 4-bit Lloyd-Max quantizer has 0.1, and a gradient is quantized at most twice.
 TOLERANCE = 0.2

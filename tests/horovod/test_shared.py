@@ -21,9 +21,9 @@ from decent_opt.compression.blocks import EvenBlocks, draw
 from decent_opt.errors import Disagreement
 from decent_opt.integrations.horovod import SharedCompression
 from tests.horovod.pool import HorovodPool
-from tests.integrations.small_ddp import batch, flat, net
+from tests.integrations.ddp.small_ddp import batch, flat, net
 
-pytestmark = pytest.mark.long  # one of each: test_one_of_each.py
+pytestmark = pytest.mark.long  # test_smoke.py runs one case of each method.
 Worlds = dict[int, HorovodPool]
 STEPS = 6
 BLOCKS, ELEMENTS = "random-blocks:share=0.25,block=64,unbiased=yes", "randk:share=0.1,unbiased=yes"

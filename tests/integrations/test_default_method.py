@@ -16,8 +16,8 @@ from decent_opt.integrations import fsdp
 from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.optim.default_method import reason_for_allreduce
 from decent_opt.testing import run_ranks
-from tests.integrations import small_fsdp
-from tests.integrations.small_ddp import batch, flat, net, train
+from tests.integrations.ddp.small_ddp import batch, flat, net, train
+from tests.integrations.fsdp import small_fsdp
 from tests.optim.test_allreduce import assert_identical
 
 optim = torch.optim

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from decent_opt import ConfigError, decentralize
 from decent_opt.integrations import ddp, fsdp
-from tests.integrations import small_fsdp
+from tests.integrations.fsdp import small_fsdp
 
 
 def trained(rank, function, kind, algorithm):

@@ -15,8 +15,9 @@ from decent_opt import PeerLost
 from decent_opt.communication import connect, time_limit
 from decent_opt.communication.groups import set_time_limit
 from decent_opt.testing import RankPool
-from tests.integrations import small_deepspeed, small_fsdp
-from tests.integrations.small_deepspeed import Cell
+from tests.integrations.deepspeed import small_deepspeed
+from tests.integrations.deepspeed.small_deepspeed import Cell
+from tests.integrations.fsdp import small_fsdp
 
 
 def gathers_per_step(rank: int, cell: Cell) -> list[int]:

@@ -19,8 +19,8 @@ from decent_opt import Decentralized, checkpoint
 from decent_opt.integrations import ddp, fsdp
 from decent_opt.islands import shard
 from decent_opt.testing import RankPool, seeded
-from tests.combinations import quick
-from tests.islands.on_a_host import say
+from tests.helpers.combinations import quick
+from tests.islands.cluster_worker import say
 from tests.islands.test_sharded import OPTIONS, flat
 from tests.islands.test_training import (
     BETWEEN_STEPS,

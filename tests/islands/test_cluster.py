@@ -16,7 +16,7 @@ import pytest
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.islands.listener import SECRET
 from decent_opt.testing import run_ranks
-from tests.islands import on_a_host
+from tests.islands import cluster_worker
 
 ROOT = Path(__file__).resolve().parents[2]
 PORT = 29700
@@ -34,7 +34,7 @@ class Machines:
         """What `torchrun --nproc-per-node 2` does. Inside a machine nothing needs its link."""
         command = [
             sys.executable,
-            on_a_host.__file__,
+            cluster_worker.__file__,
             str(self.folder),
             str(host),
             f"{self.cluster.address(meet)}:{PORT}",
@@ -91,8 +91,8 @@ def test_machines_come_and_go(tmp_path: Path) -> None:
             machines.wait_until({0: 3, 1: 3, 3: 1, 4: 3})
             cluster.link(3, up=True)
             machines.wait_until(dict.fromkeys(stay, 4))
-            stop = max(machines.told(host)[0]["step"] for host in stay) + on_a_host.LAST + 50
-            on_a_host.say(tmp_path / "stop", stop)
+            stop = max(machines.told(host)[0]["step"] for host in stay) + cluster_worker.LAST + 50
+            cluster_worker.say(tmp_path / "stop", stop)
         finally:
             left = [process for host in sorted(machines.running) for process in machines.running[host]]
             codes = wait_for(left, timeout=400 if sys.exc_info()[0] is None else 1)
@@ -101,8 +101,8 @@ def test_machines_come_and_go(tmp_path: Path) -> None:
     assert {end["step"] for pair in ends.values() for end in pair} == {stop}
     # Host 0 came back with its own run, and host 3 was disconnected. Both rejoin the others, which lose no steps.
     assert [end["jumps"] for host in (1, 4) for end in ends[host]] == [0] * 4
-    assert max(end["longest"][-1] for pair in ends.values() for end in pair) < on_a_host.TIMEOUT + ROUND, ends
+    assert max(end["longest"][-1] for pair in ends.values() for end in pair) < cluster_worker.TIMEOUT + ROUND, ends
     losses = {json.loads((tmp_path / f"{2 * host + rank}-loss.json").read_text()) for host in stay for rank in range(2)}
     assert len(losses) == 1
-    alone = run_ranks(on_a_host.undisturbed, 4, "loopback", (stay, stop), timeout=600)
+    alone = run_ranks(cluster_worker.undisturbed, 4, "loopback", (stay, stop), timeout=600)
     assert losses.pop() < 1.02 * alone[0]

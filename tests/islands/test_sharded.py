@@ -18,7 +18,7 @@ from decent_opt import ConfigError
 from decent_opt.integrations import fsdp
 from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankPool, seeded
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 from tests.islands.test_training import TIMEOUT, Worker, cut, free_address, island_of, members, stop_soon, wait_until
 
 

@@ -24,8 +24,8 @@ from decent_opt.islands.link import Link
 from decent_opt.islands.serialization import Message
 from decent_opt.optim import Decentralized
 from decent_opt.testing import seeded
-from tests.combinations import quick
-from tests.islands.on_a_host import say
+from tests.helpers.combinations import quick
+from tests.islands.cluster_worker import say
 
 TIMEOUT = 30.0  # nothing here needs it; on a busy machine a living thread may be silent for long
 BETWEEN_STEPS = threading.Lock()  # while a test holds it, no worker begins a step

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from decent_opt.islands.views import Member, Membership, View
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 
 class Worker:

@@ -22,7 +22,7 @@ from decent_opt.native.cpu import available
 from decent_opt.optim import Decentralized
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 from tests.native.in_torch import in_torch
 
 pytestmark = pytest.mark.skipif(not available(), reason="no compiled code on this machine")

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from decent_opt import ConfigError, LocalAdamW
 from decent_opt.testing import run_ranks, seeded
-from tests.combinations import each_once
+from tests.helpers.combinations import each_once
 
 RULES = ("trend", "frozen", "refreshed", "local")
 

@@ -20,8 +20,8 @@ from decent_opt.recipes.deepspeed_lm import Settings, train
 from decent_opt.recipes.report import Run
 from decent_opt.recipes.text import load_corpus
 from decent_opt.testing import RankPool
-from tests.combinations import quick
-from tests.integrations.small_deepspeed import ready
+from tests.helpers.combinations import quick
+from tests.integrations.deepspeed.small_deepspeed import ready
 from tests.recipes.launching import launch
 from tests.recipes.toys import check_language_model, saved, write_language_model, write_text
 

@@ -14,7 +14,7 @@ from decent_opt.recipes.fsdp_lm import Settings, train
 from decent_opt.recipes.report import Run
 from decent_opt.recipes.text import load_corpus
 from decent_opt.testing import RankPool
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 from tests.recipes.launching import launch
 from tests.recipes.toys import check_language_model, saved, start, write_language_model, write_text
 

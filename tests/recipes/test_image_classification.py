@@ -14,7 +14,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.recipes.image_classification import Settings, new_model
 from decent_opt.recipes.labelled import Labelled, load_images
 from decent_opt.testing import RankPool, seeded
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 from tests.recipes.launching import launch
 from tests.recipes.toys import frequencies, saved, score, start, write_images
 

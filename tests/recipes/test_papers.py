@@ -14,7 +14,7 @@ from decent_opt.cli import app, reproduce
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.papers import block_methods, nets, ninety_nine, pd_sgdm, ring, study
 from decent_opt.recipes.papers.study import Run
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 runner = CliRunner(env={"COLUMNS": "140", "NO_COLOR": "1", "TERM": "dumb"})
 

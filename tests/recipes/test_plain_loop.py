@@ -13,7 +13,7 @@ from decent_opt.recipes import plain_loop
 from decent_opt.recipes.labelled import load_images
 from decent_opt.recipes.plain_loop import Settings
 from decent_opt.testing import RankPool
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 from tests.recipes.launching import launch
 from tests.recipes.test_image_classification import score_of
 from tests.recipes.toys import frequencies, saved, write_images

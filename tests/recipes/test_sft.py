@@ -13,8 +13,8 @@ from transformers import pipeline
 
 from decent_opt.recipes.catalogue import HERE
 from decent_opt.testing import RankPool
-from tests.integrations.hugging_face import on_hosts
-from tests.integrations.sharded_trainer import as_on_gpus
+from tests.integrations.hugging_face.environment import on_hosts
+from tests.integrations.hugging_face.sharded_trainer import as_on_gpus
 from tests.recipes.launching import free_port, run
 from tests.recipes.toys import NUMBERS, pairs, start, write_chat_model, write_language_model, write_lines, write_text
 

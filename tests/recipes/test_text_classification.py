@@ -11,7 +11,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from decent_opt.recipes.text_classification import main
 from decent_opt.testing import RankPool
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 from tests.recipes.launching import launch
 from tests.recipes.toys import frequencies, saved, score, start, texts, write_csv, write_encoder
 

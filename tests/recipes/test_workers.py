@@ -45,5 +45,5 @@ def test_a_failure_on_one_ends_all(failing: int, ranks: RankPool) -> None:
 @pytest.mark.long
 def test_nobody_leaves_while_another_saves_or_a_thread_holds_a_tensor(tmp_path: Path) -> None:
     """Else the second worker aborts, and torchrun ends the first before it has saved."""
-    script = str(Path(__file__).with_name("leaving.py"))
+    script = str(Path(__file__).with_name("shutdown_run.py"))
     assert run(["torchrun", "--nproc-per-node=2", f"--master-port={free_port()}", script], tmp_path) == "saved\n"

@@ -22,7 +22,7 @@ from torch import Tensor
 from decent_opt.recipes.models import new_model
 from decent_opt.recipes.text import Corpus, load_corpus
 from decent_opt.testing import seeded
-from tests.integrations.hugging_face import launched
+from tests.integrations.hugging_face.environment import launched
 
 FILLERS = ("the", "a", "of", "and", "in", "on")
 TOPICS = {"food": ("bread", "salt", "soup"), "sky": ("star", "moon", "cloud"), "sport": ("ball", "goal", "team")}

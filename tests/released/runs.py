@@ -323,7 +323,7 @@ class Answers(nn.Module):
 
 def trainer(stored: Stored) -> list[float]:
     from decent_opt.integrations.transformers import DecentTrainer, DecentTrainingArguments
-    from tests.integrations.hugging_face import launched
+    from tests.integrations.hugging_face.environment import launched
 
     with launched():
         arguments = DecentTrainingArguments(
@@ -342,7 +342,7 @@ def accelerate(stored: Stored) -> list[float]:
     from accelerate import Accelerator
 
     from decent_opt.integrations.accelerate import prepare
-    from tests.integrations.hugging_face import launched
+    from tests.integrations.hugging_face.environment import launched
 
     with launched():
         accelerator, model = Accelerator(), net()
@@ -359,7 +359,7 @@ def accelerate(stored: Stored) -> list[float]:
 def deepspeed(stage: int) -> Callable[[Stored], Any]:
     def run(stored: Stored) -> list[float]:
         from decent_opt.integrations.deepspeed import initialize
-        from tests.integrations.small_deepspeed import ready, weights
+        from tests.integrations.deepspeed.small_deepspeed import ready, weights
 
         ready()
         model = net()

@@ -38,7 +38,7 @@ from decent_opt.theory import (
     nesterov_constants,
     sparsified_dissimilarity,
 )
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 # Identities hold up to the rounding of float64: 1e-12 after a hundred steps on numbers of size 1.
 CLOSE = {"rtol": 0.0, "atol": 1e-12}

@@ -15,7 +15,7 @@ from decent_opt.simulation import (
     noisy_quadratics,
 )
 from decent_opt.topology import make_topology
-from tests.combinations import each_once
+from tests.helpers.combinations import each_once
 
 # Identities hold up to the rounding of float64: 1e-12 after a hundred steps on numbers of size 1.
 CLOSE = {"rtol": 0.0, "atol": 1e-12}

@@ -13,7 +13,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.simulation import IBCD, ISEGA, ErrorFeedback, LeastSquares, everything, least_squares, mask_of
 from decent_opt.sparsification import BlockExchange, BlockMean, BlockSampler
 from decent_opt.testing import RankFailed, RankPool, run_ranks
-from tests.combinations import each_once
+from tests.helpers.combinations import each_once
 
 STEPS, D, LR = 12, 50, 0.02
 # Float64; the twins add in another order, and contracting steps do not let 1e-16 grow.

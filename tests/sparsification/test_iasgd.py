@@ -19,7 +19,7 @@ from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_ho
 from decent_opt.sparsification import BlockMean, BlockSampler
 from decent_opt.testing import RankPool, run_ranks, seeded
 from decent_opt.theory import nesterov_constants, sparsified_dissimilarity
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 D, STEPS = 20, 12
 TOLERANCE = 1e-10  # float64; sums in another order

@@ -15,7 +15,7 @@ from decent_opt.simulation import control_variates
 from decent_opt.sparsification import BlockSampler
 from decent_opt.testing import RankFailed, RankPool, run_ranks
 from decent_opt.theory import isaga_step
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 D, ROWS, STEPS, SEED = 12, 5, 15, 4  # rows of a worker: tables are gone through several times
 TOLERANCE = 1e-10  # float64; sums in another order

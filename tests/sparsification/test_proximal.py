@@ -14,7 +14,7 @@ from decent_opt.optim import L1, L2, Box, proximal
 from decent_opt.simulation import ISEGA, l1_prox, least_squares, mask_of
 from decent_opt.sparsification import BlockMean, BlockSampler
 from decent_opt.testing import RankPool, run_ranks
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 D, STEPS, WEIGHT, LR = 20, 30, 0.3, 0.02
 

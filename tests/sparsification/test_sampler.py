@@ -7,7 +7,7 @@ import torch
 
 from decent_opt.errors import ConfigError
 from decent_opt.sparsification import BlockSampler, Masks
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 MASKS: list[Masks] = ["independent", "permutation", "shared"]
 

@@ -36,7 +36,7 @@ from decent_opt.theory import (
     sparsified_dissimilarity,
     sparsified_growth,
 )
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 
 def test_by_hand() -> None:

@@ -19,7 +19,7 @@ from decent_opt.theory import (
     largest_lr,
 )
 from decent_opt.topology import make_topology, spectral_gap
-from tests.combinations import each_once
+from tests.helpers.combinations import each_once
 
 RING = make_topology("ring", 8)
 

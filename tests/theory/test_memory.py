@@ -14,7 +14,7 @@ from decent_opt.testing import run_ranks
 from decent_opt.theory import memory
 from decent_opt.theory.methods import methods
 from decent_opt.theory.time import Job
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 WIDTH = 1024
 

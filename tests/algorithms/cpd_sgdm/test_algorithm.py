@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from decent_opt import CPDSGDM, PDSGDM, ConfigError, Decentralized, LocalAdamW
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
-from tests.combinations import each_once, quick
-from tests.delayed import Delayed
+from tests.helpers.combinations import each_once, quick
+from tests.helpers.delayed import Delayed
 
 OPTIONS: dict[str, Any] = {"lr": 0.05, "period": 4, "outer_momentum": 0.5}
 

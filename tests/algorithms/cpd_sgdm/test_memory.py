@@ -15,8 +15,8 @@ from decent_opt.communication import Traffic
 from decent_opt.compression import Layout, make_compressor
 from decent_opt.testing import RankPool
 from decent_opt.topology import make_topology
-from tests.combinations import each_once
-from tests.memory import peak_mb, return_freed_memory
+from tests.helpers.combinations import each_once
+from tests.helpers.memory import peak_mb, return_freed_memory
 
 BUCKET_MB = 25  # the default
 ROWS, WIDTH, MATRICES = 1250, 1000, 20  # 25M parameters, 100 MB

@@ -13,7 +13,7 @@ from decent_opt import Decentralized
 from decent_opt.config.default_exchange import waiting_rounds
 from decent_opt.errors import ConfigError
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 COMMON = {"algorithm": "cpd", "compressor": "sign:chunk=64,gain=1.75", "topology": "common", "period": 1}
 COMMON["waiting_rounds"] = 5  # most rounds of these short runs send their messages during the next step

@@ -14,7 +14,7 @@ from decent_opt.algorithms.adam.detect import always_updates
 from decent_opt.algorithms.onebit import second_moment
 from decent_opt.algorithms.onebit.guarded_estimate import GuardedEstimate
 from decent_opt.testing import run_ranks
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 SIZE, AT = 500, 14
 METHODS = {"1-bit sync": {}, "local correction": {"period": 4, "averaged_moment": True}}

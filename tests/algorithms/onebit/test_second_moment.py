@@ -15,7 +15,7 @@ from decent_opt import Decentralized
 from decent_opt.algorithms.onebit import second_moment
 from decent_opt.integrations.ddp import GossipState, gossip_hook
 from decent_opt.testing import run_ranks
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 from tests.native.in_torch import in_torch
 
 SIZE, WORKERS, STEPS = 3000, 8, 70

@@ -24,9 +24,9 @@ from decent_opt.integrations.ddp import decentralize
 from decent_opt.native.cpu import available
 from decent_opt.state.optimizer_state import COPY
 from decent_opt.testing import RankPool, run_ranks
-from tests.combinations import quick
 from tests.gpu.fake import Log, Mode, catch_up, to_cuda
 from tests.gpu.test_fake import path as path
+from tests.helpers.combinations import quick
 
 LR, AT, STEPS = 1e-3, 8, 13
 NEAR = 0.03  # a few steps of a few learning rates each; a jump is of size 1

@@ -13,7 +13,7 @@ from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.communication import connect
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
-from tests.combinations import quick
+from tests.helpers.combinations import quick
 
 
 def awkward(rank: int) -> list[Tensor]:

@@ -9,8 +9,8 @@ from decent_opt.algorithms.pd_sgdm.gossip import PeriodicGossip
 from decent_opt.communication import connect
 from decent_opt.testing import RankPool
 from decent_opt.topology import make_topology
-from tests.combinations import quick
-from tests.memory import peak_mb, return_freed_memory
+from tests.helpers.combinations import quick
+from tests.helpers.memory import peak_mb, return_freed_memory
 
 MODEL_MB, BUCKET_MB = 240, 8
 

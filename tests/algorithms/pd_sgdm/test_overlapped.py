@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from decent_opt import PDSGDM, ConfigError
 from decent_opt.testing import RankPool, run_ranks, seeded
-from tests.combinations import each_once, quick
-from tests.delayed import Delayed
+from tests.helpers.combinations import each_once, quick
+from tests.helpers.delayed import Delayed
 
 
 def model_of() -> nn.Module:

@@ -1,0 +1,169 @@
+"""However the world was started: messages from an accelerator, played by the CPU, reach the others through host memory.
+
+`far` stands for NCCL: a backend that carries nothing but the accelerator's memory.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.device_mesh import init_device_mesh
+
+from decent_opt import PeerLost
+from decent_opt.sparsification import BlockMean
+from decent_opt.testing import RankFailed, RankPool, run_ranks
+from tests.gpu import test_fake
+from tests.gpu.fake import Cuda, Mode, catch_up, fake_cuda, to_cuda
+from tests.gpu.test_fake import STEPS, train
+from tests.helpers.combinations import quick
+
+WAYS = ["far", "no name", "cpu:gloo,cuda:far", "cuda:far,cpu:gloo", "a mesh", "gloo"]
+CUDA = torch.device("cuda", 0)
+
+
+@pytest.fixture(scope="module")
+def own_ranks() -> Iterator[RankPool]:
+    """Yield a pool of ranks whose default process group each test reinitializes."""
+    with RankPool(timeout=60, patience=5) as pool:
+        yield pool
+
+
+def start(rank: int, size: int, way: str, store: str) -> None:
+    """End the world that there is, and start another one."""
+    dist.destroy_process_group()
+    options: dict[str, Any] = {"store": dist.FileStore(store, size), "rank": rank, "world_size": size}
+    if way in ("no name", "a mesh"):
+        dist.init_process_group(**options)
+    else:
+        dist.init_process_group(way, **options)
+    if way == "a mesh":
+        init_device_mesh("cuda", (size,))
+
+
+@contextmanager
+def accelerator() -> Iterator[None]:
+    """What torch sees where there is a GPU."""
+    if "FAR" not in dist.Backend._plugins:
+        dist.Backend.register_backend("far", dist.ProcessGroupGloo, devices=["cuda"])
+    with (
+        mock.patch.object(torch._C, "_get_accelerator", return_value=torch.device("cuda")),
+        mock.patch.object(torch.cuda, "set_device"),
+        mock.patch.dict(dist.Backend.default_device_backend_map, {"cuda": "far"}),
+        collective("all_reduce"),
+        collective("broadcast"),
+    ):
+        yield
+
+
+def collective(name: str) -> Any:
+    """One of torch's, for the accelerator's memory as well."""
+    real = getattr(dist, name)
+
+    def call(tensor: Tensor, *args: Any, group: dist.ProcessGroup, group_src: int = 0) -> None:
+        if isinstance(tensor, Cuda):
+            backend = group._get_backend(CUDA)
+            reduces = name == "all_reduce"
+            (backend.allreduce([tensor.inner]) if reduces else backend.broadcast(tensor.inner, group_src)).wait()
+        else:
+            real(tensor, *args, group=group, **({"group_src": group_src} if name == "broadcast" else {}))
+
+    return mock.patch.object(dist, name, call)
+
+
+def in_world(rank: int, size: int, way: str, store: str, options: dict[str, Any]) -> Tensor:
+    with accelerator():
+        start(rank, size, way, store)
+        with fake_cuda():
+            return train(rank, "cuda", options)[0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", quick(["far", "a mesh"], WAYS))
+def test_every_way_gives_the_values_of_the_cpu(ranks: RankPool, own_ranks: RankPool, tmp_path: Path, way: str) -> None:
+    options = {"warmup_steps": 2, "bucket_mb": 1}
+    expected = ranks.run(train, 3, ("cpu", options))
+    found = own_ranks.run(in_world, 3, (3, way, str(tmp_path / "store"), options))
+    for x, (same, rounds) in zip(found, expected, strict=True):
+        assert sum(done for done, *_ in rounds) >= 3
+        assert torch.allclose(x, same, atol=1e-6)
+
+
+class Gloo(dist.ProcessGroupGloo):
+    """The survivors' group: gloo carries the accelerator's memory as well, where torch is built for one."""
+
+    def allreduce(self, tensors: list[Tensor], *args: Any) -> dist.Work:
+        return super().allreduce([t.inner if isinstance(t, Cuda) else t for t in tensors], *args)
+
+
+def lose(rank: int, folder: str, on_peer_loss: str, at: int) -> None:
+    """Rank 1 of 3 dies at this step; the others write down whom they miss, or what they end with."""
+
+    def step() -> None:
+        catch_up()
+        steps.append(1)
+        if rank == 1 and len(steps) == at:
+            time.sleep(1)  # what it has sent arrives
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    steps: list[int] = []
+    with accelerator():
+        start(rank, 3, "far", f"{folder}/store")
+        with (
+            fake_cuda(),
+            mock.patch.object(dist, "ProcessGroupGloo", Gloo),
+            mock.patch.object(test_fake, "catch_up", step),
+        ):
+            try:
+                x, rounds = train(rank, "cuda", {"timeout": 5, "on_peer_loss": on_peer_loss})
+                groups = len(dist.distributed_c10d._world.pg_names)
+                said = f"{sum(done for done, *_ in rounds)} rounds, finite: {bool(x.isfinite().all())}, {groups} group"
+            except PeerLost as error:
+                said = f"lost rank {error.rank}"
+    Path(folder, f"{rank}.txt").write_text(said)
+
+
+@pytest.mark.parametrize(
+    ("on_peer_loss", "at", "said"),
+    [
+        pytest.param("raise", 4, "lost rank 1", marks=pytest.mark.long),
+        pytest.param(
+            "continue", 4, f"{STEPS - 1} rounds, finite: True, 1 group", marks=pytest.mark.long
+        ),  # an exact average instead
+        ("continue", STEPS, f"{STEPS} rounds, finite: True, 1 group"),
+    ],
+)
+def test_a_killed_worker_is_named_or_left_behind(tmp_path: Path, on_peer_loss: str, at: int, said: str) -> None:
+    with pytest.raises(RankFailed) as error:
+        run_ranks(lose, 3, args=(str(tmp_path), on_peer_loss, at), timeout=40, patience=25)
+    assert list(error.value.reports) == [1], error.value
+    assert {rank: Path(tmp_path, f"{rank}.txt").read_text() for rank in (0, 2)} == {0: said, 2: said}
+
+
+def blocks(rank: int, device: str) -> list[Tensor]:
+    """The estimates of a mean gradient from m/n blocks, all to all and by way of a server."""
+    # What gloo's own sends would say of an accelerator's address.
+    refused = mock.patch.object(dist, "batch_isend_irecv", side_effect=RuntimeError("Bad address"))
+    with refused, fake_cuda() if device == "cuda" else nullcontext(), Mode() if device == "cuda" else nullcontext():
+        found = []
+        for aggregation in ("gather", "server"):
+            gradient = torch.randn(64, generator=torch.Generator().manual_seed(rank))
+            gradient = to_cuda(gradient) if device == "cuda" else gradient
+            mean = BlockMean(64, 0.5, "error_feedback", block=8, aggregation=aggregation).mean_(gradient)
+            found.append(mean.inner if isinstance(mean, Cuda) else mean)
+        return found
+
+
+def test_blocks_on_an_accelerator_travel_over_gloo(ranks: RankPool) -> None:
+    for found, expected in zip(ranks.run(blocks, 3, ("cuda",)), ranks.run(blocks, 3, ("cpu",)), strict=True):
+        assert all(torch.equal(x, same) for x, same in zip(found, expected, strict=True))

@@ -1,0 +1,59 @@
+"""Import what ranks need, once, in the fork server from which they are forked.
+
+A rank would otherwise spend over a second of CPU time on imports at its first step, and several more with a framework.
+Our own integrations are left out, because importing them patches the frameworks, and some tests need unpatched ranks.
+"""
+
+from __future__ import annotations
+
+import gc
+import multiprocessing.forkserver
+import os
+import sys
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+COMMON = [
+    "torch.distributed",
+    "decent_opt.testing",
+    "torch._dynamo",
+    "torch.distributed.checkpoint.state_dict",
+    "torch.distributed.fsdp",
+]
+FRAMEWORKS = [
+    "transformers.models.gpt2.modeling_gpt2",
+    "transformers.models.llama.modeling_llama",
+    "transformers.trainer",  # This also imports Accelerate, peft and datasets.
+    "deepspeed",
+    "torch._inductor.compile_fx",
+]
+_VARIABLE = "FORK_SERVER_MODULES"
+
+
+def start_fork_server(modules: list[str]) -> None:
+    """Start the server that all pools of this process will use. It imports the modules in the background."""
+    multiprocessing.forkserver.set_forkserver_preload([__name__])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(Path(__file__).parents[2])  # The server does not inherit `sys.path`.
+        patch.setenv(_VARIABLE, " ".join(modules))
+        multiprocessing.forkserver.ensure_running()
+
+
+def _preload(modules: list[str]) -> None:
+    gc.disable()  # Collections would take a fifth of the time and find almost nothing.
+    for module in modules:
+        # An optional package may be missing or broken. The tests that need it report that when they import it.
+        with suppress(Exception):
+            import_module(module)
+    # The first access to this attribute runs the C compiler to probe for libraries, which takes a second.
+    with suppress(Exception):
+        _ = sys.modules["deepspeed"].ops.__compatible_ops__
+    gc.freeze()
+    gc.enable()
+
+
+if _VARIABLE in os.environ:  # Only the fork server has it.
+    _preload(os.environ.pop(_VARIABLE).split())

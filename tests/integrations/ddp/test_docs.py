@@ -1,0 +1,58 @@
+"""The diff in docs/ddp.md runs before and after the change, and sends one bit per parameter at every step."""
+
+from __future__ import annotations
+
+import re
+from textwrap import dedent
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from decent_opt.testing import RankPool
+from tests.integrations.ddp.small_ddp import batch, flat, net
+from tests.integrations.hugging_face.environment import DOCS, side
+
+PAGE = (DOCS / "ddp.md").read_text("utf-8")
+STEPS = 12
+
+
+class WithLoss(nn.Module):
+    """Returns its loss, as models of transformers do."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.net = net()
+
+    def forward(self, x: Tensor) -> SimpleNamespace:
+        return SimpleNamespace(loss=self.net(x).square().mean())
+
+
+def follow(rank: int, sign: str) -> tuple[Tensor, list[int]]:
+    """Run the program before ("-") or after ("+") the diff: what it evaluates, and the bytes of each round."""
+    (diff, *_) = re.findall(r"```diff\n(.*?)```", PAGE, re.DOTALL)
+    evaluated: list[Tensor] = []
+    scope: dict[str, Any] = {
+        "torch": torch,
+        "DistributedDataParallel": DistributedDataParallel,
+        "model": WithLoss(),
+        "data": [batch(rank, step) for step in range(STEPS)],
+        "evaluate": lambda model: evaluated.append(flat(model)),
+    }
+    exec(dedent(side(diff.splitlines(), sign)), scope)
+    monitor = getattr(scope["optimizer"], "monitor", None)
+    records = monitor.records if monitor else []
+    return evaluated[0], [sum(record.bytes_sent.values()) for record in records if record.kind == "gossip"]
+
+
+def test_the_programs_before_and_after_the_first_diff(ranks: RankPool) -> None:
+    before, after = (ranks.run(follow, 4, (sign,)) for sign in "-+")
+    start = flat(WithLoss())
+    assert all(sent == [] for _, sent in before)
+    for model, sent in after:
+        assert torch.equal(model, after[0][0])  # the workers' average
+        assert len(sent) >= STEPS - 1  # a round at every step; the last one is on its way when the program ends
+        assert max(sent) < 1.1 * 3 * start.nbytes / 32  # a bit for each float to all others, headers and scales
+    assert not torch.equal(after[0][0], start)

@@ -1,0 +1,82 @@
+"""After `train()` all workers have the same model, whatever was loaded last, and by whom."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+from transformers import TrainerCallback
+
+from decent_opt.testing import RankPool
+from tests.integrations.hugging_face.environment import flat, launched
+from tests.integrations.hugging_face.test_trainer import trainer_of
+
+
+def fill(model: Any, value: float) -> None:
+    with torch.no_grad():
+        for parameter in model.parameters():
+            parameter.fill_(value)
+
+
+CHANGES: dict[str, tuple[Callable[[int, Any], None], float | None]] = {
+    "nobody": (lambda rank, model: None, None),
+    "the main process loads a file": (lambda rank, model: fill(model, 0.3) if rank == 0 else None, 0.3),
+    "a file that one machine has": (lambda rank, model: fill(model, 0.7) if rank == 1 else None, 0.7),
+    "all load the same": (lambda rank, model: fill(model, 0.1), 0.1),
+    "each has an average over time of its own": (lambda rank, model: fill(model, float(rank)), 0.5),
+    "moved and narrowed": (lambda rank, model: model.half(), None),
+}
+
+
+def ended(rank: int, folder: str) -> dict[str, Tensor]:
+    """What each worker has after `train()`, by what a callback did at its end."""
+    found = {}
+    for name, (change, _) in CHANGES.items():
+
+        class Last(TrainerCallback):
+            def on_train_end(self, args: Any, state: Any, control: Any, model: Any, **kwargs: Any) -> None:
+                change(rank, model)  # noqa: B023
+
+        with launched():
+            trainer = trainer_of(folder, callbacks=[Last()], max_steps=2, decent_opt={"period": 5})
+            trainer.train()
+            found[name] = flat(trainer.model)
+    return found
+
+
+def test_what_a_callback_has_loaded_at_the_end_holds_for_all(ranks: RankPool, tmp_path: Path) -> None:
+    first, second = ranks.run(ended, 2, (str(tmp_path),))
+    for name, (_, expected) in CHANGES.items():
+        assert torch.equal(first[name], second[name]), name
+        if expected is not None:
+            assert torch.equal(first[name], torch.full_like(first[name], expected)), name
+
+
+def without_the_file(rank: int, folder: str) -> tuple[Tensor, float, float]:
+    """The best checkpoint lies on the first machine only."""
+    with launched():
+        trainer = trainer_of(
+            folder, max_steps=6, learning_rate=0.5, eval_strategy="steps", eval_steps=2, save_strategy="steps",
+            save_steps=2, load_best_model_at_end=True, decent_opt={"period": 4}, per_device_eval_batch_size=3,
+        )  # fmt: skip
+        load = trainer._load_best_model
+
+        def load_what_is_here() -> None:
+            there = trainer.state.best_model_checkpoint
+            trainer.state.best_model_checkpoint = there if rank == 0 else f"{folder}/elsewhere"
+            load()
+            trainer.state.best_model_checkpoint = there
+
+        trainer._load_best_model = load_what_is_here
+        trainer.train()
+        return flat(trainer.model), trainer.evaluate()["eval_loss"], trainer.state.best_metric
+
+
+def test_the_best_model_of_one_machine_reaches_the_others(ranks: RankPool, tmp_path: Path) -> None:
+    (first, loss, best), (second, *_) = ranks.run(without_the_file, 2, (str(tmp_path),))
+    assert torch.equal(first, second)
+    assert loss == pytest.approx(best, abs=1e-5)

@@ -1,0 +1,378 @@
+"""The Trainer and Accelerate on two hosts: the values of a loop with `hosts=`, or those of ranks as workers."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from inspect import signature
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.nn.parallel import DistributedDataParallel
+from transformers import TrainerCallback
+
+from decent_opt import PDSGDM, ConfigError, Disagreement, checkpoint
+from decent_opt.integrations._internal.ddp import hosts
+from decent_opt.integrations._internal.hugging_face.workers import Workers
+from decent_opt.integrations.ddp import decentralize, host_groups
+from decent_opt.recipes.trainer_report import run_of_trainer
+from decent_opt.testing import RankPool
+from tests.helpers.combinations import quick
+from tests.integrations.hugging_face.environment import flat, launched, net, on_hosts
+from tests.integrations.hugging_face.test_trainer import Texts, arguments, gpt2
+
+CLIP = 0.05
+AUTO = {"host_size": "auto"}
+MIXED = "abba" if "sort_ranks" in signature(torch.distributed.new_group).parameters else "abab"  # hosts, by rank
+Result = dict[str, Any]
+
+
+def on(rank: int, names: str, train: Callable[..., Result], options: dict[str, Any]) -> Result:
+    hosts._suggest.cache_clear()
+    with launched(), on_hosts(names), mock.patch.object(hosts.logger, "warning") as warning:
+        try:
+            result = train(rank, **options)
+        except (ConfigError, Disagreement) as error:
+            return {"error": str(error)}
+    return {**result, "told": [call.args[0] % call.args[1:] for call in warning.call_args_list]}
+
+
+def run(ranks: RankPool, names: str, train: Callable[..., Result], **options: Any) -> list[Result]:
+    return ranks.run(on, len(names), (names, train, options))
+
+
+def same(first: list[Result], second: list[Result], key: str = "model") -> bool:
+    return all(torch.equal(a[key], b[key]) for a, b in zip(first, second, strict=True))
+
+
+def loss_of(model: nn.Module, rank: int, step: int, micro: int) -> Tensor:
+    """Rank 1 overflows in its step 2."""
+    batch = torch.randn(5, 6, generator=torch.Generator().manual_seed(1000 * rank + 2 * step + micro))
+    return model(batch).square().mean() * (torch.inf if (rank, step) == (1, 2) else 1)
+
+
+def by_hand(rank: int, steps: int, config: Any = None) -> Result:
+    hosts, scaler = host_groups(), torch.amp.GradScaler("cpu", init_scale=256.0)
+    model = DistributedDataParallel(net(), process_group=hosts.intra_node)
+    optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=0.01), hosts=hosts, config=config)
+    for step in range(steps):
+        for micro in range(2):
+            with nullcontext() if micro else model.no_sync():
+                scaler.scale(loss_of(model, rank, step, micro) / 2).backward()
+        scaler.unscale_(optimizer)
+        optimizer.clip_grad_norm_(model.parameters(), CLIP)
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    result = {"model": flat(model), "sent": sum(total.bytes_sent for total in optimizer.monitor.totals.values())}
+    with optimizer.averaged():
+        result["average"] = flat(model)
+    optimizer.close()
+    return result
+
+
+def accelerated(
+    rank: int, steps: int = 8, config: Any = None, save: Path | None = None, load: Path | None = None, does: str = ""
+) -> Result:
+    """Train with Accelerate, optionally saving a checkpoint after 4 steps or resuming from it."""
+    from accelerate import Accelerator
+
+    from decent_opt.integrations.accelerate import averaged, decentralized, prepare
+
+    accelerator, network, tracker = Accelerator(gradient_accumulation_steps=2), net(), mock.Mock()
+    accelerator.scaler, accelerator.trackers = torch.amp.GradScaler("cpu", init_scale=256.0), [tracker]
+    if does == "unused":
+        network.spare = nn.Parameter(torch.ones(3))
+    if does == "buffers":
+        network.insert(1, nn.BatchNorm1d(16))
+    if does == "sparse":
+        network.append(nn.Embedding(3, 3, sparse=True))
+    if does == "expert":
+        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(network, ["0.bias"])
+    network[0].requires_grad_(does != "unfreezes")
+    config = config[rank] if isinstance(config, list) else config
+    kind = {"LBFGS": torch.optim.LBFGS, "ours": partial(PDSGDM, config=config)}.get(does, torch.optim.AdamW)
+    model, optimizer = prepare(accelerator, network, kind(network.parameters(), lr=0.01), config=config)
+    inner = decentralized(optimizer)
+    copy.deepcopy(model)
+    if load and does == "own checkpoint":
+        accelerator.scaler.load_state_dict(checkpoint.load(load, model=model, optimizer=inner))
+    elif load:
+        accelerator.load_state(load)
+    with inner.join() if does == "joins" else nullcontext():
+        for step in range(4 if load else 0, steps - rank * (does == "joins")):
+            if step == 5:
+                network.requires_grad_(True)
+            if (does, rank, step) == ("changes", 3, 6):
+                network[0].bias.data.add_(1e-3)  # the 1-bit sync would copy a larger jump to all ranks
+            for micro in range(2):
+                with accelerator.accumulate(model):
+                    if (does, rank, step, micro) != ("skips", 3, 6, 1):
+                        accelerator.backward(loss_of(network if does == "bypasses" else model, rank, step, micro))
+                    if accelerator.sync_gradients:
+                        accelerator.scaler.unscale_(inner)  # which Accelerate does for fp16 on a GPU only
+                        accelerator.clip_grad_norm_(model.parameters(), CLIP)
+                    optimizer.step()
+                    optimizer.zero_grad()
+            if save and step == 3 and does == "own checkpoint":
+                checkpoint.save(save, model=model, optimizer=inner, extra=accelerator.scaler.state_dict())
+            elif save and step == 3:
+                accelerator.save_state(save)
+    result = {"model": flat(model), "workers": inner.rounds.transport.size, "scale": accelerator.scaler.get_scale()}
+    result["logged"] = tracker.log.call_args and tracker.log.call_args.args[0]
+    with averaged(optimizer):
+        result["average"] = torch.cat([flat(model), *(buffer.flatten() for buffer in model.buffers())])
+    inner.close()
+    return result
+
+
+@pytest.mark.parametrize(
+    ("names", "config"),
+    [
+        (MIXED, AUTO),
+        pytest.param("aabb", AUTO, marks=pytest.mark.long),
+        pytest.param("abab", {**AUTO, "warmup_steps": 4}, marks=pytest.mark.long),
+        pytest.param("aabb", {"host_size": 2, "period": 3}, marks=pytest.mark.long),
+    ],
+    ids=str,
+)
+def test_accelerate_equals_the_loop_by_hand(ranks: RankPool, names: str, config: Any) -> None:
+    # From round 64 on messages travel during the next step; after 100 steps the ranks of a host compare.
+    found, wanted = (run(ranks, names, train, steps=102, config=config) for train in (accelerated, by_hand))
+    assert same(found, wanted) and same(found, wanted, "average")
+    other = names.rindex("a")
+    assert torch.equal(found[0]["model"], found[other]["model"])
+    assert found[0]["logged"]["decent/bytes_sent"] == wanted[0]["sent"] + wanted[other]["sent"]
+    assert [one["scale"] for one in found] == [128 if name == names[1] else 256 for name in names]
+    assert not found[0]["told"]
+
+
+@pytest.mark.parametrize(
+    ("names", "config", "workers", "lines"),
+    [
+        pytest.param("aabb", None, 4, 1, marks=pytest.mark.long),
+        ("aabb", {"period": 2}, 4, 1),
+        pytest.param("aaaa", None, 4, 0, marks=pytest.mark.long),
+        pytest.param("abcd", None, 4, 0, marks=pytest.mark.long),
+        pytest.param("aaab", None, 4, 0, marks=pytest.mark.long),
+        pytest.param("aabb", {"host_size": 1}, 4, 0, marks=pytest.mark.long),
+        ("aabb", {"overlap_steps": 1}, 4, 0),
+        pytest.param("aabb", {"on_peer_loss": "continue"}, 4, 0, marks=pytest.mark.long),
+        pytest.param("aabb", {**AUTO, "period": "auto"}, 2, 0, marks=pytest.mark.long),
+        pytest.param("abcd", AUTO, 4, 0, marks=pytest.mark.long),
+        ("a", AUTO, 1, 0),
+        pytest.param("aaaa", {"host_size": 2}, 2, 0, marks=pytest.mark.long),
+    ],
+    ids=str,
+)
+def test_who_the_workers_are(ranks: RankPool, names: str, config: Any, workers: int, lines: int) -> None:
+    first, *others = run(ranks, names, accelerated, config=config)
+    assert first["workers"] == workers and not any(one["told"] for one in others)
+    assert ['"auto" would send 2 times fewer bytes' in line for line in first["told"]] == [True] * lines
+
+
+def test_the_average_has_one_value_of_buffers(ranks: RankPool) -> None:
+    found = run(ranks, "aabb", accelerated, config=AUTO, does="buffers")
+    assert found[0]["workers"] == 2 and same(found, found[:1] * 4, "average")
+
+
+@pytest.mark.parametrize("does", quick(["unused"], ["unused", "bypasses", "joins", "unfreezes", "skips"]))
+def test_without_the_option_hosts_change_nothing(ranks: RankPool, does: str) -> None:
+    assert same(run(ranks, "aabb", accelerated, does=does), run(ranks, "aaaa", accelerated, does=does))
+
+
+@pytest.mark.parametrize(
+    ("config", "does", "sentence"),
+    [
+        ({"host_size": 3}, "", "host_size must be a divisor of the 4 ranks, got 3"),
+        ({"host_size": 4}, "", "host_size must be None or 1 when all ranks would form a single worker, got 4"),
+        ([{"host_size": 0}, AUTO, AUTO, AUTO], "", 'must be None, "auto" or an integer from 1 to 10**15, got 0'),
+        ([{"host_size": 2}, {}, {}, {}], "", "must be the same on all ranks"),
+        ({**AUTO, "overlap_steps": 1}, "", "overlap_steps must be 0 with hosts, got 1"),
+        ({**AUTO, "on_peer_loss": "continue"}, "", 'on_peer_loss="continue" requires workers that are processes'),
+        ({**AUTO, "message_path": "device"}, "", "message_path must be"),
+        (AUTO, "joins", "when join() lets ranks take different numbers of steps, got 'auto'"),
+        (AUTO, "LBFGS", "when LBFGS uses each rank's local loss in its step"),
+        (AUTO, "ours", "host_size must be None or 1 here, got 'auto'. It applies to a torch optimizer"),
+        (AUTO, "sparse", "when the model has sparse gradients"),
+        (AUTO, "expert", "when each rank has parameters or buffers that DDP ignores"),
+        pytest.param(
+            AUTO, "unfreezes", "when the ranks of a host differ in the gradient of 0.weight", marks=pytest.mark.long
+        ),
+        (AUTO, "bypasses", "when the ranks of a host differ in the gradient of 0.weight"),
+        pytest.param(AUTO, "changes", "when the ranks of a host differ in 0.", marks=pytest.mark.long),
+    ],
+)
+def test_every_rank_refuses(ranks: RankPool, config: Any, does: str, sentence: str) -> None:
+    for one in run(ranks, "aabb", accelerated, steps=101 if does == "changes" else 6, config=config, does=does):
+        assert sentence in one["error"]
+
+
+def test_uneven_hosts_are_refused(ranks: RankPool) -> None:
+    for one in run(ranks, "aaab", accelerated, config=AUTO):
+        assert "when the hosts have different numbers of ranks, [3, 1], got 'auto'" in one["error"]
+
+
+def with_other_ddp(rank: int, has: str) -> Result:
+    model = DistributedDataParallel(net(), process_group=host_groups().inter_node if has == "a process group" else None)
+    if has == "a hook":
+        model.register_comm_hook(None, allreduce_hook)
+    Workers(model, torch.optim.AdamW(model.parameters()), AUTO).take(model)
+    with model.join():
+        return {}
+
+
+@pytest.mark.parametrize("has", ["a process group", "a hook", "join()"])
+def test_another_ddp_is_refused(ranks: RankPool, has: str) -> None:
+    assert all(has in one["error"] for one in run(ranks, "aabb", with_other_ddp, has=has))
+
+
+def with_unused(rank: int) -> Result:
+    with pytest.raises(RuntimeError, match="Expected to have finished reduction"):
+        accelerated(rank, config=AUTO, does="unused")
+    return {}
+
+
+def test_unused_parameters_get_the_error_of_ddp(ranks: RankPool) -> None:
+    assert all("error" not in one for one in run(ranks, "aabb", with_unused))
+
+
+def test_a_loop_of_ones_own_is_told_of_hosts() -> None:
+    model = net()
+    with pytest.raises(ConfigError, match=r"host_size must be None or 1 here, got 2\. .* pass hosts="):
+        decentralize(model, torch.optim.AdamW(model.parameters()), host_size=2)
+
+
+class ChangesLast(TrainerCallback):
+    def on_train_end(self, args: Any, state: Any, control: Any, model: Any, **kwargs: Any) -> None:
+        if state.is_world_process_zero:
+            model.transformer.ln_f.bias.data.zero_()
+
+
+def trainer_on(folder: Path, config: Any = None, **options: Any) -> Any:
+    from decent_opt.integrations.transformers import DecentTrainer
+
+    options |= {"max_steps": 8, "gradient_accumulation_steps": 2, "max_grad_norm": CLIP, "logging_steps": 8}
+    return DecentTrainer(
+        model=gpt2(),
+        args=arguments(folder, lr_scheduler_type="constant", eval_strategy="steps", eval_steps=4, **options),
+        train_dataset=Texts(128),
+        eval_dataset=Texts(8),
+        optimizer_cls_and_kwargs=(torch.optim.AdamW, {"lr": 0.01}),
+        decent_opt=config,
+    )
+
+
+def trained(rank: int, config: Any = None, save: Path | None = None, load: Path | None = None) -> Result:
+    trainer = trainer_on(save or load, config, save_strategy="steps", save_steps=4)
+    trainer.add_callback(ChangesLast())
+    trainer.train(load and str(load / "checkpoint-4"))
+    result = {"model": flat(trainer.model), "sent": trainer.decent.metrics.values()["decent/bytes_sent"]}
+    report = run_of_trainer(trainer, "")
+    return {**result, "workers": report.workers, "reported": report.bytes_sent}
+
+
+def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
+    trainer = trainer_on(folder, AUTO, ddp_find_unused_parameters=finds_unused)
+    with mock.patch.object(trainer, "training_step", wraps=trainer.training_step) as steps:
+        trainer.train()
+    log = {name: value for entry in trainer.state.log_history for name, value in entry.items()}
+    assert log["eval_loss"] == pytest.approx(trainer.evaluate()["eval_loss"])
+
+    hosts = host_groups()
+    model = DistributedDataParallel(gpt2(), process_group=hosts.intra_node)
+    twin = dict(zip(trainer.model.parameters(), model.parameters(), strict=True))
+    groups = [{"params": [twin[p] for p in group["params"]]} for group in trainer.optimizer.param_groups]
+    optimizer = decentralize(model, torch.optim.AdamW(groups, lr=0.01, weight_decay=0), hosts=hosts)
+    for number, (_, batch, tokens) in enumerate(call.args for call in steps.call_args_list):
+        with nullcontext() if number % 2 else model.no_sync():
+            # `tokens` counts those of all ranks, and gradients are averaged, not summed.
+            (model(**batch, num_items_in_batch=tokens).loss * dist.get_world_size()).backward()
+        if number % 2:
+            optimizer.clip_grad_norm_(model.parameters(), CLIP)
+            optimizer.step()
+            optimizer.zero_grad()
+    sent = optimizer.monitor.totals["gossip"].bytes_sent
+    optimizer.consensus_()
+    optimizer.close()
+    result = {"model": flat(trainer.model), "by hand": flat(model), "sent": sent, "logged": log}
+    trainer.train()  # once more, as in a second phase
+    return {**result, "workers": trainer.decent.rounds.transport.size}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("finds_unused", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_the_trainer_equals_the_loop_by_hand(ranks: RankPool, tmp_path: Path, finds_unused: bool) -> None:
+    found = run(ranks, "aabb", trainer_and_loop, folder=tmp_path, finds_unused=finds_unused)
+    assert all(torch.equal(one["model"], one["by hand"]) and one["workers"] == 2 for one in found)
+    assert found[0]["logged"]["decent/bytes_sent"] == found[0]["sent"] + found[1]["sent"]
+
+
+def with_own_checkpoint(rank: int, **options: Any) -> Result:
+    return accelerated(rank, does="own checkpoint", **options)
+
+
+@pytest.mark.parametrize(
+    "train",
+    [
+        pytest.param(accelerated, marks=pytest.mark.long),
+        trained,
+        pytest.param(with_own_checkpoint, marks=pytest.mark.long),
+    ],
+)
+@pytest.mark.parametrize(
+    ("before", "after", "workers"), [(MIXED, MIXED, 2), pytest.param("aaaa", "aabb", 4, marks=pytest.mark.long)]
+)
+def test_a_run_resumes_to_the_bit_with_the_workers_it_had(
+    ranks: RankPool, tmp_path: Path, train: Any, before: str, after: str, workers: int
+) -> None:
+    config = AUTO if workers == 2 else None
+    whole = run(ranks, before, train, config=config, save=tmp_path)
+    resumed = run(ranks, after, train, config=config, load=tmp_path)
+    assert same(whole, resumed) and resumed[0]["workers"] == workers
+    assert train is not trained or (same(whole, whole[:1] * 4) and whole[0]["reported"] == whole[0]["sent"])
+
+
+@pytest.mark.long
+def test_three_ranks_a_host_resume_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
+    assert same(
+        run(ranks, "aaabbb", accelerated, config=AUTO, save=tmp_path),
+        run(ranks, "aaabbb", accelerated, config=AUTO, load=tmp_path),
+    )
+
+
+@pytest.mark.parametrize(
+    ("before", "exact", "size"),
+    quick(
+        [("abcd", False, 2)],
+        [("abcd", True, 2), (MIXED, True, 2), ("aabb", True, None), ("abcd", False, 2), ("aabb", False, None)],
+    ),
+)
+def test_other_workers_resume_from_the_mean(
+    ranks: RankPool, tmp_path: Path, before: str, exact: bool, size: int | None
+) -> None:
+    saved = run(ranks, before, accelerated, steps=4, save=tmp_path, config={**AUTO, "exact_checkpoints": exact})
+    for one in run(ranks, "aabb", accelerated, steps=4, load=tmp_path, config={"host_size": size}):
+        torch.testing.assert_close(one["model"], saved[0]["average"])  # a mean of equal values may be rounded
+    first, second, *_ = run(ranks, "aabb", accelerated, load=tmp_path, config={"host_size": size})
+    assert first["workers"] == (2 if size else 4)
+    assert size is None or (torch.equal(first["model"], second["model"]) and first["scale"] == second["scale"])
+
+
+@pytest.mark.parametrize("train", [pytest.param(trained, marks=pytest.mark.long), with_own_checkpoint])
+@pytest.mark.parametrize(("before", "after"), [pytest.param(None, AUTO, marks=pytest.mark.long), (AUTO, None)], ids=str)
+def test_the_option_may_change_at_a_resume(
+    ranks: RankPool, tmp_path: Path, train: Any, before: Any, after: Any
+) -> None:
+    run(ranks, "aabb", train, config=before, save=tmp_path)
+    first, second, *_ = run(ranks, "aabb", train, config=after, load=tmp_path)
+    assert first["workers"] == (2 if after else 4) and first["model"].isfinite().all()
+    assert not after or same([first], [second])

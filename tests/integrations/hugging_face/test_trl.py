@@ -1,0 +1,143 @@
+"""TRL's trainers under the mixin: they have numbers, methods and overrides of their own, and all of them stay."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from decent_opt.testing import RankPool
+from tests.helpers.combinations import quick
+from tests.integrations.hugging_face.environment import flat, launched
+from tests.integrations.hugging_face.sharded_trainer import (
+    ALLREDUCE,
+    ONE_BIT,
+    Setup,
+    arguments_of,
+    as_on_gpus,
+    logged,
+    save_base,
+    shards_of,
+)
+from tests.integrations.hugging_face.test_trainer import NEW, gpt2
+
+pytest.importorskip("trl", reason="trl is not installed")
+pytestmark = pytest.mark.timeout(200)
+
+
+def tokenizer() -> Any:
+    """Words "0" to "39" and an end; nothing is downloaded."""
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    words = Tokenizer(models.WordLevel({"</s>": 0, **{str(i): i + 1 for i in range(40)}}, unk_token="</s>"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    return PreTrainedTokenizerFast(tokenizer_object=words, eos_token="</s>", pad_token="</s>", unk_token="</s>")
+
+
+def dataset_of(kind: str) -> Any:
+    from datasets import Dataset
+
+    names = [str(i) for i in range(40)]
+    if kind == "SFT":
+        return Dataset.from_dict({"text": [" ".join(names[i : i + 5]) for i in range(32)]})
+    chosen = [f" {name} {name}" for name in names[:32]]
+    return Dataset.from_dict({"prompt": names[:32], "chosen": chosen, "rejected": [" 3 4"] * 32})
+
+
+def trainer_of(kind: str, folder: str) -> Any:
+    import trl
+
+    from decent_opt.integrations.transformers import DecentTrainerMixin
+
+    options: dict[str, Any] = {
+        "output_dir": folder, "max_steps": 5, "per_device_train_batch_size": 2, "use_cpu": True, "report_to": [],
+        "disable_tqdm": True, "dataloader_pin_memory": False, "max_length": 8, "eval_strategy": "steps",
+        "eval_steps": 3, "save_steps": 3, "logging_steps": 1, "learning_rate": 0.01, "bf16": False,
+        "gradient_checkpointing": False,
+    }  # fmt: skip
+
+    class Mine(DecentTrainerMixin, getattr(trl, f"{kind}Trainer")):
+        pass
+
+    data = dataset_of(kind)
+    reference = {"ref_model": gpt2()} if kind == "DPO" else {}
+    return Mine(
+        model=gpt2(), args=getattr(trl, f"{kind}Config")(**options), train_dataset=data, processing_class=tokenizer(),
+        eval_dataset=data.select(range(4)), decent_opt={"period": 2}, **reference,
+    )  # fmt: skip
+
+
+def trained(rank: int, kind: str, folder: str) -> dict[str, Any]:
+    with launched():
+        trainer = trainer_of(kind, folder)
+        trainer.train()
+        log = trainer.state.log_history
+        return {
+            "model": flat(trainer.model).tolist(),
+            "rounds": trainer.optimizer.optimizer.decent_round,
+            "evaluated": [entry["eval_loss"] for entry in log if "eval_loss" in entry],
+            "theirs": any("mean_token_accuracy" in entry or "rewards/margins" in entry for entry in log),
+            "ours": any("decent/bytes_sent" in entry for entry in log),
+        }
+
+
+@pytest.mark.parametrize("kind", quick(["SFT"], ["SFT", "DPO"]))
+def test_trainers_of_trl_train_evaluate_and_log_as_ever(ranks: RankPool, tmp_path: Path, kind: str) -> None:
+    first, second = ranks.run(trained, 2, (kind, str(tmp_path)))
+    assert first == second
+    assert first["rounds"] == 2
+    assert len(first["evaluated"]) == 1 + NEW  # after 3 steps, and in transformers 5 also at the end
+    assert first["theirs"]
+    assert first["ours"]
+    assert (tmp_path / "checkpoint-3" / "decent_opt").is_dir()
+
+
+def trained_in_shards(rank: int, kind: str, root: Path, setup: Setup) -> list[dict[str, float]]:
+    import trl
+
+    from decent_opt.integrations.transformers import DecentArguments, DecentTrainerMixin
+
+    @dataclass
+    class Arguments(DecentArguments, getattr(trl, f"{kind}Config")):
+        pass
+
+    class Mine(DecentTrainerMixin, getattr(trl, f"{kind}Trainer")):
+        pass
+
+    with as_on_gpus(setup.kind):
+        given = arguments_of(root, setup) | {"max_length": 8, "bf16": False, "save_strategy": "no"}
+        args = Arguments(decent_opt=json.dumps(setup.options), **given)
+        data = dataset_of(kind)
+        # TRL loads the model, and for DPO a reference model, in its constructor.
+        trainer = Mine(
+            str(root / "base"), args=args, train_dataset=data, eval_dataset=data, processing_class=tokenizer()
+        )
+        trainer.train()
+        assert shards_of(trainer) == 2
+        history: list[dict[str, float]] = trainer.state.log_history
+        return history
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("kind", "setup"),
+    [
+        ("SFT", Setup("zero3", ONE_BIT)),
+        ("DPO", Setup("zero3", ALLREDUCE)),
+        ("DPO", Setup("zero2", ALLREDUCE)),
+        ("DPO", Setup("fsdp", ONE_BIT)),
+    ],
+    ids=lambda value: getattr(value, "kind", value),
+)
+def test_trainers_of_trl_shard_within_hosts(deepspeed_ranks: RankPool, tmp_path: Path, kind: str, setup: Setup) -> None:
+    pytest.importorskip("deepspeed", reason="deepspeed is not installed")
+    save_base(tmp_path)
+    first, *others = deepspeed_ranks.run(trained_in_shards, 4, (kind, tmp_path, setup))
+    losses = logged(first, "eval_loss")
+    assert losses[1] < losses[0]
+    assert all(logged(other, "eval_loss") == losses for other in others)
+    assert logged(first, "decent/compression_ratio")[-1] > 1.5

@@ -1,0 +1,222 @@
+"""`decent-opt run -- COMMAND` with real launchers on the loopback interface, and stand-ins for srun and pdsh."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch.distributed as dist
+from typer.testing import CliRunner
+
+from decent_opt import Disagreement
+from decent_opt.cli import app
+from decent_opt.integrations._internal.launcher import process_group
+from decent_opt.run import read_arguments
+
+ROOT = Path(__file__).parents[3]
+DDP = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "ddp_variants.py")
+ACCELERATE = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "accelerate_variants.py")
+TORCHRUN = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+BANNER = "2 ranks average their gradients with the {}-bit all-reduce"
+
+# Two tasks on "other hosts", which have neither the options file nor the launcher's marker file.
+SRUN = """#!/bin/sh
+rm -f options.json
+export PYTHON_DECENT_OPT_MARKER=/nonexistent/marker SLURM_JOB_ID=1 SLURM_STEP_NUM_TASKS=2 SLURM_LOCALID=0
+export SLURM_STEP_NODELIST='127.0.[0-1].[1-2]' SLURM_STEP_TASKS_PER_NODE='1(x2)'
+SLURM_PROCID=1 SLURM_NODEID=1 "$@" &
+SLURM_PROCID=0 SLURM_NODEID=0 "$@" && wait $!
+"""
+# Runs DeepSpeed's remote command twice on this machine, with an empty environment as after ssh.
+PDSH = """#!/bin/sh
+rm -f options.json
+shift 5
+on_node() { env -i PATH="$PATH" GLOO_SOCKET_IFNAME=lo OMP_NUM_THREADS=1 sh -c "$(echo "$2" | sed "s/%n/$1/")"; }
+on_node 1 "$*" &
+on_node 0 "$*" && wait $!
+"""
+INSPECT = """
+import os, torch, torch.distributed as dist
+from torch.utils.data import DataLoader
+
+dist.init_process_group("gloo")
+functions = (DataLoader.__iter__, dist.barrier, torch.nn.utils.clip_grad_norm_)
+assert not any("decent_opt" in function.__code__.co_filename for function in functions)
+assert "bootstrap" not in os.environ["PYTHONPATH"], "the helpers of a rank must be left alone"
+dist.barrier()
+"""
+
+
+def free_port() -> str:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return str(probe.getsockname()[1])
+
+
+def write_program(folder: Path, name: str, text: str) -> None:
+    (folder / name).write_text(text, "utf-8")
+    (folder / name).chmod(0o755)
+
+
+def launch(folder: Path, *words: str, module: str = "decent_opt.cli") -> tuple[str, str]:
+    """Run the launcher in a folder, check that it succeeds and cleans up, and return its stdout and stderr."""
+    (folder / "options.json").write_text('{"bits": 3}', "utf-8")
+    path = os.pathsep.join([str(folder), str(Path(sys.executable).parent), os.environ["PATH"]])
+    env = {"PATH": path, "PYTHONPATH": str(ROOT), "TMPDIR": str(folder), "MASTER_PORT": free_port()}
+    env = os.environ | env | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+    command = [sys.executable, "-m", module, *(["run"] if module == "decent_opt.cli" else []), *words]
+    with subprocess.Popen(command, cwd=folder, env=env, text=True, stdout=-1, stderr=-1) as process:
+        try:
+            printed, told = process.communicate(timeout=280)
+        finally:
+            process.terminate()
+    assert process.returncode == 0, told
+    assert not list(folder.glob("decent-opt-*"))
+    return printed, told
+
+
+def check_active(printed: str, told: str, bits: int) -> None:
+    assert told.count("decent-opt:") == 3, told
+    assert "decent-opt: this method was chosen because" in told
+    assert "steps in total: sent" in told
+    assert BANNER.format(bits) in told
+    (result,) = [json.loads(line) for line in printed.splitlines() if line.startswith('{"')]
+    ratio = result["ratio"] if "ratio" in result else result["logged"]["decent/compression_ratio"]
+    assert 32 / (bits + 1) < ratio < 32 / bits
+
+
+def test_srun_on_hosts_without_our_files(tmp_path: Path) -> None:
+    write_program(tmp_path, "srun", SRUN)
+    words = ["--config", "options.json", "--", "srun", "python", DDP, "."]
+    check_active(*launch(tmp_path, *words, module="decent_opt.run"), bits=3)
+
+
+@pytest.mark.long
+def test_rank_0_on_another_host_reports_for_itself(tmp_path: Path) -> None:
+    write_program(tmp_path, "srun", SRUN)
+    (tmp_path / "idle.py").write_text(INSPECT, "utf-8")
+    _, told = launch(tmp_path, "--", "srun", "python", "idle.py")
+    assert told.count("decent-opt:") == 1
+    assert "decent-opt: never became active in idle.py" in told
+
+
+@pytest.mark.long
+def test_torchrun(tmp_path: Path) -> None:
+    check_active(*launch(tmp_path, "--", *TORCHRUN, ACCELERATE, ".", "together"), bits=4)
+
+
+@pytest.mark.long
+def test_torchrun_with_a_script_that_trains_nothing(tmp_path: Path) -> None:
+    (tmp_path / "idle.py").write_text(INSPECT, "utf-8")
+    _, told = launch(tmp_path, *TORCHRUN, "idle.py")
+    assert told.count("decent-opt:") == 1
+    assert told.splitlines()[-1].startswith("decent-opt: never became active on this host")
+
+
+@pytest.mark.long
+def test_both_forms_at_once(tmp_path: Path) -> None:
+    inner = ["-m", "decent_opt.run", "--config", '{"bits": 2}', DDP, "."]
+    check_active(*launch(tmp_path, "--config", "onebit", "--", *TORCHRUN, *inner), bits=2)
+
+
+@pytest.mark.long
+def test_a_script_that_starts_torchrun_itself(tmp_path: Path) -> None:
+    code = f"import subprocess, sys; sys.exit(subprocess.call({[*TORCHRUN, DDP, '.']}))"
+    (tmp_path / "launcher.py").write_text(code, "utf-8")
+    check_active(*launch(tmp_path, "launcher.py", module="decent_opt.run"), bits=4)
+
+
+@pytest.mark.long
+def test_accelerate_launch(tmp_path: Path) -> None:
+    flags = ["--multi_gpu", "--num_processes=2", "--main_process_ip=127.0.0.1", f"--main_process_port={free_port()}"]
+    check_active(*launch(tmp_path, "--", "accelerate", "launch", *flags, ACCELERATE, ".", "together"), bits=4)
+
+
+@pytest.mark.long
+def test_deepspeed_over_pdsh(tmp_path: Path) -> None:
+    pytest.importorskip("deepspeed")
+    write_program(tmp_path, "pdsh", PDSH)
+    (tmp_path / "hosts").write_text("first slots=1\nsecond slots=1\n", "utf-8")
+    flags = ["--hostfile=hosts", "--no_ssh_check", "--master_addr=127.0.0.1", f"--master_port={free_port()}"]
+    check_active(*launch(tmp_path, "--config", "options.json", "--", "deepspeed", *flags, DDP, "."), bits=3)
+
+
+@pytest.mark.long
+def test_deepspeed_is_not_turned_into_ddp_on_cpus(tmp_path: Path) -> None:
+    pytest.importorskip("deepspeed")
+    code = "import deepspeed\n"
+    code += "deepspeed.ops.__compatible_ops__['deepspeed_shm_comm'] = False\n"  # Compiling it takes minutes.
+    code += "from transformers import TrainingArguments\n"
+    code += "state = TrainingArguments('out', deepspeed={'zero_optimization': {'stage': 2}}).distributed_state\n"
+    code += "assert (state.distributed_type, state.num_processes) == ('DEEPSPEED', 2), state"
+    (tmp_path / "state.py").write_text(code, "utf-8")
+    launch(tmp_path, "--", *TORCHRUN, "state.py")
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--config", '{"perod": 8}', "--", "true"], "unknown option perod (did you mean period?)"),
+        (["--config", '{"bits": 5}', "--", "true"], "bits must be 2, 3 or 4, got 5"),
+        (["--config", '{"topology": "rign"}', "--", "true"], "topology must be a known name, got 'rign'"),
+        (["--config", '{"algorithm": "cpd", "compressor": "sign:x=1"}', "--", "true"], "sign has no option 'x'"),
+        (["--config", "1bit", "--", "true"], "the algorithms are allreduce, onebit"),
+        (["--config", "missing.yaml", "true"], "missing.yaml"),
+        (["--", "no-such-program", "--help"], "got 'no-such-program'"),
+    ],
+)
+def test_mistakes_are_reported_before_anything_starts(words: list[str], message: str) -> None:
+    with mock.patch.dict(os.environ), mock.patch.object(os, "execvp") as start:
+        result = CliRunner().invoke(app, ["run", *words])
+    assert result.exit_code == 2
+    assert message in result.output
+    start.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("line", "script", "flags", "is_command"),
+    [
+        ("train.py --config own -m x", "train.py", "--config own -m x", False),
+        ("--config onebit -- train.py -- x", "train.py", "-- x", False),
+        ("missing.py", "missing.py", "", False),
+        ("-m package.train --lr 1", "package.train", "--lr 1", False),
+        ("-m -- sh", "sh", "", False),
+        ("-- torchrun -m train", "torchrun", "-m train", True),
+        ("sh -c true", "sh", "-c true", True),
+        ("-- ./job.sh", "./job.sh", "", True),
+    ],
+)
+def test_scripts_and_commands_are_told_apart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, script: str, flags: str, is_command: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_program(tmp_path, "train.py", "")
+    write_program(tmp_path, "job.sh", "")
+    given = read_arguments(line.split())
+    assert (given.script, given.flags, given.is_command) == (script, flags.split(), is_command)
+
+
+def check_as_rank_0_of_2(store: dist.Store, backend: str) -> None:
+    world = mock.patch.multiple(dist, get_rank=lambda: 0, get_world_size=lambda: 2, get_backend=lambda: backend)
+    with world, mock.patch.multiple(process_group, PATIENCE=0.0, time_limit=lambda: 0.01):
+        process_group.check_all_ranks(store)
+
+
+@pytest.mark.parametrize("backend", ["gloo", "nccl"])
+def test_a_rank_without_the_launcher_is_named(backend: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(Disagreement, match=r"ranks \[1\] do not\. Put `decent-opt run --` in front"):
+        check_as_rank_0_of_2(dist.HashStore(), backend)
+    assert ("still waiting for ranks [1]" in capsys.readouterr().err) == (backend == "nccl")
+
+
+def test_a_rank_with_another_method_is_named() -> None:
+    store = dist.HashStore()
+    store.set("decent_opt/launcher/1", "a method with local steps")
+    with pytest.raises(Disagreement, match="all-reduce on rank 0 and a method with local steps on rank 1"):
+        check_as_rank_0_of_2(store, "gloo")

@@ -1,0 +1,486 @@
+"""`python -m decent_opt.run SCRIPT`: unmodified scripts train with the all-reduce, or with the method that is named."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import redirect_stderr, redirect_stdout
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from decent_opt.config import VARIABLE
+from decent_opt.integrations._internal.launcher import activity, averaging
+from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
+from decent_opt.integrations._internal.launcher.loops import _known
+from decent_opt.integrations._internal.launcher.messages import describe_method
+from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.slurm import variables_of_torchrun
+from decent_opt.monitoring import report
+from decent_opt.testing import RankPool
+from tests.helpers.combinations import quick
+from tests.integrations.hugging_face.environment import launched
+from tests.recipes.toys import texts, write_csv, write_encoder, write_language_model, write_text
+
+SCRIPTS = Path(__file__).with_name("scripts")
+TRAINER = [
+    "--max_steps", "6", "--per_device_train_batch_size", "4", "--learning_rate", "0.01", "--logging_steps", "1",
+    "--eval_strategy", "steps", "--eval_steps", "3", "--save_steps", "3", "--report_to", "none",
+    "--disable_tqdm", "true", "--dataloader_pin_memory", "false",
+]  # fmt: skip
+ALLREDUCE = "ranks average their gradients with the 4-bit all-reduce"
+ONEBIT = "ranks exchange parameter updates with the 1-bit sync"
+pytestmark = pytest.mark.timeout(300)
+
+
+@pytest.fixture(scope="module")
+def ranks() -> Iterator[RankPool]:
+    """A pool of their own: what is replaced in these processes stays replaced."""
+    with RankPool(timeout=250) as pool:
+        yield pool
+
+
+def run(rank: int, script: str, flags: Sequence[str], cache: str, config: str = "") -> tuple[str, str]:
+    """What a script has printed on stdout and stderr, as a rank that torchrun has started."""
+    from decent_opt import run as launcher
+
+    activity._process.is_active = False  # Earlier tests have used this process.
+    report._process = report._Process()
+    _known.clear()
+    averaging.script.averaged_at.clear()
+    trainer_accelerators.clear()
+    out, errors = io.StringIO(), io.StringIO()
+    datasets = {"HF_DATASETS_CACHE": f"{cache}/{rank}", "HF_HUB_OFFLINE": "1"}  # a rank cannot wait for another's lock
+    patches = contextlib.ExitStack()
+    patches.enter_context(launched())
+    patches.enter_context(mock.patch.object(sys, "argv", ["run", str(SCRIPTS / script), *flags]))
+    patches.enter_context(mock.patch.object(dist, "destroy_process_group"))  # the pool goes on to use its own
+    patches.enter_context(mock.patch.dict(os.environ, datasets | ({VARIABLE: config} if config else {})))
+    with patches, redirect_stdout(out), redirect_stderr(errors):
+        try:
+            launcher.main()
+        except SystemExit as end:
+            print(end.code, file=errors)
+    return out.getvalue(), errors.getvalue()
+
+
+def history(folder: Path) -> list[dict[str, Any]]:
+    return json.loads((folder / "trainer_state.json").read_text("utf-8"))["log_history"]
+
+
+def check_announced_once(told: str) -> None:
+    """Check that the launcher's line is followed by the start of the report, and at most by its summary."""
+    _, start, *rest = [line for line in told.splitlines() if "decent-opt:" in line]
+    assert start.startswith("decent-opt: this method was chosen because")
+    assert len(rest) <= 1 and all("steps in total: sent" in line for line in rest)
+
+
+def check_trainer(folder: Path, told: str, trainer: str, method: str = ALLREDUCE) -> list[float]:
+    """Check that the run names its method and compresses, and return its evaluation losses."""
+    check_announced_once(told)
+    assert "steps in total: sent" in told
+    assert f"decent-opt: {trainer}: 2 {method}" in told
+    log = history(folder)
+    assert any(entry.get("decent/compression_ratio", 0) > 4 for entry in log)
+    assert (folder / "checkpoint-3" / "decent_opt").is_dir() == (method == ONEBIT)
+    return [entry["eval_loss"] for entry in log if "eval_loss" in entry]
+
+
+@pytest.mark.parametrize(("config", "method"), [("", ALLREDUCE), ("onebit", ONEBIT)], ids=["default", "onebit"])
+def test_run_clm(ranks: RankPool, tmp_path: Path, config: str, method: str) -> None:
+    text, out = write_text(tmp_path), tmp_path / "out"
+    model = write_language_model(tmp_path / "model", text, tmp_path / "cache")
+    flags = ["--model_name_or_path", model, "--train_file", text, "--output_dir", str(out), *TRAINER]
+    (_, told), (_, quiet) = ranks.run(run, 2, ("clm.py", flags, str(tmp_path), config))
+    first, last = check_trainer(out, told, "Trainer", method)
+    assert last < first
+    assert "decent-opt:" not in quiet
+    results = json.loads((out / "all_results.json").read_text("utf-8"))
+    assert results["eval_loss"] == pytest.approx(last)  # after training all workers hold the average
+
+    # Without any option, a resumed run has the method of its checkpoint and ends in the same place.
+    flags += ["--resume_from_checkpoint", str(out / "checkpoint-3")]
+    (_, told), _ = ranks.run(run, 2, ("clm.py", flags, str(tmp_path)))
+    assert check_trainer(out, told, "Trainer", method)[-1] == pytest.approx(last, rel=1e-6)
+
+
+@pytest.mark.long
+def test_run_glue_with_the_best_model(ranks: RankPool, tmp_path: Path) -> None:
+    table, out = write_csv(tmp_path / "a.csv", ("text", "label"), texts(80, 0)), tmp_path / "out"
+    flags = ["--model_name_or_path", write_encoder(tmp_path / "model"), "--train_file", table]
+    flags += ["--validation_file", table, "--output_dir", str(out), "--load_best_model_at_end", "true", *TRAINER]
+    (_, told), _ = ranks.run(run, 2, ("glue.py", flags, str(tmp_path)))
+    losses = check_trainer(out, told, "Trainer")
+    assert json.loads((out / "eval_results.json").read_text("utf-8"))["eval_loss"] == pytest.approx(min(losses))
+
+
+@pytest.mark.parametrize("kind", quick(["summarization"], ["summarization", "SFT", "DPO"]))
+def test_other_trainers(ranks: RankPool, tmp_path: Path, kind: str) -> None:
+    text, out = write_text(tmp_path), tmp_path / "out"
+    model = write_language_model(tmp_path / "model", text, tmp_path / "cache")
+    if kind == "summarization":
+        table = write_csv(tmp_path / "a.csv", ("source", "target"), [(f"{i} green", "wall") for i in range(64)])
+        own = ["summarization.py", "--tokenizer_name", model, "--train_file", table, "--predict_with_generate", "true"]
+    else:
+        pytest.importorskip("trl", reason="trl is not installed")
+        row = {"text": "3 green bottles"} if kind == "SFT" else {"prompt": "3", "chosen": " green", "rejected": " wall"}
+        (tmp_path / "data").mkdir()
+        for split in ("train", "test"):
+            (tmp_path / "data" / f"{split}.jsonl").write_text(f"{json.dumps(row)}\n" * 48, "utf-8")
+        own = ["trl_script.py", kind, "--model_name_or_path", model, "--dataset_name", str(tmp_path / "data")]
+        own += ["--max_length", "12", "--bf16", "false", "--gradient_checkpointing", "false"]
+    script, *flags = own
+    (_, told), _ = ranks.run(run, 2, (script, [*flags, "--output_dir", str(out), *TRAINER], str(tmp_path)))
+    check_trainer(out, told, "Seq2SeqTrainer" if kind == "summarization" else f"{kind}Trainer")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("config", quick([""], ["", "onebit"]))
+def test_nlp_example(ranks: RankPool, tmp_path: Path, config: str) -> None:
+    from safetensors.torch import load_file
+    from transformers import AutoModelForSequenceClassification, AutoTokenizer
+
+    rows, out = texts(96, 0), tmp_path / "out"
+    table, model = write_csv(tmp_path / "a.csv", ("text", "label"), rows), write_encoder(tmp_path / "model")
+    flags = ["--cpu", "--model", model, "--train_file", table, "--output_dir", str(out)]
+    (printed, told), _ = ranks.run(run, 2, ("nlp_example.py", flags, str(tmp_path), config))
+    assert f"BertForSequenceClassification with AdamW: 2 {ONEBIT if config else ALLREDUCE}" in told
+    entries = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]
+    assert entries[1]["loss"] < entries[0]["loss"]
+
+    # What was evaluated is what was saved: the average.
+    net = AutoModelForSequenceClassification.from_pretrained(model, num_labels=3, ignore_mismatched_sizes=True)
+    net.load_state_dict(load_file(out / "epoch_1" / "model.safetensors"))
+    names = sorted({label for _, label in rows})
+    tokens = AutoTokenizer.from_pretrained(model)([text for text, _ in rows], padding=True, return_tensors="pt")
+    with torch.no_grad():
+        loss = net.eval()(**tokens, labels=torch.tensor([names.index(label) for _, label in rows])).loss
+    assert float(loss) == pytest.approx(entries[1]["loss"], abs=1e-4)
+
+    # From the end of the first pass it goes on nearly as it went: Accelerate deals the data out in another order then.
+    flags += ["--resume_from_checkpoint", str(out / "epoch_0")]
+    (again, _), _ = ranks.run(run, 2, ("nlp_example.py", flags, str(tmp_path)))
+    assert json.loads(again.splitlines()[-1])["loss"] == pytest.approx(entries[1]["loss"], rel=0.12)
+
+
+@pytest.mark.parametrize("flag", quick(["accumulate"], ["", "accumulate", "closure", "clip", "unused", "views"]))
+def test_a_plain_loop_with_onebit_resumes_with_it(ranks: RankPool, tmp_path: Path, flag: str) -> None:
+    for flags, config in (([flag], "onebit"), ([flag, "resume"], "")):
+        (_, told), _ = ranks.run(run, 2, ("loop.py", [str(tmp_path), *flags], str(tmp_path), config))
+        check_announced_once(told)
+        assert f"decent-opt: Sequential with AdamW: 2 {ONEBIT}" in told
+        assert "not finite" not in told
+    first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
+    for name, tensor in first.items():  # at the end of a pass all workers hold the average
+        torch.testing.assert_close(tensor, second[name], rtol=0, atol=0)
+
+
+def final_weights(folder: Path) -> dict[str, torch.Tensor]:
+    """Return the weights that a script has saved, after checking that they are bit-identical on both ranks."""
+    first, second = (torch.load(folder / f"{rank}.pt") for rank in range(2))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    return first
+
+
+@pytest.mark.parametrize(
+    "kind", quick(["plain", "two_optimizers", "half_hook", "join"], [
+        "plain", "two_optimizers", "half_hook", "join", "zero", "no_optimizer", "preview", "compiled", "two_models",
+    ])
+)  # fmt: skip
+def test_a_ddp_script_gets_the_quantized_hook(ranks: RankPool, tmp_path: Path, kind: str) -> None:
+    (printed, told), (_, quiet) = ranks.run(run, 2, ("ddp_variants.py", [str(tmp_path), kind], str(tmp_path)))
+    assert f"decent-opt: Sequential: 2 {ALLREDUCE}" in told
+    assert "decent-opt:" not in quiet
+    result = json.loads(printed)
+    assert result["hooks"] == ["quantized_hook"]
+    assert result["steps"] == 8
+    assert 5 < result["ratio"] < 8
+    assert result["last"] < result["first"]
+    if kind != "join":
+        final_weights(tmp_path)
+
+
+@pytest.mark.parametrize(("kind", "hooks"), [("own_allreduce", ["quantized_hook"]), ("own_rounds", [])])
+def test_a_script_that_calls_decent_opt_is_left_alone(ranks: RankPool, tmp_path: Path, kind: str, hooks: Any) -> None:
+    (printed, told), _ = ranks.run(run, 2, ("ddp_variants.py", [str(tmp_path), kind], str(tmp_path)))
+    lines = [line for line in told.splitlines() if "decent-opt:" in line]
+    (start,) = [line for line in lines if "period=2 without an algorithm" not in line]  # the script's own report
+    assert ", chosen because" in start
+    assert json.loads(printed)["hooks"] == hooks
+
+
+def test_the_allreduce_refuses_an_optimizer_state_with_local_steps(ranks: RankPool, tmp_path: Path) -> None:
+    ranks.run(run, 2, ("loop.py", [str(tmp_path)], str(tmp_path), "onebit"))
+    for _, told in ranks.run(run, 2, ("loop.py", [str(tmp_path), "resume"], str(tmp_path), "allreduce")):
+        assert 'algorithm must not be "allreduce" to resume' in told
+
+
+@pytest.mark.parametrize("kind", ["together", "apart", "two_optimizers"])
+def test_an_accelerate_script_keeps_its_metrics(ranks: RankPool, tmp_path: Path, kind: str) -> None:
+    (printed, told), _ = ranks.run(run, 2, ("accelerate_variants.py", [str(tmp_path), kind], str(tmp_path)))
+    check_announced_once(told)
+    assert ALLREDUCE in told
+    result = json.loads(printed)
+    assert result["exchanges"] == 8
+    assert 5 < result["logged"]["decent/compression_ratio"] < 8
+    assert [file.name for file in (tmp_path / "state").glob("model*")] == ["model.safetensors"]
+    final_weights(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "config", [pytest.param("", marks=pytest.mark.long), pytest.param("onebit", marks=pytest.mark.long), '{"bits": 2}']
+)
+def test_an_accelerate_script_resumes_with_its_method(ranks: RankPool, tmp_path: Path, config: str) -> None:
+    (printed, _), _ = ranks.run(run, 2, ("accelerate_variants.py", [str(tmp_path), "together"], str(tmp_path), config))
+    uninterrupted = final_weights(tmp_path)
+    (again, told), _ = ranks.run(run, 2, ("accelerate_variants.py", [str(tmp_path), "resume"], str(tmp_path)))
+    assert ("(as in the checkpoint)" in told) == bool(config)
+    torch.testing.assert_close(final_weights(tmp_path), uninterrupted, rtol=0, atol=0)
+    assert json.loads(again)["logged"]["decent/bytes_sent"] == json.loads(printed)["logged"]["decent/bytes_sent"]
+
+
+ONEBIT_CONFIG = {"algorithm": "onebit"}
+AUTO = {**ONEBIT_CONFIG, "host_size": "auto"}
+
+
+def run_on_nodes(rank: int, config: dict[str, Any], *args: Any) -> str:
+    """As under two torchruns of two ranks each; what was told."""
+    with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 2), DECENT_OPT_CONFIG=json.dumps(config)):
+        return run(rank, *args)[1]
+
+
+@pytest.mark.parametrize(
+    "config",
+    [pytest.param(AUTO, marks=pytest.mark.long), {**AUTO, "warmup_steps": 2}, {"host_size": 2, "period": 2}],
+    ids=str,
+)
+def test_a_plain_loop_on_hosts_equals_one_by_hand(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
+    told, *_ = ranks.run(run_on_nodes, 4, (config, "on_hosts.py", [], str(tmp_path)))
+    assert "Sequential with AdamW: 4 ranks exchange" in told
+    assert "host_size=" in told
+
+
+def test_an_accelerate_script_on_hosts_resumes_with_onebit(ranks: RankPool, tmp_path: Path) -> None:
+    ranks.run(run_on_nodes, 4, (AUTO, "accelerate_variants.py", [str(tmp_path), "together"], str(tmp_path)))
+    uninterrupted = final_weights(tmp_path)
+    script = "accelerate_variants.py", [str(tmp_path), "resume"], str(tmp_path)
+    told, *_ = ranks.run(run_on_nodes, 4, ({"host_size": "auto"}, *script))
+    assert f"(as in the checkpoint): 4 {ONEBIT}" in told
+    torch.testing.assert_close(final_weights(tmp_path), uninterrupted, rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_late_unfreezing_is_refused_with_hosts_only(ranks: RankPool, tmp_path: Path) -> None:
+    script = "loop.py", [str(tmp_path), "unfreeze"], str(tmp_path)
+    assert " must be " not in "".join(ranks.run(run_on_nodes, 4, (ONEBIT_CONFIG, *script)))
+    for told in ranks.run(run_on_nodes, 4, (AUTO, *script)):
+        assert "host_size must be None or 1 when the ranks of a host differ in the gradient of 0.weight" in told
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        pytest.param(AUTO, AUTO, marks=pytest.mark.long),
+        (ONEBIT_CONFIG, {"host_size": "auto"}),
+        pytest.param(AUTO, {}, marks=pytest.mark.long),
+    ],
+    ids=str,
+)
+def test_a_plain_loop_resumes_with_any_workers(ranks: RankPool, tmp_path: Path, before: Any, after: Any) -> None:
+    for given, more in ((before, []), (after, ["resume"])):
+        flags = [str(tmp_path), "accumulate", "unused", "views", *more]
+        told = ranks.run(run_on_nodes, 4, (given, "loop.py", flags, str(tmp_path)))[0]
+        assert f"4 {ONEBIT}" in told and " must be " not in told
+        first, *others = (torch.load(tmp_path / f"{rank}.pt") for rank in range(4))
+        torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
+
+
+def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
+    text = write_text(tmp_path)
+    model = write_language_model(tmp_path / "model", text, tmp_path / "cache")
+    flags = ["--model_name_or_path", model, "--train_file", text, "--output_dir", str(tmp_path / "out"), *TRAINER]
+    told, *_ = ranks.run(run_on_nodes, 4, (AUTO, "clm.py", flags, str(tmp_path)))
+    assert f"Trainer: 4 {ONEBIT}, with host_size=auto" in told
+
+
+@pytest.mark.parametrize(
+    ("kind", "config", "sentence", "line"),
+    [
+        ("alone", "", "got SGD on a model that none of them wraps", "optimizer = decentralize(model, optimizer)"),
+        ("several", "onebit", "got a second one", "first, second = decentralize(model, [first, second])"),
+        ("hook", "onebit", "must not have a communication hook", "got fp16_compress_hook. Remove"),
+        ("custom_hook", "", "must not have a communication hook", "got noop_hook. Remove"),
+        ("meets", "", "DECENT_OPT_MEET must be unset with an unmodified loop", "Use decentralize() from"),
+    ],
+)
+def test_a_script_that_cannot_be_served_is_told_what_to_add(
+    ranks: RankPool, tmp_path: Path, kind: str, config: str, sentence: str, line: str
+) -> None:
+    for _, told in ranks.run(run, 2, ("unsupported.py", [kind], str(tmp_path), config)):
+        assert sentence in told
+        assert line in told
+
+
+def test_a_script_that_trains_nothing_is_reported_once(ranks: RankPool, tmp_path: Path) -> None:
+    (tmp_path / "idle.py").write_text("import sys; sys.exit()", "utf-8")
+    (_, told), (_, quiet) = ranks.run(run, 2, (str(tmp_path / "idle.py"), [], str(tmp_path)))
+    assert "decent-opt: never became active" in told
+    assert "decent-opt" not in quiet
+
+
+SRUN = {"SLURM_PROCID": "5", "SLURM_LOCALID": "1", "SLURM_NODEID": "1", "SLURM_JOB_ID": "123456"}
+
+
+@pytest.mark.parametrize(
+    ("hosts", "tasks", "first", "here"),
+    [
+        ("gpu[03-07,11],login", "4(x2),3", "gpu03", "4"),
+        ("a,b[1-2]", "2,3", "a", "3"),
+        ("n[1-2]-ib", "4(x2)", "n1-ib", "4"),
+        ("rack[2,4]-gpu[08-11].lan,x", "4(x9)", "rack2-gpu08.lan", "4"),
+    ],
+)
+def test_srun_says_what_torchrun_would(hosts: str, tasks: str, first: str, here: str) -> None:
+    step = {"SLURM_STEP_NUM_TASKS": "8", "SLURM_STEP_NODELIST": hosts, "SLURM_STEP_TASKS_PER_NODE": tasks}
+    assert variables_of_torchrun({**SRUN, **step}) == {
+        "RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": here, "MASTER_ADDR": first,
+        "MASTER_PORT": "23456",
+    }  # fmt: skip
+    assert variables_of_torchrun(SRUN) == {}  # a batch script, outside of any step
+
+
+@pytest.mark.parametrize(
+    ("config", "said"),
+    [
+        ({}, "average their gradients with the 4-bit all-reduce"),
+        ({"bits": 2, "timeout": 9.0}, "average their gradients with the 2-bit all-reduce, with timeout=9.0"),
+        ({"host_size": "auto"}, "average their gradients with the 4-bit all-reduce, with host_size=auto"),
+        ({"algorithm": "onebit"}, "exchange parameter updates with the 1-bit sync"),
+        ({"shard_state": True}, "exchange parameter updates with the 1-bit sync, with shard_state=True"),
+        ({"period": "auto"}, "exchange parameter updates with the 1-bit sync, with period=auto"),
+        ({"period": 8}, "exchange uncompressed parameters (PD-SGDM), with period=8"),
+        ({"algorithm": "cpd"}, "exchange compressed parameter updates (CPD-SGDM)"),
+        (
+            {"algorithm": "cpd", "topology": "common"},
+            "exchange parameter updates with the 1-bit sync, with topology=common",
+        ),
+    ],
+)
+def test_the_options_select_the_method(config: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(VARIABLE, json.dumps(config))
+    assert describe_method(launcher_options()) == said
+
+
+# -- scripts that rely on identical replicas, with the 1-bit sync ------------------------------------------------
+
+FRAMEWORKS = pytest.mark.parametrize("framework", ["DDP", "Accelerate"])
+
+
+def decisions(ranks: RankPool, folder: Path, kind: str, framework: str = "DDP", config: str = "onebit") -> Any:
+    """Return what each rank of `decisions.py` has printed on stdout and stderr."""
+    flags = [kind, str(folder)] if framework == "Accelerate" else [kind]
+    return ranks.run(run, 2, ("decisions.py", flags, str(folder), config))
+
+
+def observed(ranks: RankPool, folder: Path, kind: str, framework: str = "DDP") -> list[Any]:
+    results = decisions(ranks, folder, kind, framework)
+    assert ONEBIT in results[0][1]
+    return [json.loads(printed) for printed, _ in results]
+
+
+@pytest.mark.parametrize(
+    ("kind", "framework"),
+    quick(
+        [("skip_nonfinite", "DDP")],
+        [("skip_by_norm", "DDP"), ("skip_by_norm", "Accelerate"), ("skip_by_query", "DDP"), ("skip_nonfinite", "DDP")],
+    ),
+)
+def test_all_ranks_skip_the_bad_batch_of_one(ranks: RankPool, tmp_path: Path, kind: str, framework: str) -> None:
+    first, second = observed(ranks, tmp_path, kind, framework)
+    assert first["norms"] == second["norms"]
+    assert first["skipped"] == second["skipped"] == [40]
+    # The part of the bad gradient that lies along the momentum is not divided by sqrt(2) a second time.
+    assert float(first["norms"][40]) == pytest.approx(first["ddp"], rel=0.25, nan_ok=True)
+
+
+def test_rank_0_alone_may_measure_and_read_the_norm(ranks: RankPool, tmp_path: Path) -> None:
+    logged, _ = observed(ranks, tmp_path, "log_on_rank_0")
+    assert logged[0::2] == pytest.approx(logged[1::2], rel=0.25)  # Its own estimate, and that of both ranks.
+
+
+@FRAMEWORKS
+def test_clipping_does_not_wait_for_the_other_ranks(ranks: RankPool, tmp_path: Path, framework: str) -> None:
+    first, second = observed(ranks, tmp_path, "unread_norm", framework)
+    assert first == second > 0
+
+
+def test_an_overflow_on_one_rank_lowers_every_loss_scale(ranks: RankPool, tmp_path: Path) -> None:
+    assert observed(ranks, tmp_path, "overflow") == [512, 512]
+
+
+def test_a_plateau_is_judged_by_the_mean_metric(ranks: RankPool, tmp_path: Path) -> None:
+    assert observed(ranks, tmp_path, "plateau") == [[2.5, pytest.approx(0.001)]] * 2
+
+
+@FRAMEWORKS
+def test_eval_averages_the_replicas_unless_it_is_frequent(ranks: RankPool, tmp_path: Path, framework: str) -> None:
+    late = json.dumps({**ONEBIT_CONFIG, "waiting_rounds": 0})
+    first, second = (json.loads(printed) for printed, _ in decisions(ranks, tmp_path, "evaluate", framework, late))
+    assert [one == other for one, other in zip(first, second, strict=True)] == [False, True, False]
+
+
+def test_eval_leaves_swapped_weights_alone(ranks: RankPool, tmp_path: Path) -> None:
+    assert observed(ranks, tmp_path, "swapped_weights") == [True, True]
+
+
+def test_a_script_may_save_between_forward_and_backward(ranks: RankPool, tmp_path: Path) -> None:
+    first, second = observed(ranks, tmp_path, "save_before_backward")
+    assert first == second
+
+
+def test_rank_0_may_save_while_the_others_wait_in_a_new_group(ranks: RankPool, tmp_path: Path) -> None:
+    assert observed(ranks, tmp_path, "save_while_others_use_a_new_group") == [2, 2]
+
+
+def test_rank_0_saves_the_average_while_the_others_wait(ranks: RankPool, tmp_path: Path) -> None:
+    saved, after_barrier = observed(ranks, tmp_path, "save_on_rank_0")
+    assert saved == after_barrier
+
+
+@FRAMEWORKS
+def test_rank_0_alone_may_pass_over_a_distributed_loader(ranks: RankPool, tmp_path: Path, framework: str) -> None:
+    late = json.dumps({**ONEBIT_CONFIG, "waiting_rounds": 0})
+    results = decisions(ranks, tmp_path, "evaluate_on_rank_0", framework, late)
+    first, second = (json.loads(printed) for printed, _ in results)
+    assert [one == other for one, other in zip(first, second, strict=True)] == [False, False, True]
+
+
+def test_save_state_on_rank_0_alone_is_refused_on_all_ranks(ranks: RankPool, tmp_path: Path) -> None:
+    for _, told in decisions(ranks, tmp_path, "save_state_on_rank_0", "Accelerate"):
+        assert "save_state must be called on all ranks with local steps" in told
+
+
+def test_a_step_that_one_rank_skips_is_reported_at_the_next_barrier(ranks: RankPool, tmp_path: Path) -> None:
+    # With this period no round is due, which would keep rank 0 waiting, because the pool's processes do not exit.
+    for _, told in decisions(ranks, tmp_path, "skip_alone", config='{"period": 8}'):
+        assert "rank 1 has reached a barrier or the end of an epoch after fewer steps than rank 0" in told
+        assert "--config allreduce" in told
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("kind", "where"), [("skip_alone", "a barrier"), ("skip_alone_and_reduce", "a collective")])
+def test_a_step_that_one_rank_skips_ends_the_job(kind: str, where: str) -> None:
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
+    script = ["-m", "decent_opt.run", "--config", "onebit", str(SCRIPTS / "decisions.py"), kind]
+    ended = subprocess.run([*launcher, "--nproc-per-node", "2", *script], capture_output=True, text=True, timeout=200)
+    assert ended.returncode != 0
+    assert f"rank 1 has reached {where}" in ended.stderr
