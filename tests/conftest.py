@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 from collections import Counter
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from importlib.metadata import version
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -92,6 +94,7 @@ def limit_leaked_groups(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    _rewrite_helper_assertions()
     # How many examples hypothesis draws; a test that needs more or fewer takes a multiple.
     # Every run draws the same examples, and no check depends on the machine's load. `@settings` inherits this.
     repeatable = settings(derandomize=True, database=None, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -148,6 +151,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         # xdist hands out whole files. Start the slow ones first, so that no core is idle while the last one runs.
         sizes = Counter(item.path for item in items)
         items.sort(key=lambda item: (_folder_of(item) not in SLOW_FOLDERS, -sizes[item.path]))
+
+
+def _rewrite_helper_assertions() -> None:
+    """Make failed assertions in helper modules show their values, as those in test modules do."""
+    folder = Path(__file__).parent
+    for path in folder.rglob("*.py"):
+        module = ".".join(path.relative_to(folder.parent).with_suffix("").parts)
+        if not path.name.startswith("test_") and module not in sys.modules:
+            pytest.register_assert_rewrite(module)
 
 
 def _folder_of(item: pytest.Item) -> str:

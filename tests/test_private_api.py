@@ -26,7 +26,7 @@ from decent_opt._private_api import HOROVOD_OPTIMIZER, TESTED, PrivateApi
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters
 from decent_opt.integrations.fsdp import quantize_all_reduce
 from decent_opt.testing import RankPool
-from tests.test_architecture import sources
+from tests.helpers.sources import sources
 
 APIS = {name: api for name, api in vars(_private_api).items() if isinstance(api, PrivateApi)}
 EXEMPT = {

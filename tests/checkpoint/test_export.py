@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from decent_opt.checkpoint.summary import summary
 from decent_opt.cli import app
 from decent_opt.testing import run_ranks
-from tests.checkpoint.test_average import made, saved
+from tests.checkpoint.training import made, saved
 
 pytestmark = pytest.mark.timeout(60)
 

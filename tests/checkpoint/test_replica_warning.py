@@ -11,7 +11,7 @@ import pytest
 from decent_opt import checkpoint
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.testing import run_ranks
-from tests.checkpoint.test_average import made, train
+from tests.checkpoint.training import made, train
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -16,8 +16,8 @@ from decent_opt import PeerLost
 from decent_opt.communication import DistributedTransport, groups
 from decent_opt.integrations._internal.ddp.block_routes import ThroughServer
 from decent_opt.testing import RankPool
+from tests.gpu.backends import CUDA, accelerator, start
 from tests.gpu.fake import Cuda, to_cuda
-from tests.gpu.test_backends import CUDA, accelerator, start
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,6 @@ from __future__ import annotations
 import ast
 import inspect
 import json
-import os
 import re
 import shlex
 from argparse import ArgumentParser
@@ -16,54 +15,23 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from textwrap import dedent
-from typing import Any, NamedTuple
 from unittest import mock
 
 import pytest
 import torch
 import typer
 import yaml
-from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 from typer.testing import CliRunner
 
 import decent_opt
-from decent_opt import checkpoint
 from decent_opt.cli import app
 from decent_opt.config import DecentConfig
-from decent_opt.integrations.ddp import decentralize
 from decent_opt.recipes.catalogue import HERE, RECIPES
 from decent_opt.run import read_arguments
 from decent_opt.testing import RankPool
-from tests.integrations.ddp.small_ddp import batch
-from tests.integrations.ddp.test_docs import WithLoss
+from tests.docs.blocks import BLOCKS, COMMANDS, PROGRAMS, ROOT, Block, run
 from tests.integrations.hugging_face.environment import side
-from tests.recipes.test_catalogue import read_flags
-
-ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/*.md"))]
-
-
-class Block(NamedTuple):
-    """A block of code: its page, the line on which it begins, its language, and its text."""
-
-    page: str
-    line: int
-    language: str
-    text: str
-
-    @property
-    def place(self) -> str:
-        return f"{self.page}:{self.line}"
-
-
-def blocks_of(path: Path) -> list[Block]:
-    text = path.read_text("utf-8")
-    found = re.finditer(r"^```(\w*)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
-    return [Block(path.name, text[: block.start()].count("\n") + 1, block[1], block[2]) for block in found]
-
-
-BLOCKS = [block for page in PAGES for block in blocks_of(page)]
+from tests.recipes.launching import read_flags
 
 # What a block has in it -> why it does not run here. It is compiled all the same, and what it imports from us exists.
 ELSEWHERE = {
@@ -100,9 +68,6 @@ def why_not(block: Block) -> str | None:
     return next((reason for part, reason in ELSEWHERE.items() if part in block.text), None)
 
 
-PROGRAMS = [block for block in BLOCKS if block.language in ("python", "diff")]
-
-
 @pytest.mark.parametrize("block", PROGRAMS, ids=lambda block: block.place)
 def test_a_program_compiles_and_imports_what_exists(block: Block) -> None:
     sides = [side(block.text.splitlines(), sign) for sign in "+-"] if block.language == "diff" else [block.text]
@@ -126,46 +91,6 @@ def exists(module: str, name: str) -> bool:
 
 
 # -- programs ------------------------------------------------------------------------------------------------------
-
-
-class Saves(WithLoss):
-    """Has what the pages' models have."""
-
-    def save_pretrained(self, folder: str) -> None:
-        torch.save(self.state_dict(), f"{folder}.pt")
-
-
-def work(rank: int) -> int:
-    return rank
-
-
-def stand_ins(rank: int, text: str) -> dict[str, Any]:
-    """What a program takes for granted."""
-    model: nn.Module = Saves()
-    ddp_model = DistributedDataParallel(model)
-    optimizer: Any = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    if re.search(r"optimizer\.(averaged|join)|checkpoint\.", text) and "decentralize(" not in text:
-        optimizer = decentralize(ddp_model, optimizer)
-    parameters = list(model.parameters())
-    return {
-        "torch": torch, "DistributedDataParallel": DistributedDataParallel, "decentralize": decentralize,
-        **{name: getattr(decent_opt, name) for name in decent_opt.__all__}, "checkpoint": checkpoint, "work": work,
-        "rank": rank, "step": 1000,
-        "model": model, "ddp_model": ddp_model, "optimizer": optimizer, "gradient": torch.randn(4096),
-        "features": torch.randn(8, 3), "labels": torch.ones(8),
-        "scheduler": torch.optim.lr_scheduler.ConstantLR(optimizer), "data": [batch(rank, step) for step in range(3)],
-        "evaluate": lambda model: float(model(batch(0, 0)).loss),
-        "matrices": [p for p in parameters if p.dim() == 2], "others": [p for p in parameters if p.dim() != 2],
-    }  # fmt: skip
-
-
-def run(rank: int, text: str, folder: str) -> None:
-    before = os.getcwd()
-    os.chdir(folder)
-    try:
-        exec(compile(text, folder, "exec"), stand_ins(rank, text))
-    finally:
-        os.chdir(before)
 
 
 def written(folder: Path) -> Path:
@@ -224,8 +149,6 @@ def test_the_page_of_options_has_them_all() -> None:
 
 
 # -- commands ------------------------------------------------------------------------------------------------------
-
-COMMANDS = [(block.place, line) for block in BLOCKS if not block.language for line in block.text.splitlines()]
 
 
 @pytest.mark.parametrize(("place", "line"), COMMANDS, ids=lambda text: text[:60])

@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 
 from decent_opt.cli import app
 from decent_opt.testing import RankPool
-from tests.docs import test_blocks
-from tests.docs.test_blocks import COMMANDS, PROGRAMS
+from tests.docs import blocks
+from tests.docs.blocks import COMMANDS, PROGRAMS
 from tests.helpers.combinations import quick
 from tests.recipes.launching import free_port, run
 
@@ -59,7 +59,7 @@ def test_the_saved_checkpoint_is_shown_and_exported(
     ranks: RankPool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saves = next(block.text for block in PROGRAMS if block.page == "checkpoint.md" and "checkpoint.save(" in block.text)
-    ranks.run(test_blocks.run, 2, (saves.partition("# later")[0], str(tmp_path)))
+    ranks.run(blocks.run, 2, (saves.partition("# later")[0], str(tmp_path)))
     monkeypatch.chdir(tmp_path)
     for line in commands("checkpoint.md", "decent-opt checkpoint"):
         result = CliRunner().invoke(app, shlex.split(line)[1:])

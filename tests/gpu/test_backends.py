@@ -9,7 +9,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -18,18 +18,17 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed.device_mesh import init_device_mesh
 
 from decent_opt import PeerLost
 from decent_opt.sparsification import BlockMean
 from decent_opt.testing import RankFailed, RankPool, run_ranks
-from tests.gpu import test_fake
+from tests.gpu import fake_training
+from tests.gpu.backends import accelerator, start
 from tests.gpu.fake import Cuda, Mode, catch_up, fake_cuda, to_cuda
-from tests.gpu.test_fake import STEPS, train
+from tests.gpu.fake_training import STEPS, train
 from tests.helpers.combinations import quick
 
 WAYS = ["far", "no name", "cpu:gloo,cuda:far", "cuda:far,cpu:gloo", "a mesh", "gloo"]
-CUDA = torch.device("cuda", 0)
 
 
 @pytest.fixture(scope="module")
@@ -37,48 +36,6 @@ def own_ranks() -> Iterator[RankPool]:
     """Yield a pool of ranks whose default process group each test reinitializes."""
     with RankPool(timeout=60, patience=5) as pool:
         yield pool
-
-
-def start(rank: int, size: int, way: str, store: str) -> None:
-    """End the world that there is, and start another one."""
-    dist.destroy_process_group()
-    options: dict[str, Any] = {"store": dist.FileStore(store, size), "rank": rank, "world_size": size}
-    if way in ("no name", "a mesh"):
-        dist.init_process_group(**options)
-    else:
-        dist.init_process_group(way, **options)
-    if way == "a mesh":
-        init_device_mesh("cuda", (size,))
-
-
-@contextmanager
-def accelerator() -> Iterator[None]:
-    """What torch sees where there is a GPU."""
-    if "FAR" not in dist.Backend._plugins:
-        dist.Backend.register_backend("far", dist.ProcessGroupGloo, devices=["cuda"])
-    with (
-        mock.patch.object(torch._C, "_get_accelerator", return_value=torch.device("cuda")),
-        mock.patch.object(torch.cuda, "set_device"),
-        mock.patch.dict(dist.Backend.default_device_backend_map, {"cuda": "far"}),
-        collective("all_reduce"),
-        collective("broadcast"),
-    ):
-        yield
-
-
-def collective(name: str) -> Any:
-    """One of torch's, for the accelerator's memory as well."""
-    real = getattr(dist, name)
-
-    def call(tensor: Tensor, *args: Any, group: dist.ProcessGroup, group_src: int = 0) -> None:
-        if isinstance(tensor, Cuda):
-            backend = group._get_backend(CUDA)
-            reduces = name == "all_reduce"
-            (backend.allreduce([tensor.inner]) if reduces else backend.broadcast(tensor.inner, group_src)).wait()
-        else:
-            real(tensor, *args, group=group, **({"group_src": group_src} if name == "broadcast" else {}))
-
-    return mock.patch.object(dist, name, call)
 
 
 def in_world(rank: int, size: int, way: str, store: str, options: dict[str, Any]) -> Tensor:
@@ -122,7 +79,7 @@ def lose(rank: int, folder: str, on_peer_loss: str, at: int) -> None:
         with (
             fake_cuda(),
             mock.patch.object(dist, "ProcessGroupGloo", Gloo),
-            mock.patch.object(test_fake, "catch_up", step),
+            mock.patch.object(fake_training, "catch_up", step),
         ):
             try:
                 x, rounds = train(rank, "cuda", {"timeout": 5, "on_peer_loss": on_peer_loss})

@@ -9,21 +9,22 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import Decentralized, LocalAdamW
 from decent_opt.compression import Key, make_compressor, names
 from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
 from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
-from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
-from tests.gpu.test_backends import start
+from decent_opt.testing import RankFailed, RankPool, run_ranks
+from tests.gpu.backends import start
+from tests.gpu.small_cuda import batch, net, no_waits
 
 pytestmark = pytest.mark.gpu
 WAYS = ["nccl", "no name", "cpu:gloo,cuda:nccl", "cuda:nccl,cpu:gloo", "a mesh", "gloo"]
@@ -42,24 +43,6 @@ def own_ranks() -> Iterator[RankPool]:
     """Yield a pool of ranks whose default process group each test reinitializes."""
     with RankPool(timeout=100) as pool:
         yield pool
-
-
-def net(device: str) -> nn.Module:
-    with seeded(0):
-        return nn.Sequential(nn.Linear(64, 128), nn.Tanh(), nn.Linear(128, 2)).to(device)
-
-
-def batch(rank: int, step: int, device: str) -> Tensor:
-    return torch.randn(7, 64, generator=torch.Generator().manual_seed(10 * step + rank)).to(device)
-
-
-@contextmanager
-def no_waits() -> Iterator[None]:
-    torch.cuda.set_sync_debug_mode("error")
-    try:
-        yield
-    finally:
-        torch.cuda.set_sync_debug_mode("default")
 
 
 def train(rank: int, device: str, kind: str, strict: bool = False) -> Tensor:

@@ -21,8 +21,8 @@ from decent_opt.compression import hadamard
 from decent_opt.native import gpu, hadamard_gpu
 from decent_opt.testing import RankPool
 from tests.gpu.fake import Mode, fake_triton
-from tests.gpu.test_fake import path as path
-from tests.test_architecture import sources
+from tests.gpu.fake_training import path as path
+from tests.helpers.sources import sources
 
 pytest.importorskip("triton", reason="there is none for this machine")
 pytestmark = [

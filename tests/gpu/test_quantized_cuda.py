@@ -16,8 +16,8 @@ from decent_opt import QuantizedState, quantized_hook
 from decent_opt.compression import hadamard
 from decent_opt.native import hadamard_gpu
 from decent_opt.testing import RankFailed, RankPool
-from tests.gpu.test_backends import start
-from tests.gpu.test_cuda import batch, net, no_waits
+from tests.gpu.backends import start
+from tests.gpu.small_cuda import batch, net, no_waits
 
 pytestmark = pytest.mark.gpu
 

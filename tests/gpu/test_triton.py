@@ -22,7 +22,7 @@ from decent_opt.native import gpu
 from decent_opt.testing import run_ranks
 from tests.gpu.compilation import compile_variants
 from tests.gpu.fake import fake_cuda, fake_triton
-from tests.gpu.test_fake import train
+from tests.gpu.fake_training import train
 from tests.helpers.combinations import quick
 
 pytest.importorskip("triton", reason="there is none for this machine")

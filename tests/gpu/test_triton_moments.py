@@ -24,9 +24,9 @@ from decent_opt.native import cpu, gpu
 from decent_opt.native.cpu import Drift, Moments
 from decent_opt.testing import run_ranks
 from decent_opt.worker import clip_grad
-from tests.gpu import test_first_moments as on_fake_device
+from tests.gpu import adam_training
 from tests.gpu.fake import fake_triton
-from tests.gpu.test_fake import path as path
+from tests.gpu.fake_training import path as path
 
 pytest.importorskip("triton", reason="there is none for this machine")
 pytestmark = pytest.mark.filterwarnings("ignore:(divide by zero|invalid value|overflow) encountered")  # numpy's
@@ -146,12 +146,12 @@ def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a real one")
 @pytest.mark.parametrize("path", ["host"], indirect=True)
 def test_training_uses_them_and_the_host_does_not_wait(path, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(clip_grad, "FIRST_STEPS", on_fake_device.FIRST_STEPS)
+    monkeypatch.setattr(clip_grad, "FIRST_STEPS", adam_training.FIRST_STEPS)
     monkeypatch.setattr(Sign, "kernels", lambda *_: None)  # `test_triton_training.py` has them
     monkeypatch.setattr(fused_ops, "_alike", lambda _: True)
-    expected = run_ranks(on_fake_device.train, 2, "loopback", ("cpu", 0.4))
+    expected = run_ranks(adam_training.train, 2, "loopback", ("cpu", 0.4))
     with fake_triton(), mock.patch.object(gpu, "_launch", wraps=gpu._launch) as launch:
-        found = run_ranks(on_fake_device.train, 2, "loopback", ("cuda", 0.4, True), timeout=100)
+        found = run_ranks(adam_training.train, 2, "loopback", ("cuda", 0.4, True), timeout=100)
     launches = Counter(call.args[0] for call in launch.call_args_list)
     assert not caplog.records and min(launches[name] for name in ("products", "add_squares", "correct")) >= 16
     for (*values, stops), (*same, _) in zip(found, expected, strict=True):

@@ -27,7 +27,7 @@ from decent_opt.state.optimizer_state import COPY
 from decent_opt.state.param_groups import RARE_ROWS
 from decent_opt.testing import run_ranks
 from tests.gpu.fake import Cuda, Mode, catch_up, fake_triton, to_cuda
-from tests.gpu.test_fake import path as path
+from tests.gpu.fake_training import path as path
 from tests.helpers.combinations import quick
 
 triton = pytest.importorskip("triton", reason="there is none for this machine")

@@ -19,49 +19,33 @@ from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations import horovod
 from decent_opt.integrations.horovod import HorovodTransport, decentralize
 from decent_opt.testing import run_ranks
-from tests.horovod.pool import HorovodPool
-from tests.horovod.test_shared import Words
+from tests.horovod.gossip_checks import Worlds, check_cpd_matches_reference, check_pd_matches_reference
+from tests.horovod.shared_checks import Words
 from tests.integrations.ddp.small_ddp import batch, flat, net, sgd, train
-from tests.reference import test_compressed as compressed_twin
-from tests.reference import test_optimizers as twin
+from tests.reference import compressed_runs, gossip_runs
 
 pytestmark = pytest.mark.long  # test_smoke.py runs one case of each method.
-Worlds = dict[int, HorovodPool]
-
-
-def gossip(rank: int, rule: str, topology: Any, options: dict[str, Any]) -> np.ndarray:
-    return twin.train(rank, rule, topology, {**options, "transport": HorovodTransport()})
 
 
 @pytest.mark.parametrize(
     ("n", "rule", "topology", "options"),
     [
         (2, "sgdm", "ring", {}),
-        (4, "adamw", "one-peer-exponential", twin.OPTIONS["everything"]),
-        (4, "sgdm", "star", twin.OPTIONS["overlap and more"]),
+        (4, "adamw", "one-peer-exponential", gossip_runs.OPTIONS["everything"]),
+        (4, "sgdm", "star", gossip_runs.OPTIONS["overlap and more"]),
     ],
 )
 def test_pd_equals_the_twin(worlds: Worlds, n: int, rule: str, topology: str, options: dict[str, Any]) -> None:
-    path = np.stack(worlds[n].run(gossip, rule, topology, options), axis=1)
-    # the tolerance of the same comparison over torch.distributed: 1e-6 in float32, 1e-10 in float64
-    assert twin.worst_error(path, twin.twin(rule, n, topology, options)) <= twin.TOLERANCE[rule]
-
-
-def compressed_gossip(rank: int, n: int, steps: int, dtype: torch.dtype, options: dict[str, Any]) -> torch.Tensor:
-    return compressed_twin.train(rank, n, steps, dtype, {**options, "transport": HorovodTransport()})
+    check_pd_matches_reference(worlds, n, rule, topology, options)
 
 
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.parametrize(
     ("spec", "options"),
-    list(zip(("sign", "random-blocks:block=64", "sign"), compressed_twin.OPTIONS[:3], strict=True)),
+    list(zip(("sign", "random-blocks:block=64", "sign"), compressed_runs.OPTIONS[:3], strict=True)),
 )
 def test_cpd_equals_the_twin(worlds: Worlds, n: int, spec: str, options: dict[str, Any]) -> None:
-    gamma = 0.4
-    run: dict[str, Any] = {"period": 3, "topology": "ring", "compressor": spec, "gamma": gamma, **options}
-    found = worlds[n].run(compressed_gossip, n, 24, torch.float64, run)
-    expected = compressed_twin.twin_rows(n, 24, spec, torch.float64, {**options, "gamma": gamma})
-    assert compressed_twin.worst(found, expected) <= 1e-6
+    check_cpd_matches_reference(worlds, n, spec, options)
 
 
 def counted_round(rank: int, spec: str) -> tuple[list[list[int]], list[list[int]], dict[int, int], int]:

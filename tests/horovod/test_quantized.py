@@ -17,72 +17,33 @@ from torch import Tensor, nn
 from decent_opt import ConfigError
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.errors import Disagreement, PeerLost
-from decent_opt.integrations.horovod import decentralize, quantize_gradients
+from decent_opt.integrations.horovod import quantize_gradients
 from decent_opt.testing import seeded
 from tests.horovod.pool import HorovodPool
-from tests.horovod.test_shared import horovod_optimizer, train
+from tests.horovod.quantized_checks import (
+    TOLERANCE,
+    Worlds,
+    averaged,
+    backward,
+    check_decentralize,
+    check_mean_estimate,
+    check_traffic,
+    common,
+    error_of,
+    exact_sum,
+    gradient_of,
+    quantized,
+    trained,
+)
+from tests.horovod.shared_checks import horovod_optimizer, train
 from tests.integrations.ddp.small_ddp import batch, flat, net, sgd
 
 pytestmark = pytest.mark.long  # test_smoke.py runs one case of each method.
-Worlds = dict[int, HorovodPool]
-# Relative error of the mean. A 4-bit Lloyd-Max quantizer has 0.1, and a gradient is quantized at most twice.
-TOLERANCE = 0.2
-
-
-def quantized(model: nn.Module, ours: dict[str, Any] | None = None, **horovods: Any) -> tuple[Any, Any]:
-    optimizer = horovod_optimizer(model, hvd.Compression.none, **horovods)
-    return optimizer, quantize_gradients(optimizer, **(ours or {}))
-
-
-def backward(model: nn.Module, rank: int, step: int = 0) -> None:
-    model(batch(rank, step).to(next(model.parameters()).dtype)).square().mean().backward()
-
-
-def gradient_of(model: nn.Module) -> Tensor:
-    parts = [torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in model.parameters()]
-    return torch.cat([part.reshape(-1) for part in parts]).float()
-
-
-def exact_sum(ranks: Any, steps: Any = (0,), skipping: Any = ()) -> Tensor:
-    model = net()
-    for rank in ranks:
-        model.skip = rank in skipping
-        for step in steps:
-            backward(model, rank, step)
-    return gradient_of(model)
-
-
-def error_of(found: Tensor, expected: Tensor) -> float:
-    return float((found - expected).norm() / expected.norm())
-
-
-def common(results: list[Tensor]) -> Tensor:
-    """Check that all ranks have the same bits, and return them."""
-    assert all(torch.equal(result, results[0]) for result in results)
-    return results[0]
-
-
-def averaged(
-    rank: int, ours: dict[str, Any], horovods: dict[str, Any], skipping: Any = (), dtype: torch.dtype = torch.float32
-) -> Tensor:
-    """Return the gradient after `synchronize`, which must be the same when the ranks connect and in later steps."""
-    model = net(skip=rank in skipping).to(dtype)
-    optimizer, compression = quantized(model, ours, **horovods)
-    gradients = []
-    for _ in range(3):
-        optimizer.zero_grad()
-        for step in range(horovods.get("backward_passes_per_step", 1)):
-            backward(model, rank, step)
-        optimizer.synchronize()
-        gradients.append(gradient_of(model))
-    assert [record.step for record in compression.monitor.records] == [1, 2, 3]
-    return common(gradients)
 
 
 @pytest.mark.parametrize("n", [2, 4])
 def test_all_ranks_get_the_same_estimate_of_the_mean(worlds: Worlds, n: int) -> None:
-    found = common(worlds[n].run(averaged, {}, {}))
-    assert 0.01 < error_of(found, exact_sum(range(n)) / n) < TOLERANCE
+    check_mean_estimate(worlds, n)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
@@ -153,27 +114,9 @@ def test_process_set(worlds: Worlds) -> None:
     assert error_of(common(members), exact_sum([1, 2, 3]) / 3) < TOLERANCE
 
 
-def bytes_of_a_step(rank: int, host_size: int) -> tuple[int, int, int]:
-    """Return the bytes in the monitor, the bytes that Horovod was given for other hosts, and the all-to-alls."""
-    with seeded(0):
-        model = nn.Sequential(*(nn.Linear(512, 512, bias=False) for _ in range(8)))
-    optimizer, compression = quantized(model, {"host_size": host_size})
-    for _ in range(2):
-        with mock.patch.object(hvd, "alltoall_async", wraps=hvd.alltoall_async) as alltoall:
-            model(torch.ones(2, 512)).sum().backward()
-            optimizer.synchronize()
-    remote = [peer for peer in range(hvd.size()) if peer // host_size != rank // host_size]
-    given = sum(int(call.args[1][remote].sum()) for call in alltoall.call_args_list)
-    return sum(compression.monitor.records[-1].bytes_sent.values()), given, alltoall.call_count
-
-
 @pytest.mark.parametrize(("n", "host_size"), [(2, 1), (4, 1), (4, 2)])
 def test_traffic(worlds: Worlds, n: int, host_size: int) -> None:
-    hosts = n // host_size
-    for counted, given, calls in worlds[n].run(bytes_of_a_step, host_size):
-        assert counted == given
-        assert 4 <= 8 * given * host_size / (8 * 512 * 512) / (2 * (hosts - 1) / hosts) <= 4.3
-        assert calls <= 4  # for one bucket of eight tensors
+    check_traffic(worlds, n, host_size)
 
 
 def overlaps(rank: int) -> bool:
@@ -286,28 +229,14 @@ def interrupted(rank: int, fails: bool) -> Tensor:
     return flat(model)
 
 
-def trained(rank: int) -> Tensor:
-    model = net()
-    train(model, quantized(model)[0], rank, range(4))
-    return flat(model)
-
-
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_restored_run_with_a_new_worker_is_bit_exact(worlds: Worlds, fails: bool) -> None:
     assert torch.equal(common(worlds[4].run(interrupted, fails)), common(worlds[4].run(trained)))
 
 
-def decentralized(rank: int) -> Tensor:
-    model = net()
-    optimizer = decentralize(model, sgd(model), algorithm="allreduce")
-    train(model, optimizer, rank, range(4))
-    assert optimizer.monitor.totals["gradient"].exchanges == 4
-    return flat(model)
-
-
 @pytest.mark.parametrize("n", [2, 4])
 def test_decentralize_gives_the_same_model(worlds: Worlds, n: int) -> None:
-    assert torch.equal(common(worlds[n].run(decentralized)), common(worlds[n].run(trained)))
+    check_decentralize(worlds, n)
 
 
 def test_one_worker_trains_as_usual(worlds: Worlds) -> None:

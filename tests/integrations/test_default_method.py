@@ -18,7 +18,7 @@ from decent_opt.optim.default_method import reason_for_allreduce
 from decent_opt.testing import run_ranks
 from tests.integrations.ddp.small_ddp import batch, flat, net, train
 from tests.integrations.fsdp import small_fsdp
-from tests.optim.test_allreduce import assert_identical
+from tests.optim.small_model import assert_identical
 
 optim = torch.optim
 

@@ -14,7 +14,7 @@ from decent_opt.communication import DistributedTransport, time_limit
 from decent_opt.integrations.ddp import GossipState, decentralize
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face.environment import launched, net
-from tests.integrations.hugging_face.test_trainer import SGDM, trainer_of
+from tests.integrations.hugging_face.small_trainer import SGDM, trainer_of
 
 
 def sgd(model: torch.nn.Module) -> torch.optim.Optimizer:

@@ -21,8 +21,8 @@ from decent_opt.islands import shard
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
 from tests.islands.cluster_worker import say
-from tests.islands.test_sharded import OPTIONS, flat
-from tests.islands.test_training import (
+from tests.islands.sharded import OPTIONS, flat
+from tests.islands.training import (
     BETWEEN_STEPS,
     TIMEOUT,
     Worker,

@@ -14,8 +14,7 @@ from decent_opt import ConfigError
 from decent_opt.integrations.deepspeed import initialize
 from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankPool, seeded
-from tests.islands.test_ranks import flat
-from tests.islands.test_training import TIMEOUT, Worker, free_address, members, stop_soon, wait_until
+from tests.islands.training import TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)

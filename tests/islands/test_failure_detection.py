@@ -13,7 +13,7 @@ from decent_opt.islands import island as module
 from decent_opt.islands.island import Island
 from decent_opt.islands.link import CONTROL, Link
 from decent_opt.islands.listener import open_link
-from tests.islands.test_training import wait_until
+from tests.islands.training import wait_until
 
 BEATS = 60  # of silence, after which the first island loses a member; the others wait five times as long
 

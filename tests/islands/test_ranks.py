@@ -18,11 +18,7 @@ from decent_opt import ConfigError
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankFailed, RankPool, seeded
-from tests.islands.test_training import TIMEOUT, Worker, free_address, members, stop_soon, wait_until
-
-
-def flat(tensors: Any) -> list[float]:
-    return torch.cat([tensor.detach().flatten() for tensor in tensors]).tolist()
+from tests.islands.training import TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
 
 
 def train(rank: int, address: str, last: str) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from decent_opt.islands.training import IslandTraining
 from decent_opt.islands.transport import IslandTransport
 from decent_opt.islands.views import View
 from decent_opt.state.param_groups import ROUND, STEP
-from tests.islands.test_training import Worker, die, end, free_address, island_of, members, wait_until
+from tests.islands.training import Worker, die, end, free_address, island_of, members, wait_until
 
 OPTIONS: list[dict[str, Any]] = [{"period": 2}, {}, {"period": 4, "overlap_steps": 1}]
 

@@ -12,19 +12,14 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import DTensor
 
 from decent_opt import ConfigError
 from decent_opt.integrations import fsdp
 from decent_opt.islands import hand_over, shard
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
-from tests.islands.test_training import TIMEOUT, Worker, cut, free_address, island_of, members, stop_soon, wait_until
-
-
-def flat(tensors: Any) -> list[float]:
-    whole = [tensor.full_tensor() if isinstance(tensor, DTensor) else tensor for tensor in tensors]
-    return torch.cat([tensor.detach().flatten() for tensor in whole]).tolist()
+from tests.islands.sharded import OPTIONS, flat
+from tests.islands.training import TIMEOUT, Worker, cut, free_address, island_of, members, stop_soon, wait_until
 
 
 def sharded() -> nn.Module:
@@ -61,9 +56,6 @@ def train(rank: int, address: str, last: str, options: dict[str, Any]) -> dict[s
     assert base.param_groups[0]["lr"] == pytest.approx(1e-2 * 0.9 ** (optimizer.decent_step // 20))
     told = {"began": began, "shard": seen, "steps": optimizer.decent_step, "epoch": scheduler.last_epoch}
     return {**told, "average": average, "after": flat(model.parameters()), "moments": moments}
-
-
-OPTIONS = {"parameters": {"period": 2}, "signs": {}, "overlap": {"period": 4, "overlap_steps": 1}}
 
 
 @pytest.mark.parametrize("name", quick(["signs"], OPTIONS))

@@ -19,7 +19,7 @@ from decent_opt.islands import hand_over, link, rendezvous
 from decent_opt.islands.listener import SECRET, open_link
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.state import SmallState
-from tests.islands.test_training import Worker, free_address, wait_until
+from tests.islands.training import Worker, free_address, wait_until
 
 
 @contextmanager

@@ -17,33 +17,11 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import connect
 from decent_opt.integrations.ddp import GossipState, decentralize
 from decent_opt.testing import RankPool, run_ranks
-
-
-def make_model(seed: int) -> nn.Sequential:
-    model = nn.Sequential(nn.Linear(24, 32), nn.Tanh(), nn.Linear(32, 4))
-    generator = torch.Generator().manual_seed(seed)  # threads share the global generator
-    for p in model.parameters():
-        nn.init.normal_(p, std=0.2, generator=generator)
-    return model
-
-
-def loss_of(model: nn.Module, rank: int, step: int) -> Tensor:
-    x = torch.randn(16, 24, generator=torch.Generator().manual_seed(100 * step + rank))
-    return (model(x) - x[:, :4]).square().mean()
-
-
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().flatten() for p in model.parameters()])
+from tests.optim.small_model import assert_identical, flat, loss_of, make_model
 
 
 def on_threads(function: Any, *args: Any, ranks: int = 3) -> list[Any]:
     return run_ranks(function, ranks, "loopback", args)
-
-
-def assert_identical(tensors: Any) -> None:
-    first, *others = tensors
-    assert first.isfinite().all()
-    assert all(torch.equal(first, other) for other in others)
 
 
 def against_manual_loop(rank: int, clip: bool, several: bool) -> Tensor:

@@ -23,7 +23,7 @@ from transformers import Qwen3Config, Qwen3ForCausalLM
 from decent_opt.recipes.text import cache_folder, train_tokenizer
 from decent_opt.testing import seeded
 from tests.recipes.launching import ROOT, free_port, run
-from tests.recipes.test_sft import ALPACA, last_log
+from tests.recipes.sft_runs import ALPACA, last_log
 from tests.recipes.toys import write_lines
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1000)]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ast
+import importlib
 import os
 import shlex
 import signal
@@ -14,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from decent_opt.native import build
-from decent_opt.recipes.catalogue import RECIPES, copy
+from decent_opt.recipes.catalogue import HERE, RECIPES, copy
 
 ROOT = Path(__file__).resolve().parents[2]
 # These launchers take port 29500 unless they are told otherwise, which other runs on this machine may do, too.
@@ -88,3 +90,23 @@ def free_port() -> int:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         return int(listener.getsockname()[1])
+
+
+def read_flags(name: str, flags: list[str]) -> object:
+    """Parse flags as the recipe does; what is left over, or None."""
+    if name == "horovod_lm" and importlib.util.find_spec("horovod") is None:
+        # Its module needs Horovod; its settings stand in the source all the same.
+        tree = ast.parse((HERE / "horovod_lm.py").read_text("utf-8"))
+        (settings,) = (node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == "Settings")
+        fields = {node.target.id for node in settings.body if isinstance(node, ast.AnnAssign)}  # type: ignore[union-attr]
+        return {flag for flag in flags if flag.startswith("--")} - {f"--{field}" for field in fields} or None
+    module = importlib.import_module(f"decent_opt.recipes.{name}")
+    if hasattr(module, "Arguments"):
+        from transformers import HfArgumentParser
+
+        # Constructing the arguments would switch DeepSpeed or FSDP on for this whole process.
+        return HfArgumentParser((module.Settings, module.Arguments)).parse_known_args(flags)[1] or None
+    from decent_opt.recipes.flags import parse
+
+    parse(module.Settings, name, "", flags)
+    return None

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ast
-import importlib
 import re
 import shlex
 import shutil
@@ -16,7 +14,7 @@ from decent_opt import ConfigError
 from decent_opt.config import DecentConfig
 from decent_opt.recipes import catalogue
 from decent_opt.recipes.catalogue import HERE, RECIPES, copy, files_of
-from tests.recipes.launching import free_port, run
+from tests.recipes.launching import free_port, read_flags, run
 from tests.recipes.toys import saved
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -49,26 +47,6 @@ def test_a_launch_line_names_files_of_the_copy_and_flags_of_the_recipe(name: str
     assert set(files) <= set(files_of(name))
     flags = words[words.index(f"{name}.py") + 1 :]
     assert read_flags(name, flags) is None, "arguments that the recipe does not know"
-
-
-def read_flags(name: str, flags: list[str]) -> object:
-    """Parse flags as the recipe does; what is left over, or None."""
-    if name == "horovod_lm" and importlib.util.find_spec("horovod") is None:
-        # Its module needs Horovod; its settings stand in the source all the same.
-        tree = ast.parse((HERE / "horovod_lm.py").read_text("utf-8"))
-        (settings,) = (node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == "Settings")
-        fields = {node.target.id for node in settings.body if isinstance(node, ast.AnnAssign)}  # type: ignore[union-attr]
-        return {flag for flag in flags if flag.startswith("--")} - {f"--{field}" for field in fields} or None
-    module = importlib.import_module(f"decent_opt.recipes.{name}")
-    if hasattr(module, "Arguments"):
-        from transformers import HfArgumentParser
-
-        # Constructing the arguments would switch DeepSpeed or FSDP on for this whole process.
-        return HfArgumentParser((module.Settings, module.Arguments)).parse_known_args(flags)[1] or None
-    from decent_opt.recipes.flags import parse
-
-    parse(module.Settings, name, "", flags)
-    return None
 
 
 def test_the_plain_trainer_is_told_to_resume_from_the_newest() -> None:

@@ -16,7 +16,7 @@ from decent_opt.recipes.labelled import Labelled, load_images
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
 from tests.recipes.launching import launch
-from tests.recipes.toys import frequencies, saved, score, start, write_images
+from tests.recipes.toys import frequencies, saved, score_of, start, write_images
 
 SIZES = {"layers": 1, "width": 16, "heads": 2, "patch": 4}
 
@@ -29,13 +29,6 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> str:
 def flags(images: str, **changes: Any) -> list[str]:
     run = {"data": images, "steps": 40, "period": 4, "lr": 0.01, "batch": 8, "eval_every": 20, "device": "cpu"}
     return [f"--{name.replace('_', '-')}={value}" for name, value in {**SIZES, **run, **changes}.items()]
-
-
-def score_of(model: Any, images: str, side: int = 0) -> tuple[float, float]:
-    """Loss and accuracy on the test, one image at a time."""
-    _, test = load_images(images, side)
-    pixels = list((test[torch.arange(len(test))].inputs - 0.5) / 0.5)
-    return score(lambda image: model.eval()(pixel_values=image[None]).logits, pixels, test.labels.tolist())
 
 
 def learnt(images: str, folder: Path, precision: float = 1e-4) -> dict[str, Any]:

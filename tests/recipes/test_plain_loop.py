@@ -15,8 +15,7 @@ from decent_opt.recipes.plain_loop import Settings
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.recipes.launching import launch
-from tests.recipes.test_image_classification import score_of
-from tests.recipes.toys import frequencies, saved, write_images
+from tests.recipes.toys import frequencies, saved, score_of, write_images
 
 
 def run(rank: int, settings: Settings) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -16,11 +15,11 @@ from decent_opt.testing import RankPool
 from tests.integrations.hugging_face.environment import on_hosts
 from tests.integrations.hugging_face.sharded_trainer import as_on_gpus
 from tests.recipes.launching import free_port, run
+from tests.recipes.sft_runs import ALPACA, last_log
 from tests.recipes.toys import NUMBERS, pairs, start, write_chat_model, write_language_model, write_lines, write_text
 
 pytest.importorskip("trl", reason="trl is not installed")
 
-ALPACA = [{"instruction": english, "input": "", "output": french} for english, french in pairs(64, 1)]
 SHAREGPT = [
     {"conversations": [{"from": "human", "value": english}, {"from": "gpt", "value": french}]}
     for english, french in pairs(64, 1)
@@ -43,11 +42,6 @@ def on_a_host(rank: int, hosts: str, folder: Path, flags: list[str]) -> str:
     cache = mock.patch("datasets.config.HF_DATASETS_CACHE", folder / "cache")
     with on_hosts(hosts), cache:
         return start(rank, "sft", [flag.replace("RANK", str(rank)) for flag in flags])
-
-
-def last_log(folder: Path, key: str) -> float:
-    history = json.loads((folder / "trainer_state.json").read_text("utf-8"))["log_history"]
-    return next(entry[key] for entry in reversed(history) if key in entry)
 
 
 def answers(folder: Path, questions: list[str], tokens: int = 4) -> list[str]:

@@ -19,6 +19,7 @@ from unittest import mock
 import torch
 from torch import Tensor
 
+from decent_opt.recipes.labelled import load_images
 from decent_opt.recipes.models import new_model
 from decent_opt.recipes.text import Corpus, load_corpus
 from decent_opt.testing import seeded
@@ -189,3 +190,10 @@ def score(answer: Callable[[Any], Tensor], inputs: Sequence[Any], labels: Sequen
     logits = torch.cat([answer(x) for x in inputs])
     loss = torch.nn.functional.cross_entropy(logits, torch.tensor(labels))
     return float(loss), float((logits.argmax(1) == torch.tensor(labels)).float().mean())
+
+
+def score_of(model: Any, images: str, side: int = 0) -> tuple[float, float]:
+    """Loss and accuracy on the test, one image at a time."""
+    _, test = load_images(images, side)
+    pixels = list((test[torch.arange(len(test))].inputs - 0.5) / 0.5)
+    return score(lambda image: model.eval()(pixel_values=image[None]).logits, pixels, test.labels.tolist())

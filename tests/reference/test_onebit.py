@@ -19,7 +19,7 @@ from decent_opt.simulation.common import GlobalModelSimulator
 from decent_opt.simulation.common_moment import LONG_RAMP, SHORT_RAMP
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
-from tests.reference.test_compressed import Diagonal, worst
+from tests.reference.compressed_runs import Diagonal, worst
 
 SIZE = 500  # of each of n tensors, so that each is a bucket and has an owner
 

@@ -14,7 +14,7 @@ from decent_opt import ConfigError
 from decent_opt.simulation import SGDM, CompressedSimulator
 from decent_opt.theory import choco_gamma, choco_rate, late_gamma, stale_gamma
 from decent_opt.topology import make_topology, spectral_gap
-from tests.theory.test_step_size import OPERATORS
+from tests.theory.operators import OPERATORS
 
 RING = make_topology("ring", 8)
 

@@ -8,8 +8,8 @@ from torch import nn
 
 from decent_opt import Decentralized
 from decent_opt.testing import run_ranks
-from tests.algorithms.onebit.test_slow_links import WORKERS, make, steps
-from tests.algorithms.onebit.test_slow_links import link as link
+from tests.algorithms.onebit.simulated_link import WORKERS, make, steps
+from tests.algorithms.onebit.simulated_link import link as link
 
 
 def waits(rank, optimizer, which, signs, latency=0.0):

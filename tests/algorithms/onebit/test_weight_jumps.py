@@ -25,7 +25,7 @@ from decent_opt.native.cpu import available
 from decent_opt.state.optimizer_state import COPY
 from decent_opt.testing import RankPool, run_ranks
 from tests.gpu.fake import Log, Mode, catch_up, to_cuda
-from tests.gpu.test_fake import path as path
+from tests.gpu.fake_training import path as path
 from tests.helpers.combinations import quick
 
 LR, AT, STEPS = 1e-3, 8, 13

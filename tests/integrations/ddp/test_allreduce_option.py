@@ -21,7 +21,7 @@ from decent_opt.checkpoint.summary import summary
 from decent_opt.communication import time_limit
 from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.testing import RankPool
-from tests.optim.test_allreduce import assert_identical, flat, loss_of, make_model
+from tests.optim.small_model import assert_identical, flat, loss_of, make_model
 
 
 def train(model: DDP, optimizer: Any, rank: int, steps: range) -> Tensor:

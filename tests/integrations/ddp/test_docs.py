@@ -4,30 +4,18 @@ from __future__ import annotations
 
 import re
 from textwrap import dedent
-from types import SimpleNamespace
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt.testing import RankPool
-from tests.integrations.ddp.small_ddp import batch, flat, net
+from tests.integrations.ddp.small_ddp import WithLoss, batch, flat
 from tests.integrations.hugging_face.environment import DOCS, side
 
 PAGE = (DOCS / "ddp.md").read_text("utf-8")
 STEPS = 12
-
-
-class WithLoss(nn.Module):
-    """Returns its loss, as models of transformers do."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.net = net()
-
-    def forward(self, x: Tensor) -> SimpleNamespace:
-        return SimpleNamespace(loss=self.net(x).square().mean())
 
 
 def follow(rank: int, sign: str) -> tuple[Tensor, list[int]]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ from decent_opt import ConfigError, Decentralized
 from decent_opt.integrations._internal.ddp.no_sync import NoReducer
 from decent_opt.integrations.ddp import GossipState, decentralize, gossip_hook
 from decent_opt.testing import RankPool, run_ranks, seeded
+from tests.integrations.ddp.small_ddp import wait_for
 
 
 class Net(nn.Module):
@@ -47,13 +47,6 @@ def batch(rank: int, step: int) -> Tensor:
 
 def flat(model: nn.Module) -> Tensor:
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
-
-
-def wait_for(path: Path) -> None:
-    deadline = time.monotonic() + 60
-    while not path.exists():
-        assert time.monotonic() < deadline, f"{path.name} never came"
-        time.sleep(0.005)
 
 
 VARIANTS: dict[str, dict[str, Any]] = {

@@ -15,6 +15,7 @@ from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.simulation import SGDM, PeriodicSimulator
 from decent_opt.testing import RankPool, run_ranks, seeded
 from decent_opt.topology import make_topology
+from tests.integrations.ddp.host_training import flat, loss_of
 
 STEPS, LR = 12, 0.1
 
@@ -22,15 +23,6 @@ STEPS, LR = 12, 0.1
 def net() -> nn.Module:
     with seeded(0):
         return nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Linear(16, 4))
-
-
-def loss_of(model: nn.Module, rank: int, step: int) -> Tensor:
-    batch = torch.randn(5, 6, generator=torch.Generator().manual_seed(100 * rank + step))
-    return model(batch).square().mean()
-
-
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
 def train(rank: int, options: dict[str, Any]) -> tuple[Tensor, int, bool]:

@@ -20,8 +20,8 @@ from decent_opt.state.optimizer_state import OF_BUCKETS
 from decent_opt.testing import RankPool, seeded
 from decent_opt.theory import memory
 from tests.helpers.combinations import quick
-from tests.integrations.ddp.test_hosts import flat, loss_of
-from tests.integrations.hugging_face.test_hosts import AUTO, accelerated, run, same, trained
+from tests.integrations.ddp.host_training import flat, loss_of
+from tests.integrations.hugging_face.host_runs import AUTO, accelerated, run, same, trained
 
 ADAMW, SGD = partial(torch.optim.AdamW, lr=0.01), partial(torch.optim.SGD, lr=0.1, momentum=0.9)
 EXACT = {"dense": ["*"]}  # the default exchange without signs, whose scales depend on what lies in a bucket

@@ -17,12 +17,11 @@ from decent_opt.errors import Disagreement
 from decent_opt.testing import RankPool
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.small_deepspeed import Cell
+from tests.integrations.deepspeed.training import TOKENS, WIDTH, Model, train
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)
 long = pytest.mark.long
-TOKENS = 67
-WIDTH = 49
 CLIP = 0.01
 OFFLOAD = {"zero_optimization": {"offload_optimizer": {"device": "cpu"}}}
 OFFLOAD_ALL = {"zero_optimization": {"offload_optimizer": {"device": "cpu"}, "offload_param": {"device": "cpu"}}}
@@ -31,39 +30,12 @@ ROUND_ROBIN = {"zero_optimization": {"round_robin_gradients": True, "overlap_com
 SUB_GROUPS = {"zero_optimization": {"sub_group_size": 1000, "stage3_param_persistence_threshold": 0}}
 
 
-class Model(nn.Module):
-    """A model with odd sizes, so that shards are padded and cut rows. It has frozen and optional parameters."""
-
-    def __init__(self, seed: int = 0) -> None:
-        super().__init__()
-        torch.manual_seed(seed)
-        self.embedding = nn.Embedding(TOKENS, WIDTH)
-        self.frozen = nn.Linear(WIDTH, WIDTH).requires_grad_(False)
-        self.hidden = nn.Linear(WIDTH, 75)
-        self.optional = nn.Linear(75, 75)
-        self.head = nn.Linear(75, 5)
-
-    def forward(self, rank: int, micro_step: int, optional: bool = True) -> Tensor:
-        generator = torch.Generator().manual_seed(1000 * rank + micro_step)
-        tokens = 2 * torch.randint(TOKENS // 2, (40,), generator=generator)  # odd tokens never occur
-        hidden = self.hidden(self.frozen(self.embedding(tokens))).tanh()
-        output = self.head(self.optional(hidden) if optional else hidden)
-        return (output.float() - torch.randn(40, 5, generator=generator)).square().mean()
-
-
 def settings(cell: Cell, block: dict[str, Any] | None = None, **more: Any) -> dict[str, Any]:
     block = {"algorithm": "allreduce", "timeout": 60} if block is None else block
     groups = {"shard_group_size": 2} if cell.stage else {}
     found = small.settings(cell, groups | block, zero_force_ds_cpu_optimizer=False, **more)
     found["zero_optimization"] = {**found["zero_optimization"], "stage": cell.stage}
     return found
-
-
-def train(engine: Any, rank: int, steps: range, optional: bool = True, factor: float = 1.0) -> None:
-    accumulation = engine.gradient_accumulation_steps()
-    for micro_step in range(steps.start * accumulation, steps.stop * accumulation):
-        engine.backward(factor * engine(rank, micro_step, optional))
-        engine.step()
 
 
 def full_masters(engine: Any) -> Tensor:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from decent_opt import PDSGDM, ConfigError
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
-from tests.integrations.ddp.test_gossip import wait_for
+from tests.integrations.ddp.small_ddp import wait_for
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.small_deepspeed import Cell
 

@@ -18,7 +18,7 @@ from decent_opt.testing import RankPool
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.small_deepspeed import Cell
 from tests.integrations.hugging_face.environment import flat, launched
-from tests.integrations.hugging_face.test_trainer import NEW, Texts, gpt2
+from tests.integrations.hugging_face.small_trainer import NEW, Texts, gpt2
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)

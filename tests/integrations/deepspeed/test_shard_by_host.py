@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
 from argparse import Namespace
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -16,48 +13,17 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt import ConfigError, DecentConfig
-from decent_opt.communication import DistributedTransport
 from decent_opt.integrations._internal.deepspeed.by_host import initialize_by_host, shard_by_host
 from decent_opt.integrations._internal.deepspeed.global_settings import with_batch_per_rank
 from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
 from decent_opt.testing import RankPool
 from tests.integrations.deepspeed import small_deepspeed as small
-from tests.integrations.deepspeed.small_deepspeed import Cell
-from tests.integrations.deepspeed.test_allreduce import Model, train
+from tests.integrations.deepspeed.training import Model, train, two_hosts, unchanged_settings
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(300)
 long = pytest.mark.long
 METHODS = {"allreduce": DecentConfig(algorithm="allreduce"), "onebit": DecentConfig()}
-
-
-@contextmanager
-def two_hosts(rank: int) -> Iterator[list[int]]:
-    """Pretend that two consecutive ranks share a host. Yields the sizes in bytes of our broadcasts."""
-    small.ready()
-    sizes: list[int] = []
-    broadcast = DistributedTransport.broadcast_
-
-    def counted(self: DistributedTransport, tensors: list[Tensor], source: int = 0) -> None:
-        sizes.extend(tensor.nbytes for tensor in tensors)
-        broadcast(self, tensors, source)
-
-    with (
-        mock.patch.dict(os.environ, GROUP_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2)),
-        mock.patch.object(DistributedTransport, "broadcast_", counted),
-    ):
-        yield sizes
-
-
-def unchanged_settings(stage: int) -> dict[str, Any]:
-    settings = small.settings(Cell(stage), train_batch_size=40, zero_force_ds_cpu_optimizer=False)
-    del settings["gradient_accumulation_steps"]
-    if stage == 3:
-        settings["zero_optimization"] |= {
-            "zero_hpz_partition_size": 2,
-            "stage3_gather_16bit_weights_on_model_save": True,
-        }
-    return settings
 
 
 def engine_of(method: str, stage: int, seed: int = 0) -> Any:

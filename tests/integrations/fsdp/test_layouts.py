@@ -11,15 +11,15 @@ from unittest import mock
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from decent_opt import Decentralized, checkpoint
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.fsdp import decentralize
-from decent_opt.testing import RankPool, run_ranks, seeded
+from decent_opt.testing import RankPool, run_ranks
 from tests.integrations.fsdp.small_fsdp import loss_of, optimizer_of, rows, sharded, whole
+from tests.integrations.fsdp.tensor_parallel import Mlp, in_three_dimensions
 
 
 @pytest.fixture(scope="module")
@@ -57,19 +57,6 @@ def test_a_model_over_replicas_and_shards_trains_as_one_over_shards(ranks: RankP
     assert torch.equal(found[0][0][-1], found[2][0][-1])
 
 
-class Mlp(nn.Module):
-    """The first layer is cut by columns, the second by rows, the norm not at all."""
-
-    def __init__(self, seed: int = 0) -> None:
-        super().__init__()
-        with seeded(seed):
-            self.up, self.down, self.norm = nn.Linear(8, 16), nn.Linear(16, 8), nn.LayerNorm(8)
-
-    def forward(self, x: Tensor) -> Tensor:
-        return self.norm(x + self.down(torch.tanh(self.up(x))))
-
-
-PLAN = {"up": ColwiseParallel(), "down": RowwiseParallel()}
 STEPS = 4
 
 
@@ -77,12 +64,6 @@ def loss(model: nn.Module, replica: int, place: int, step: int) -> Tensor:
     draw = torch.Generator().manual_seed(100 * replica + 10 * place + step)
     x = torch.randn(4, 8, generator=draw)
     return (model(x) - x.roll(1, 1)).square().mean()
-
-
-def in_three_dimensions(hybrid: bool, seed: int = 0) -> tuple[Mlp, DeviceMesh]:
-    mesh, model = init_device_mesh("cpu", (2, 2, 2), mesh_dim_names=("replicate", "shard", "tensor")), Mlp(seed)
-    parallelize_module(model, mesh["tensor"], PLAN)
-    return fully_shard(model, mesh=mesh["replicate", "shard"] if hybrid else mesh["shard"]), mesh
 
 
 def tensor_parallel(rank: int, hybrid: bool, folder: str | None = None) -> list[Tensor]:

@@ -17,7 +17,7 @@ from decent_opt.integrations import ddp
 from decent_opt.integrations.fsdp import decentralize
 from decent_opt.testing import RankPool
 from tests.integrations.fsdp.small_fsdp import Net, loss_of, rows, sharded, whole
-from tests.integrations.fsdp.test_layouts import Mlp, in_three_dimensions
+from tests.integrations.fsdp.tensor_parallel import Mlp, in_three_dimensions
 
 
 @pytest.fixture(scope="module")

@@ -22,7 +22,7 @@ from tests.integrations.hugging_face.sharded_trainer import (
     save_base,
     whole_weights,
 )
-from tests.integrations.hugging_face.test_trainer import NEW
+from tests.integrations.hugging_face.small_trainer import NEW
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = [pytest.mark.timeout(300), pytest.mark.skipif(not NEW, reason="loading by host needs transformers 5")]

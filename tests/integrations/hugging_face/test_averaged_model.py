@@ -14,7 +14,7 @@ from transformers import TrainerCallback
 
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face.environment import flat, launched
-from tests.integrations.hugging_face.test_trainer import Texts, trainer_of
+from tests.integrations.hugging_face.small_trainer import Texts, trainer_of
 
 NEVER = {"period": 100}  # no round: the workers' own models differ all the time
 

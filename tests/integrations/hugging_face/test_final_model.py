@@ -13,7 +13,7 @@ from transformers import TrainerCallback
 
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face.environment import flat, launched
-from tests.integrations.hugging_face.test_trainer import trainer_of
+from tests.integrations.hugging_face.small_trainer import trainer_of
 
 
 def fill(model: Any, value: float) -> None:

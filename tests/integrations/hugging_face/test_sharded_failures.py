@@ -12,7 +12,7 @@ from accelerate import Accelerator, DeepSpeedPlugin
 from decent_opt.communication import time_limit
 from decent_opt.integrations.accelerate import prepare
 from tests.integrations.hugging_face.sharded_trainer import ALLREDUCE, ONE_BIT, Setup, as_on_gpus, save_base, trainer_of
-from tests.integrations.hugging_face.test_trainer import NEW
+from tests.integrations.hugging_face.small_trainer import NEW
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = [pytest.mark.timeout(200), pytest.mark.skipif(not NEW, reason="ZeRO and FSDP2 need transformers 5")]

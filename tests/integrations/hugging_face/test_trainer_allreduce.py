@@ -21,7 +21,7 @@ from decent_opt.integrations.accelerate import decentralized
 from decent_opt.integrations.transformers import DecentTrainer
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face.environment import flat, launched, on_hosts
-from tests.integrations.hugging_face.test_trainer import NEW, Texts, arguments, gpt2
+from tests.integrations.hugging_face.small_trainer import NEW, Texts, arguments, gpt2
 
 STEPS = 6
 BITS_4 = {"bits": 4}

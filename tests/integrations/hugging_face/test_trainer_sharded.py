@@ -36,7 +36,7 @@ from tests.integrations.hugging_face.sharded_trainer import (
     trainer_of,
     whole_weights,
 )
-from tests.integrations.hugging_face.test_trainer import NEW
+from tests.integrations.hugging_face.small_trainer import NEW
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = [pytest.mark.timeout(200), pytest.mark.skipif(not NEW, reason="ZeRO and FSDP2 need transformers 5")]

@@ -11,7 +11,7 @@ from transformers import Trainer
 
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face.environment import launched
-from tests.integrations.hugging_face.test_trainer import trainer_of
+from tests.integrations.hugging_face.small_trainer import trainer_of
 
 
 def named(rank: int, folder: str) -> dict[str, bool]:

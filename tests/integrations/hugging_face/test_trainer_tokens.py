@@ -15,7 +15,7 @@ from decent_opt.integrations.accelerate import decentralized
 from decent_opt.integrations.transformers import DecentTrainer
 from decent_opt.testing import RankPool
 from tests.integrations.hugging_face.environment import flat, launched
-from tests.integrations.hugging_face.test_trainer import Texts, arguments, gpt2
+from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2
 
 
 def train(folder: Path, resume: Path | None = None, **options: Any) -> dict[str, Any]:

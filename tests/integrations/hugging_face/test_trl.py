@@ -22,7 +22,7 @@ from tests.integrations.hugging_face.sharded_trainer import (
     save_base,
     shards_of,
 )
-from tests.integrations.hugging_face.test_trainer import NEW, gpt2
+from tests.integrations.hugging_face.small_trainer import NEW, gpt2
 
 pytest.importorskip("trl", reason="trl is not installed")
 pytestmark = pytest.mark.timeout(200)

@@ -27,9 +27,9 @@ from decent_opt.integrations.fsdp import decentralize
 from decent_opt.integrations.fsdp_blocks import ShardedBlocks
 from decent_opt.testing import RankPool
 from tests.integrations.deepspeed import small_deepspeed as small
-from tests.integrations.deepspeed.test_allreduce import Model, train
-from tests.integrations.deepspeed.test_shard_by_host import two_hosts, unchanged_settings
+from tests.integrations.deepspeed.training import Model, train, two_hosts, unchanged_settings
 
+pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(300)
 long = pytest.mark.long
 CLIP = 0.05
