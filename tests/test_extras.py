@@ -1,4 +1,4 @@
-"""A missing package is one sentence with the command that installs it, whichever part of ours wants it."""
+"""A missing optional package raises an error with the command that installs it."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from decent_opt import _extras
         ("somebody.else", "No module named 'no_such_package'"),
     ],
 )
-def test_the_command_is_named(importer: str, sentence: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_names_install_command(importer: str, sentence: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(_extras._EXTRAS, "no_such_package", "monitoring")
     with pytest.raises(ModuleNotFoundError, match=sentence):
         exec("import no_such_package", {"__name__": importer})
 
 
-def test_who_only_asks_gets_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_availability_check_does_not_raise(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(_extras._EXTRAS, "no_such_package", "monitoring")
     asked = {"__name__": "decent_opt.x", "find_spec": importlib.util.find_spec}
     assert eval("find_spec('no_such_package')", asked) is None

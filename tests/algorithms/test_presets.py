@@ -47,7 +47,7 @@ def in_force(rank: int, options: dict[str, Any]) -> dict[str, Any]:
     ("kind", "momentum", "rule"),
     [("SGD", 0.9, DEFAULT_EXCHANGE_WITH_SGD), ("SGD", 0, DEFAULT_EXCHANGE), ("RMSprop", 0.9, DEFAULT_EXCHANGE)],
 )
-def test_who_names_no_option_of_gossip_gets_the_best_rule(options, kind, momentum, rule) -> None:
+def test_default_preset_without_gossip_options(options, kind, momentum, rule) -> None:
     def taken(rank: int) -> dict[str, Any]:
         base = getattr(torch.optim, kind)(model_of().parameters(), lr=0.05, momentum=momentum)
         config = Decentralized(base, **options).rounds.config
@@ -57,12 +57,12 @@ def test_who_names_no_option_of_gossip_gets_the_best_rule(options, kind, momentu
 
 
 @pytest.mark.parametrize("options", [{"period": 8}, {"topology": "ring"}, {"algorithm": "pd"}, {"sync_init": False}])
-def test_who_names_one_gets_the_defaults_of_the_fields(options: dict[str, Any]) -> None:
+def test_gossip_option_selects_field_defaults(options: dict[str, Any]) -> None:
     old = {"algorithm": "pd", "compressor": "sign", "gamma": None, **OLD}
     assert run_ranks(in_force, 2, "loopback", (options,)) == [old] * 2
 
 
-def test_sgd_stays_with_neighbours_if_messages_are_to_go_from_device_to_device() -> None:
+def test_sgd_uses_gossip_with_device_messages() -> None:
     assert run_ranks(in_force, 2, "loopback", ({"message_path": "device"},)) == [DEFAULT_EXCHANGE] * 2
 
 
@@ -78,7 +78,7 @@ def corrections(rank: int) -> list[bool]:
     return [corrects(adam), *warm, corrects(adam, period=8), corrects(sgd)]
 
 
-def test_adam_has_a_rule_of_its_own() -> None:
+def test_adam_preset() -> None:
     assert run_ranks(corrections, 2, "loopback") == [[True, True, False, False, False]] * 2
 
 
@@ -92,7 +92,7 @@ def algorithms(rank: int) -> list[str]:
     return [optimizer.rounds.config.algorithm for optimizer in made]
 
 
-def test_classes_and_bases_that_cannot_have_it_keep_theirs() -> None:
+def test_unsupported_optimizers_keep_their_defaults() -> None:
     assert run_ranks(algorithms, 2, "loopback") == [["pd"] * 3] * 2
 
 
@@ -115,10 +115,10 @@ def goes_on(rank: int, saved_with: dict[str, Any], age: str, then: dict[str, Any
 @pytest.mark.parametrize(
     ("saved_with", "age"), [pytest.param({}, "new", marks=pytest.mark.long), (OLD, "new"), (OLD, "old")]
 )
-def test_a_run_goes_on_with_the_rule_that_it_was_saved_with(saved_with: dict[str, Any], age: str) -> None:
+def test_resume_keeps_saved_preset(saved_with: dict[str, Any], age: str) -> None:
     for first, again, _ in run_ranks(goes_on, 3, "loopback", (saved_with, age, {})):
         assert torch.equal(first, again)
 
 
-def test_options_that_are_named_later_win() -> None:
+def test_explicit_options_override_saved_preset() -> None:
     assert {period for _, _, period in run_ranks(goes_on, 3, "loopback", ({}, "new", {"period": 4}))} == {4}

@@ -1,4 +1,4 @@
-"""Several ranks a host: the benchmark runs, and the planner is near what it has measured."""
+"""The benchmark with several ranks per host runs, and the planner is close to its measurements."""
 
 from __future__ import annotations
 

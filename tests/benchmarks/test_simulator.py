@@ -1,4 +1,4 @@
-"""The simulator against the package, on the same batches; and its rivals where they are an exact average."""
+"""The simulator matches the package on the same batches, and its uncompressed baselines average exactly."""
 
 import copy
 
@@ -39,7 +39,7 @@ def with_the_package(rank, case, options):
         ("slow:period=1", "adamw", 0.003, slow_exchange(4, 1)),
     ],
 )
-def test_it_ends_where_the_package_ends(method, optimizer, lr, options):
+def test_simulator_matches_package(method, optimizer, lr, options):
     case = Case(method, 4, 100, 0, optimizer, lr, 1.0)
     simulated = train(case)
     losses, bits = zip(*run_ranks(with_the_package, 4, "loopback", (case, options), timeout=120), strict=True)
@@ -48,7 +48,7 @@ def test_it_ends_where_the_package_ends(method, optimizer, lr, options):
 
 
 @pytest.mark.parametrize("method", ["diloco:mu=0", "muloco:mu=0", "sparseloco:k=4096", "spice:mu=0,k=4096,peers=3"])
-def test_a_rival_that_can_send_all_takes_the_average(method):
+def test_uncompressed_baseline_is_exact_average(method):
     workers = make(Case(f"{method},H=1,eta=1", 4, 1, 0, "sgd", 1.0, 1.0), torch.zeros(5000))
     G = 0.01 * torch.randn(4, 5000, generator=torch.Generator().manual_seed(0)).sign()
     workers.step(G.clone(), 1.0)

@@ -42,7 +42,7 @@ def test_the_gpt_is_timed_with_several_buckets(ranks: RankPool) -> None:
     assert one["seconds"] > 0.05
 
 
-def test_names() -> None:
+def test_method_names() -> None:
     assert find("averager:period=4").options == {"period": 4}
     assert find("pd:topology=torus").options == {"algorithm": "pd", "period": 8, "topology": "torus"}
     with pytest.raises(ValueError, match=r"method must be one of ddp, .*got 'dpd'"):

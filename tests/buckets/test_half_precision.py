@@ -1,4 +1,4 @@
-"""16-bit parameters keep what rounding would cut off; 16-bit messages of wide parameters keep the average."""
+"""16-bit parameters keep their rounding remainder, and 16-bit messages preserve the average."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def mix_one_unit(rank: int, dtype: torch.dtype, rounds: int) -> tuple[Tensor, Te
 
 @pytest.mark.long
 @pytest.mark.parametrize("dtype", quick([torch.bfloat16], [torch.bfloat16, torch.float16]))
-def test_one_unit_apart(dtype: torch.dtype) -> None:
+def test_parameters_one_ulp_apart(dtype: torch.dtype) -> None:
     results = run_ranks(mix_one_unit, 8, "loopback", (dtype, 200))
     before, after = (torch.stack(side) for side in zip(*results, strict=True))
     consensus = (after - after.mean(0)).square().mean().sqrt()

@@ -1,4 +1,4 @@
-"""Messages from an accelerator go through host memory; here it is the CPU that plays the accelerator."""
+"""Messages from an accelerator are staged in host memory. The CPU emulates the accelerator."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def train(rank: int, options: dict[str, Any], elsewhere: bool, members: list[int
 
 @pytest.mark.parametrize("options", [{}, {"period": 2}, {"period": 2, "overlap_steps": 1, "message_dtype": "bfloat16"}])
 @pytest.mark.parametrize("members", [pytest.param([0, 1, 2], marks=pytest.mark.long), [0, 2]])
-def test_any_way_gives_the_same_bits(ranks: RankPool, options: dict[str, Any], members: list[int]) -> None:
+def test_message_paths_are_bit_identical(ranks: RankPool, options: dict[str, Any], members: list[int]) -> None:
     plain = ranks.run(train, 3, (options, False, members))
     through = ranks.run(train, 3, (options, True, members))
     for rank in members:
@@ -67,7 +67,7 @@ def out_of_step(rank: int) -> str:
     return ""
 
 
-def test_headers_are_looked_at(ranks: RankPool) -> None:
+def test_headers_are_validated(ranks: RankPool) -> None:
     assert all("the ranks are out of step" in said for said in ranks.run(out_of_step, 2))
 
 
@@ -90,7 +90,7 @@ def first_calls(rank: int) -> list[str]:
     return calls
 
 
-def test_all_ranks_meet_before_the_first_message_over_the_device(ranks: RankPool) -> None:
+def test_barrier_precedes_first_device_message(ranks: RankPool) -> None:
     """The first sends and receives of a group of NCCL hang where not all ranks take part in them."""
     assert all(calls[0] == "average_" and "post" in calls for calls in ranks.run(first_calls, 3))
 
@@ -109,5 +109,5 @@ def captured(rank: int) -> str:
     return ""
 
 
-def test_a_step_in_a_cuda_graph_is_refused() -> None:
+def test_step_in_cuda_graph_is_rejected() -> None:
     assert all("capture the forward and backward pass" in said for said in run_ranks(captured, 2, "loopback"))

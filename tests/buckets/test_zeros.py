@@ -1,4 +1,4 @@
-"""Elements that are 0 on all workers stay so in rounds of signs, and those that are trained from 0 on do not."""
+"""Sign compression keeps untrained zeros at zero, and still trains zero-initialized elements."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ SIGNS = {"algorithm": "cpd", "compressor": "sign"}
     ],
     ids=str,
 )
-def test_what_nobody_trains_stays_zero(options: dict[str, Any], dtype: torch.dtype, native: bool) -> None:
+def test_untrained_elements_stay_zero(options: dict[str, Any], dtype: torch.dtype, native: bool) -> None:
     with nullcontext() if native else in_torch():
         for alike in run_ranks(pruned, N, "loopback", (options, dtype)):
             assert all(bool(part.all()) for part in alike)
@@ -94,7 +94,7 @@ def from_zero(rank: int, sparse: bool) -> tuple[Tensor, Tensor]:
 
 
 @pytest.mark.parametrize("sparse", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_what_begins_at_zero_is_trained_as_without(sparse: bool) -> None:
+def test_zero_initialized_elements_train_normally(sparse: bool) -> None:
     found = run_ranks(from_zero, N, "loopback", (sparse,))
     with patch.object(fused_ops, "FEW", -1.0):  # everything moves
         free = run_ranks(from_zero, N, "loopback", (sparse,))
@@ -109,7 +109,7 @@ def test_what_begins_at_zero_is_trained_as_without(sparse: bool) -> None:
 
 
 @pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")
-def test_compiled_code_decides_alike() -> None:
+def test_native_kernel_matches_torch() -> None:
     draws = torch.Generator().manual_seed(0)
     x, copy, pull = (torch.randn(5000, generator=draws) for _ in range(3))
     x[torch.rand(5000, generator=draws) < 0.7] = 0
@@ -121,7 +121,7 @@ def test_compiled_code_decides_alike() -> None:
     assert torch.allclose(x, expected, atol=1e-6) and torch.equal(x == 0, stay)
 
 
-def test_an_element_follows_once_the_neighbours_have_moved_it() -> None:
+def test_element_follows_once_neighbors_have_moved_it() -> None:
     x, copy = torch.zeros(100), torch.full((100,), 0.01)
     pull = torch.zeros(100)
     pull[3] = 0.5 * (0.05 - 0.01)  # what the other of two workers holds is 0.05, and copies are 0.01 off

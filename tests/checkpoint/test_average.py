@@ -30,7 +30,7 @@ def size_of(folder: Path) -> int:
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
 
-def test_it_has_the_size_of_a_plain_one_and_opens_on_any_number(tmp_path: Path) -> None:
+def test_average_has_plain_size_and_loads_at_any_world_size(tmp_path: Path) -> None:
     folder = str(tmp_path / "run")
     workers = run_ranks(saved, 4, "loopback", ([folder] * 4, False))
     plain = 3 * workers[0][0].nbytes  # parameters and both moments
@@ -54,7 +54,7 @@ def test_machines_without_a_shared_folder_keep_what_their_ranks_need(tmp_path: P
         torch.testing.assert_close(parameters, mean, rtol=0, atol=1e-6)
 
 
-def test_ranks_find_their_own_state_on_whichever_machine_it_lies(tmp_path: Path) -> None:
+def test_ranks_find_their_state_on_any_machine(tmp_path: Path) -> None:
     folders = [str(tmp_path / f"machine-{rank // 2}") for rank in range(4)]
     workers = run_ranks(saved, 4, "loopback", (folders, True))
     for there, here in zip(workers, run_ranks(loaded, 4, "loopback", (folders[::-1],)), strict=True):
@@ -64,7 +64,7 @@ def test_ranks_find_their_own_state_on_whichever_machine_it_lies(tmp_path: Path)
         torch.testing.assert_close(parameters, mean, rtol=0, atol=1e-6)
 
 
-def test_a_part_that_nobody_has_is_named(tmp_path: Path) -> None:
+def test_missing_part_is_named(tmp_path: Path) -> None:
     folders = [str(tmp_path / f"machine-{rank // 2}") for rank in range(4)]
     run_ranks(saved, 4, "loopback", (folders, True))
     shutil.rmtree(folders[0])
@@ -88,7 +88,7 @@ def met(rank: int, folder: str, resumes: bool) -> tuple[Tensor, Tensor]:
     return start, flat(model)
 
 
-def test_what_all_hold_alike_is_written_once(tmp_path: Path) -> None:
+def test_replicated_state_is_written_once(tmp_path: Path) -> None:
     went_on = run_ranks(met, 3, "loopback", (str(tmp_path), False))
     one = went_on[0][0].nbytes
     assert 7 * one < size_of(tmp_path) < 7 * one + 3 * 30_000  # the model, three times both moments, and no tensors

@@ -1,4 +1,4 @@
-"""Save, forget everything, load, go on: the same bits on every rank as without a stop."""
+"""Training resumes bit-exactly from a checkpoint on every rank."""
 
 from __future__ import annotations
 
@@ -251,7 +251,7 @@ def residuals(rank: int, folder: str, how: str) -> dict[str, Tensor]:
 
 
 @pytest.mark.parametrize("how", ["blocks", "compressed"])
-def test_what_the_mean_gradient_is_still_owed_is_kept(ranks: RankPool, how: str, tmp_path: Path) -> None:
+def test_world_size_change_preserves_mean_residual(ranks: RankPool, how: str, tmp_path: Path) -> None:
     folder = str(tmp_path / "run")
     old, new = ranks.run(residuals, 4, (folder, how)), ranks.run(residuals, 2, (folder, how))
     keys = [key for key in old[0] if key.startswith("residuals")]
@@ -276,7 +276,7 @@ def written(rank: int, folder: str, stop: int) -> None:
     checkpoint.save(folder, model=run.model, optimizer=run.optimizer)
 
 
-def test_every_rank_says_what_is_wrong_with_a_checkpoint(tmp_path: Path) -> None:
+def test_invalid_checkpoint_raises_on_all_ranks(tmp_path: Path) -> None:
     whole = tmp_path / "whole"
     run_ranks(written, 2, "loopback", (str(whole), 4))
 
@@ -313,7 +313,7 @@ def test_every_rank_says_what_is_wrong_with_a_checkpoint(tmp_path: Path) -> None
     assert all(expected in text for text in local)
 
 
-def test_what_cannot_be_saved_is_refused_before_anything_is_written(tmp_path: Path) -> None:
+def test_invalid_save_raises_before_writing(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"^extra must contain only numbers, strings, None, tensors"):
         checkpoint.save(tmp_path / "a", extra={"logger": logging.Formatter()})
     assert not (tmp_path / "a").exists()

@@ -28,7 +28,7 @@ def exported(folder: Path, out: Path) -> dict[str, Tensor]:
 
 
 @pytest.mark.parametrize("exact", [True, False])
-def test_what_is_exported_is_the_average(exact: bool, tmp_path: Path) -> None:
+def test_export_writes_average(exact: bool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     workers = run_ranks(saved, 3, "loopback", ([str(folder)] * 3, exact))
     found = exported(folder, tmp_path / "out")
@@ -40,7 +40,7 @@ def test_what_is_exported_is_the_average(exact: bool, tmp_path: Path) -> None:
     assert again.exit_code == 2 and "out must be a folder without a model" in again.output
 
 
-def test_what_is_shown(tmp_path: Path) -> None:
+def test_show_output(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     run_ranks(saved, 3, "loopback", ([str(folder)] * 3, False))
     found = summary(folder)
@@ -56,7 +56,7 @@ def test_what_is_shown(tmp_path: Path) -> None:
     assert answer.exit_code == 2 and "Found no checkpoint in" in answer.output
 
 
-def test_the_files_of_a_framework_are_taken_as_they_are(tmp_path: Path) -> None:
+def test_framework_files_are_accepted(tmp_path: Path) -> None:
     folder = tmp_path / "checkpoint-3"
     folder.mkdir()
     for name in ("model.safetensors", "config.json", "tokenizer.json", "optimizer.pt", "trainer_state.json"):

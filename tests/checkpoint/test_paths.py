@@ -1,4 +1,4 @@
-"""Machines without a shared folder have copies of a checkpoint at different paths: the save has to be the same."""
+"""Hosts may load copies of a checkpoint from different paths, but all copies must come from the same save."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_each_machine_loads_from_a_path_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("steps", [4, 5])
-def test_another_checkpoint_on_one_machine_is_refused_on_all(steps: int, tmp_path: Path) -> None:
+def test_another_checkpoint_on_one_machine_is_rejected_on_all(steps: int, tmp_path: Path) -> None:
     run_ranks(saved, 2, "loopback", (str(tmp_path / "one"), 4))
     run_ranks(saved, 2, "loopback", (str(tmp_path / "other"), steps))  # another run, which may have come as far
     with pytest.raises(RankFailed) as error:

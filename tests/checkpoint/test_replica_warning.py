@@ -34,7 +34,7 @@ def asks(rank: int, folder: str) -> None:
     model.state_dict()
 
 
-def test_one_workers_own_model_is_warned_of_once(tmp_path, caplog: pytest.LogCaptureFixture) -> None:  # type: ignore
+def test_saving_one_replica_warns_once(tmp_path, caplog: pytest.LogCaptureFixture) -> None:  # type: ignore
     with caplog.at_level(logging.WARNING):
         run_ranks(asks, 2, "loopback", (str(tmp_path),))
     texts = [record.getMessage() for record in caplog.records]

@@ -40,5 +40,5 @@ def resumes(rank, kind, options, folder):
 
 
 @pytest.mark.parametrize(("kind", "options"), [*((kind, {}) for kind in KINDS), ("float64", slow_exchange(3, 8))])
-def test_it_goes_on_to_the_bit(kind, options, tmp_path):
+def test_resume_bit_exact(kind, options, tmp_path):
     assert all(run_ranks(resumes, 3, "loopback", (kind, options, str(tmp_path / "saved")), timeout=100))

@@ -1,4 +1,4 @@
-"""The command line: what it prints, and with which exit status it leaves."""
+"""The command line's output and exit codes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_version() -> None:
     assert decent_opt.__version__ == __version__
 
 
-def test_without_a_command_it_prints_help() -> None:
+def test_no_command_prints_help() -> None:
     result = runner.invoke(app, [])
     assert result.exit_code == 0
     assert "Usage" in result.output
@@ -56,7 +56,7 @@ def test_doctor_averages_between_two_processes_over_gloo() -> None:
     ("found", "sentence"),
     [(None, "networkx is not installed"), ("1.9.2", "networkx must be version 2.5 or newer, got 1.9.2")],
 )
-def test_doctor_fails_in_a_sentence_when_a_package_is_missing_or_old(
+def test_doctor_fails_cleanly_when_package_is_missing_or_old(
     monkeypatch: pytest.MonkeyPatch, found: str | None, sentence: str
 ) -> None:
     real = doctor.installed_version
@@ -67,14 +67,14 @@ def test_doctor_fails_in_a_sentence_when_a_package_is_missing_or_old(
     assert f"decent-opt: {sentence}" in result.stderr
 
 
-def test_doctor_fails_in_a_sentence_without_torch_distributed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_fails_cleanly_without_torch_distributed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor.dist, "is_available", lambda: False)
     result = runner.invoke(app, ["doctor"])
     assert result.exit_code == 1
     assert "no torch.distributed" in result.stderr
 
 
-def test_doctor_fails_in_a_sentence_when_averaging_gives_something_else(
+def test_doctor_fails_cleanly_when_averaging_gives_something_else(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(doctor, "average_of_ranks", float)  # every worker answers with its own rank
@@ -83,7 +83,7 @@ def test_doctor_fails_in_a_sentence_when_averaging_gives_something_else(
     assert "gave [0.0, 1.0], expected [0.5, 0.5]" in result.stderr
 
 
-def test_doctor_goes_on_when_a_live_check_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_continues_after_failed_live_check(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(rank: int) -> float:
         raise OSError(f"no network on rank {rank}")
 
@@ -128,7 +128,7 @@ def test_topology_show_prints_the_numbers_the_matrix_and_a_drawing() -> None:
     assert text.endswith("5 . . 3 . . . . . . . . . 4 .")  # the lower end of the ring, in dots
 
 
-def test_topology_show_of_a_schedule_says_who_sends_to_whom_in_each_round() -> None:
+def test_topology_show_lists_peers_per_round() -> None:
     text = shown("one-peer-exponential", "-n", "3", "--round", "3")
     assert "schedule length │ 2 rounds │" in text
     assert "W of round 1 (rows are receivers) 0 1 2 0 .500 .500 . 1 . .500 .500 2 .500 . .500" in text
@@ -167,7 +167,7 @@ def test_topology_show_draws_a_png(tmp_path: Path, size: str) -> None:
         ),
     ],
 )
-def test_topology_show_refuses_in_a_sentence(arguments: list[str], sentence: str) -> None:
+def test_topology_show_invalid_input_is_reported(arguments: list[str], sentence: str) -> None:
     result = runner.invoke(app, ["topology", "show", *arguments])
     assert result.exit_code == 2
     assert f"decent-opt: {sentence}" in result.stderr
@@ -210,7 +210,7 @@ def test_compressors_are_listed_with_their_laws_and_speeds() -> None:
     assert "random-blocks" in runner.invoke(app, ["compressors", "--elements", "2048"]).output
 
 
-def test_an_unknown_compressor_is_named_with_those_that_exist() -> None:
+def test_unknown_compressor_error_lists_choices() -> None:
     result = runner.invoke(app, ["compressors", "sing"])
     assert result.exit_code == 2
     assert "compressor must be one of argmax, identity, " in result.output and "did you mean 'sign'?" in result.output

@@ -1,4 +1,4 @@
-"""`decent-opt config check` refuses what a run would refuse, and knows compressors of one's own."""
+"""`decent-opt config check` validates like a run does, and supports custom compressors."""
 
 from __future__ import annotations
 
@@ -47,9 +47,7 @@ def checked(folder: Path, options: dict[str, Any], *more: str) -> Result:
         ({"sinks": ["print"]}, [], "unknown option sinks"),
     ],
 )
-def test_what_no_run_would_take_is_refused(
-    options: dict[str, Any], more: list[str], sentence: str, tmp_path: Path
-) -> None:
+def test_invalid_config_is_rejected(options: dict[str, Any], more: list[str], sentence: str, tmp_path: Path) -> None:
     result = checked(tmp_path, options, *more)
     assert result.exit_code == 2 and not result.stdout
     assert result.stderr.startswith(f"decent-opt: {sentence}")
@@ -66,15 +64,13 @@ def test_what_no_run_would_take_is_refused(
         (CPD | {"dense": ["*.bias"], "topology": [[0.5, 0.5], [0.5, 0.5]]}, "Name patterns are matched"),
     ],
 )
-def test_what_a_run_takes_passes_and_what_is_left_open_is_told(
-    options: dict[str, Any], told: str, tmp_path: Path
-) -> None:
+def test_valid_config_passes_and_lists_unchecked_options(options: dict[str, Any], told: str, tmp_path: Path) -> None:
     result = checked(tmp_path, options)
     assert result.exit_code == 0, result.output
     assert told in result.stderr and bool(told) == bool(result.stderr)
 
 
-def test_a_compressor_of_ones_own_is_known_by_its_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_compressor_is_loaded_from_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", sys.path[:])
     monkeypatch.setattr(registry, "_registry", dict(registry._registry))

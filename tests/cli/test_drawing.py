@@ -1,4 +1,4 @@
-"""The drawing in characters: every worker is there, and dots lie where the links are."""
+"""ASCII drawings of topologies show every worker and link."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_every_worker_is_in_the_drawing_and_everything_is_ascii(spec, size):
     assert max(map(len, text.splitlines())) <= 43
 
 
-def test_the_centre_of_a_star_stands_in_the_middle():
+def test_center_of_star_stands_in_middle():
     places = positions(make_topology("star", 6))
     np.testing.assert_array_equal(places[0], [0, 0])
     np.testing.assert_allclose(np.linalg.norm(places[1:], axis=1), 1)

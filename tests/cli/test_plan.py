@@ -1,4 +1,4 @@
-"""`decent-opt plan` and the probe: what they say, what they write, and what they refuse."""
+"""`decent-opt plan` and the probe: recommendations, output files and input validation."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def test_if_only_fsdp_fits_it_is_recommended_with_a_way_to_do_better() -> None:
     assert "would fit with --precision bf16 --optimizer adamw8bit (15 GB)" in text
 
 
-def test_if_nothing_fits_the_advice_does() -> None:
+def test_advice_when_nothing_fits() -> None:
     line = TWO_PCS.replace("1.5B", "8B")
     text, found = asked(line)
     assert text.startswith("Nothing fits: ") and found["command"] is None
@@ -211,7 +211,7 @@ def test_the_manual_shows_what_its_command_prints() -> None:
 
 
 @pytest.mark.parametrize("parameters", ["2B", "5B", "7B"])
-def test_a_trainers_user_is_told_what_a_trainer_can_do(parameters: str, tmp_path: Path) -> None:
+def test_trainer_advice_lists_supported_methods(parameters: str, tmp_path: Path) -> None:
     """A Trainer groups the ranks of a host by `host_size`, or shards the model inside the host."""
     job = {**HOSTS, "parameters": parameters, "bandwidth": "1gbit", "workers": None}
     rows = json.loads(planned("--trainer", "--json", **job).stdout)["rows"]
@@ -227,7 +227,7 @@ def test_a_trainers_user_is_told_what_a_trainer_can_do(parameters: str, tmp_path
         assert (config.host_size, config.shard_state) == ("auto", parameters == "5B")
 
 
-def test_the_picture_says_from_where_on_ddp_is_right(tmp_path: Path) -> None:
+def test_plot_marks_ddp_break_even(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     file = tmp_path / "plan.svg"
     result = planned(picture=str(file))
@@ -240,7 +240,7 @@ def test_the_picture_says_from_where_on_ddp_is_right(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("changed", [{"bandwidth": "100gbit"}, {"bandwidth": "local"}, {"parameters": "1000"}])
-def test_plain_ddp_is_said_in_so_many_words(changed: dict[str, str]) -> None:
+def test_plain_ddp_is_recommended_explicitly(changed: dict[str, str]) -> None:
     assert "Use plain DDP" in planned(**changed).output
 
 
@@ -332,7 +332,7 @@ def test_another_row_can_be_written_and_a_file_is_never_overwritten(tmp_path: Pa
         ({"write": "no/folder/run.yaml"}, "--write must be a new file"),
     ],
 )
-def test_bad_input_is_refused_in_one_sentence(changed: dict[str, str | None], sentence: str) -> None:
+def test_bad_input_is_rejected(changed: dict[str, str | None], sentence: str) -> None:
     result = planned(**changed)
     assert result.exit_code == 2
     assert result.stderr.startswith(f"decent-opt: {sentence}")
@@ -382,7 +382,7 @@ def test_the_probe_ends_when_another_machine_dies() -> None:
     assert "decent-opt: not all workers responded: " in done.stderr
 
 
-def test_the_probe_says_how_it_is_started() -> None:
+def test_probe_prints_usage() -> None:
     done = probe()
     assert done.returncode == 2
     assert "decent-opt: the probe must be started by torchrun with at least 2 workers, got 1" in done.stderr

@@ -15,7 +15,7 @@ from decent_opt.recipes.catalogue import RECIPES, files_of
 runner = CliRunner(env={"COLUMNS": "80", "NO_COLOR": "1", "TERM": "dumb"})
 
 
-def test_they_are_listed_with_what_starts_them_and_what_they_need() -> None:
+def test_list_shows_commands_and_requirements() -> None:
     result = runner.invoke(app, ["recipes"])
     assert result.exit_code == 0, result.output
     blocks = dict(zip(RECIPES, result.output.split("\n\n"), strict=False))
@@ -28,7 +28,7 @@ def test_they_are_listed_with_what_starts_them_and_what_they_need() -> None:
 
 
 @pytest.mark.parametrize("name", RECIPES)
-def test_a_copy_says_what_it_wrote_and_how_to_start_it(name: str, tmp_path: Path) -> None:
+def test_copy_prints_files_and_launch_command(name: str, tmp_path: Path) -> None:
     result = runner.invoke(app, ["recipes", "copy", name, "--to", str(tmp_path / "new")])
     assert result.exit_code == 0, result.output
     lines = result.output.splitlines()
@@ -50,7 +50,7 @@ def test_the_last_line_names_what_is_not_installed(tmp_path: Path, monkeypatch: 
     assert result.output.splitlines()[-1] == "Not installed here: decent-opt[recipes], peft"
 
 
-def test_it_copies_into_the_current_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copies_into_current_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     result = runner.invoke(app, ["recipes", "copy", "plain_loop"])
     assert result.exit_code == 0, result.output
@@ -59,7 +59,7 @@ def test_it_copies_into_the_current_folder(tmp_path: Path, monkeypatch: pytest.M
     assert "cd " not in result.output
 
 
-def test_what_is_wrong_is_said_in_a_sentence(tmp_path: Path) -> None:
+def test_invalid_input_is_reported(tmp_path: Path) -> None:
     result = runner.invoke(app, ["recipes", "copy", "lroa", "--to", str(tmp_path)])
     assert result.exit_code == 2
     assert result.stderr.startswith("decent-opt: The recipe must be one of plain_loop, ")

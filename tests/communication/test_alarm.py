@@ -1,4 +1,4 @@
-"""Calls that are made if a block takes too long."""
+"""Callbacks that fire when a block exceeds its timeout."""
 
 import threading
 import time
@@ -7,14 +7,14 @@ from unittest import mock
 from decent_opt.communication.watchdog import alarm
 
 
-def test_a_short_limit_is_kept_beside_a_long_one_and_a_call_that_waits():
+def test_short_timeout_fires_beside_long_one_and_blocked_callback():
     rung, never, end = threading.Event(), threading.Event(), threading.Event()
     with alarm(1e9, never.set), alarm(0, end.wait), alarm(0.05, rung.set):
         assert rung.wait(20) and not never.is_set()
     end.set()
 
 
-def test_a_block_that_ends_in_time_makes_no_call_and_a_later_one_does():
+def test_callback_fires_only_on_timeout():
     early, late = threading.Event(), threading.Event()
     with alarm(0.5, early.set):
         pass

@@ -1,4 +1,4 @@
-"""Groups of our own: whoever is in them finds the others, whatever groups each has made before, and on any world."""
+"""Our process groups form with any backend, whichever groups their members have created before."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def bound(rank: int) -> tuple[float, int]:
     return mean, split.call_count
 
 
-def test_a_part_of_a_world_asks_nothing_of_the_rest(own_ranks: RankPool, tmp_path: Any) -> None:
+def test_subgroup_does_not_involve_other_ranks(own_ranks: RankPool, tmp_path: Any) -> None:
     """NCCL splits a communicator only with all of its ranks, and the others do not come."""
     args = (3, "gloo", str(tmp_path / "store"), bound)
     assert own_ranks.run(in_world, 3, args) == [(1.0, 0), (0.0, 0), (1.0, 0)]
@@ -91,7 +91,7 @@ def late(rank: int) -> tuple[float, float]:
 
 
 @pytest.mark.parametrize("way", ["gloo", "cpu:gloo", "far"])
-def test_who_comes_late_is_waited_for(own_ranks: RankPool, tmp_path: Any, way: str) -> None:
+def test_waits_for_late_rank(own_ranks: RankPool, tmp_path: Any, way: str) -> None:
     assert own_ranks.run(in_world, 2, (2, way, str(tmp_path / "store"), late)) == [(0.5, 0.5)] * 2
 
 
@@ -105,7 +105,7 @@ def missed(rank: int) -> tuple[int | None, str]:
     return None, ""
 
 
-def test_who_does_not_come_is_named(own_ranks: RankPool, tmp_path: Any) -> None:
+def test_missing_rank_is_named(own_ranks: RankPool, tmp_path: Any) -> None:
     found = own_ranks.run(in_world, 3, (3, "cpu:gloo", str(tmp_path / "store"), missed))
     for rank in (0, 2):
         assert found[rank][0] == 1
@@ -124,7 +124,7 @@ def in_both_memories(rank: int) -> list[Tensor]:
     return found
 
 
-def test_host_memory_is_carried_where_the_world_has_nothing_for_it(own_ranks: RankPool, tmp_path: Any) -> None:
+def test_cpu_tensors_work_without_cpu_backend(own_ranks: RankPool, tmp_path: Any) -> None:
     for found in own_ranks.run(in_world, 2, (2, "far", str(tmp_path / "store"), in_both_memories)):
         assert torch.cat(found).tolist() == [0.5, 1.0] * 2
 
@@ -146,7 +146,7 @@ def after_a_loss(rank: int) -> list[str]:
     return ends
 
 
-def test_a_group_that_has_lost_a_peer_does_not_wait_for_it_at_the_end(own_ranks: RankPool, tmp_path: Any) -> None:
+def test_close_does_not_wait_for_lost_peer(own_ranks: RankPool, tmp_path: Any) -> None:
     """NCCL's regular end needs all ranks."""
     found = own_ranks.run(in_world, 2, (2, "far", str(tmp_path / "store"), after_a_loss))
     assert found == [["1 0", "0 1"], ["1 0", "1 0"]]

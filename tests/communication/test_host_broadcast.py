@@ -93,7 +93,7 @@ def train_on_hosts(rank: int, shared_from: int) -> tuple[Tensor, int, int]:
     return model.weight.detach(), posted_bytes(post), across
 
 
-def test_hosts_train_alike_either_way_and_one_rank_can_save_alone(ranks: RankPool) -> None:
+def test_hosts_train_identically_either_way_and_one_rank_can_save_alone(ranks: RankPool) -> None:
     shared, inside, across = zip(*ranks.run(train_on_hosts, 4, (1,)), strict=True)
     forwarded, inside_before, _ = zip(*ranks.run(train_on_hosts, 4, (2**40,)), strict=True)
     assert all(map(torch.equal, shared, forwarded))

@@ -1,4 +1,4 @@
-"""`host_groups()` finds hosts by their names, also where a launcher deals the ranks out one by one."""
+"""`host_groups()` detects hosts by name, including with round-robin rank placement."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def warnings_of(rank: int, names: str, size: int | None, launched: str | None) -
 
 
 @pytest.mark.parametrize("launched", [None, "1"])
-def test_rank_0_says_once_that_one_name_makes_one_host(ranks: RankPool, launched: str | None) -> None:
+def test_single_hostname_warns_once_on_rank_0(ranks: RankPool, launched: str | None) -> None:
     first, second = ranks.run(warnings_of, 2, ("aa", None, launched))
     assert len(first) == 1 and not second
     assert "All 2 ranks have the same host name, 'a'," in first[0] and "host_groups(GPUS_PER_HOST)" in first[0]
@@ -60,5 +60,5 @@ def test_rank_0_says_once_that_one_name_makes_one_host(ranks: RankPool, launched
     [("ab", None, "1"), ("aa", 1, "1"), ("aa", 2, "1"), ("aa", None, "2")],
     ids=["two hosts", "two by their size", "one that was asked for", "one machine, as the launcher says"],
 )
-def test_what_is_meant_gets_no_warning(ranks: RankPool, names: str, size: int | None, launched: str) -> None:
+def test_intended_layout_does_not_warn(ranks: RankPool, names: str, size: int | None, launched: str) -> None:
     assert ranks.run(warnings_of, 2, (names, size, launched)) == [[], []]

@@ -1,4 +1,4 @@
-"""What arrives is checked: length, round, sender, format; and the transports refuse what cannot work."""
+"""Transports validate their setup, and the length, round, sender and format of each message."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_the_expected_message_passes() -> None:
     check(stamped(), 3, 1, LoopbackTransport())
 
 
-def test_every_damage_is_named() -> None:
+def test_corruption_is_reported() -> None:
     with pytest.raises(PeerLost, match="rank 0: the message from rank 1 in round 4 belongs to round 3"):
         check(stamped(), 4, 1, LoopbackTransport())
     with pytest.raises(PeerLost, match="was sent by rank 1") as error:
@@ -62,7 +62,7 @@ def test_ranks_are_named_as_the_launcher_numbers_them(ranks: RankPool) -> None:
 
 
 @pytest.mark.parametrize("length", [1, 7, 8, 29])
-def test_any_flipped_bit_is_noticed(length: int) -> None:
+def test_any_flipped_bit_is_detected(length: int) -> None:
     for place in range(length):
         for bit in range(8):
             message = stamped(length)
@@ -85,7 +85,7 @@ def different_lengths(rank: int) -> str:
 
 
 @pytest.mark.parametrize("backend", ["gloo", "loopback"])
-def test_a_short_message_is_noticed(ranks: RankPool, backend: str) -> None:
+def test_short_message_is_detected(ranks: RankPool, backend: str) -> None:
     results = ranks.run(different_lengths, 2) if backend == "gloo" else run_ranks(different_lengths, 2, "loopback")
     assert results[0] == "ok"
     assert "the message from rank 0" in results[1] or "the message of rank 0 in round 0 has 48 bytes" in results[1]
@@ -97,7 +97,7 @@ def test_a_silent_loopback_peer_raises_in_time() -> None:
         transport.post({}, {1: torch.zeros(3, dtype=torch.uint8)}, 5).wait()
 
 
-def test_a_thread_that_waits_for_something_else_holds_nobody_up() -> None:
+def test_blocked_thread_does_not_stall_others() -> None:
     """Virtual ranks compute in turns; rank 0 keeps its own while it waits for what rank 1 does without a message."""
     done = threading.Event()
 
@@ -109,7 +109,7 @@ def test_a_thread_that_waits_for_something_else_holds_nobody_up() -> None:
     assert run_ranks(work, 2, "loopback") == [True, True]
 
 
-def test_several_processes_without_a_process_group_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_processes_without_process_group_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WORLD_SIZE", "4")
     with pytest.raises(ConfigError, match=r"The launcher started 4 processes \(WORLD_SIZE\)"):
         connect()
@@ -128,7 +128,7 @@ def out_of_step(rank: int) -> None:
         transport.average_([torch.zeros(3)])
 
 
-def test_threads_that_do_different_things_are_told_what() -> None:
+def test_mismatched_operations_are_reported() -> None:
     with pytest.raises(RankFailed, match="this one wants to compare notes, rank 1 to average 3 numbers"):
         run_ranks(out_of_step, 2, backend="loopback")
 
@@ -142,6 +142,6 @@ def alone(rank: int) -> None:
         time.sleep(2)
 
 
-def test_the_time_limit_that_a_user_sets_holds_for_threads_too() -> None:
+def test_user_timeout_applies_to_threads() -> None:
     with pytest.raises(RankFailed, match=r"a rank did not join within 0\.2 s"):
         run_ranks(alone, 2, backend="loopback", timeout=20)

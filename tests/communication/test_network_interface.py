@@ -1,4 +1,4 @@
-"""Gloo beside NCCL: on machines whose own name stands for the loopback it is told the interface to the others."""
+"""Gloo gets a reachable network interface when the hostname resolves to loopback."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_the_first_machine_is_reached_though_its_name_stands_for_the_loopback(mo
     assert network_interface.reachable_address(one) == "127.0.1.1"  # type: ignore[arg-type]
 
 
-def test_gloo_is_left_alone_where_it_finds_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gloo_is_unchanged_where_it_finds_others(monkeypatch: pytest.MonkeyPatch) -> None:
     assert told() is None  # nobody speaks of other machines
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
     assert told() is None
@@ -86,7 +86,7 @@ def test_gloo_is_left_alone_where_it_finds_the_others(monkeypatch: pytest.Monkey
     assert told() is None
 
 
-def test_what_the_user_says_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_setting_takes_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MASTER_ADDR", "node0")
     monkeypatch.setenv(network_interface.VARIABLE, "eth0")
     with network_interface.told_to_gloo():

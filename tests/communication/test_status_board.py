@@ -1,4 +1,4 @@
-"""What workers say of themselves, read by those who have lost a peer."""
+"""Workers publish their status, which ranks read after losing a peer."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch.distributed as dist
 from decent_opt.communication.watchdog import RankStatus, StatusBoard
 
 
-def test_one_that_is_about_to_name_the_lost_one_is_waited_for() -> None:
+def test_waits_for_pending_failure_report() -> None:
     """Rank 0 saw rank 1 close its connection, before rank 1 had written why."""
     store = dist.HashStore()
     boards = [StatusBoard(store, rank) for rank in range(4)]
@@ -22,7 +22,7 @@ def test_one_that_is_about_to_name_the_lost_one_is_waited_for() -> None:
     assert heard == {1: RankStatus(3, 2, lost=2, in_round=2), 3: RankStatus(3, 2)}
 
 
-def test_who_says_nothing_is_not_waited_for_long() -> None:
+def test_wait_for_silent_rank_is_bounded() -> None:
     store = dist.HashStore()
     StatusBoard(store, 1).write(RankStatus(3, 2))
     assert StatusBoard(store, 0).listen([1, 2]) == {1: RankStatus(3, 2)}

@@ -1,4 +1,4 @@
-"""Transports of a part of the world, one after the other: a training, then a load, then another training."""
+"""Transports over a subgroup can be closed and created again."""
 
 from __future__ import annotations
 
@@ -24,5 +24,5 @@ def one_after_the_other(rank: int, times: int) -> list[float]:
     return means
 
 
-def test_a_closed_one_does_not_stand_in_the_way_of_the_next(ranks: RankPool) -> None:
+def test_new_transport_works_after_close(ranks: RankPool) -> None:
     assert ranks.run(one_after_the_other, 4, (4,)) == [[1.0] * 4, [2.0] * 4, [1.0] * 4, [2.0] * 4]

@@ -1,4 +1,4 @@
-"""DecentConfig: where its values come from, and the one sentence that a user reads where something is wrong."""
+"""`DecentConfig`: sources, precedence and error messages."""
 
 from __future__ import annotations
 
@@ -159,7 +159,7 @@ def sentence_of(make: Callable[[], object]) -> str:
 
 
 @pytest.mark.parametrize(("field", "value", "shown"), BAD_VALUES, ids=[f"{f}-{s[:30]}" for f, _, s in BAD_VALUES])
-def test_a_bad_value_is_named_with_its_field_and_what_is_allowed(field: str, value: Any, shown: str) -> None:
+def test_invalid_value_error_names_field_and_range(field: str, value: Any, shown: str) -> None:
     for make in (
         lambda: DecentConfig(**{field: value}),
         lambda: DecentConfig.load({field: value}),
@@ -171,7 +171,7 @@ def test_a_bad_value_is_named_with_its_field_and_what_is_allowed(field: str, val
         assert shown in message.partition(", got ")[2]
 
 
-def test_the_table_of_what_is_allowed_has_every_field() -> None:
+def test_validation_table_covers_every_field() -> None:
     assert ALLOWED.keys() == DecentConfig.model_fields.keys()
     assert {field for field, _, _ in BAD_VALUES} == ALLOWED.keys()
 
@@ -187,7 +187,7 @@ ELSEWHERE: list[tuple[str, dict[str, Any], str]] = [  # algorithm, option, what 
 
 
 @pytest.mark.parametrize(("algorithm", "option", "allowed"), ELSEWHERE)
-def test_an_option_of_the_other_algorithm_is_refused(algorithm: str, option: dict[str, Any], allowed: str) -> None:
+def test_option_of_other_algorithm_is_rejected(algorithm: str, option: dict[str, Any], allowed: str) -> None:
     (field,) = option
     message = sentence_of(lambda: DecentConfig(algorithm=algorithm, **option))
     assert message.startswith(f'{field} must be {allowed} with algorithm="{algorithm}", got ')
@@ -215,7 +215,7 @@ def compressed(rank: int, options: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize(("options", "sentence"), COMPRESSED, ids=str)
-def test_what_cpd_cannot_do_is_refused_on_every_rank(options: dict[str, Any], sentence: str) -> None:
+def test_unsupported_cpd_options_raise_on_all_ranks(options: dict[str, Any], sentence: str) -> None:
     for message in run_ranks(compressed, 4, "loopback", (options,), timeout=30):
         assert sentence in message
 
@@ -233,7 +233,7 @@ UNKNOWN: list[tuple[dict[Any, Any], str, str]] = [  # options, start and end of 
 
 
 @pytest.mark.parametrize(("options", "start", "end"), UNKNOWN)
-def test_an_unknown_option_is_named_with_those_that_exist(options: dict[Any, Any], start: str, end: str) -> None:
+def test_unknown_option_error_lists_choices(options: dict[Any, Any], start: str, end: str) -> None:
     message = sentence_of(lambda: DecentConfig.load(options))
     assert message.startswith(f"{start}it must be one of period, topology, ") and message.endswith(end)
 
@@ -332,7 +332,7 @@ def test_an_environment_variable_that_is_wrong_is_named(monkeypatch: pytest.Monk
         ([[[1.0]], [[0.5]]], "0.5"),
     ],
 )
-def test_what_a_topology_means_is_checked_when_the_workers_are_known(topology: Any, shown: str) -> None:
+def test_topology_is_validated_once_world_size_is_known(topology: Any, shown: str) -> None:
     message = sentence_of(lambda: PDSGDM(nn.Linear(2, 1).parameters(), config={"topology": topology}))
     assert message.startswith("topology ") and shown in message
 
@@ -360,7 +360,7 @@ keys = st.sampled_from(sorted(DecentConfig.model_fields)) | st.text(max_size=12)
 @pytest.mark.long
 @settings(deadline=None)
 @given(st.dictionaries(keys, values, max_size=5))
-def test_any_mapping_is_a_configuration_or_one_sentence(options: dict[Any, Any]) -> None:
+def test_any_mapping_parses_or_raises_config_error(options: dict[Any, Any]) -> None:
     parameters = [nn.Parameter(torch.zeros(2))]
     try:
         config = DecentConfig.load(options)
@@ -396,7 +396,7 @@ contents = (
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(suffix=st.sampled_from([".json", ".yaml"]), content=contents)
-def test_any_file_is_a_configuration_or_one_sentence(suffix: str, content: bytes, tmp_path: Path) -> None:
+def test_any_file_parses_or_raises_config_error(suffix: str, content: bytes, tmp_path: Path) -> None:
     path = tmp_path / f"any{suffix}"
     path.write_bytes(content)
     message = ""
@@ -428,7 +428,7 @@ def test_keyword_before_source_before_environment_before_default(
     assert DecentConfig.load() == DecentConfig()
 
 
-def test_every_kind_of_source_says_the_same(tmp_path: Path) -> None:
+def test_all_sources_give_same_config(tmp_path: Path) -> None:
     W = [[0.5, 0.5], [0.5, 0.5]]
     wanted = DecentConfig(period=[(0, 4), (100, 8)], topology=W, timeout=5.0, sync_init=False, global_every=3)
     as_dict = {
@@ -467,7 +467,7 @@ def test_a_yaml_file_of_comments_is_empty_and_a_merge_is_no_repetition(tmp_path:
     assert merged.to_dict() == {"period": 4, "timeout": 9.0}
 
 
-def test_a_file_past_the_limit_is_refused_unread(tmp_path: Path) -> None:
+def test_file_past_limit_is_rejected_before_reading(tmp_path: Path) -> None:
     with (tmp_path / "a.json").open("wb") as file:
         file.truncate(2**40)  # takes no room on the disk
     assert "must be a file of at most 64 MB, got " in sentence_of(lambda: DecentConfig.load(tmp_path / "a.json"))
@@ -568,7 +568,7 @@ def test_every_entry_point_reads_the_environment(tmp_path: Path, monkeypatch: py
     assert all(c.period == 3 for c in entry_points(CONFIG).values()), "an explicit config stands in its place"
 
 
-def test_a_default_of_a_class_is_weaker_than_the_config_and_an_argument_stronger() -> None:
+def test_argument_overrides_config_overrides_class_default() -> None:
     def momentum(**options: Any) -> float:
         optimizer = LocalAdamW(nn.Linear(2, 1).parameters(), **{"warmup_steps": 1, **options})
         assert optimizer.param_groups[0]["outer_momentum"] == optimizer.rounds.config.outer_momentum
@@ -581,7 +581,7 @@ def test_a_default_of_a_class_is_weaker_than_the_config_and_an_argument_stronger
     assert (optimizer.rounds.config.period, optimizer.rounds.config.topology) == (3, "ring")
 
 
-def test_an_optimizer_that_is_decentralised_already_takes_no_config() -> None:
+def test_optimizer_that_is_decentralized_already_takes_no_config() -> None:
     model = nn.Linear(2, 1)
     with pytest.raises(ConfigError, match=r"optimizer's constructor .*, got \['config', 'period'\]"):
         decentralize(model, PDSGDM(model.parameters()), config={}, period=3)

@@ -19,7 +19,7 @@ def in_force(rank, kind, options):
 
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW])
 @pytest.mark.parametrize("options", [{"order": "fresh"}, {"dense": ["bias"], "period": "auto"}], ids=str)
-def test_they_change_nothing_else(kind, options):
+def test_order_and_dense_keep_other_defaults(kind, options):
     default, adjusted = (run_ranks(in_force, 2, "loopback", (kind, given))[0] for given in ({}, options))
     assert adjusted == default | options
 
@@ -35,6 +35,6 @@ def test_they_change_nothing_else(kind, options):
         ),
     ],
 )
-def test_they_are_refused_where_parameters_are_sent(make):
+def test_order_and_dense_are_rejected_with_parameter_gossip(make):
     with pytest.raises(ConfigError, match='order must be unset with algorithm="pd"'):
         make([torch.nn.Parameter(torch.zeros(3))])

@@ -19,7 +19,7 @@ def test_the_example_for_a_missing_option_can_be_read(option: Option) -> None:
     assert option.key in read_options("compressor", "top8", example[1], [option])
 
 
-def test_an_option_of_ones_own_gets_no_example_that_it_may_forbid() -> None:
+def test_custom_option_gets_no_example_value() -> None:
     with pytest.raises(ConfigError) as error:
         read_options("compressor", "mine", "", [Option("kind", {"a": 1}.__getitem__, "a")])
     assert str(error.value) == "compressor mine requires the option kind, which must be a"

@@ -1,4 +1,4 @@
-"""A config and the environment variable: one counts, and a line says which if they differ."""
+"""An explicit config overrides the environment variable, and a conflict is logged."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def period_of(config: Any) -> int:
     return Decentralized(torch.optim.SGD([parameter], lr=0.1), config=config).rounds.config.period
 
 
-def test_the_config_counts_and_one_line_says_so(
+def test_config_overrides_environment_and_logs_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "run.yaml"
@@ -37,7 +37,7 @@ def test_the_config_counts_and_one_line_says_so(
 
 
 @pytest.mark.parametrize("config", [None, {"period": 2}, '{"period": 2}', DecentConfig(period=2)])
-def test_no_line_where_they_agree(
+def test_no_log_when_sources_agree(
     config: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv(VARIABLE, '{"period": 2}')
@@ -56,16 +56,14 @@ def test_a_variable_that_cannot_be_read_stops_no_run(
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_the_first_rank_speaks_for_all(
-    rank: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_only_rank_0_logs(rank: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setenv(VARIABLE, '{"period": 2}')
     monkeypatch.setenv("RANK", f"{rank}")
     assert period_of({"period": 3}) == 3
     assert len(caplog.messages) == (rank == 0)
 
 
-def test_the_launcher_says_it_too(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_launcher_logs_override(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setenv(VARIABLE, '{"period": 2}')
     monkeypatch.setattr(sys, "argv", ["run", "--config", '{"period": 3}', "gone.py"])
     with pytest.raises(SystemExit):

@@ -125,7 +125,7 @@ def test_the_examples_of_the_reference_run(ranks: RankPool, tmp_path: Path) -> N
         ranks.run(run, 2, (text.replace("10_000", "3"), str(tmp_path)))
 
 
-def test_what_does_not_run_here_is_still_on_a_page() -> None:
+def test_exclusions_match_existing_blocks() -> None:
     for part in [*ELSEWHERE, *HERE_IT_IS]:
         assert any(part in block.text for block in PROGRAMS), part
 
@@ -134,7 +134,7 @@ def test_what_does_not_run_here_is_still_on_a_page() -> None:
 
 
 @pytest.mark.parametrize("block", [b for b in BLOCKS if b.language in ("yaml", "json")], ids=lambda block: block.place)
-def test_a_configuration_is_taken(block: Block) -> None:
+def test_config_block_is_valid(block: Block) -> None:
     found = yaml.safe_load(block.text)
     if blocks := found.pop("decent_opt_blocks", None):
         from decent_opt.integrations.ddp_blocks import BlockSparseState
@@ -143,7 +143,7 @@ def test_a_configuration_is_taken(block: Block) -> None:
     DecentConfig.load(found)
 
 
-def test_the_page_of_options_has_them_all() -> None:
+def test_every_option_is_documented() -> None:
     page = (ROOT / "docs" / "configuration.md").read_text("utf-8")
     assert all(f"`{name}`" in page for name in DecentConfig.model_fields)
 

@@ -13,9 +13,9 @@ from tests.integrations.hugging_face.environment import section
 
 TESTS_FOLDER = Path(__file__).resolve().parents[1]
 
-FSDP_REFUSALS = "integrations/fsdp/test_gossip.py::test_what_cannot_work_is_refused"
+FSDP_REFUSALS = "integrations/fsdp/test_gossip.py::test_unsupported_setup_raises_on_every_rank"
 FSDP_QUANTIZED = "integrations/fsdp/test_allreduce.py::test_gradients_are_identical_across_replicas"
-DEEPSPEED_REFUSALS = "integrations/deepspeed/test_docs.py::test_every_row_of_the_table_is_refused"
+DEEPSPEED_REFUSALS = "integrations/deepspeed/test_docs.py::test_documented_unsupported_settings_raise_with_advice"
 DEEPSPEED_QUANTIZED = "integrations/deepspeed/test_allreduce.py::test_replicas_apply_the_same_clipped_mean_gradient"
 
 # The start of each row -> its tests with the quantized all-reduce and with local steps. Every "yes" needs one.
@@ -26,24 +26,24 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
     ),
     "DDP with [several GPUs": (
         "integrations/ddp/test_quantized.py::test_hosts_are_detected",
-        "integrations/ddp/test_hosts.py::test_two_by_two_equals_the_twin_of_two_hosts",
+        "integrations/ddp/test_hosts.py::test_two_hosts_match_reference",
     ),
-    "DDP with [`shard_state`": (None, "integrations/ddp/test_shard_state.py::test_it_changes_no_value"),
+    "DDP with [`shard_state`": (None, "integrations/ddp/test_shard_state.py::test_matches_unsharded_state"),
     "DDP with `ZeroRedundancyOptimizer`": (
         "integrations/launcher/test_run.py::test_a_ddp_script_gets_the_quantized_hook",
         None,
     ),
     "[Trainer]": (
-        "integrations/hugging_face/test_trainer_allreduce.py::test_it_equals_a_plain_trainer_with_the_hook",
+        "integrations/hugging_face/test_trainer_allreduce.py::test_matches_plain_trainer_with_hook",
         "integrations/hugging_face/test_trainer.py::test_the_trainer_equals_the_loopback_run",
     ),
     "[Accelerate]": (
-        "integrations/hugging_face/test_accelerate_allreduce.py::test_it_equals_plain_accelerate_with_the_hook",
+        "integrations/hugging_face/test_accelerate_allreduce.py::test_matches_plain_accelerate_with_hook_and_shares_its_checkpoints",
         "integrations/hugging_face/test_accelerate.py::test_the_loop_equals_the_loopback_run",
     ),
     "[Horovod]": (
         "horovod/test_quantized.py::test_all_ranks_get_the_same_estimate_of_the_mean",
-        "horovod/test_gossip.py::test_pd_equals_the_twin",
+        "horovod/test_gossip.py::test_pd_matches_reference",
     ),
     "[FSDP2]": (
         FSDP_QUANTIZED,
@@ -59,19 +59,19 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
     ),
     "FSDP2 with expert": (
         "integrations/fsdp/test_allreduce.py::test_a_module_that_is_sharded_over_all_ranks",
-        "integrations/fsdp/test_experts.py::test_what_is_sharded_over_all_ranks",
+        "integrations/fsdp/test_experts.py::test_globally_sharded_parameters_are_left_to_fsdp2",
     ),
     "FSDP2 with CPU offloading": (FSDP_QUANTIZED, FSDP_REFUSALS),
-    "FSDP2 with one replica": (None, "integrations/fsdp/test_layouts.py::test_what_has_no_replicas_is_told_which_mesh"),
+    "FSDP2 with one replica": (None, "integrations/fsdp/test_layouts.py::test_missing_replicas_error_suggests_mesh"),
     "FSDP1": (None, FSDP_REFUSALS),
-    "[DeepSpeed]": (DEEPSPEED_QUANTIZED, "integrations/deepspeed/test_gossip.py::test_four_ranks_equal_the_twin"),
+    "[DeepSpeed]": (DEEPSPEED_QUANTIZED, "integrations/deepspeed/test_gossip.py::test_four_ranks_match_reference"),
     "ZeRO with CPU offloading": (
         DEEPSPEED_QUANTIZED,
         "integrations/deepspeed/test_gossip.py::test_offloading_to_host_memory_changes_nothing",
     ),
     "DeepSpeed pipelines": (None, DEEPSPEED_REFUSALS),
     "Pipeline stages": (None, "integrations/test_pipeline.py::test_stages_train_as_whole_replicas_do"),
-    "QLoRA": (None, "integrations/hugging_face/test_qlora.py::test_adapters_train"),
+    "QLoRA": (None, "integrations/hugging_face/test_qlora.py::test_adapters_train_and_quantized_weights_are_unchanged"),
 }
 
 

@@ -1,4 +1,4 @@
-"""A training script that is started by torchrun; in its first life rank 1 is killed in the middle."""
+"""A torchrun script whose rank 1 is killed halfway through the first attempt."""
 
 from __future__ import annotations
 

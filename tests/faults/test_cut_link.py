@@ -1,4 +1,4 @@
-"""A link is cut in an emulated cluster: all notice it within the timeout, and who still reach each other go on."""
+"""All ranks detect a cut link within the timeout, and those that are still connected continue."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def cut(folder: Path, host: int) -> list[dict[str, Any]]:
 
 
 @pytest.mark.long
-def test_all_notice_it_and_those_who_reach_each_other_go_on(tmp_path: Path) -> None:
+def test_connected_ranks_detect_cut_and_continue(tmp_path: Path) -> None:
     if (reason := why_not()) is not None:
         pytest.skip(reason)
     alone, *rest = cut(tmp_path, 0)  # rank 0 hosts torch's store

@@ -38,7 +38,7 @@ def torchrun(folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_killed_worker_is_started_again_and_all_go_on(ranks: RankPool, tmp_path: Path) -> None:
+def test_resume_after_killed_worker_restarts(ranks: RankPool, tmp_path: Path) -> None:
     torchrun(tmp_path)
     for rank, straight in enumerate(ranks.run(train, 2, (str(tmp_path / "straight"), False))):
         restarted = torch.load(tmp_path / f"{rank}.pt")

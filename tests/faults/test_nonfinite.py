@@ -1,4 +1,4 @@
-"""Values that are not finite never leave their worker, and its neighbours restore it."""
+"""Non-finite values never leave their worker, which is restored from its neighbors."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ def mixed(rank: int, overlap: bool, dtype: torch.dtype | None, bad: float, sick:
 @pytest.mark.parametrize("dtype", [None, torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("sick", [[1], [1, 2]])
-def test_a_round_without_the_sick(overlap: bool, dtype: torch.dtype | None, bad: float, sick: list[int]) -> None:
+def test_round_excludes_nonfinite_workers(
+    overlap: bool, dtype: torch.dtype | None, bad: float, sick: list[int]
+) -> None:
     results = run_ranks(mixed, N, "loopback", (overlap, dtype, bad, sick))
     w = make_topology("ring", N).matrix(0)
     for rank, result in enumerate(results):
@@ -69,7 +71,7 @@ def everywhere(rank: int) -> Tensor:
     return tensor
 
 
-def test_where_nobody_is_finite_nothing_is_made_up() -> None:
+def test_no_restore_when_all_workers_are_nonfinite() -> None:
     assert all(bool(tensor.isnan().all()) for tensor in run_ranks(everywhere, N, "loopback"))
 
 
@@ -95,7 +97,7 @@ def exactly(rank: int) -> list[Tensor]:
     return tensors
 
 
-def test_an_exact_average_is_over_those_that_are_finite() -> None:
+def test_exact_average_excludes_nonfinite_workers() -> None:
     for result in run_ranks(exactly, N, "loopback"):
         for i, got in enumerate(result):
             workers = [j for j in range(N) if i == 2 or j != SICK]
@@ -159,7 +161,7 @@ def train(rank: int, options: dict[str, Any], bad: float, at: int) -> dict[str, 
 
 # 4 is between two rounds, 5 the step of a round.
 @pytest.mark.parametrize(("variant", "at", "bad"), each_once(list(VARIANTS), [4, 5], [math.nan, math.inf]))
-def test_a_gradient_that_is_not_finite_stays_on_its_worker(variant: str, at: int, bad: float) -> None:
+def test_nonfinite_gradient_stays_on_its_worker(variant: str, at: int, bad: float) -> None:
     results = run_ranks(train, N, "loopback", (VARIANTS[variant], bad, at))
     assert len({result["rounds"] for result in results}) == 1
     for rank, result in enumerate(results):
@@ -181,7 +183,7 @@ def stopped(rank: int, options: dict[str, Any]) -> tuple[list[str], int, str]:
 
 
 @pytest.mark.parametrize("variant", ["pd", "exact averages", "cpd", "overlap"])
-def test_raise_stops_all_who_hear_of_it_and_names_rank_round_and_parameter(variant: str) -> None:
+def test_raise_policy_names_rank_round_and_parameter(variant: str) -> None:
     results = run_ranks(stopped, N, "loopback", (VARIANTS[variant],), timeout=30)
     for rank, (names, round, text) in enumerate(results):
         assert round == 1 and text.startswith(f"rank {rank}, round 1: parameters are not finite: ")
@@ -190,14 +192,14 @@ def test_raise_stops_all_who_hear_of_it_and_names_rank_round_and_parameter(varia
             assert f"rank {SICK} has {len(names)} tensors that are not finite (the first is {names[0]})" in text
 
 
-def test_it_is_warned_about_in_words(caplog: pytest.LogCaptureFixture) -> None:
+def test_nonfinite_warning(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         run_ranks(train, N, "loopback", ({}, math.nan, 4))
     texts = [r.getMessage() for r in caplog.records if "not finite" in r.getMessage()]
     assert len(texts) == 1 and texts[0].startswith("rank 1, round 1: ") and "their moments are reset" in texts[0]
 
 
-def test_it_holds_between_processes(ranks: RankPool) -> None:
+def test_guard_works_across_processes(ranks: RankPool) -> None:
     for variant in ("pd", "cpd"):
         virtual = run_ranks(train, N, "loopback", (VARIANTS[variant], math.nan, 4))
         assert ranks.run(train, N, (VARIANTS[variant], math.nan, 4)) == virtual
@@ -213,7 +215,7 @@ def hopeless(rank: int, options: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"overlap_steps": 1}, {"global_every": 1}])
-def test_where_nothing_finite_is_left_all_stop(options: dict[str, Any]) -> None:
+def test_all_ranks_stop_when_none_is_finite(options: dict[str, Any]) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(hopeless, 3, "loopback", (options,), timeout=30)
     assert len(error.value.reports) == 3

@@ -1,4 +1,4 @@
-"""Workers die by SIGKILL, and the others go on: rank 0 too, which hosts torch's store, and two one after the other."""
+"""Training continues after workers are killed, including rank 0, which hosts torch's store."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ OVERLAP: dict[str, Any] = {"overlap_steps": 1, "outer_momentum": 0.3}
     ],
     ids=["rank 0", "cpd", "overlap", "warm-up", "stopped"],
 )
-def test_the_others_go_on(deaths: dict[int, int], options: dict[str, Any], worse: float, tmp_path: Path) -> None:
+def test_survivors_continue(deaths: dict[int, int], options: dict[str, Any], worse: float, tmp_path: Path) -> None:
     """Resetting the copies and the outer momentum costs some steps. The untrained model's loss is 3.4."""
     left = survive(tmp_path / "one dies", 4, deaths, options)
     workers = [rank for rank in range(4) if rank not in deaths]
@@ -70,7 +70,7 @@ def test_the_others_go_on(deaths: dict[int, int], options: dict[str, Any], worse
 
 
 @pytest.mark.long
-def test_two_die_one_after_the_other(tmp_path: Path) -> None:
+def test_two_consecutive_failures(tmp_path: Path) -> None:
     options = {"topology": "one-peer-exponential"}
     left = survive(tmp_path / "two die", 5, {0: 11, 3: 31}, options)
     assert left[0]["loss"] < 1.02 * undisturbed(tmp_path / "fewer", [1, 2, 4], options)
@@ -108,7 +108,7 @@ def interrupted(rank: int, folder: str) -> None:
 
 
 @pytest.mark.long
-def test_losses_wherever_the_others_are(tmp_path: Path) -> None:
+def test_peer_loss_in_different_phases(tmp_path: Path) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(interrupted, 5, args=(str(tmp_path),), timeout=60, patience=60)
     assert sorted(error.value.reports) == [1, 3, 4], error.value
@@ -119,7 +119,7 @@ def test_losses_wherever_the_others_are(tmp_path: Path) -> None:
     assert checkpoint.saved_ranks(tmp_path / "saved") == 2  # as if there had never been more
 
 
-def test_a_minority_does_not_go_on(tmp_path: Path) -> None:
+def test_minority_stops(tmp_path: Path) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(train, 2, args=(str(tmp_path), {0: 11}, {"on_peer_loss": "continue"}), timeout=60)
     assert (
@@ -136,7 +136,7 @@ def refused(rank: int, options: dict[str, Any]) -> str:
     return ""
 
 
-def test_where_it_cannot_work_it_is_refused(ranks: RankPool) -> None:
+def test_unsupported_setup_raises(ranks: RankPool) -> None:
     assert all("requires workers that are processes" in text for text in run_ranks(refused, 2, "loopback", ({},)))
     weights = [[0.5, 0.5], [0.5, 0.5]]
     assert all("requires a named topology" in text for text in ranks.run(refused, 2, ({"topology": weights},)))

@@ -1,4 +1,4 @@
-"""200 random plans of what goes wrong in training: no hang, nothing that is not finite spreads, rounds in step."""
+"""Under 200 random fault plans, nothing hangs, non-finite values do not spread, and rounds stay in sync."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def check(plan: Plan) -> None:
 
 
 @pytest.mark.parametrize("batch", quick([0], range(BATCHES_OF_PLANS)))
-def test_plans(batch: int) -> None:
+def test_random_fault_plans(batch: int) -> None:
     for seed in range(batch, PLANS, BATCHES_OF_PLANS):
         check(plan_of(seed))
 

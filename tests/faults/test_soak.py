@@ -11,7 +11,7 @@ from decent_opt.testing import RankPool
 
 
 @pytest.mark.long
-def test_a_run_with_faults_does_not_grow(ranks: RankPool, tmp_path: Path) -> None:
+def test_run_with_faults_does_not_leak(ranks: RankPool, tmp_path: Path) -> None:
     for early, late, faults, finite in ranks.run(soak, 4, (400, str(tmp_path)), timeout=100):
         assert faults > 20 and finite
         assert late.resident < 1.05 * early.resident

@@ -1,4 +1,4 @@
-"""A worker that leaves out a step, and the way to say so; who sees a later loss hears of the first one."""
+"""An explicitly skipped step is counted. A missed step raises an error that names the rank."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_step_that_is_skipped_counts(options: dict[str, Any]) -> None:
     assert run_ranks(with_a_bad_batch, 2, "loopback", (True, options)) == [(9, "", None)] * 2
 
 
-def test_one_that_is_left_out_is_named_with_both_counters(ranks: RankPool) -> None:
+def test_missed_step_error_names_both_counters(ranks: RankPool) -> None:
     results = ranks.run(with_a_bad_batch, 2, (False, {"timeout": 4}))
     said = [error for _, error, _ in results]
     assert "rank 1 has finished 8 steps and 2 rounds, this one 9 and 2" in said[0]
@@ -65,7 +65,7 @@ def ring_of_four(rank: int, file: str) -> tuple[int | None, str]:
     return None, "nothing was lost"
 
 
-def test_who_is_no_neighbour_hears_whom_it_was_about(ranks: RankPool, tmp_path: Path) -> None:
+def test_non_neighbors_learn_failing_rank(ranks: RankPool, tmp_path: Path) -> None:
     results = ranks.run(ring_of_four, 4, (str(tmp_path / "store"),))
     assert [results[rank][0] for rank in (0, 1, 3)] == [2, 2, 2]
     assert "had lost rank 2 in round 2" in results[0][1]

@@ -84,13 +84,13 @@ def test_everybody_finishes_at_the_same_step(variant: str) -> None:
 
 
 @pytest.mark.parametrize("base", ["local", partial(torch.optim.AdamW, lr=0.01)])
-def test_with_adam(base: Any) -> None:
+def test_uneven_data_with_adam(base: Any) -> None:
     results = run_ranks(joined, 4, "loopback", ({"warmup_steps": 4}, base), timeout=30)
     assert len({(step, round) for _, step, round in results}) == 1
     assert all(bool(p.isfinite().all()) for parameters, _, _ in results for p in parameters)
 
 
-def test_between_processes_as_between_threads(ranks: RankPool) -> None:
+def test_processes_match_threads(ranks: RankPool) -> None:
     virtual = run_ranks(joined, 4, "loopback", ({}, PLAIN), timeout=30)
     for (ours, *counts), (theirs, *others) in zip(ranks.run(joined, 4, ({}, PLAIN)), virtual, strict=True):
         assert counts == others and all(torch.allclose(p, q, atol=1e-7) for p, q in zip(ours, theirs, strict=True))
@@ -155,5 +155,5 @@ def alone(rank: int) -> int:
     return optimizer.decent_step
 
 
-def test_one_worker_has_nobody_to_wait_for() -> None:
+def test_single_worker_does_not_wait() -> None:
     assert run_ranks(alone, 1, "loopback") == [4]

@@ -1,6 +1,6 @@
-"""However the world was started: messages from an accelerator, played by the CPU, reach the others through host memory.
+"""Messages from an emulated accelerator are staged in host memory with any backend.
 
-`far` stands for NCCL: a backend that carries nothing but the accelerator's memory.
+`far` stands in for NCCL: it only supports accelerator tensors.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def in_world(rank: int, size: int, way: str, store: str, options: dict[str, Any]
 
 @pytest.mark.long
 @pytest.mark.parametrize("way", quick(["far", "a mesh"], WAYS))
-def test_every_way_gives_the_values_of_the_cpu(ranks: RankPool, own_ranks: RankPool, tmp_path: Path, way: str) -> None:
+def test_every_backend_matches_cpu(ranks: RankPool, own_ranks: RankPool, tmp_path: Path, way: str) -> None:
     options = {"warmup_steps": 2, "bucket_mb": 1}
     expected = ranks.run(train, 3, ("cpu", options))
     found = own_ranks.run(in_world, 3, (3, way, str(tmp_path / "store"), options))
@@ -100,7 +100,7 @@ def lose(rank: int, folder: str, on_peer_loss: str, at: int) -> None:
         ("continue", STEPS, f"{STEPS} rounds, finite: True, 1 group"),
     ],
 )
-def test_a_killed_worker_is_named_or_left_behind(tmp_path: Path, on_peer_loss: str, at: int, said: str) -> None:
+def test_killed_worker_is_reported_or_dropped(tmp_path: Path, on_peer_loss: str, at: int, said: str) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(lose, 3, args=(str(tmp_path), on_peer_loss, at), timeout=40, patience=25)
     assert list(error.value.reports) == [1], error.value

@@ -71,14 +71,14 @@ def alike(found: list[Tensor], expected: list[Tensor]) -> bool:
 
 
 @pytest.mark.parametrize("kind", OPTIONS)
-def test_virtual_ranks_give_what_the_cpu_gives(kind: str) -> None:
+def test_virtual_ranks_match_cpu(kind: str) -> None:
     on_cpu, on_cuda = (run_ranks(train, 3, "loopback", (device, kind)) for device in ("cpu", "cuda"))
     assert alike(on_cuda, on_cpu)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("spec", names())
-def test_compressors_say_on_the_gpu_what_they_say_on_the_cpu(spec: str, dtype: torch.dtype) -> None:
+def test_compressors_match_cpu(spec: str, dtype: torch.dtype) -> None:
     x = torch.randn(300, 700, generator=torch.Generator().manual_seed(0)).to(dtype)
     compressor, key = make_compressor(spec), Key(3)
     said = [compressor.decompress(compressor.compress(y, key), y.shape, dtype, key).cpu() for y in (x, x.cuda())]
@@ -108,13 +108,13 @@ def on_one_gpu(pool: RankPool, function: Any, *args: Any) -> list[Any]:
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_every_way_to_start_the_world(ranks: RankPool, own_ranks: RankPool, tmp_path: Path, way: str) -> None:
+def test_every_backend_configuration(ranks: RankPool, own_ranks: RankPool, tmp_path: Path, way: str) -> None:
     found = on_one_gpu(own_ranks, in_world, way, str(tmp_path / "store"), "unasked", False)
     assert alike(found, ranks.run(train, 2, ("cpu", "unasked")))
 
 
 @pytest.mark.parametrize("kind", ["unasked", "overlap"])
-def test_the_host_does_not_wait_in_hidden_rounds(own_ranks: RankPool, tmp_path: Path, kind: str) -> None:
+def test_no_host_sync_in_overlapped_rounds(own_ranks: RankPool, tmp_path: Path, kind: str) -> None:
     on_one_gpu(own_ranks, in_world, "gloo", str(tmp_path / "store"), kind, True)
 
 

@@ -78,7 +78,7 @@ def without_kernels() -> Any:
     return mock.patch.object(gpu, "usable", return_value=False)
 
 
-def test_without_a_gpu_it_says_so() -> None:
+def test_missing_gpu_is_reported() -> None:
     result = CliRunner().invoke(app, ["doctor", "--gpu"])
     assert result.exit_code == 1
     assert result.output == f"decent-opt: doctor --gpu needs a GPU, but torch {torch.__version__} finds none.\n"
@@ -178,7 +178,7 @@ def report_of_a_rank(rank: int) -> tuple[bool, str]:
         return doctor_gpu.report(torch.device("cpu")), output.getvalue()
 
 
-def test_ranks_train_under_ddp_and_all_learn_of_one_rank_s_failure(ranks: RankPool) -> None:
+def test_ranks_train_under_ddp_and_all_learn_of_one_ranks_failure(ranks: RankPool) -> None:
     (passed, output), *others = ranks.run(report_of_a_rank, 4)
     results = results_in(output)
     assert not passed and others == [(False, "")] * 3

@@ -1,4 +1,4 @@
-"""Rounds with parameters on an accelerator, played by the CPU: the same values, and a host that does not wait."""
+"""Rounds on the fake CUDA device match the CPU and avoid host synchronization."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ CASES: dict[str, dict[str, Any]] = {
     ),
     indirect=["path"],
 )
-def test_the_same_values_as_on_the_cpu(path: str, case: str) -> None:
+def test_matches_cpu(path: str, case: str) -> None:
     options = {**CASES[case], "message_path": path}
     expected = [x for x, _ in run_ranks(train, 3, "loopback", ("cpu", options))]
     with mock.patch.object(LoopbackTransport, "post", post_as_nccl) if path == "device" else nullcontext():
@@ -114,7 +114,7 @@ QUICK = ("neighbours, buffers", "unasked, buffers", "overlap", "exact", "warm-up
     ),
     indirect=["path"],
 )
-def test_the_host_hardly_waits(path: str, case: str) -> None:
+def test_host_syncs_are_rare(path: str, case: str) -> None:
     """In a round, and never between two."""
     options, stops, kernels = WAITS[case]
     # 2244 parameters, in one bucket or in four of at most 640.
@@ -134,14 +134,14 @@ def test_the_host_hardly_waits(path: str, case: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("path", quick(["host"], ["host", "device"]), indirect=True)
-def test_who_is_not_finite_is_restored(path: str) -> None:
+def test_nonfinite_worker_is_restored(path: str) -> None:
     """By its neighbours, a round later than on the CPU; nobody else is touched."""
     for options in ({}, {"period": 2}, {"period": 2, "overlap_steps": 1}):
         for x, _ in run_ranks(train, 3, "loopback", ("cuda", options, 3)):
             assert x.isfinite().all()
 
 
-def test_who_saves_before_it_is_restored_is_restored_too(path: str) -> None:
+def test_nonfinite_worker_is_restored_after_save(path: str) -> None:
     options = {"period": 4, "overlap_steps": 1}  # no other round before the end
     for x, _ in run_ranks(train, 3, "loopback", ("cuda", options, 3, 3)):
         assert x.isfinite().all()
@@ -166,7 +166,7 @@ def in_both_memories(rank: int, device: str, options: dict[str, Any]) -> Tensor:
     "options", [{}, {"period": 2}, {"period": 2, "overlap_steps": 1}], ids=["unasked", "dense", "overlap"]
 )
 @pytest.mark.long
-def test_parameters_in_both_memories(options: dict[str, Any]) -> None:
+def test_mixed_cpu_and_device_parameters(options: dict[str, Any]) -> None:
     expected = run_ranks(in_both_memories, 3, "loopback", ("cpu", options))
     with fake_cuda(), mock.patch.object(Turns, "PATIENCE", 0.0), ExitStack() as patches:
         patches.enter_context(mock.patch.object(LoopbackTransport, "through_host", True, create=True))
@@ -199,13 +199,13 @@ def test_interleaved_modes_leave_no_global_flag_set() -> None:
     assert is_in_torch_dispatch_mode() == before
 
 
-def test_nothing_is_finite() -> None:
+def test_all_workers_nonfinite() -> None:
     with fake_cuda():
         flags = not_finite([to_cuda(torch.zeros(0, 3)), to_cuda(torch.tensor([1.0, math.nan]))])
         assert flags.inner.tolist() == [False, True]
 
 
-def test_the_other_thread_works_on_the_gpu_of_the_one_that_asks() -> None:
+def test_background_thread_uses_callers_device() -> None:
     with (
         mock.patch.object(torch.cuda, "is_initialized", return_value=True),
         mock.patch.object(torch.cuda, "current_device", return_value=3),

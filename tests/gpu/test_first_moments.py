@@ -1,4 +1,4 @@
-"""The pull of Adam's first moments, and clipping by the mean's norm, on the fake device."""
+"""Adam's momentum correction, and clipping by the mean gradient's norm, on the fake device."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.gpu.fake_training import path as path
 @pytest.mark.long
 @pytest.mark.parametrize("lr_there", [False, True])
 @pytest.mark.parametrize("path", ["host"], indirect=True)
-def test_both_are_as_on_the_cpu_and_the_host_does_not_wait(
+def test_correction_and_clipping_match_cpu_without_host_sync(
     path: str, lr_there: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(clip_grad, "FIRST_STEPS", FIRST_STEPS)

@@ -1,4 +1,4 @@
-"""Gradient hooks with gradients on an accelerator, played by the CPU, and a collective that answers as NCCL does."""
+"""Gradient hooks on the fake CUDA device, with collectives that behave like NCCL's."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ def gradients(
 
 
 @pytest.mark.parametrize("kind", quick(["blocks"], HOOKS))
-def test_the_gradients_of_the_cpu_and_no_memory_that_is_given_away(ranks: RankPool, kind: str) -> None:
+def test_gradients_match_cpu_and_memory_is_not_freed_early(ranks: RankPool, kind: str) -> None:
     ((expected, _, _),) = ranks.run(gradients, 1, (kind, "cpu", 4))
     ((found, unsaid, log),) = ranks.run(gradients, 1, (kind, "cuda", 4))
     assert all(torch.allclose(x, same, atol=1e-6) for x, same in zip(found, expected, strict=True))

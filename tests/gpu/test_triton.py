@@ -112,7 +112,7 @@ def test_a_round_is_the_same_as_in_torch(compressor: Any, shapes: list[tuple[int
 
 
 @pytest.mark.parametrize("compressor", [Sign(512), Int4(50)], ids=lambda compressor: compressor.name)
-def test_compressors_use_them_wherever_they_are_called(compressor: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compressors_use_kernels(compressor: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     part = Part(compressor, SHAPES[3:])
     ours, reference = (torch.empty_like(payload(part.message)) for _ in range(2))
     compressor.encode_in_torch(part.x, part.layout, reference, KEY)
@@ -154,7 +154,7 @@ def test_signs_are_encoded_and_applied_across_segments_and_pieces(dtype: torch.d
     assert torch.equal(torch.cat(copies), part.copy)
 
 
-def test_x_is_mixed_on_the_way() -> None:
+def test_fused_parameter_mixing() -> None:
     part = Part(Int8(), SHAPES)
     part.send(0.5)
     assert torch.allclose(torch.cat(part.pieces[0]), part.x + 0.5 * part.pull, atol=1e-6)
@@ -162,7 +162,7 @@ def test_x_is_mixed_on_the_way() -> None:
 
 @pytest.mark.parametrize("compressor", [Sign(), Int8()], ids=lambda compressor: compressor.name)
 @pytest.mark.parametrize("sick", [math.nan, math.inf])
-def test_what_is_not_finite_stays_at_home(compressor: Any, sick: float) -> None:
+def test_nonfinite_values_are_not_sent(compressor: Any, sick: float) -> None:
     part = Part(compressor, TINY, sick)
     assert not part.send(0.0)[0].isfinite()
     assert torch.equal(torch.cat(part.pieces[1]), part.copy)
@@ -177,18 +177,18 @@ def test_the_self_test_of_the_sign_kernels_passes() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("method", ["mix_messages", "reduce"])
-def test_a_sign_kernel_that_does_nothing_is_found_out(method: str) -> None:
+def test_no_op_sign_kernel_is_detected(method: str) -> None:
     with mock.patch.object(TritonSignOps, method):
         assert not fused_ops._alike(DEVICE)
 
 
-def test_random_numbers_are_those_of_every_device() -> None:
+def test_random_numbers_are_device_independent() -> None:
     assert philox._alike(DEVICE)
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a real one")
 @pytest.mark.parametrize("compressor", quick(["int8"], ["sign", "int8"]))
-def test_training_on_the_device_uses_them(compressor: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_training_uses_kernels(compressor: str, caplog: pytest.LogCaptureFixture) -> None:
     # With this seed no element comes next to a level, where rounding would decide by which of two it is sent.
     options = {"period": 2, "algorithm": "cpd", "compressor": compressor, "bucket_mb": 1.0, "seed": 2}
     expected = run_ranks(train, 2, "loopback", ("cpu", options))
@@ -214,7 +214,7 @@ KERNELS = {
 
 
 @pytest.mark.parametrize("kind", KERNELS)
-def test_they_compile_for_gpus_that_are_not_here(kind: str) -> None:
+def test_kernels_cross_compile(kind: str) -> None:
     variants = compile_variants("compile_kernels", kind, "80", "90")
     for architecture in (80, 90):  # one variant of each kernel per code width
         assert [v["kernel"] for v in variants if v["architecture"] == architecture] == KERNELS[kind].split()

@@ -133,7 +133,7 @@ def test_drifts() -> None:
         (second_moment_sync, "average_squares_"),
     ],
 )
-def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
+def test_faulty_kernel_is_detected(module, kernel) -> None:
     torch.set_default_dtype(torch.bfloat16)  # kernels would take its memory for float32
     try:
         assert module._alike(DEVICE)
@@ -145,7 +145,7 @@ def test_a_kernel_that_fails_is_found_out(module, kernel) -> None:
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a real one")
 @pytest.mark.parametrize("path", ["host"], indirect=True)
-def test_training_uses_them_and_the_host_does_not_wait(path, monkeypatch, caplog) -> None:
+def test_training_uses_kernels_without_host_sync(path, monkeypatch, caplog) -> None:
     monkeypatch.setattr(clip_grad, "FIRST_STEPS", adam_training.FIRST_STEPS)
     monkeypatch.setattr(Sign, "kernels", lambda *_: None)  # `test_triton_training.py` has them
     monkeypatch.setattr(fused_ops, "_alike", lambda _: True)

@@ -216,7 +216,7 @@ QUICK = [
 
 @pytest.mark.parametrize(("name", "kernels"), quick(QUICK, itertools.product(CASES, ["triton", "torch"])))
 @pytest.mark.parametrize("path", ["host"], indirect=True)
-def test_it_behaves_as_on_the_cpu(path: str, name: str, kernels: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_training_matches_cpu(path: str, name: str, kernels: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rare_rows, "LOOK_AT", 2)
     monkeypatch.setattr(rare_rows, "LEAST_ROWS", SHAPE[0])
     case, needed = CASES[name]

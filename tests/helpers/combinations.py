@@ -1,4 +1,4 @@
-"""Which values of a parametrisation `make test` takes; the others are long proofs, for `make test-all`."""
+"""Select the parameter combinations that `make test` runs, and mark the others as long."""
 
 from __future__ import annotations
 

@@ -133,7 +133,7 @@ def overflow(rank: int) -> tuple[bool, bool]:
     return all(bool(p.grad.isnan().all()) for p in model.parameters()), kept  # type: ignore[union-attr]
 
 
-def test_what_is_not_finite_spoils_no_residual(worlds: Worlds) -> None:
+def test_nonfinite_values_keep_residuals_clean(worlds: Worlds) -> None:
     assert worlds[2].run(overflow) == [(True, True)] * 2
 
 
@@ -153,7 +153,7 @@ def resumed(rank: int) -> tuple[bool, str]:
     return torch.equal(flat(model), flat(again)), str(caught.value)
 
 
-def test_saved_and_resumed(worlds: Worlds) -> None:
+def test_resume(worlds: Worlds) -> None:
     assert worlds[2].run(resumed) == [(True, f"rank must be {rank} in the saved state, got 5.") for rank in range(2)]
 
 
@@ -166,7 +166,7 @@ def alone(rank: int) -> tuple[bool, int]:
     return torch.equal(flat(plain), flat(compressed)), state.bytes_sent
 
 
-def test_a_world_of_one_sends_nothing(worlds: Worlds) -> None:
+def test_single_worker_sends_nothing(worlds: Worlds) -> None:
     assert worlds[1].run(alone) == [(True, 0)]
 
 
@@ -190,7 +190,7 @@ def refusals(rank: int) -> list[str]:
     return [*messages, str(caught.value)]
 
 
-def test_refusals_on_every_rank(worlds: Worlds) -> None:
+def test_errors_reach_all_ranks(worlds: Worlds) -> None:
     fields = ["op", "op", "groups", "sparse_as_dense", "gradient_predivide_factor"]
     begins = [
         *(f"{field} must be " for field in fields),

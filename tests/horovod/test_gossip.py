@@ -1,4 +1,4 @@
-"""PD-SGDM and CPD-SGDM over real Horovod processes: against the matrix twin, and what the transport promises."""
+"""PD-SGDM and CPD-SGDM on Horovod processes: comparison with the reference, and the transport's guarantees."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ pytestmark = pytest.mark.long  # test_smoke.py runs one case of each method.
         (4, "sgdm", "star", gossip_runs.OPTIONS["overlap and more"]),
     ],
 )
-def test_pd_equals_the_twin(worlds: Worlds, n: int, rule: str, topology: str, options: dict[str, Any]) -> None:
+def test_pd_matches_reference(worlds: Worlds, n: int, rule: str, topology: str, options: dict[str, Any]) -> None:
     check_pd_matches_reference(worlds, n, rule, topology, options)
 
 
@@ -44,7 +44,7 @@ def test_pd_equals_the_twin(worlds: Worlds, n: int, rule: str, topology: str, op
     ("spec", "options"),
     list(zip(("sign", "random-blocks:block=64", "sign"), compressed_runs.OPTIONS[:3], strict=True)),
 )
-def test_cpd_equals_the_twin(worlds: Worlds, n: int, spec: str, options: dict[str, Any]) -> None:
+def test_cpd_matches_reference(worlds: Worlds, n: int, spec: str, options: dict[str, Any]) -> None:
     check_cpd_matches_reference(worlds, n, spec, options)
 
 
@@ -86,7 +86,7 @@ def counted_round(rank: int, spec: str) -> tuple[list[list[int]], list[list[int]
 
 
 @pytest.mark.parametrize("spec", ["pd", "sign"])
-def test_only_neighbours_receive_bytes(worlds: Worlds, spec: str) -> None:
+def test_only_neighbors_receive_bytes(worlds: Worlds, spec: str) -> None:
     for rank, (given, taken, records, model) in enumerate(worlds[4].run(counted_round, spec)):
         neighbours = {(rank - 1) % 4, (rank + 1) % 4}
         for splits in (given, taken):
@@ -140,7 +140,7 @@ def special_parameters(rank: int, over_horovod: bool) -> tuple[torch.Tensor, boo
     return flat(model), torch.equal(model[0].middle.weight, net().half().middle.weight)
 
 
-def test_special_parameters_go_as_without_horovod(worlds: Worlds) -> None:
+def test_special_parameters_match_run_without_horovod(worlds: Worlds) -> None:
     found = worlds[2].run(special_parameters, True)
     for (parameters, kept), (expected, _) in zip(
         found, run_ranks(special_parameters, 2, "loopback", (False,)), strict=True
@@ -249,7 +249,7 @@ def stalled(rank: int) -> str:
     return message
 
 
-def test_a_stalled_peer_is_an_error_in_time(worlds: Worlds) -> None:
+def test_stalled_peer_times_out(worlds: Worlds) -> None:
     message = worlds[2].run(stalled)[0]
     assert message == "rank 0: an exchange in round 5 failed: not all ranks took part within 0.3 s"
 
@@ -298,7 +298,7 @@ def refusals(rank: int) -> list[str]:
     return messages
 
 
-def test_refusals_on_every_rank(worlds: Worlds) -> None:
+def test_errors_reach_all_ranks(worlds: Worlds) -> None:
     for messages in worlds[2].run(refusals):
         for message, begins in zip(
             messages,
@@ -321,9 +321,9 @@ def alone(rank: int) -> bool:
     return torch.equal(flat(model), flat(plain))
 
 
-def test_a_world_of_one_is_the_base_optimizer(worlds: Worlds) -> None:
+def test_single_worker_is_base_optimizer(worlds: Worlds) -> None:
     assert worlds[1].run(alone) == [True]
 
 
-def test_the_module_names_what_it_offers() -> None:
+def test_public_exports() -> None:
     assert all(hasattr(horovod, name) for name in horovod.__all__)

@@ -1,4 +1,4 @@
-"""The recipe: every method learns, its bytes are what it says, and horovodrun starts a copy."""
+"""The Horovod recipe learns with every method, reports its traffic correctly, and runs under horovodrun."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_every_method_learns(results: dict[str, list[Run]], folder: Path) -> Non
         assert [step for step, _, _ in first.curve] == [0, 40, 80]
 
 
-def test_what_the_methods_send(results: dict[str, list[Run]]) -> None:
+def test_bytes_per_method(results: dict[str, list[Run]]) -> None:
     sent = {method: found[0].bytes_sent for method, found in results.items()}
     assert 4 / 32 < sent["quantized"] / sent["none"] < 5 / 32  # scales, and vectors that are not quantized
     assert 0.12 < sent["blocks"] / sent["none"] < 0.14  # share 1/8, and small tensors that are rounded up
@@ -78,7 +78,7 @@ def test_four_bits_end_within_one_percent_of_the_allreduce(worlds: dict[int, Hor
     assert quantized.loss < 1.01 * exact.loss
 
 
-def test_a_copy_under_horovodrun_learns_and_saves_the_average(tmp_path: Path) -> None:
+def test_copied_recipe_runs_under_horovodrun_learns_and_saves_average(tmp_path: Path) -> None:
     flags = ["--steps=83", "--lr=0.01", "--batch=4", "--context=16", "--period=8", "--data", write_text(tmp_path)]
     assert "PD, ring, p=8" in launch(tmp_path, "horovod_lm", "horovodrun", flags, workers=2)
     numbers = saved(tmp_path / "runs" / "lm")

@@ -77,7 +77,7 @@ def whole_and_plain(rank: int, spec: str | None, error_feedback: bool, horovods:
     ("spec", "error_feedback"), [("random-blocks:share=1", True), ("randk:share=1,unbiased=yes", False)]
 )
 @pytest.mark.parametrize("horovods", [{}, {"gradient_predivide_factor": 3.0}, {"groups": 1}])
-def test_the_whole_share_is_no_compression_bit_for_bit(
+def test_full_share_is_bit_identical_to_no_compression(
     worlds: Worlds, n: int, spec: str, error_feedback: bool, horovods: dict[str, Any]
 ) -> None:
     assert all(worlds[n].run(whole_and_plain, spec, error_feedback, horovods))
@@ -190,7 +190,7 @@ def sparse_gradients(rank: int) -> tuple[Tensor, Tensor, str, str]:
     return model.table.weight.detach(), expected.detach(), refusals[0], refusals[1]
 
 
-def test_sparse_gradients_are_averaged_whole_or_refused(worlds: Worlds) -> None:
+def test_sparse_gradients_are_averaged_whole_or_rejected(worlds: Worlds) -> None:
     pool = HorovodPool(2)  # of its own: what is refused in the middle of a backward pass leaves operations behind
     try:
         for found, expected, dense, grouped in pool.run(sparse_gradients):
@@ -254,7 +254,7 @@ def alone(rank: int) -> tuple[bool, int]:
     return torch.equal(flat(plain), flat(compressed)), state.bytes_sent
 
 
-def test_a_world_of_one_sends_nothing(worlds: Worlds) -> None:
+def test_single_worker_sends_nothing(worlds: Worlds) -> None:
     assert worlds[1].run(alone) == [(True, 0)]
 
 
@@ -293,7 +293,7 @@ def overflow(rank: int) -> tuple[list[bool], bool, bool]:
     return bad, kept, any(bool(e.any()) for e in after.values())
 
 
-def test_what_is_not_finite_spoils_no_residual(worlds: Worlds) -> None:
+def test_nonfinite_values_keep_residuals_clean(worlds: Worlds) -> None:
     for bad, kept, any_residual in worlds[2].run(overflow):
         assert all(bad) and kept and any_residual
 
@@ -319,7 +319,7 @@ def resumed(rank: int) -> tuple[bool, str]:
     return torch.equal(flat(model), flat(again)), str(caught.value)
 
 
-def test_saved_and_resumed(worlds: Worlds) -> None:
+def test_resume(worlds: Worlds) -> None:
     for equal, message in worlds[2].run(resumed):
         assert equal
         assert message.startswith("step of first.weight must be the same on all ranks")
@@ -346,7 +346,7 @@ def refusals(rank: int) -> list[str]:
     return [*messages, str(caught.value)]
 
 
-def test_refusals_on_every_rank(worlds: Worlds) -> None:
+def test_errors_reach_all_ranks(worlds: Worlds) -> None:
     begins = [
         "compressor must be random-blocks or randk",
         "share",

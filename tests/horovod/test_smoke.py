@@ -1,4 +1,4 @@
-"""Gossip and each kind of compressed gradients, once, on two processes: what CI runs. The rest here is long."""
+"""One case of each method on two processes. The other Horovod tests are long."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.reference import compressed_runs
 Worlds = dict[int, HorovodPool]
 
 
-def test_gossip_equals_the_twin(worlds: Worlds) -> None:
+def test_gossip_matches_reference(worlds: Worlds) -> None:
     gossip_checks.check_pd_matches_reference(worlds, 2, "sgdm", "ring", {})
     gossip_checks.check_cpd_matches_reference(worlds, 2, "sign", compressed_runs.OPTIONS[0])
 

@@ -1,4 +1,4 @@
-"""What says who takes part, given as a number."""
+"""Passing a number for an argument that selects the participating ranks raises `ConfigError`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from decent_opt.integrations import ddp, fsdp
         ("meet", "meet must be"),
     ],
 )
-def test_it_is_refused_in_a_sentence(name: str, begins: str) -> None:
+def test_number_as_group_argument_raises(name: str, begins: str) -> None:
     model = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     make = {"mesh": fsdp.decentralize, "ddp": ddp.GossipState}.get(name, ddp.decentralize)

@@ -328,5 +328,5 @@ def on_shards(rank, folder):
     return results[0][1]
 
 
-def test_fsdp_defaults_and_resumes_alike(ranks, tmp_path):
+def test_fsdp_defaults_and_resumes_identically(ranks, tmp_path):
     assert_identical(ranks.run(on_shards, 4, (tmp_path,)))

@@ -1,4 +1,4 @@
-"""What frameworks find on each machine by themselves is compared before anything is loaded; paths may differ."""
+"""Hosts agree on a checkpoint before any of them loads it. Its path may differ between hosts."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def interrupted(rank: int, base: str) -> list[Any]:
     return [*(str(Path(path).relative_to(own)) for path in found), agree_on_resume(trainer, True)]
 
 
-def test_an_interrupted_checkpoint_gives_way_to_the_one_before_it(tmp_path: Path) -> None:
+def test_interrupted_checkpoint_falls_back_to_previous(tmp_path: Path) -> None:
     for found in run_ranks(interrupted, 2, "loopback", (str(tmp_path),)):
         assert found == ["checkpoint-4", "checkpoint-4", "checkpoint-4", "checkpoint-2", "checkpoint-4", True]
 
@@ -102,7 +102,7 @@ def without_weights(rank: int, base: str) -> dict[str, str]:
     return {file.name: file.read_text() for file in own.iterdir() if file.is_file()}
 
 
-def test_a_machine_gets_the_weights_that_another_has(tmp_path: Path) -> None:
+def test_missing_weights_come_from_another_host(tmp_path: Path) -> None:
     first, second = run_ranks(without_weights, 2, "loopback", (str(tmp_path),))
     assert second["model.safetensors"] == "weights"
     assert second["rng_state_1.pth"] == "of rank 1"

@@ -1,4 +1,4 @@
-"""Where the user gives no timeout, the framework's own holds: a main process may be busy for as long as it allows."""
+"""The timeout defaults to the framework's own."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def limits(rank: int, folder: str) -> tuple[float | None, dict[str, float]]:
     return time_limit(), found
 
 
-def test_a_timeout_that_nobody_gave_is_the_frameworks(ranks: RankPool, tmp_path: Path) -> None:
+def test_default_timeout_comes_from_framework(ranks: RankPool, tmp_path: Path) -> None:
     for limit, found in ranks.run(limits, 2, (str(tmp_path),)):
         assert limit not in (None, 300)
         asked = {"asked for": 77, "asked for, in a config": 300, "goes on without a peer": 300, "no framework": 300}
@@ -74,7 +74,7 @@ def late(rank: int) -> tuple[bool, str]:
     return False, ""
 
 
-def test_the_limit_of_a_transport_can_be_changed(ranks: RankPool) -> None:
+def test_transport_timeout_can_be_changed(ranks: RankPool) -> None:
     first, second = ranks.run(late, 2)
     assert first[0]
     assert second[0]

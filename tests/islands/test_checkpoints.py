@@ -1,4 +1,4 @@
-"""One island's checkpoint begins the run again, whatever the island is made of; others join it as ever."""
+"""A run restarts from the checkpoint of any kind of island, and other islands can join it."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def train(rank: int, kind: str, address: str, folder: str, options: dict[str, An
 @pytest.mark.parametrize(
     ("kind", "name"), quick([("shards", "signs")], itertools.product(["one", "copies", "shards"], OPTIONS))
 )
-def test_a_run_begins_again(ranks: RankPool, tmp_path: Path, kind: str, name: str) -> None:
+def test_run_restarts_from_island_checkpoint(ranks: RankPool, tmp_path: Path, kind: str, name: str) -> None:
     options = OPTIONS[name]
     number, addresses = 1 if kind == "one" else 2, [free_address(), free_address()]
     workers = [Worker(addresses[0], 0, options)]

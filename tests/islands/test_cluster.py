@@ -1,4 +1,4 @@
-"""Islands of two workers in an emulated cluster: machines die, come back and come late, and a link is cut."""
+"""Elastic training in an emulated cluster: hosts fail, rejoin and join late, and a link is cut."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Machines:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_machines_come_and_go(tmp_path: Path) -> None:
+def test_elastic_training(tmp_path: Path) -> None:
     if (reason := why_not()) is not None:
         pytest.skip(reason)
     with Cluster(5, rate=10**8, name=f"do{os.getpid()}x") as cluster:

@@ -52,7 +52,7 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
     return told | {"after": flat(model.parameters()), "moments": flat(base.state[p]["exp_avg"] for p in base.state)}
 
 
-def test_its_ranks_are_one_island(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
+def test_deepspeed_ranks_form_one_island(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
     address, last = free_address(), tmp_path / "last"
     worker = Worker(address, 0, {"period": 2})
     worker.evaluates = True
@@ -95,7 +95,7 @@ def refused(rank: int) -> list[str]:
     return said
 
 
-def test_refusals_reach_every_rank(deepspeed_ranks: RankPool) -> None:
+def test_errors_reach_all_ranks(deepspeed_ranks: RankPool) -> None:
     for said in deepspeed_ranks.run(refused, 2):
         for sentence, (_, _, expected) in zip(said, REFUSED, strict=True):
             assert expected in sentence

@@ -1,4 +1,4 @@
-"""An island that hears nothing does not split the others, and ended connections leave no threads. Nobody trains."""
+"""Failure detection without training: silent peers, local pauses, one-way links and thread cleanup."""
 
 from __future__ import annotations
 
@@ -62,16 +62,14 @@ def test_a_silent_island_is_lost(islands: list[Island]) -> None:
     assert time.monotonic() - began > BEATS * module.BEAT / 2
 
 
-def test_a_pause_of_the_own_process_is_not_the_silence_of_others(
-    islands: list[Island], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_local_pause_is_not_peer_failure(islands: list[Island], monkeypatch: pytest.MonkeyPatch) -> None:
     clock = time.monotonic
     monkeypatch.setattr(time, "monotonic", lambda: clock() + 60)  # what a process sees that was stopped
     wait_for_beats(islands[0], 5)
     assert sizes(islands) == [4, 4, 4, 4]
 
 
-def test_an_island_that_hears_nobody_does_not_split_the_others(islands: list[Island]) -> None:
+def test_island_receiving_nothing_does_not_split_others(islands: list[Island]) -> None:
     for other in islands[1:]:
         mute(other, towards=islands[0])
         wait_for_beats(islands[0], 1)  # their last reports come one after the other

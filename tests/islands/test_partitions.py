@@ -1,4 +1,4 @@
-"""Which side of a run joins the other one after a cut."""
+"""Which side rejoins the other after a network partition."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_one_side_joins_and_the_other_does_not(one: dict[str, Any], other: dict[
     assert joins(one, other) and not joins(other, one)
 
 
-def test_never_do_both() -> None:
+def test_sides_never_both_join() -> None:
     draw = random.Random(0)
     told = 0
     for _ in range(3000):

@@ -86,7 +86,7 @@ def refused(rank: int, address: str) -> str:
     return "taken in"
 
 
-def test_a_refusal_reaches_every_rank(ranks: RankPool) -> None:
+def test_errors_reach_all_ranks(ranks: RankPool) -> None:
     address = free_address()
     worker = Worker(address, 0, {"period": 2})
     wait_until(lambda: worker.steps > 3, [worker])

@@ -1,4 +1,4 @@
-"""Random schedules of coming and going, with the real training side: threads of one process, and the loopback."""
+"""Random schedules of joins and leaves, with islands that train as threads over loopback."""
 
 from __future__ import annotations
 
@@ -116,5 +116,5 @@ def play(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(200))
-def test_whoever_comes_and_goes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_joins_and_leaves(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     play(seed, monkeypatch)

@@ -93,7 +93,7 @@ def test_shards_train_with_whole_models(ranks: RankPool, tmp_path: Path, name: s
 
 
 @pytest.mark.long
-def test_shards_come_back_after_a_cut(ranks: RankPool, tmp_path: Path) -> None:
+def test_shards_rejoin_after_partition(ranks: RankPool, tmp_path: Path) -> None:
     address, last = free_address(), tmp_path / "last"
     worker = Worker(address, 0, {"period": 2})
     worker.evaluates = True
@@ -138,7 +138,7 @@ def refused(rank: int, address: str) -> list[str]:
     return said
 
 
-def test_refusals_reach_every_rank(ranks: RankPool) -> None:
+def test_errors_reach_all_ranks(ranks: RankPool) -> None:
     address = free_address()
     worker = Worker(address, 0, {"period": 2})
     wait_until(lambda: worker.steps > 3, [worker])

@@ -59,7 +59,7 @@ def test_islands_join_and_die_while_the_others_train(name: str, caplog: pytest.L
     assert "silent for" not in caplog.text and "did not answer within" not in caplog.text
 
 
-def test_a_joiner_gets_what_was_learned_in_the_warmup(caplog: pytest.LogCaptureFixture) -> None:
+def test_joiner_receives_warmup_state(caplog: pytest.LogCaptureFixture) -> None:
     address, options = free_address(), {"period": 2, "local": True, "warmup_steps": 10**6}
     workers = [Worker(address, 0, options)]
     wait_until(lambda: workers[0].steps > 5, workers)
@@ -121,7 +121,7 @@ def reachable(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     return event
 
 
-def test_after_a_cut_both_sides_train_and_the_smaller_one_comes_back(reachable: threading.Event) -> None:
+def test_both_partitions_train_and_smaller_rejoins(reachable: threading.Event) -> None:
     address = free_address()
     workers = [Worker(address, 0, {"period": 2})]
     wait_until(lambda: workers[0].steps > 5, workers)
@@ -138,7 +138,7 @@ def test_after_a_cut_both_sides_train_and_the_smaller_one_comes_back(reachable: 
     assert len({worker.scheduler.last_epoch for worker in workers}) == 1
 
 
-def test_a_joiner_looks_for_those_whom_the_others_have_lost_before_it_came(reachable: threading.Event) -> None:
+def test_joiner_contacts_previously_lost_members(reachable: threading.Event) -> None:
     address = free_address()
     workers = [Worker(address, 0, {})]
     wait_until(lambda: workers[0].steps > 5, workers)

@@ -1,4 +1,4 @@
-"""Who does not belong to a run is told so in a sentence, within seconds, and the run does not notice."""
+"""Invalid options, peers and frames are rejected within seconds, without disturbing the run."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ open_connections: list[socket.socket] = []
     ],
     ids=["http", "closes", "silent", "another secret"],
 )
-def test_who_answers_is_no_island_of_the_run(how: Callable[[socket.socket], object], pattern: str) -> None:
+def test_foreign_listener_is_rejected(how: Callable[[socket.socket], object], pattern: str) -> None:
     with answering(how) as address:
         refuse(address, pattern)
 
@@ -84,7 +84,7 @@ def test_a_listener_that_closes_during_the_call_counts_as_absent(monkeypatch: py
         assert open_link(f"127.0.0.1:{server.getsockname()[1]}") is None
 
 
-def test_nobody_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_listener(monkeypatch: pytest.MonkeyPatch) -> None:
     def elsewhere(*_: object, **__: object) -> None:
         raise OSError("Cannot assign requested address")  # it belongs to another machine
 
@@ -107,19 +107,19 @@ def test_addresses(address: str, pattern: str, monkeypatch: pytest.MonkeyPatch) 
     refuse(address, pattern)
 
 
-def test_a_machine_that_knows_itself_as_the_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hostname_resolves_to_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SECRET, "of this test")
     monkeypatch.setattr(socket, "gethostbyname", lambda _: "127.0.1.1")
     monkeypatch.setattr(rendezvous, "open_link", lambda _: None)  # nobody is there
     refuse("this-machine:29700", "meet must be .*, got this-machine, which resolves to the loopback address 127.0.1.1")
 
 
-def test_options_that_islands_cannot_have() -> None:
+def test_unsupported_options_raise() -> None:
     for name, value in {"topology": [[1.0]], "message_path": "device", "sync_init": False}.items():
         refuse(free_address(), f"{name} must be .* with meet", **{name: value})
 
 
-def test_a_run_takes_in_only_what_is_like_it() -> None:
+def test_mismatched_island_is_rejected() -> None:
     address = free_address()
     workers = [Worker(address, 0, {"period": 4})]
     wait_until(lambda: workers[0].steps > 5, workers)
@@ -139,7 +139,7 @@ def test_a_run_takes_in_only_what_is_like_it() -> None:
     workers[0].join(10)
 
 
-def test_the_secret_opens_a_connection_and_never_travels() -> None:
+def test_secret_authenticates_and_is_never_sent() -> None:
     sent: list[bytes] = []
 
     class Wire:
@@ -166,7 +166,7 @@ def test_the_secret_opens_a_connection_and_never_travels() -> None:
     assert b"the secret" not in said and out not in said and into not in said
 
 
-def test_frames_that_are_too_long_or_were_changed_are_not_taken() -> None:
+def test_oversized_or_modified_frames_are_rejected() -> None:
     for change, pattern in (("length", "at most 16777216 bytes"), ("body", "modified in transit")):
         with socket.create_server(("127.0.0.1", 0)) as server:
             caller = socket.create_connection(server.getsockname())
@@ -180,7 +180,7 @@ def test_frames_that_are_too_long_or_were_changed_are_not_taken() -> None:
         sender.close()
 
 
-def test_values_that_travel() -> None:
+def test_value_serialization() -> None:
     tensor = torch.ones(())
     value = {"a": (1, None, [2.5, True]), 3: torch.bfloat16, "t": tensor, ("x", 1): float("inf")}
     text, tensors = serialize(value)
@@ -192,7 +192,7 @@ def test_values_that_travel() -> None:
             deserialize(text, [])
 
 
-def test_what_is_handed_over() -> None:
+def test_hand_over_validates_state() -> None:
     class Odd:
         def state_dict(self) -> dict[str, Any]:
             return {"f": print}

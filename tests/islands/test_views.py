@@ -1,4 +1,4 @@
-"""Random schedules of coming and going: no sockets, no threads, only what members say to each other, in any order."""
+"""The membership protocol under random joins, leaves and message orders, without sockets or threads."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", quick(range(40), range(200)))
-def test_whatever_comes_and_goes_the_others_go_on_together(seed: int) -> None:
+def test_survivors_agree_after_random_joins_and_leaves(seed: int) -> None:
     world = World(seed)
     for _ in range(world.random.randint(4, 12)):
         world.run(world.random.randint(0, 60))
@@ -163,7 +163,7 @@ def test_whatever_comes_and_goes_the_others_go_on_together(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", quick(range(20), range(100)))
-def test_after_cuts_every_side_goes_on_by_itself(seed: int) -> None:
+def test_partitions_continue_independently(seed: int) -> None:
     world = World(seed)
     for _ in range(4):
         world.run(60)
@@ -182,7 +182,7 @@ def test_after_cuts_every_side_goes_on_by_itself(seed: int) -> None:
     assert all(len(values) == 1 for values in world.averages.values())
 
 
-def test_after_a_cut_a_joiner_goes_with_one_side() -> None:
+def test_joiner_picks_one_partition() -> None:
     """It had asked both, and both have taken it in."""
     one, other, joiner = (Member(name, "somewhere:1") for name in ("one", "other", "newcomer"))
     members = Membership(joiner, first=False)
@@ -191,7 +191,7 @@ def test_after_a_cut_a_joiner_goes_with_one_side() -> None:
     assert members.view.names == ["one", "newcomer"] and members.lost == {"other"}
 
 
-def test_those_who_are_lost_together_hear_of_themselves_alone() -> None:
+def test_members_lost_together_learn_only_their_own_loss() -> None:
     """Who is not told of itself would blame the sender; who is told of another would drop it."""
     everybody = tuple(Member(name, "somewhere:1") for name in "abcd")
     members = Membership(everybody[3], first=False)

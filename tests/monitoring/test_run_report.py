@@ -111,7 +111,7 @@ def test_messages_that_overlap_fully_do_not_look_like_a_fast_network(capsys: pyt
     assert len(lines(capsys)) == 2
 
 
-def test_a_slow_peer_is_not_taken_for_a_slow_network(capsys: pytest.CaptureFixture[str]) -> None:
+def test_slow_peer_is_not_mistaken_for_slow_network(capsys: pytest.CaptureFixture[str]) -> None:
     run = Simulated(network=replace(NETWORK, share=lambda _: None, shared=lambda: [1e-7, 1e-10]))
     run.train(50, compute=0.1, wait=0.1)
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.5, "decent/estimated_speedup": 1}, abs=1e-3)
@@ -179,7 +179,7 @@ def test_models_that_train_one_after_the_other_each_report(capsys: pytest.Captur
         (Method("onebit", None), Usage.KEYWORDS, 0.7, None),
     ],
 )
-def test_advice_is_spelled_for_its_user(method: Method, usage: Usage, wait: float, expected: str | None) -> None:
+def test_advice_matches_entry_point(method: Method, usage: Usage, wait: float, expected: str | None) -> None:
     costs = Costs(steps=1, seconds=1.0, wait_seconds=wait, sent_bytes=1, plain_bytes=8)
     sentence = advice(method, usage, costs, seconds_per_byte=wait, is_steady=True)
     assert sentence is None if expected is None else expected in str(sentence)
@@ -285,7 +285,7 @@ def silenced_on_rank_0(rank: int) -> list[str]:
     return told(rank, "AdamW", {"report": rank != 0})
 
 
-def test_the_option_and_the_variable_silence_it(ranks: RankPool) -> None:
+def test_option_and_variable_disable_report(ranks: RankPool) -> None:
     assert ranks.run(silenced_on_rank_0, 2) == [[], []]
     assert ranks.run(told, 2, ("AdamW", {"bits": 4, "report": False})) == [[], []]
     assert ranks.run(told, 2, ("hook", {"report": False})) == [[], []]

@@ -110,7 +110,7 @@ def print_nothing(record: RoundRecord) -> None:
 
 
 @pytest.mark.parametrize("every", [0, -1, True, 2.5])
-def test_every_is_a_count(every: Any) -> None:
+def test_every_must_be_a_count(every: Any) -> None:
     for sink in (lambda: LogSummary(every), lambda: TensorBoard(object(), every)):
         with pytest.raises(ConfigError, match=f"^every must be an integer >= 1, got {every!r}$"):
             sink()
@@ -210,7 +210,7 @@ def test_ranks_share_a_registry() -> None:
     assert b'decent_opt_bytes_sent_total{kind="gossip",rank="3"}' in prometheus_client.generate_latest(registry)
 
 
-def test_a_new_sink_of_the_same_rank_counts_on() -> None:
+def test_new_sink_of_same_rank_continues_counters() -> None:
     prometheus_client = pytest.importorskip("prometheus_client", reason="requires the package prometheus-client")
     registry = prometheus_client.CollectorRegistry()
     for _ in range(2):

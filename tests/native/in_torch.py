@@ -1,4 +1,4 @@
-"""The same without compiled code, which torch's is the reference for."""
+"""Disable the native kernels, to get torch's results as a reference."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compiled code is made once for a user, by whoever comes first, and nothing depends on it."""
+"""The native library is built once per user, and is optional."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def unoptimized(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @needs_compiler
-def test_the_second_process_finds_what_the_first_has_made(empty_cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_process_reuses_build(empty_cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     build.load()
     assert [path.suffix for path in empty_cache.iterdir()] == [".so"]
     monkeypatch.setenv("CC", "no-such-compiler")
@@ -50,7 +50,7 @@ def test_processes_that_start_at_once_do_not_disturb_each_other(empty_cache: Pat
 
 @needs_compiler
 @pytest.mark.usefixtures("unoptimized")
-def test_a_cache_that_cannot_be_written_or_read_is_done_without(empty_cache: Path) -> None:
+def test_works_without_usable_cache(empty_cache: Path) -> None:
     empty_cache.parent.write_text("a file where a folder should be")
     build.load()
     empty_cache.parent.unlink()
@@ -93,7 +93,7 @@ def test_a_compiler_that_cannot_write_to_the_cache_writes_elsewhere(
     ("name", "value", "reason"),
     [("CC", "no-such-compiler", "no C compiler"), ("CC", "false", "failed"), (build.SWITCH, "0", f"{build.SWITCH}=0")],
 )
-def test_without_a_compiler_there_is_a_reason(
+def test_missing_compiler_is_reported(
     name: str, value: str, reason: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv(name, value)

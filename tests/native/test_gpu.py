@@ -1,4 +1,4 @@
-"""Triton's kernels are used where they are and give what torch gives; else there is one warning, and torch."""
+"""Triton kernels are used if they are available and match torch. A failing kernel falls back with one warning."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ def test_kernels_are_tried_once(
     assert len(caplog.messages) == (not usable) and all(reason in message for message in caplog.messages)
 
 
-def test_without_triton_or_a_gpu_nobody_asks(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_no_kernel_check_without_triton_or_gpu(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(gpu, "find_spec", lambda name: None)
     assert not gpu.usable(CUDA, fails)
     assert not gpu.usable(torch.device("cpu"), fails)

@@ -1,4 +1,4 @@
-"""Compiled code reads as far as it is told: what does not fit is refused before."""
+"""Tensor sizes are validated before they reach the native kernels."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ x, short = torch.ones(100), torch.ones(60)
 
 
 @pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")
-def test_a_vector_that_is_too_short_is_refused() -> None:
+def test_vector_that_is_too_short_is_rejected() -> None:
     with pytest.raises(DecentError, match=r"lengths of its parameters, \[100\], got \[60\]"):
         cpu.mix_([x], [short], 0.5, [x], 3.0, 2.0)
     scales, bits, stretches = torch.empty(1), torch.empty(13, dtype=torch.uint8), torch.tensor([[1, 1, 100]])
@@ -23,7 +23,7 @@ def test_a_vector_that_is_too_short_is_refused() -> None:
 
 
 @pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")
-def test_memory_that_was_freed_is_refused() -> None:
+def test_memory_that_was_freed_is_rejected() -> None:
     freed = torch.ones(100)
     freed.untyped_storage().resize_(0)
     with pytest.raises(DecentError, match="during a round, but the storage of one was freed"):

@@ -1,4 +1,4 @@
-"""A pull that is decoded on the way gives the bits of one in memory: a resumed run changes from one to the other."""
+"""A correction that is decoded on the fly is bit-identical to a stored one, which a resumed run uses."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def flat(x: list[Tensor], moments: list[Moments | Drift | None]) -> Tensor:
 
 @pytest.mark.parametrize("kind", [pytest.param("adam", marks=pytest.mark.long), "drift"])
 @pytest.mark.parametrize("terms", [0, 2, 3, 5])  # a table holds the sums of 2 or 3
-def test_a_pull_from_messages_has_the_bits_of_one_in_memory(kind: str, terms: int) -> None:
+def test_fused_decoding_is_bit_identical_to_stored_correction(kind: str, terms: int) -> None:
     sign, layout, copies = Sign(chunk=256), Layout.join(RUNS), pieces(3)
     passes, weights = CpuSignOps(sign, layout), [0.7, -1.0, 0.31, 0.2, -0.1][:terms]
     messages = [torch.zeros(HEADER_BYTES + sign.nbytes(layout, torch.float32), dtype=torch.uint8) for _ in weights]

@@ -62,13 +62,13 @@ def dense(rank: int, late: bool, limit: int, sick: float, dtype: torch.dtype) ->
 
 @pytest.mark.parametrize("late", [False, True])
 @pytest.mark.parametrize(("limit", "sick"), [(1 << 20, 0.5), (20_004, 0.5), (1 << 20, math.nan), (100_004, -math.inf)])
-def test_dense_rounds_give_the_same_bits(late: bool, limit: int, sick: float) -> None:
+def test_dense_rounds_are_bit_identical(late: bool, limit: int, sick: float) -> None:
     for ours, reference in zip(*both(dense, late, limit, sick, torch.float32), strict=True):
         assert all(torch.equal(a, b) for a, b in zip(ours[:-1], reference[:-1], strict=True))
         assert torch.allclose(ours[-1], reference[-1], rtol=1e-4)  # a norm: the sums are of another order
 
 
-def test_other_dtypes_go_on_in_torch() -> None:
+def test_other_dtypes_fall_back_to_torch() -> None:
     for ours, reference in zip(*both(dense, False, 1 << 20, 0.5, torch.float64), strict=True):
         assert all(torch.equal(a, b) for a, b in zip(ours, reference, strict=True))
 
@@ -114,7 +114,7 @@ def signs(rank: int, chunk: int, limit: int, sick: float, rounds: int = 3) -> di
         ],
     ),
 )
-def test_rounds_of_signs_are_the_same_to_rounding(chunk: int, limit: int, sick: float) -> None:
+def test_sign_rounds_match_up_to_rounding(chunk: int, limit: int, sick: float) -> None:
     # One round's bits are equal; later ones may differ where a difference is next to zero.
     for ours, reference in zip(*both(signs, chunk, limit, sick), strict=True):
         first = len(ours["bits"]) // 3
@@ -162,7 +162,7 @@ CPD = {"algorithm": "cpd", "compressor": "sign", "gamma": 0.4}
         ),
     ),
 )
-def test_training_keeps_step_with_torch(options: dict[str, Any], sick: bool) -> None:
+def test_training_matches_torch(options: dict[str, Any], sick: bool) -> None:
     compiled, reference = both(trained, options, sick)
     for ours, theirs in zip(compiled, reference, strict=True):
         for a, b in zip(ours, theirs, strict=True):
@@ -179,7 +179,7 @@ def with_unlike_neighbours(rank: int, options: dict[str, Any]) -> list[Tensor]:
         return trained(rank, options, False)
 
 
-def test_workers_with_and_without_compiled_code_train_together(ranks: RankPool) -> None:
+def test_workers_with_and_without_native_kernels_train_together(ranks: RankPool) -> None:
     options = {"period": 3}
     mixed = ranks.run(with_unlike_neighbours, N, (options,))
     for ours, reference in zip(mixed, run_ranks(trained, N, "loopback", (options, False)), strict=True):

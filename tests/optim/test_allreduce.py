@@ -57,7 +57,7 @@ def against_manual_loop(rank: int, clip: bool, several: bool) -> Tensor:
 
 @pytest.mark.parametrize("clip", [False, True])
 @pytest.mark.parametrize("several", [False, True])
-def test_a_step_equals_averaging_by_hand(clip: bool, several: bool) -> None:
+def test_step_equals_manual_averaging(clip: bool, several: bool) -> None:
     assert_identical(on_threads(against_manual_loop, clip, several))
 
 
@@ -256,7 +256,7 @@ def test_ranks_that_disagree_all_raise(options: list[dict[str, Any]], match: str
     on_threads(disagree, options, match, ranks=2)
 
 
-def test_what_needs_rounds_says_what_to_use() -> None:
+def test_features_that_need_rounds_raise_with_advice() -> None:
     model = make_model(0)
     with pytest.raises(ConfigError, match=r"torch\.optim\.AdamW"):
         LocalAdamW(model.parameters(), bits=4)

@@ -1,4 +1,4 @@
-"""A closed optimizer gives back all that it held, at once: for many trainings in a process, and forked loaders."""
+"""Closing an optimizer releases its resources immediately."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def one_after_the_other(rank: int, options: dict[str, Any]) -> tuple[list[tuple[
         pytest.param({"on_peer_loss": "continue"}, marks=pytest.mark.long),
     ],
 )
-def test_ten_trainings_leave_what_the_first_left(ranks: RankPool, options: dict[str, Any]) -> None:
+def test_repeated_training_does_not_leak(ranks: RankPool, options: dict[str, Any]) -> None:
     for counts, gone, refusal in ranks.run(one_after_the_other, 2, (options,)):
         assert gone
         assert counts[-1][1] == counts[1][1], counts

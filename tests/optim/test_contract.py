@@ -81,7 +81,7 @@ def skip_if_bound_to_its_parameters(new: Decentralized) -> None:
 
 
 @every_optimizer
-def test_one_worker_is_the_bare_optimizer_bit_for_bit(make: Make) -> None:
+def test_one_worker_is_bare_optimizer_bit_exactly(make: Make) -> None:
     ours, bare = model_of(), model_of()
     optimizer = make(ours.parameters(), outer_momentum=0.5, warmup_steps=3, period=2)
     skip_if_bound_to_its_parameters(optimizer)
@@ -112,7 +112,7 @@ def test_state_and_groups_are_the_bases(make: Make) -> None:
 
 
 @every_optimizer
-def test_copies_go_on_exactly(make: Make) -> None:
+def test_copies_continue_exactly(make: Make) -> None:
     model = model_of()
     optimizer = make(model.parameters())
     train(model, optimizer, range(3))
@@ -125,7 +125,7 @@ def test_copies_go_on_exactly(make: Make) -> None:
 
 
 @every_optimizer
-def test_a_checkpoint_goes_on_exactly_and_loads_with_weights_only(make: Make) -> None:
+def test_checkpoint_continues_exactly_and_loads_with_weights_only(make: Make) -> None:
     model = model_of()
     optimizer = make(model.parameters(), period=[(0, 2), (5, 4)])
     train(model, optimizer, range(3))
@@ -296,7 +296,7 @@ def _bf16_state(rank: int) -> bool:
     return equal and velocity.dtype == torch.float32 and bool(velocity.any())
 
 
-def test_wide_state_of_bf16_parameters_is_loaded_bit_for_bit() -> None:
+def test_wide_state_of_bf16_parameters_is_loaded_bit_exactly() -> None:
     assert run_ranks(_bf16_state, 2, "loopback") == [True, True]
 
 
@@ -388,7 +388,7 @@ def test_distributed_checkpoint_gets_and_sets_without_a_round(make: Make) -> Non
     assert run_ranks(_dcp, 2, "loopback", (make,), timeout=30) == [(6, 6, True)] * 2
 
 
-def test_what_is_no_optimizer_is_refused() -> None:
+def test_non_optimizer_raises() -> None:
     model = model_of()
     with pytest.raises(
         ConfigError, match="base must be a torch optimizer that is not already decentralized, got PDSGDM"

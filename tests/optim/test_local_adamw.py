@@ -1,4 +1,4 @@
-"""LocalAdamW beyond the contract and the twin: one rank, resume in every phase, refusals, robustness."""
+"""LocalAdamW: a single rank, resuming in every phase, invalid options and robustness."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: 
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_on_one_rank_it_is_adamw(rule: Any) -> None:
+def test_single_rank_matches_adamw(rule: Any) -> None:
     ours, plain = model_of(), model_of()
     local = LocalAdamW(ours.parameters(), lr=0.01, warmup_steps=3, second_moment=rule)
     adamw = torch.optim.AdamW(plain.parameters(), lr=0.01)
@@ -75,11 +75,11 @@ def late(rank: int) -> bool:
     )
 
 
-def test_who_joins_with_moments_from_before_the_warmups_end_ends_it_once() -> None:
+def test_joiner_with_warmup_moments_ends_warmup_once() -> None:
     assert run_ranks(late, 3, "loopback", timeout=60) == [True] * 3
 
 
-def test_refusals() -> None:
+def test_invalid_arguments_raise() -> None:
     parameters = list(model_of().parameters())
     with pytest.raises(ConfigError, match="second_moment must be one of trend, frozen, refreshed, local, got 'frosen'"):
         LocalAdamW(parameters, warmup_steps=5, second_moment="frosen")  # type: ignore[arg-type]
@@ -126,7 +126,7 @@ def rare_row(rank: int, rule: Any) -> float:
     return float((embedding.weight.detach() - before)[3].abs().max())
 
 
-def test_the_floor_bounds_the_step_of_what_the_warmup_has_not_seen() -> None:
+def test_floor_bounds_step_of_elements_unseen_in_warmup() -> None:
     """A second moment of 0 alone would step by lr g / eps; it goes at most sqrt(n / f) times as far as AdamW."""
     n, lr, floor = 2, 0.01, 0.2
     # m^ / sqrt(u^) after k sightings in a row is at most about sqrt(1 / (1 - b2)) times (1 - b1^k), 24 steps in.
@@ -158,7 +158,7 @@ def late_comers(rank: int, rule: Any, when: str) -> list[float]:
 
 @pytest.mark.parametrize("when", ["unfrozen", "added", "unused"])
 @pytest.mark.parametrize("rule", RULES)
-def test_what_the_warmup_has_not_seen_goes_on_as_under_adamw(rule: str, when: str) -> None:
+def test_elements_unseen_in_warmup_follow_adamw(rule: str, when: str) -> None:
     for steps in run_ranks(late_comers, 2, "loopback", (rule, when), timeout=60):
         assert 0 < steps[0] <= 0.0101  # AdamW's first step is lr
         assert max(steps) < 0.05

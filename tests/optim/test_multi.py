@@ -53,7 +53,7 @@ def in_two_and_in_one(rank: int, options: dict[str, Any]) -> tuple[Tensor, Tenso
 @pytest.mark.parametrize(
     "options", [{}, {"algorithm": "cpd"}, {"overlap_steps": 2}, {"warmup_steps": 4, "outer_momentum": 0.3}]
 )
-def test_two_are_one(options: dict[str, Any]) -> None:
+def test_two_optimizers_match_one(options: dict[str, Any]) -> None:
     for one, two, steps in run_ranks(in_two_and_in_one, 3, "loopback", (options,)):
         torch.testing.assert_close(one, two)
         assert steps == [10, 10]
@@ -82,12 +82,12 @@ def stopped_and_resumed(rank: int) -> tuple[Tensor, Tensor]:
     return results[0], results[1]
 
 
-def test_a_resumed_run_goes_on_to_the_bit() -> None:
+def test_resume_bit_exact() -> None:
     for through, resumed in run_ranks(stopped_and_resumed, 2, "loopback"):
         assert torch.equal(through, resumed)
 
 
-def test_what_cannot_be_wrapped_together() -> None:
+def test_incompatible_optimizers_raise() -> None:
     model = model_of()
     matrices, rest = split(model)
     with pytest.raises(ConfigError, match="an empty list"):
@@ -97,7 +97,7 @@ def test_what_cannot_be_wrapped_together() -> None:
         decentralize(model, [wrapped, torch.optim.SGD(rest, lr=0.1)])
 
 
-def test_a_copy_has_no_rounds_and_says_so() -> None:
+def test_copy_reports_missing_rounds() -> None:
     model = model_of()
     for optimizer in decentralize(model, [torch.optim.SGD(group, lr=0.1) for group in split(model)]):
         with pytest.raises(ConfigError, match="Wrap the copies of all of them"):
@@ -119,7 +119,7 @@ def uneven(rank: int, which: int) -> tuple[int, Tensor]:
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_they_join_together(which: int) -> None:
+def test_optimizers_join_together(which: int) -> None:
     (steps, first), (others, second) = run_ranks(uneven, 2, "loopback", (which,), timeout=30)
     assert steps == others >= 6
     assert torch.equal(first, second)

@@ -1,4 +1,4 @@
-"""What once went wrong, each in its smallest form."""
+"""Minimal regression tests for the optimizers."""
 
 from __future__ import annotations
 
@@ -272,7 +272,7 @@ def not_a_member(rank: int) -> str:
     return str(error.value)
 
 
-def test_a_rank_outside_of_the_group_is_refused(ranks: RankPool) -> None:
+def test_rank_outside_of_group_is_rejected(ranks: RankPool) -> None:
     results = ranks.run(not_a_member, 3, timeout=40)
     assert results[:2] == ["member"] * 2
     assert results[2].startswith("process_group must include this rank")

@@ -1,4 +1,4 @@
-"""A parameter that has never had a gradient has our entries and none of the optimizer's; such a run goes on."""
+"""A run resumes with a parameter that has never had a gradient, and so has no state in the base optimizer."""
 
 from __future__ import annotations
 
@@ -54,6 +54,6 @@ def goes_on(rank: int, kind: Any, how: str, options: dict[str, Any]) -> tuple[Te
     [(torch.optim.AdamW, {}), (torch.optim.RMSprop, {"period": 2, "overlap_steps": 2}), (torch.optim.SGD, {})],
     ids=["AdamW", "RMSprop", "SGD"],
 )
-def test_the_run_goes_on_to_the_bit(kind: Any, options: dict[str, Any], how: str) -> None:
+def test_resume_bit_exact(kind: Any, options: dict[str, Any], how: str) -> None:
     for found, wanted in run_ranks(goes_on, 2, "loopback", (kind, how, options), timeout=60):
         assert torch.equal(found, wanted)

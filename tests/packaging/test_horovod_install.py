@@ -92,7 +92,7 @@ def test_the_wheel_is_built_once_for_each_torch(desk: Path) -> None:
     assert "compiler g++ is missing" in done.stderr
 
 
-def test_it_can_build_first_and_install_later(desk: Path) -> None:
+def test_can_build_first_and_install_later(desk: Path) -> None:
     done, calls = install(desk, flags=("--build",))
     assert done.returncode == 0, done.stderr
     assert "pip wheel" in calls[-4]  # behind it are the calls of the compiler and of cmake
@@ -118,7 +118,7 @@ def test_missing_headers_of_python_are_named_before_anything_is_installed(desk: 
     assert not [call for call in calls if "pip" in call]
 
 
-def test_without_torch_it_says_so(desk: Path) -> None:
+def test_missing_torch_is_reported(desk: Path) -> None:
     done, _ = install(desk, torch="")
     assert done.returncode == 1
     assert "python cannot import torch" in done.stderr
@@ -135,7 +135,7 @@ def test_another_compiler_can_be_chosen(desk: Path) -> None:
     assert install(desk, CXX="clang++")[0].returncode == 0
 
 
-def test_without_horovod_its_integration_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_horovod_gives_install_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ["horovod", *(name for name in sys.modules if name.startswith("horovod."))]:
         monkeypatch.setitem(sys.modules, name, None)  # so that importing it fails
     for name in [name for name in sys.modules if name.startswith("decent_opt.integrations") and "horovod" in name]:

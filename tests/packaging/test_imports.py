@@ -1,4 +1,4 @@
-"""What importing the library costs: nothing heavy comes along before it is needed."""
+"""Importing the library loads no heavy optional package."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 
-def test_the_library_imports_nothing_that_it_may_not_need() -> None:
+def test_import_loads_no_optional_packages() -> None:
     # Compared with torch alone, which may import rich for its own reasons.
     code = "import sys, torch; before = set(sys.modules)\n"
     code += "import decent_opt, decent_opt.communication, decent_opt.topology, decent_opt.recipes.catalogue\n"

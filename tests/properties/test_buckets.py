@@ -61,7 +61,7 @@ def test_bytes_are_read_as_they_are() -> None:
     assert not a.any() and b.tolist() == [0.0, 0.0, 8.0, 9.0]
 
 
-def test_what_cannot_be_averaged_is_refused() -> None:
+def test_unsupported_tensors_raise() -> None:
     with pytest.raises(ConfigError, match=r"a dtype that can be averaged \(float64.*\), got torch\.int64"):
         make_buckets([torch.zeros(3, dtype=torch.int64)], 100)
     with pytest.raises(ConfigError, match="must not share memory between its elements, got an expanded tensor"):

@@ -1,4 +1,4 @@
-"""The laws of every compressor: what it promises holds for any vector, whatever its shape, dtype and size."""
+"""Every compressor's guarantees hold for any shape, dtype and size."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ vectors = st.builds(vector, shapes, st.sampled_from(DTYPES), st.sampled_from(KIN
 relaxed = settings(deadline=None, derandomize=True)
 
 
-def test_every_registered_compressor_is_under_these_laws() -> None:
+def test_every_registered_compressor_is_covered() -> None:
     assert {spec.partition(":")[0] for spec in SPECS} >= {name for name in names() if "test" not in name}
 
 
 @every
 @given(x=vectors)
 @relaxed
-def test_shape_and_dtype_come_back_and_the_input_stays(spec: str, x: Tensor) -> None:
+def test_preserves_shape_dtype_and_input(spec: str, x: Tensor) -> None:
     compressor, before, state = make_compressor(spec), x.clone(), torch.random.get_rng_state()
     key = Key(3, 4, 5, 6)
     message = compressor.compress(x, key)
@@ -190,7 +190,7 @@ def test_decoding_accumulates_with_a_weight(spec: str) -> None:
 
 
 @pytest.mark.parametrize("spec", ["random-blocks:block=16", "randk"])
-def test_places_change_with_the_key_and_are_rebuilt_from_it(spec: str) -> None:
+def test_indices_are_derived_from_key(spec: str) -> None:
     compressor, x = make_compressor(spec), torch.ones(4000)
     sets = [compressor.decompress(compressor.compress(x, k), x.shape, x.dtype, k) for k in map(key_of, range(5))]
     assert all(int((s != 0).sum()) == int((sets[0] != 0).sum()) for s in sets)

@@ -1,4 +1,4 @@
-"""Random numbers by their place: those of Random123, from every piece of code that makes them."""
+"""Every implementation of the counter-based random generator matches Random123."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_known_answers(given: str, words: str) -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("compiled", [True, False])
-def test_numbers_depend_on_their_place_alone(compiled: bool, dtype: torch.dtype) -> None:
+def test_numbers_depend_only_on_index(compiled: bool, dtype: torch.dtype) -> None:
     seed, bits = 0x7B3C_59A1_F00D_4321, 24 if dtype == torch.float32 else 32
     with nullcontext() if compiled else in_torch():
         long = uniform(seed, 300_001, dtype)
@@ -42,7 +42,7 @@ def test_numbers_depend_on_their_place_alone(compiled: bool, dtype: torch.dtype)
 
 
 @pytest.mark.parametrize("spec", ["int8", "int4", "int2", "randk", "randk:share=1.0"])
-def test_messages_are_the_same_without_compiled_code(spec: str) -> None:
+def test_messages_are_same_without_native_kernels(spec: str) -> None:
     compressor, x = make_compressor(spec), torch.randn(300, 1001, generator=torch.Generator().manual_seed(0))
     for key in (Key(1, 2, 3, 4), Key(1, 2, 3, 4, PHILOX)):
         ours = compressor.compress(x, key)
@@ -50,6 +50,6 @@ def test_messages_are_the_same_without_compiled_code(spec: str) -> None:
             assert torch.equal(compressor.compress(x, key), ours)
 
 
-def test_a_name_that_is_not_known_is_refused() -> None:
+def test_name_that_is_not_known_is_rejected() -> None:
     with pytest.raises(ConfigError, match="draws must be 'mt19937' or 'philox', got 'dice'"):
         Key(draws="dice")

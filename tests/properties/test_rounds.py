@@ -1,10 +1,10 @@
-"""Whatever the graph, schedule and parameters: every element is mixed exactly once, and workers follow the twin.
+"""Whatever the graph, schedule and parameters: every element is mixed exactly once, and workers follow the reference.
 
 Hypothesis draws a world of up to 9 workers, mixing matrices, a schedule and a list of parameters (shapes, dtypes,
-memory orders; frozen, tied); the workers run as threads, the twin as one float64 array.
+memory orders; frozen, tied); the workers run as threads, the reference as one float64 array.
 
-How far may they differ? Without rounding not at all. An error of 1 in a local step of one worker spreads linearly, so
-a twin with a coordinate of its own for each such error tells how much of it arrives where; the tolerance is the sum
+How far may they differ? Without rounding not at all. An error of 1 in a local step of one worker spreads linearly, so a
+reference with a coordinate of its own for each such error tells how much of it arrives where; the tolerance is the sum
 over all of them, with the worst signs, times the unit roundoff u of the dtype and the size of what was rounded.
 """
 
@@ -385,7 +385,7 @@ def check(case: Case) -> None:
 
 
 @pytest.mark.parametrize("kind", quick(KINDS[::6], KINDS))
-def test_workers_follow_the_twin(kind: str) -> None:
+def test_workers_follow_reference(kind: str) -> None:
     @seed(KINDS.index(kind))  # or all kinds would draw the same schedules
     @settings(max_examples=EXAMPLES, deadline=None, derandomize=True, phases=PHASES)
     @given(cases(kind, [torch.float32, torch.float64]))
@@ -396,7 +396,7 @@ def test_workers_follow_the_twin(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", quick(["schedule"], ["ring", "one-peer-exponential", "schedule"]))
-def test_bfloat16_with_its_remainder_follows_the_twin(kind: str) -> None:
+def test_bfloat16_with_its_remainder_follows_reference(kind: str) -> None:
     @seed(100 + KINDS.index(kind))
     @settings(max_examples=EXAMPLES, deadline=None, derandomize=True, phases=PHASES)
     @given(cases(kind, [torch.bfloat16, torch.bfloat16, torch.float32], steps=8))

@@ -1,4 +1,4 @@
-"""A recipe as its reader starts it: a copy of its files in a folder, and a line of the catalogue."""
+"""Copy a recipe into a folder and run its launch command, as a user would."""
 
 from __future__ import annotations
 

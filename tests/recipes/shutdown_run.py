@@ -1,4 +1,4 @@
-"""Two workers of torchrun: the second has an all-reduce under way when it comes to its end."""
+"""Two torchrun workers, of which the second exits with an all-reduce in flight."""
 
 import atexit
 import ctypes

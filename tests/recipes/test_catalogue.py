@@ -1,4 +1,4 @@
-"""The catalogue: what is copied is all that a launch line needs, and its flags exist."""
+"""A copied recipe has every file and flag that its launch commands need."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ needs_bash = pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash
 LAUNCHES = [(name, line) for name, recipe in RECIPES.items() for line in recipe.launches]
 
 
-def test_every_script_with_a_command_line_is_in_it() -> None:
+def test_catalog_lists_every_script() -> None:
     scripts = {file.stem for file in HERE.glob("*.py") if "__main__" in file.read_text("utf-8")}
     assert scripts - {"demo"} == set(RECIPES)  # the demo is `make demo`
     used = {file for name in RECIPES for file in files_of(name)}
@@ -49,7 +49,7 @@ def test_a_launch_line_names_files_of_the_copy_and_flags_of_the_recipe(name: str
     assert read_flags(name, flags) is None, "arguments that the recipe does not know"
 
 
-def test_the_plain_trainer_is_told_to_resume_from_the_newest() -> None:
+def test_plain_trainer_resumes_from_newest_checkpoint() -> None:
     from decent_opt.recipes import seq2seq
     from decent_opt.recipes.trainer_report import parse_flags
 
@@ -70,12 +70,12 @@ def test_nothing_is_overwritten(tmp_path: Path) -> None:
     assert (tmp_path / "configs" / "decent.yaml").read_text("utf-8") == "period: 4\n"
 
 
-def test_an_unknown_recipe_is_named_with_those_that_exist() -> None:
+def test_unknown_recipe_error_lists_choices() -> None:
     with pytest.raises(ConfigError, match=r"recipe must be one of plain_loop, machines, .*, got 'lroa'"):
         catalogue.copy("lroa", Path())
 
 
-def test_the_configs_are_what_decent_opt_takes() -> None:
+def test_configs_are_valid() -> None:
     plain = DecentConfig.load(HERE / "configs" / "decent.yaml")
     signs = DecentConfig.load(HERE / "configs" / "decent_sign.yaml")
     assert (plain.algorithm, plain.period, plain.topology) == ("pd", 8, "ring")
@@ -119,7 +119,7 @@ def test_the_script_starts_the_workers_of_several_nodes(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @needs_bash
-def test_a_copy_under_the_script_for_several_nodes(tmp_path: Path) -> None:
+def test_copied_recipe_runs_under_script_for_several_nodes(tmp_path: Path) -> None:
     copy("plain_loop", tmp_path)
     printed = on_two_nodes(tmp_path, "plain_loop.py", "--steps=8", "--output=out")
     assert "Saved the model, report.png and report.json in out" in printed[0]
@@ -129,7 +129,7 @@ def test_a_copy_under_the_script_for_several_nodes(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @needs_bash
-def test_a_copy_under_the_script_for_one_node(tmp_path: Path) -> None:
+def test_copied_recipe_runs_under_script_for_one_node(tmp_path: Path) -> None:
     copy("plain_loop", tmp_path)
     run(["bash", "launch/node.sh", "plain_loop.py", "--steps=8", "--output=out"], tmp_path)
     assert saved(tmp_path / "out")["workers"] == 4

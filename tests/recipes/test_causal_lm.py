@@ -46,7 +46,7 @@ def settings(file: str, **changes: object) -> Settings:
 
 
 @pytest.mark.parametrize("arch", ["gpt2", "llama"])
-def test_alone_it_learns_and_saves(arch: str, file: str, tmp_path: Path, private_cache: Path) -> None:
+def test_single_process_learns_and_saves(arch: str, file: str, tmp_path: Path, private_cache: Path) -> None:
     wanted = settings(file, arch=arch, steps=40, eval_every=20, output=str(tmp_path / "model"))
     result = run(0, wanted, private_cache)
     assert [step for step, _, _ in result.curve] == [0, 20, 40]
@@ -100,7 +100,7 @@ def test_blocks_of_gradients_by_the_command_line(ranks: RankPool, file: str, tmp
 
 
 @pytest.mark.long
-def test_a_copy_under_torchrun(file: str, tmp_path: Path, private_cache: Path) -> None:
+def test_copied_recipe_runs_under_torchrun(file: str, tmp_path: Path, private_cache: Path) -> None:
     toy = {name: getattr(TOY, name) for name in ("layers", "width", "heads", "context", "vocabulary", "eval_tokens")}
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in toy.items()]
     printed = launch(tmp_path, "causal_lm", "torchrun", [*flags, "--steps=60", "--lr=0.3", "--data", file])

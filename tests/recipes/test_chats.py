@@ -89,7 +89,7 @@ def test_tool_calls_keep_their_numbers(call: dict[str, Any], tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_files_as_people_save_them(name: str, tmp_path: Path) -> None:
+def test_common_file_variants(name: str, tmp_path: Path) -> None:
     row = FORMATS[name]
     line = json.dumps(row, ensure_ascii=False)
     contents = {

@@ -1,4 +1,4 @@
-"""The launch scripts for clusters: what torchrun is told on each host. The cluster's own commands are stand-ins."""
+"""The arguments that the cluster scripts pass to torchrun on each host. The cluster's commands are stubs."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def told(folder: Path, *flags: str, code: int = 0, **stand_ins: str) -> list[Any
 
 
 @pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash")
-def test_slurm_begins_and_goes_on_from_the_last_checkpoint(tmp_path: Path) -> None:
+def test_slurm_starts_and_resumes_from_last_checkpoint(tmp_path: Path) -> None:
     hosts = told(tmp_path, "lora.py", "--output_dir", "my runs")
     assert [(host.node_rank, host.nnodes, host.nproc_per_node) for host in hosts] == [(0, "2", "4"), (1, "2", "4")]
     assert {(host.master_addr, host.master_port) for host in hosts} == {("gpu03", 23456)}
@@ -76,7 +76,7 @@ def test_slurm_starts_again_when_a_worker_has_died(
 
 @pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash")
 @pytest.mark.parametrize("ends", [0, 143])
-def test_slurm_queues_a_run_again_that_has_saved(ends: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slurm_requeues_saved_run(ends: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ENDS", str(ends))
     (tmp_path / "runs" / "checkpoint-5").mkdir(parents=True)
     (tmp_path / "runs" / "checkpoint-5" / "trainer_state.json").touch()

@@ -68,9 +68,7 @@ def run(rank: int, settings: Settings, cache: Path) -> tuple[Run, int]:
 @pytest.mark.parametrize(
     ("config", "n"), quick([("deepspeed_pd", 2)], [("deepspeed_pd", 2), ("deepspeed_sign", 2), ("deepspeed_zero3", 4)])
 )
-def test_it_learns_and_saves_the_consensus(
-    deepspeed_ranks: RankPool, tmp_path: Path, file: str, config: str, n: int
-) -> None:
+def test_learns_and_saves_consensus(deepspeed_ranks: RankPool, tmp_path: Path, file: str, config: str, n: int) -> None:
     wanted = settings(tmp_path, file, config, steps=42, eval_every=21, output=str(tmp_path / "model"))
     results = [found for found, _ in deepspeed_ranks.run(run, n, (wanted, tmp_path / "cache"))]
     first = results[0]
@@ -86,7 +84,7 @@ def test_it_learns_and_saves_the_consensus(
     assert 1.0 <= 8 * first.bytes_sent / (10 * bits * first.parameters) < 1.5  # headers, scales, padding
 
 
-def test_the_all_reduce_that_it_is_compared_with(deepspeed_ranks: RankPool, tmp_path: Path, file: str) -> None:
+def test_allreduce_baseline(deepspeed_ranks: RankPool, tmp_path: Path, file: str) -> None:
     wanted = settings(tmp_path, file, "deepspeed_pd", method="all-reduce")
     found = deepspeed_ranks.run(run, 2, (wanted, tmp_path / "cache"))
     for result, reduced in found:
@@ -115,7 +113,7 @@ def pretrained_run(rank: int, settings: Settings, cache: Path) -> Run:
     return train(settings, load_corpus(settings.data, tokenizer=AutoTokenizer.from_pretrained(settings.model)))
 
 
-def test_it_goes_on_from_a_saved_model_and_tells_the_warm_up_apart(
+def test_continues_from_saved_model_and_reports_warmup_separately(
     deepspeed_ranks: RankPool, tmp_path: Path, file: str
 ) -> None:
     first = write_language_model(tmp_path / "first", file, tmp_path / "cache")
@@ -169,7 +167,7 @@ def test_a_worker_takes_one_thread_where_the_launcher_says_nothing(monkeypatch: 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("launcher", "workers"), [("deepspeed", 2), ("torchrun", 4)])
-def test_a_copy_under_its_launchers(launcher: str, workers: int, tmp_path: Path, file: str) -> None:
+def test_copied_recipe_runs_under_its_launchers(launcher: str, workers: int, tmp_path: Path, file: str) -> None:
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in {**TOY, "steps": 42, "eval_every": 21}.items()]
     launch(tmp_path, "deepspeed_lm", launcher, [*flags, "--data", file, "--output", "out"], workers)
     numbers = saved(tmp_path / "out")

@@ -31,7 +31,7 @@ def split(lines: list[str]) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("task", TASKS)
-def test_everything_was_measured_with_the_steps_that_are_said(task: str) -> None:
+def test_results_use_documented_steps(task: str) -> None:
     recipe = import_module(f"decent_opt.recipes.{task}")
     steps = TASKS[task].steps or getattr(recipe.Settings, "steps", None) or recipe.Arguments.max_steps
     assert {row["steps"] for row in measured(task)} == {steps}

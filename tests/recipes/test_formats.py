@@ -1,4 +1,4 @@
-"""Files of other kinds than plain text and CSV: read right, or refused with the cause."""
+"""Formats other than plain text and CSV are read correctly, or rejected with the cause."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_the_cause_is_named(name: str, content: str | bytes, sentence: str, tmp_
         read_text([str(tmp_path / name)])
 
 
-def test_a_zip_is_what_is_in_it(tmp_path: Path) -> None:
+def test_zip_archive_is_unpacked(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "archive.zip", "w") as parts:
         parts.writestr("folder/", "")
         parts.writestr("folder/a.jsonl", '{"text": "one"}\n{"text": "two"}\n')
@@ -158,7 +158,7 @@ def test_an_object_on_several_lines_is_a_row(tmp_path: Path) -> None:
     assert read_columns(str(tmp_path / "a.json"), COLUMNS) == [("a", "b")]
 
 
-def test_a_workbook_gives_what_it_shows(tmp_path: Path) -> None:
+def test_workbook_yields_displayed_values(tmp_path: Path) -> None:
     book = openpyxl.Workbook()
     for row in (["text", "label"], [7, 0.5], [12, 0.125, None, "a remark"]):
         book.active.append(row)
@@ -176,7 +176,7 @@ def test_numbers_are_classes_in_their_order() -> None:
             class_names([*labels, (other, "")], [])
 
 
-def test_an_empty_corpus_is_refused(tmp_path: Path) -> None:
+def test_empty_corpus_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.txt").touch()
     with pytest.raises(ConfigError, match=r"--data must contain text, got none in .*a\.txt"):
         load_corpus([str(tmp_path / "a.txt")], cache=tmp_path / "cache")

@@ -38,7 +38,7 @@ def run(rank: int, settings: Settings, cache: Path) -> Run:
 
 
 @pytest.mark.parametrize("method", quick(["pd"], ["pd", "cpd", "hsdp"]))
-def test_it_learns_and_saves_the_average(ranks: RankPool, tmp_path: Path, file: str, method: str) -> None:
+def test_learns_and_saves_average(ranks: RankPool, tmp_path: Path, file: str, method: str) -> None:
     corpus = load_corpus([file], 300, cache=tmp_path / "cache")
     settings = Settings(method=method, data=(file,), device="cpu", output=str(tmp_path / "out"), **TOY)
     results = ranks.run(run, 4, (settings, tmp_path / "cache"))
@@ -52,7 +52,7 @@ def test_it_learns_and_saves_the_average(ranks: RankPool, tmp_path: Path, file: 
 
 
 @pytest.mark.long
-def test_a_copy_under_torchrun(tmp_path: Path, file: str) -> None:
+def test_copied_recipe_runs_under_torchrun(tmp_path: Path, file: str) -> None:
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in TOY.items()]
     printed = launch(tmp_path, "fsdp_lm", "torchrun", [*flags, "--data", file])
     assert "PD, ring, p=4" in printed
@@ -63,7 +63,7 @@ def test_a_copy_under_torchrun(tmp_path: Path, file: str) -> None:
     check_language_model(tmp_path / "runs" / "fsdp", numbers["loss"], corpus, windows)
 
 
-def test_it_goes_on_from_a_saved_model(ranks: RankPool, tmp_path: Path, file: str) -> None:
+def test_continues_from_saved_model(ranks: RankPool, tmp_path: Path, file: str) -> None:
     first = write_language_model(tmp_path / "first", file, tmp_path / "cache")
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in {**TOY, "steps": 2, "lr": 0.0}.items()]
     more = ["--device=cpu", "--model", first, "--data", file, "--output", str(tmp_path / "second")]

@@ -1,4 +1,4 @@
-"""A vision transformer with Accelerate: DDP and both kinds of gossip, what is saved, and going on from it."""
+"""A vision transformer with Accelerate: DDP, both kinds of gossip, saving and continued training."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def learnt(images: str, folder: Path, precision: float = 1e-4) -> dict[str, Any]
         [("pd", 4, "PD, ring, p=4"), ("cpd", 2, "CPD sign, ring, p=4"), ("ddp", 2, "DDP all-reduce")],
     ),
 )
-def test_it_learns_and_saves_the_average(
+def test_learns_and_saves_average(
     method: str, workers: int, name: str, ranks: RankPool, images: str, tmp_path: Path
 ) -> None:
     printed = ranks.run(start, workers, ("image_classification", flags(images, method=method, output=tmp_path)))
@@ -67,7 +67,7 @@ def test_it_learns_and_saves_the_average(
 
 @pytest.mark.long
 @pytest.mark.parametrize(("launcher", "workers"), [("accelerate launch", 2), ("torchrun", 4)])
-def test_a_copy_under_its_launchers(launcher: str, workers: int, images: str, tmp_path: Path) -> None:
+def test_copied_recipe_runs_under_its_launchers(launcher: str, workers: int, images: str, tmp_path: Path) -> None:
     printed = launch(tmp_path, "image_classification", launcher, flags(images), workers)
     assert "PD, ring, p=4" in printed
     # The config of `accelerate launch` has bf16, but what is saved was measured in full precision.
@@ -90,7 +90,7 @@ def test_a_patch_is_a_quarter_of_the_side_unless_it_is_given(images: str) -> Non
     assert sizes == {"4": 4, "none": 2}  # of images of 8 x 8
 
 
-def test_it_goes_on_from_a_saved_model(ranks: RankPool, images: str, tmp_path: Path) -> None:
+def test_continues_from_saved_model(ranks: RankPool, images: str, tmp_path: Path) -> None:
     train, _ = load_images(images)
     new_model(Settings(**SIZES), train).save_pretrained(tmp_path / "first")
     first, _ = score_of(AutoModelForImageClassification.from_pretrained(tmp_path / "first"), images)
@@ -100,7 +100,7 @@ def test_it_goes_on_from_a_saved_model(ranks: RankPool, images: str, tmp_path: P
     assert saved(tmp_path / "second")["curve"][0][1] == pytest.approx(first, abs=1e-4)
 
 
-def test_images_that_a_model_is_not_for_are_refused(images: str, tmp_path: Path) -> None:
+def test_incompatible_images_raise(images: str, tmp_path: Path) -> None:
     new_model(Settings(**SIZES), load_images(images)[0]).save_pretrained(tmp_path)
     digits = torch.zeros(2, 1, 8, 8)
     with pytest.raises(ConfigError, match=r" does not accept images of shape \(1, 8, 8\) \(.*channel"):
@@ -130,9 +130,7 @@ def test_images_take_the_size_of_the_model_and_a_pipeline_answers_as_the_recipe_
         ({"topology": "rnig"}, "topology must be a known name, got 'rnig'"),
     ],
 )
-def test_what_is_wrong_is_said_in_a_sentence(
-    changes: dict[str, Any], sentence: str, ranks: RankPool, images: str
-) -> None:
+def test_invalid_input_is_reported(changes: dict[str, Any], sentence: str, ranks: RankPool, images: str) -> None:
     for answer in ranks.run(start, 2, ("image_classification", flags(images, **changes))):
         assert answer.startswith(f"image_classification: {sentence}")
         assert "\n" not in answer

@@ -36,7 +36,7 @@ def save(folder: Path, *images: Any, suffix: str = "png", **options: Any) -> str
         (np.int32, (-1000, 0, 3000), "tif"),  # tomography
     ],
 )
-def test_deep_images_keep_their_differences(kind: Any, values: tuple[float, ...], suffix: str, tmp_path: Path) -> None:
+def test_high_bit_depth_images_keep_contrast(kind: Any, values: tuple[float, ...], suffix: str, tmp_path: Path) -> None:
     images = [np.full((2, 3), value, kind) for value in values]
     for part in load_images(save(tmp_path, *images, suffix=suffix)):
         assert part.inputs.shape == (3, 3, 2, 3)
@@ -44,13 +44,13 @@ def test_deep_images_keep_their_differences(kind: Any, values: tuple[float, ...]
         assert (darkest, brightest) == (0, 255) and 60 < between < 90
 
 
-def test_the_test_is_as_bright_as_the_training_data(tmp_path: Path) -> None:
+def test_evaluation_and_training_brightness_match(tmp_path: Path) -> None:
     folder = save(tmp_path, np.full((2, 2), 0, np.uint16), np.full((2, 2), 1000, np.uint16))
     Image.fromarray(np.full((2, 2), 500, np.uint16)).save(tmp_path / "test" / "bee" / "1.png")
     assert load_images(folder)[1].inputs[:, 0, 0, 0].tolist() == [0, 128]
 
 
-def test_a_phone_held_upright(tmp_path: Path) -> None:
+def test_exif_orientation(tmp_path: Path) -> None:
     sensor = Image.new("RGB", (16, 8))
     sensor.paste((255, 255, 255), (0, 0, 8, 8))  # bright on the left: on top, once it is turned
     exif = sensor.getexif()
@@ -67,7 +67,7 @@ def test_a_drawing_on_a_transparent_ground_is_on_white(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("deep", [False, True])
-def test_a_pipeline_can_be_given_what_was_trained_on(tmp_path: Path, deep: bool) -> None:
+def test_pipeline_accepts_training_images(tmp_path: Path, deep: bool) -> None:
     ink = Image.new("RGBA", (2, 1), (0, 0, 0, 0))
     ink.putpixel((0, 0), (0, 0, 0, 255))
     train, _ = load_images(save(tmp_path, Image.fromarray(np.array([[900, 4000]], np.uint16)) if deep else ink))
@@ -78,16 +78,14 @@ def test_a_pipeline_can_be_given_what_was_trained_on(tmp_path: Path, deep: bool)
     assert np.array(image).tolist() == [[[0] * 3, [51 if deep else 255] * 3]]
 
 
-def test_what_systems_leave_in_folders_is_no_image(tmp_path: Path) -> None:
+def test_system_files_are_ignored(tmp_path: Path) -> None:
     folder = save(tmp_path, Image.new("L", (2, 2), 7))
     for name in ("desktop.ini", "Desktop.ini", "Thumbs.db", ".DS_Store", "._1.png"):
         (tmp_path / "train" / "ant" / name).write_bytes(b"\0")
     assert load_images(folder)[0].inputs.flatten().tolist() == [7] * 12
 
 
-def test_what_is_no_image_and_classes_that_do_not_fit_are_named(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_invalid_images_and_mismatched_classes_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = save(tmp_path / "nan", np.array([[0, np.nan]], np.float32), suffix="tif")
     with pytest.raises(ConfigError, match=r"train/ant/1\.tif has pixels that are infinite or NaN"):
         load_images(folder)
@@ -107,9 +105,7 @@ def test_what_is_no_image_and_classes_that_do_not_fit_are_named(
 
 
 @pytest.mark.parametrize(("mode", "pixel"), [("RGBA", (0, 0, 0, 9)), ("I;16", 4000), ("RGBA", (9, 9, 9, 255))])
-def test_images_that_others_would_see_otherwise_are_named(
-    mode: str, pixel: object, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_ambiguous_images_are_named(mode: str, pixel: object, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for split in ("train", "test"):
         (tmp_path / split / "a").mkdir(parents=True)
         Image.new(mode, (4, 4), pixel).save(tmp_path / split / "a" / "1.png")

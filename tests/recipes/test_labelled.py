@@ -167,7 +167,7 @@ def test_images_of_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
         load_images("owner/animals", side=8)
 
 
-def test_json_of_another_kind_is_refused(tmp_path: Path) -> None:
+def test_json_of_another_kind_is_rejected(tmp_path: Path) -> None:
     for content, sentence in (
         ('{"text": ["a"], "label": "b"}\n[1]', "line 1 must have a string as its text, got a list"),
         ("[1]", "entry 1 must be a JSON object with text and label"),
@@ -225,7 +225,7 @@ def test_own_images(tmp_path: Path) -> None:
     assert float(bottom[:, :, 4:].min()) > 0.39 > float(bottom[:, :, :4].mean())
 
 
-def test_images_of_several_sizes_or_none_are_refused(tmp_path: Path) -> None:
+def test_images_of_several_sizes_or_none_are_rejected(tmp_path: Path) -> None:
     from PIL import Image
 
     write_images(tmp_path)

@@ -82,7 +82,7 @@ def learnt(toy: dict[str, str], folder: Path) -> dict[str, Any]:
         pytest.param(None, 2, "DDP all-reduce", marks=pytest.mark.long),  # test_text_classification.py has it as well
     ],
 )
-def test_it_learns_and_saves_the_average(
+def test_learns_and_saves_average(
     gossip: dict[str, Any] | None, workers: int, name: str, ranks: RankPool, toy: dict[str, str], tmp_path: Path
 ) -> None:
     printed = ranks.run(start, workers, ("lora", flags(toy, tmp_path, gossip)))
@@ -99,7 +99,7 @@ def test_it_learns_and_saves_the_average(
 
 
 @pytest.mark.long
-def test_a_copy_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
+def test_copied_recipe_runs_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
     printed = launch(tmp_path, "lora", "torchrun", sizes(toy))
     assert "1-bit sync" in printed
     assert learnt(toy, tmp_path / "runs" / "lora")["workers"] == 4
@@ -115,7 +115,7 @@ def test_a_copy_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
         (GOSSIP, {"no_such_flag": 1}, "2"),  # argparse's status; it has printed the sentence itself
     ],
 )
-def test_what_is_wrong_is_said_in_a_sentence(
+def test_invalid_input_is_reported(
     gossip: dict[str, Any], changes: dict[str, Any], sentence: str, ranks: RankPool, toy: dict[str, str], tmp_path: Path
 ) -> None:
     for answer in ranks.run(start, 2, ("lora", flags(toy, tmp_path, gossip, **changes))):

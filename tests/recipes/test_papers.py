@@ -1,4 +1,4 @@
-"""`decent-opt reproduce`: runs are kept and not made twice, tables and pictures say what the runs found."""
+"""`decent-opt reproduce` caches its runs, and writes their tables and plots."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def fill(path: Path, runs: list[Run]) -> None:
     path.write_text("".join(json.dumps([run.name, invented(run)]) + "\n" for run in runs), "utf-8")
 
 
-def test_a_run_is_made_once_and_kept(tmp_path: Path) -> None:
+def test_runs_are_cached(tmp_path: Path) -> None:
     case = {"method": "IBCD", "data": block_methods.PLANTED, "workers": 2, "masks": "independent", "seed": 0}
     runs = [Run(block_methods.steps_to_optimum, {**case, "kept": kept}) for kept in (128, 64)]
     path = tmp_path / "new" / "runs.jsonl"
@@ -54,7 +54,7 @@ def test_a_run_is_made_once_and_kept(tmp_path: Path) -> None:
     assert path.read_bytes() == kept
 
 
-def test_a_file_of_something_else_is_refused(tmp_path: Path) -> None:
+def test_unrelated_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "runs.jsonl").write_text('{"loss": 1}\n')
     with pytest.raises(ConfigError, match=r"Line 1 of .*runs\.jsonl is not a result of this command"):
         study.complete([], tmp_path / "runs.jsonl", "test")
@@ -62,7 +62,7 @@ def test_a_file_of_something_else_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("net", [nets.CONVOLUTIONAL, nets.RESIDUAL])
 @pytest.mark.long
-def test_every_method_trains_and_sends_what_it_says(net: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_method_trains_and_sends_reported_bytes(net: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ring, "load_images", lambda: digits)
     monkeypatch.setattr(ring, "FASHION", Path("nowhere"))
     digits = load_digits()
@@ -113,14 +113,14 @@ def test_a_command_writes_table_csv_and_pictures(name: str, claims: Any, full: b
         assert len(lines) == len(claims.runs(full))
 
 
-def test_what_is_missing_is_named_with_its_extra(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_package_names_its_extra(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(reproduce, "find_spec", lambda package: None if package == "matplotlib" else object())
     result = runner.invoke(app, ["reproduce", "pd-sgdm", "--out", str(tmp_path)])
     assert result.exit_code == 1
     assert "needs matplotlib; run `pip install 'decent-opt[recipes]'`" in result.output
 
 
-def test_a_folder_that_is_none_is_refused_before_any_run(tmp_path: Path) -> None:
+def test_invalid_folder_raises_before_any_run(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     result = runner.invoke(app, ["reproduce", "99-percent", "--out", str(tmp_path / "file")])
     assert result.exit_code == 2

@@ -33,7 +33,7 @@ def test_a_new_language_model_writes_and_takes_batches(
     assert long[0]["generated_text"].startswith("12 green bottles")
 
 
-def test_a_pretrained_one_gets_the_rate_and_the_optimizer_that_suit_it() -> None:
+def test_pretrained_model_gets_suitable_lr_and_optimizer() -> None:
     def suited(**options: object) -> tuple[str, float, int]:
         settings = causal_lm.suited(causal_lm.Settings(**options))  # type: ignore[arg-type]
         return settings.optimizer, settings.lr, settings.warmup_steps
@@ -56,7 +56,7 @@ def test_adapters_are_merged_into_what_is_saved(tmp_path: Path, monkeypatch: pyt
     assert pipeline("text-generation", str(tmp_path / "out"))("3 green")[0]["generated_text"].startswith("3 green")
 
 
-def test_a_classifier_keeps_the_numbers_that_it_knows(tmp_path: Path, table: str) -> None:
+def test_classifier_keeps_known_label_ids(tmp_path: Path, table: str) -> None:
     """Published models have their classes in any order; sorted by name they would all be wrong."""
     names = ["sport", "food", "sky"]
     model = classifier(AutoModelForSequenceClassification, write_encoder(tmp_path / "model"), names)

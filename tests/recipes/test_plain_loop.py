@@ -35,7 +35,7 @@ def check(images: str, folder: Path) -> dict[str, object]:
 
 
 @pytest.mark.parametrize(("method", "rounds", "ratio"), quick([("pd", 100, 21.2)], [("pd", 100, 21.2), ("ddp", 0, 1)]))
-def test_it_learns_and_saves_the_average(method: str, rounds: int, ratio: int, ranks: RankPool, tmp_path: Path) -> None:
+def test_learns_and_saves_average(method: str, rounds: int, ratio: int, ranks: RankPool, tmp_path: Path) -> None:
     images = write_images(tmp_path / "images")
     ranks.run(run, 2, (Settings(method, 100, data=images, output=str(tmp_path / "out")),))
     numbers = check(images, tmp_path / "out")
@@ -52,7 +52,7 @@ def test_a_method_by_name(ranks: RankPool, tmp_path: Path) -> None:
 
 
 @pytest.mark.long  # deepspeed_lm and image_classification are started by their launchers in every run
-def test_a_copy_under_torchrun(tmp_path: Path) -> None:
+def test_copied_recipe_runs_under_torchrun(tmp_path: Path) -> None:
     images = write_images(tmp_path / "images")
     printed = launch(tmp_path, "plain_loop", "torchrun", ["--steps=100", f"--data={images}"], workers=2)
     numbers = check(images, tmp_path / "runs" / "plain")
@@ -60,11 +60,11 @@ def test_a_copy_under_torchrun(tmp_path: Path) -> None:
     assert "Saved the model, report.png and report.json in runs/plain" in printed
 
 
-def test_data_that_is_not_there_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_data_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["plain_loop.py", "--data=nowhere"])
     with pytest.raises(SystemExit, match=r"^plain_loop: nowhere is not a file"):
         runpy.run_path(plain_loop.__file__, run_name="__main__")
 
 
-def test_it_stays_short() -> None:
+def test_recipe_stays_short() -> None:
     assert len(Path(plain_loop.__file__).read_text("utf-8").splitlines()) < 80

@@ -1,4 +1,4 @@
-"""T5 with the Seq2SeqTrainer: a new one on bytes, what is saved, and going on from it."""
+"""T5 with the Seq2SeqTrainer: training on bytes from scratch, saving and continued training."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def learnt(folder: Path) -> dict[str, Any]:
         pytest.param(None, 2, "DDP all-reduce", marks=pytest.mark.long),
     ],
 )
-def test_it_learns_and_saves_the_average(
+def test_learns_and_saves_average(
     gossip: dict[str, Any] | None, workers: int, name: str, ranks: RankPool, toy: dict[str, str], tmp_path: Path
 ) -> None:
     printed = ranks.run(start, workers, ("seq2seq", flags(toy, tmp_path, gossip)))
@@ -88,13 +88,13 @@ def test_it_learns_and_saves_the_average(
 
 
 @pytest.mark.long
-def test_a_copy_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
+def test_copied_recipe_runs_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
     printed = launch(tmp_path, "seq2seq", "torchrun", sizes(toy))
     assert "1-bit sync" in printed
     assert learnt(tmp_path / "runs" / "t5")["workers"] == 4
 
 
-def test_it_goes_on_from_a_saved_model(ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:
+def test_continues_from_saved_model(ranks: RankPool, toy: dict[str, str], tmp_path: Path) -> None:
     with seeded(0):
         model = new_model(Settings(layers=1, width=32), ByT5Tokenizer())
     model.save_pretrained(tmp_path / "first")
@@ -112,7 +112,7 @@ def test_it_goes_on_from_a_saved_model(ranks: RankPool, toy: dict[str, str], tmp
         ({"test": ""}, "seq2seq: --data and --test must be given together"),
     ],
 )
-def test_what_is_wrong_is_said_in_a_sentence(
+def test_invalid_input_is_reported(
     changes: dict[str, Any], sentence: str, ranks: RankPool, toy: dict[str, str], tmp_path: Path
 ) -> None:
     for answer in ranks.run(start, 2, ("seq2seq", flags(toy, tmp_path, GOSSIP, **changes))):

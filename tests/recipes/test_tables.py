@@ -1,4 +1,4 @@
-"""Tables as people save them: the rows of the clean file, or a sentence that names the row and what is wrong."""
+"""Common table variants parse to the same rows, and errors name the row and the cause."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ READ = {
 
 @pytest.mark.parametrize("content", READ.values(), ids=READ)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-be"])
-def test_tables_as_people_save_them(content: str, encoding: str, tmp_path: Path) -> None:
+def test_common_table_variants(content: str, encoding: str, tmp_path: Path) -> None:
     (tmp_path / "table.CSV").write_bytes(content.encode(encoding))
     assert read_columns(str(tmp_path / "table.CSV"), ("text", "label")) == CLEAN
 
@@ -40,7 +40,7 @@ def test_quotation_marks_of_a_table_without_quoting_stay_in_the_text(tmp_path: P
     assert [text for text, _ in read_columns(str(tmp_path / "a.tsv"), ("text", "label"))] == ['"Go', 'away"', '"Now"']
 
 
-def test_what_looks_like_a_number_or_a_gap_stays_text(tmp_path: Path) -> None:
+def test_numeric_and_missing_looking_values_stay_text(tmp_path: Path) -> None:
     cells = ["007", "1.50", "NA", "nan", "None", "1e5", "=A1", " two  spaces "]
     (tmp_path / "a.csv").write_text("label,text\n" + "".join(f"x,{cell}\n" for cell in cells), "utf-8")
     assert [text for (text,) in read_columns(str(tmp_path / "a.csv"), ("text",))] == cells
@@ -120,7 +120,7 @@ def test_a_workbook(tmp_path: Path) -> None:
         read_columns(str(file), ("text", "label"))
 
 
-def test_a_workbook_that_is_damaged_is_refused(tmp_path: Path) -> None:
+def test_workbook_that_is_damaged_is_rejected(tmp_path: Path) -> None:
     book = openpyxl.Workbook()
     for number in range(200):
         book.active.append(["text", "label", number])
@@ -133,7 +133,7 @@ def test_a_workbook_that_is_damaged_is_refused(tmp_path: Path) -> None:
         read_columns(str(tmp_path / "a.xlsx"), ("text", "label"))
 
 
-def test_a_file_past_the_limit_is_refused_unread(tmp_path: Path) -> None:
+def test_file_past_limit_is_rejected_before_reading(tmp_path: Path) -> None:
     with (tmp_path / "a.csv").open("wb") as file:
         file.truncate(files.LARGEST + 1)  # takes no room on the disk
     with pytest.raises(ConfigError, match=r"a.csv must be at most 2 GB, got 2.0 GB. Split it into parts"):

@@ -63,7 +63,7 @@ def learnt(toy: dict[str, str], folder: Path) -> dict[str, Any]:
         [("pd", 4, "PD, ring, p=4"), ("cpd", 2, "CPD sign, ring, p=4"), ("ddp", 2, "DDP all-reduce")],
     ),
 )
-def test_it_learns_and_saves_the_average(
+def test_learns_and_saves_average(
     method: str, workers: int, name: str, ranks: RankPool, toy: dict[str, str], tmp_path: Path
 ) -> None:
     clip = 0 if method == "ddp" else 1  # without clipping it learns, too
@@ -78,7 +78,7 @@ def test_it_learns_and_saves_the_average(
         assert 6 * 2 * 4 * numbers["parameters"] < numbers["bytes_after_warmup"] < 6.1 * 2 * 4 * numbers["parameters"]
 
 
-def test_workers_without_a_text_of_the_test_do_not_spoil_the_loss(
+def test_workers_without_evaluation_data_do_not_affect_loss(
     ranks: RankPool, toy: dict[str, str], tmp_path: Path
 ) -> None:
     few = write_csv(tmp_path / "few.csv", ("text", "label"), TEST[:3])
@@ -87,7 +87,7 @@ def test_workers_without_a_text_of_the_test_do_not_spoil_the_loss(
 
 
 @pytest.mark.long
-def test_a_copy_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
+def test_copied_recipe_runs_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
     printed = launch(tmp_path, "text_classification", "torchrun", flags(toy))
     assert "PD, ring, p=4" in printed
     assert learnt(toy, tmp_path / "runs" / "topics")["workers"] == 4
@@ -106,7 +106,7 @@ def test_a_copy_under_torchrun(toy: dict[str, str], tmp_path: Path) -> None:
         ({"method": "cpd", "compressor": "sing"}, "text_classification: compressor must be one of "),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_said_in_a_sentence(
+def test_invalid_input_is_reported(
     changes: dict[str, Any], sentence: str, ranks: RankPool, toy: dict[str, str]
 ) -> None:
     answers = ranks.run(start, 2, ("text_classification", flags(toy, **changes)))

@@ -1,4 +1,4 @@
-"""How all recipes begin and end: one worker of a machine goes first, a failure is told to all, all leave together."""
+"""Recipe startup and shutdown: one rank per host runs first, failures reach all ranks, and all exit together."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ def enter(rank: int, machines: int, failing: int) -> tuple[float, str]:
     return entered, ""
 
 
-def test_one_of_each_machine_goes_first(ranks: RankPool) -> None:
+def test_one_rank_per_host_runs_first(ranks: RankPool) -> None:
     times = [entered for entered, _ in ranks.run(enter, 4, (2, -1))]
     assert max(times[:2]) + 0.05 <= min(times[2:])
 
 
 @pytest.mark.parametrize("failing", [0, 3])
-def test_a_failure_on_one_ends_all(failing: int, ranks: RankPool) -> None:
+def test_failure_on_one_rank_stops_all(failing: int, ranks: RankPool) -> None:
     for rank, (_, reason) in enumerate(ranks.run(enter, 4, (2, failing))):
         assert reason == ("data: no file" if rank == failing else f"rank {failing} failed: data: no file")
 
 
 @pytest.mark.long
-def test_nobody_leaves_while_another_saves_or_a_thread_holds_a_tensor(tmp_path: Path) -> None:
+def test_exit_waits_for_saves_and_threads(tmp_path: Path) -> None:
     """Else the second worker aborts, and torchrun ends the first before it has saved."""
     script = str(Path(__file__).with_name("shutdown_run.py"))
     assert run(["torchrun", "--nproc-per-node=2", f"--master-port={free_port()}", script], tmp_path) == "saved\n"

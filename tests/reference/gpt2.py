@@ -1,4 +1,4 @@
-"""A 2-layer GPT-2 with tied embeddings and two parameter groups, and its twin's gradient oracle on the same data."""
+"""A 2-layer GPT-2 with tied embeddings and two parameter groups, and a gradient oracle for the reference."""
 
 from __future__ import annotations
 

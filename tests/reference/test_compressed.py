@@ -1,4 +1,4 @@
-"""CPD-SGDM against its matrix twin after every step: compressors, both orders, options, several tensors and buckets."""
+"""CPD-SGDM against its reference after every step: compressors, both orders, options, several tensors and buckets."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_every_registered_compressor_is_compared() -> None:
     ),
     ids=str,
 )
-def test_loopback_equals_the_twin(spec: str, options: dict[str, Any]) -> None:
+def test_loopback_matches_reference(spec: str, options: dict[str, Any]) -> None:
     options = {"period": 3, "gamma": 0.4, **options}
     found = run_ranks(train, 4, "loopback", (4, 24, torch.float64, {"compressor": spec, **options}), timeout=60)
     # Rounding in another order; a sign of a difference that is rounding alone could flip, but none is here.

@@ -91,7 +91,7 @@ def operator(spec: str, n: int) -> Callable[[int, Tensor, int], Tensor]:
     ],
     ids=str,
 )
-def test_threads_equal_the_twin(n: int, spec: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_threads_match_reference(n: int, spec: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GlobalModelSimulator, "waiting", 5)
     steps, asked = 24, {"compressor": spec, "waiting_rounds": 5, **options}
     found = run_ranks(train, n, "loopback", (n, steps, torch.float64, asked), timeout=60)
@@ -117,7 +117,7 @@ def test_threads_equal_the_twin(n: int, spec: str, options: dict[str, Any], monk
     ],
     ids=str,
 )
-def test_first_moments_equal_the_twin(n: int, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_first_moments_match_reference(n: int, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("before_step", "receive"):  # the twin's second moments are Adam's own
         monkeypatch.setattr(SecondMomentEstimator, name, lambda *_: None)
     steps, spec = (WAITING_ROUNDS + 10) * options["period"], "sign:chunk=64"
@@ -140,7 +140,7 @@ def test_first_moments_equal_the_twin(n: int, options: dict[str, Any], monkeypat
         pytest.param(5, "int8", marks=pytest.mark.long),
     ],
 )
-def test_many_workers_that_wait_for_signs_move_ahead(n: int, spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocking_rounds_with_many_workers_match_reference(n: int, spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("before_step", "receive"):
         monkeypatch.setattr(SecondMomentEstimator, name, lambda *_: None)
     asked = {"compressor": spec, "averaged_moment": True, "momentum_pull": 0.4, "period": 1, "waiting_rounds": 5}

@@ -1,4 +1,4 @@
-"""Real ranks, virtual ranks and the matrix twin agree after every step, for every topology and size."""
+"""Real ranks, virtual ranks and the reference agree after every step, for every topology and size."""
 
 from __future__ import annotations
 

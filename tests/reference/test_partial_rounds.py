@@ -1,4 +1,4 @@
-"""Rounds by parts do what the matrix twin does, which knows nothing of buckets."""
+"""Partial rounds match the reference implementation, which has no buckets."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ PLAIN: list[dict[str, Any]] = [
 
 @pytest.mark.parametrize("options", PLAIN, ids=str)
 @pytest.mark.parametrize("topology", [pytest.param("ring", marks=pytest.mark.long), "one-peer-exponential"])
-def test_parameters(topology: str, options: dict[str, Any]) -> None:
+def test_parameter_gossip_matches_reference(topology: str, options: dict[str, Any]) -> None:
     twin = PeriodicSimulator(START, TASK.gradient, SGDM(0.05, 0.9), make_topology(topology, WORKERS), **options)
     if options.get("overlap_steps"):
         options = {**options, "gamma": 1.0}
@@ -84,7 +84,7 @@ def scaled_sign(worker: int, x: Tensor, round: int) -> Tensor:
     each_once(["paper", "fresh"], [{}, {"outer_momentum": 0.3, "global_every": 3, "warmup_steps": 4}]),
     ids=str,
 )
-def test_signs(order: Any, more: dict[str, Any]) -> None:
+def test_sign_gossip_matches_reference(order: Any, more: dict[str, Any]) -> None:
     options = {"parts": 3, "period": 3, "order": order, "gamma": 0.3, **more}
     ring = make_topology("ring", WORKERS)
     twin = CompressedSimulator(START, TASK.gradient, SGDM(0.05, 0.9), ring, scaled_sign, **options)
@@ -101,7 +101,7 @@ def test_signs(order: Any, more: dict[str, Any]) -> None:
     ids=str,
 )
 @pytest.mark.parametrize("stop_after", quick([9], [8, 9, 10, 15]))
-def test_a_run_goes_on_in_the_middle_of_a_pass(kind: type[PDSGDM], options: dict[str, Any], stop_after: int) -> None:
+def test_resume_in_middle_of_pass(kind: type[PDSGDM], options: dict[str, Any], stop_after: int) -> None:
     straight = run_ranks(train, WORKERS, "loopback", (kind, options), timeout=60)
     resumed = run_ranks(train, WORKERS, "loopback", (kind, options, stop_after), timeout=60)
     assert all(torch.equal(a, b) for a, b in zip(straight, resumed, strict=True))

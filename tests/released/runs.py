@@ -1,7 +1,7 @@
 """Training runs that store something halfway, as the README and the docs of format 1 showed their readers.
 
-A run either trains for STEPS steps, stores, and goes on for MORE; or it opens what was stored and goes on. Both return
-the parameters that they end with, and these have to be the same. To store what the code of COMMIT writes:
+A run either trains for STEPS steps, stores, and continues for MORE; or it opens what was stored and continues. Both
+return the parameters that they end with, and these have to be the same. To store what the code of COMMIT writes:
 
     git worktree add ../then COMMIT
     cd ../then  # the ranks import the package from the working directory

@@ -1,4 +1,4 @@
-"""What programs and copied recipes could import and call with a released main they can still."""
+"""The names and signatures of released commits still work."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LISTS = sorted(Path(__file__).parent.glob("*/interface.txt"))
 
 
 @pytest.mark.parametrize("file", LISTS, ids=lambda file: file.parent.name)
-def test_every_name_is_there_and_takes_what_it_took(file: Path) -> None:
+def test_released_names_and_signatures_still_work(file: Path) -> None:
     now = {words[0]: set(words[1:]) for words in map(words_of, commands())}
     broken = []
     with horovod():

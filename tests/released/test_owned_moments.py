@@ -35,7 +35,7 @@ def run(rank, writes):
     return found
 
 
-def test_it_opens_whole_and_goes_on():
+def test_loads_completely_and_resumes():
     found, then = torch.stack(run_ranks(run, 3, "loopback", (False,), timeout=60)), torch.load(FOLDER / "values.pt")
     torch.testing.assert_close(found[:, :3], then[:, :3], rtol=0, atol=1e-6)
     # The second moment follows another rule from here on, and other signs are sent.

@@ -1,4 +1,4 @@
-"""Recipes that were copied from a released main run today, as they are in their reader's folder."""
+"""Recipes that were copied from released commits still run unmodified."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ COPIES = sorted(Path(__file__).parent.glob("format_*/recipes/*.py"))
 
 
 @pytest.mark.parametrize("file", COPIES, ids=lambda file: f"{file.parts[-3]}-{file.stem}")
-def test_what_a_copy_imports_is_there(file: Path) -> None:
+def test_imports_of_copied_recipes_exist(file: Path) -> None:
     with horovod():
         for node in ast.walk(ast.parse(file.read_text("utf-8"))):
             if isinstance(node, ast.ImportFrom) and str(node.module).startswith("decent_opt"):

@@ -1,4 +1,4 @@
-"""What was stored with a released main opens today, and training goes on from it as it did then."""
+"""Checkpoints of released commits load, and training resumes with the same results."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TOLERANCE = 1e-5
 
 
 @pytest.mark.parametrize(("folder", "name"), STORED, ids=[f"{folder.name}-{name}" for folder, name in STORED])
-def test_a_stored_run_goes_on_as_it_did(
+def test_released_checkpoint_resumes_with_same_result(
     folder: Path, name: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     for module in (name, "deepspeed") if name == "zero" else (name,):

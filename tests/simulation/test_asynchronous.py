@@ -33,7 +33,7 @@ def test_arrivals_of_workers_that_differ_in_speed() -> None:
     assert list(islice(arrivals([1, 2, 5]), 11)) == [0, 0, 1, 0, 0, 1, 0, 2, 0, 1, 0]
 
 
-def test_it_is_the_recursion_with_all_past_x() -> None:
+def test_matches_full_history_recursion() -> None:
     """x_{t+1} = x_t - w lr/n (grad f_i(x_s))_U, where worker i's last message was number s."""
     order, lr = list(islice(arrivals([1, 1.7, 2.3, 9]), 80)), 0.1
     problem, mask = least_squares(4, 6, D, seed=2), mask_of(BlockSampler.over(D, 0.25, block=1, seed=3), D)
@@ -78,7 +78,7 @@ def test_a_worker_ten_times_slower_costs_the_others_nothing() -> None:
     assert one_slow <= 1.1 * 8 / 7 * fast
 
 
-def test_it_is_as_fast_as_proved() -> None:
+def test_meets_proven_rate() -> None:
     lr = asynchronous_step(AGREE.L, N, 0.25)
     mu = min(float(torch.linalg.eigvalsh(a.T @ a / len(a)).min()) for a in AGREE.features)  # of the worst f_i
     rate = asynchronous_rate(mu, N, 0.25, lr)

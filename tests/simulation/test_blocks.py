@@ -55,7 +55,7 @@ def zeros(dimension: int) -> Tensor:
 
 class TestIdentities:
     @pytest.mark.parametrize("kind", ["IBCD", "ISEGA", "DIANA", "error feedback"])
-    def test_with_everything_sent_it_is_gradient_descent(self, kind) -> None:
+    def test_sending_all_blocks_is_gradient_descent(self, kind) -> None:
         x = START
         twin = {
             "IBCD": lambda: IBCD(x, PROBLEM.gradients, N, ALL, lr=LR),
@@ -149,7 +149,7 @@ class TestIdentities:
             assert torch.equal(expected[j[0]] != 0, union > 0)
 
     @pytest.mark.long
-    def test_an_l1_penalty_is_minimised(self) -> None:
+    def test_l1_penalty_is_minimized(self) -> None:
         """0 lies in grad f(x) + weight sign(x), coordinate by coordinate."""
         weight = 0.4 * float(PROBLEM.gradients(zeros(D)).mean(dim=0).abs().max())
         mask = coordinate_mask(N, D, 3)
@@ -166,7 +166,7 @@ class TestIdentities:
 class TestMasks:
     @pytest.mark.parametrize("masks", ["independent", "permutation", "shared"])
     @pytest.mark.long
-    def test_all_at_once_or_by_the_sampler_the_law_is_the_same(self, masks) -> None:
+    def test_batched_and_sampled_masks_have_same_distribution(self, masks) -> None:
         sampled = mask_of(BlockSampler.over(8, 0.25, block=1, masks=masks), 8)
         for mask in (sampled, coordinate_mask(3, 8, 2, masks=masks)):
             drawn = torch.stack([torch.stack([mask(i, t) for i in range(3)]) for t in range(2000)])
@@ -199,7 +199,7 @@ class TestIBCD:
     """Consistent least squares. Single problems scatter, from 1.9 to 2.4 at tau = 1/n: these are means over several."""
 
     @pytest.mark.long
-    def test_the_price_of_tau_is_at_most_two_and_one_percent_of_the_blocks_send_a_48th_of_the_numbers(self) -> None:
+    def test_slowdown_and_traffic_of_tau(self) -> None:
         problems = [least_squares(100, 6, 100, seed=seed) for seed in range(3)]
         dense = [iterations(problem, 100) for problem in problems]
         for kept in (20, 5, 1):
@@ -210,7 +210,7 @@ class TestIBCD:
         assert sum(all_ for _, all_ in dense) / sum(some for _, some in sparse) >= 45
 
     @pytest.mark.parametrize("n", quick([2, 16], [2, 16, 128]))
-    def test_the_price_over_n(self, n) -> None:
+    def test_slowdown_by_worker_count(self, n) -> None:
         ratios = []
         for seed in range(3):
             problem = least_squares(n, 4 * 128 // n, 128, seed=seed)
@@ -223,7 +223,7 @@ class TestIBCD:
         ratio = iterations(problem, 20, masks="shared")[0] / iterations(problem, 100)[0]
         assert ratio == pytest.approx(5, rel=0.05)
 
-    def test_where_f_is_much_smoother_than_its_parts_the_price_is_that_much_higher(self) -> None:
+    def test_slowdown_grows_with_smoothness_ratio(self) -> None:
         """Gradient descent may then take 1 / L_f, and "at most twice" no longer holds."""
         n, problem = 20, least_squares(20, 4, 20)
         spread = problem.L / problem.mean_L
@@ -243,7 +243,7 @@ def data():
 
 class TestISEGA:
     @pytest.mark.long
-    def test_it_converges_on_sorted_labels_where_ibcd_stalls(self, data) -> None:
+    def test_converges_on_sorted_labels_where_ibcd_stalls(self, data) -> None:
         n, d, tau = 20, 30, 2 / 30
         problem = logistic(*split(*data, n, by="label"), kappa=100)
         mask = coordinate_mask(n, d, 2)
@@ -277,7 +277,7 @@ class TestISAGA:
         return [a - b for a, b in pairwise(logs)]
 
     @pytest.mark.parametrize("refresh", quick(["full"], ["full", "masked"]))
-    def test_with_data_of_their_own_it_converges_linearly(self, refresh) -> None:
+    def test_linear_convergence_with_local_data(self, refresh) -> None:
         problem = least_squares(self.N, 30, self.D, noise=1.0, orthogonal=True, seed=7)
         lr = isaga_step(problem.sample_L, self.N, self.KEPT / self.D)
         mask = coordinate_mask(self.N, self.D, self.KEPT)
@@ -286,7 +286,7 @@ class TestISAGA:
         assert sum(slopes) > 8 and min(slopes) > 0.5 * max(slopes)
 
     @pytest.mark.long
-    def test_with_shared_data_it_converges_linearly_whatever_the_gradients_at_the_optimum(self) -> None:
+    def test_linear_convergence_with_shared_data(self) -> None:
         problem = least_squares(self.N, 10, self.D, noise=1.0, heterogeneity=0.5, seed=7)
         lr = isaga_step(problem.sample_L, self.N, self.KEPT / self.D)
         twin = SharedISAGA(zeros(self.D), problem, coordinate_mask(self.N, self.D, self.KEPT), lr=lr)
@@ -294,14 +294,14 @@ class TestISAGA:
         assert sum(slopes) > 8 and min(slopes) > 0.5 * max(slopes)
 
     @pytest.mark.long
-    def test_with_data_of_their_own_that_disagree_it_stalls(self) -> None:
+    def test_stalls_with_heterogeneous_local_data(self) -> None:
         problem = least_squares(self.N, 30, self.D, heterogeneity=0.5, seed=7)
         lr = isaga_step(problem.sample_L, self.N, self.KEPT / self.D)
         twin = ISAGA(zeros(self.D), problem, coordinate_mask(self.N, self.D, self.KEPT), lr=lr)
         assert steps_until(twin, problem.optimum, below=1e-4, limit=4000) is None
 
     @pytest.mark.long
-    def test_many_samples_and_a_small_kappa_make_it_slow(self) -> None:
+    def test_slow_with_many_samples_and_small_kappa(self) -> None:
         """The table has to be renewed: one pass takes 1/tau times longer than with everything sent."""
         problem = least_squares(self.N, 60, self.D, noise=1.0, seed=7)
         steps = []
@@ -312,7 +312,7 @@ class TestISAGA:
         assert 5 < steps[1] / steps[0] < 15
 
     @pytest.mark.long
-    def test_a_table_of_their_own_that_is_renewed_whole_does_not(self) -> None:
+    def test_fully_refreshed_local_table_avoids_slowdown(self) -> None:
         problem = least_squares(self.N, 60, self.D, noise=1.0, orthogonal=True, seed=7)
         steps = []
         for kept in (self.D, self.KEPT):
@@ -335,7 +335,7 @@ def test_iasgd_beats_isgd_where_the_condition_is_bad_and_the_workers_agree() -> 
 
 
 @pytest.mark.long
-def test_error_feedback_goes_on_where_ibcd_stalls_but_not_to_the_optimum() -> None:
+def test_error_feedback_beats_ibcd_but_misses_optimum() -> None:
     problem = least_squares(10, 6, 10, heterogeneity=1.0, seed=8)
     left = {}
     for kind, lr in ((IBCD, ibcd_step(problem.L, 10, 0.1)), (ErrorFeedback, 0.1 / problem.L)):

@@ -1,4 +1,4 @@
-"""The twin of CPD-SGDM: what it must equal, what it must keep, and where its copies restart."""
+"""The reference implementation of CPD-SGDM: identities, invariants and restarts of its copies."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_identity_with_gamma_one_in_fresh_order_is_pd_sgdm(options):
     ("order", "topology", "operator", "options"),
     each_once(ORDERS, ["ring", "star"], [identity, sign, random_quarter], OPTIONS),
 )
-def test_copies_of_ones_own_are_the_copies_that_all_agree_on(order, topology, operator, options):
+def test_local_copies_match_shared_copies(order, topology, operator, options):
     options = options | {"order": order, "topology": topology}
     agreed, own = (
         twin_of(CompressedSimulator, operator, **options),
@@ -108,7 +108,7 @@ def test_no_round_moves_the_average(order, operator):
     assert twin.consensus_error < distance / 100  # and yet they mix
 
 
-def test_by_hand():
+def test_known_values():
     """Two workers, W = all 1/2, gamma 1/2; Q(x) = x, later half of x."""
     half = {0: 1.0, 1: 0.5}
     rows = {"paper": [], "fresh": []}
@@ -146,7 +146,7 @@ def test_copies_restart_where_all_are_equal(order):
             assert twin.consensus_error > 1e-8
 
 
-def test_after_an_exact_average_the_copies_are_what_all_know_whatever_outer_momentum_does():
+def test_copies_agree_after_exact_average_with_outer_momentum():
     twin = twin_of(global_every=2, outer_momentum=0.5)
     for _ in range(4):
         twin.step()

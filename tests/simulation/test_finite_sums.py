@@ -72,17 +72,17 @@ def test_kappa_of_the_logistic_loss() -> None:
 
 
 class TestLeastSquares:
-    def test_consistent_means_that_nobody_pulls_at_the_optimum(self) -> None:
+    def test_consistent_problem_has_zero_gradients_at_optimum(self) -> None:
         problem = least_squares(5, 3, 8, seed=3)
         assert problem.sample_gradients(problem.optimum, torch.arange(15)).abs().max() < 1e-12
 
-    def test_orthogonal_noise_leaves_the_workers_at_rest_and_not_the_samples(self) -> None:
+    def test_orthogonal_noise_cancels_per_worker_not_per_sample(self) -> None:
         problem = least_squares(3, 20, 8, noise=1.0, orthogonal=True, seed=3)
         assert problem.gradients(problem.optimum).abs().max() < 1e-12
         assert problem.sample_gradients(problem.optimum, torch.arange(60)).abs().mean() > 0.1
 
     @pytest.mark.parametrize("options", [{"noise": 1.0}, {"heterogeneity": 1.0}], ids=str)
-    def test_otherwise_all_pull(self, options) -> None:
+    def test_inconsistent_problem_has_nonzero_gradients_at_optimum(self, options) -> None:
         problem = least_squares(3, 20, 8, seed=3, **options)
         assert problem.gradients(problem.optimum).norm(dim=1).min() > 0.1
 

@@ -1,4 +1,4 @@
-"""The matrix twin against what is known of the algorithm: identities, schedules, and rates."""
+"""The reference against what is known of the algorithm: identities, schedules, and rates."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ class TestSchedule:
 
 
 class TestOuterMomentum:
-    def test_by_hand(self):
+    def test_known_values(self):
         # Gradient 1, lr 1, beta 0.5, p = 1. Mixed -1: d = 1, v = 1, x = -1.5. Mixed -2.5: d = 1, v = 1.5, ...
         twin = PeriodicSimulator(
             torch.zeros(1),
@@ -184,7 +184,7 @@ class TestOuterMomentum:
             seen.append(twin.mean.item())
         assert seen == pytest.approx([-1.5, -3.25, -5.125])
 
-    def test_it_starts_where_the_warmup_ends(self):
+    def test_starts_after_warmup(self):
         twin = PeriodicSimulator(
             torch.zeros(1),
             lambda k, x, t: torch.ones_like(x),
@@ -199,7 +199,7 @@ class TestOuterMomentum:
         # Only the fourth step lies between x_prev = -3 and the round: d = 1, not 4.
         assert twin.mean.item() == pytest.approx(-4.5)
 
-    def test_it_works_on_each_workers_own_parameters(self):
+    def test_works_on_each_workers_own_parameters(self):
         topology = make_topology("ring", 4)
         x0 = torch.tensor([[0.0], [1.0], [5.0], [2.0]], dtype=torch.float64)
         twin = PeriodicSimulator(x0, zero_gradient, SGDM(1.0), topology, period=1, outer_momentum=0.5)

@@ -50,7 +50,7 @@ def test_gradient_keeps_the_type_of_x():
     torch.testing.assert_close(g, PROBLEM.gradient(0, X.float().double(), 1).float(), rtol=0, atol=0)
 
 
-def test_common_curvature_shares_the_axes_and_heterogeneity_is_the_distance_of_the_centres():
+def test_common_curvature_shares_axes_and_heterogeneity_is_distance_of_centers():
     problem = noisy_quadratics(200, 8, heterogeneity=3.0, common_curvature=True)
     assert torch.equal(problem.curvature[0], problem.curvature[7])
     distance = problem.centre.square().sum(dim=1).mean().sqrt().item()

@@ -1,4 +1,4 @@
-"""The local rules of the twin against torch's own optimizers, in float64, with one worker."""
+"""The local rules of the reference against torch's own optimizers, in float64, with one worker."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ SGD_OPTIONS = [
 
 # 1e-13: rounding of a hundred steps on numbers of size 1, taken in another order.
 @pytest.mark.parametrize("options", SGD_OPTIONS, ids=str)
-def test_sgdm_is_torchs(options):
+def test_sgdm_matches_torch(options):
     rule = SGDM(per_coordinate(LR), weight_decay=per_coordinate(DECAY), **options)
     expected = torch_after(100, lambda groups: torch.optim.SGD(groups, **options))
     torch.testing.assert_close(twin_after(100, rule), expected, rtol=0, atol=1e-13)
 
 
 @pytest.mark.parametrize("options", [{}, {"betas": (0.5, 0.8), "eps": 1e-3}], ids=str)
-def test_adamw_is_torchs(options):
+def test_adamw_matches_torch(options):
     rule = AdamW(per_coordinate(LR), weight_decay=per_coordinate(DECAY), **options)
     expected = torch_after(100, lambda groups: torch.optim.AdamW(groups, **options))
     torch.testing.assert_close(twin_after(100, rule), expected, rtol=0, atol=1e-13)
@@ -91,7 +91,7 @@ def test_frozen_adamw_keeps_the_corrected_second_moment_of_the_warmup():
 
 
 @pytest.mark.parametrize("rule", [SGDM(0.1, momentum=0.9), AdamW(0.1)], ids=lambda rule: type(rule).__name__)
-def test_the_twin_computes_in_the_type_of_its_start(rule):
+def test_reference_keeps_initial_dtype(rule):
     twin = PeriodicSimulator(START.float(), PROBLEM.gradient, rule, ALONE)
     twin.step()
     assert twin.X.dtype == torch.float32

@@ -1,4 +1,4 @@
-"""Asynchronous ISGD on ranks: equal to the twin for an order of arrivals, and nobody waits for a slow worker."""
+"""Asynchronous ISGD on ranks: equal to the reference for an order of arrivals, and nobody waits for a slow worker."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def gradients(x: Tensor, step: int) -> Tensor:
 
 @pytest.mark.parametrize("backend", ["loopback", pytest.param("gloo", marks=pytest.mark.long)])
 @pytest.mark.parametrize("tau", [0.25, 1.0])
-def test_it_is_the_twin_for_an_order_of_arrivals(ranks: RankPool, backend: str, tau: float) -> None:
+def test_matches_reference_for_given_arrival_order(ranks: RankPool, backend: str, tau: float) -> None:
     sampler = BlockSampler.over(D, tau, block=1, seed=SEED)
     mask, lr = twins.mask_of(sampler, D), LR * sampler.scale
     twin = twins.AsynchronousISGD(parameter().data, gradients, N, mask, tau=tau, lr=lr, order=ORDER)
@@ -81,7 +81,7 @@ def arrive(rank: int, seconds: list[float]) -> tuple[int, float]:
     return steps, spent
 
 
-def test_with_a_worker_ten_times_slower_it_arrives_as_fast(ranks: RankPool) -> None:
+def test_slow_worker_does_not_delay_convergence(ranks: RankPool) -> None:
     """To wait for the slow one at every step would take 10 times as long."""
     times = []
     for slow in (0.05, 0.5):  # long beside what a busy machine adds
@@ -106,7 +106,7 @@ def stand_still(rank: int) -> int:
     return optimizer.messages
 
 
-def test_a_worker_that_stands_still_keeps_nobody_waiting() -> None:
+def test_stalled_worker_blocks_nobody() -> None:
     assert run_ranks(stand_still, N, "loopback") == [50 * N] * N
 
 
@@ -162,7 +162,7 @@ def resumed(rank: int) -> tuple[int, float, float]:
     return other.messages, x[0].item(), again[0].item()
 
 
-def test_it_goes_on_from_what_was_loaded() -> None:
+def test_resume() -> None:
     for messages, before, after in run_ranks(resumed, 2, "loopback"):
         assert messages == 4
         assert (before, after) == pytest.approx((-0.1, -0.2))
@@ -193,7 +193,7 @@ def test_one_worker_is_sgd_with_closures_schedules_and_16_bits() -> None:
     assert short[0].item() == pytest.approx(0.9, abs=0.004)  # each step alone would be lost to rounding
 
 
-def test_what_is_not_finite_is_not_sent(caplog: pytest.LogCaptureFixture) -> None:
+def test_nonfinite_value_is_not_sent(caplog: pytest.LogCaptureFixture) -> None:
     x = parameter(1.0)
     optimizer = AsynchronousISGD([x], 0.1)
     x.grad = torch.full_like(x, torch.nan)
@@ -234,7 +234,7 @@ def make(rank: int, on_rank_1: dict[str, Any]) -> None:
         ({"params": [torch.zeros(3, dtype=torch.complex64)]}, "params must have floating-point dtypes, got"),
     ],
 )
-def test_refusals_reach_every_rank(options: dict[str, Any], sentence: str) -> None:
+def test_errors_reach_all_ranks(options: dict[str, Any], sentence: str) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(make, 2, "loopback", (options,), timeout=20)
     assert sentence in error.value.reports[1] and "rank 1 rejected its configuration" in error.value.reports[0]
@@ -249,7 +249,7 @@ def test_ranks_agree(options: dict[str, Any], field: str) -> None:
     assert all(f"{field} must be the same on all ranks" in report for report in error.value.reports.values())
 
 
-def test_no_parameters_come_later() -> None:
+def test_adding_parameters_raises() -> None:
     with pytest.raises(ConfigError, match="Parameter groups cannot be added after construction"):
         AsynchronousISGD([parameter()]).add_param_group({"params": [parameter()]})
 
@@ -264,7 +264,7 @@ def lose(rank: int) -> None:
             os._exit(7)
 
 
-def test_all_hear_of_a_worker_that_is_lost() -> None:
+def test_lost_worker_is_reported_on_all_ranks() -> None:
     with RankPool(timeout=60, patience=10) as pool, pytest.raises(RankFailed) as error:
         pool.run(lose, 4)
     for rank in (0, 1, 3):

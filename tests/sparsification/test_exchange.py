@@ -1,4 +1,4 @@
-"""Sums and means of m/n blocks: loopback and gloo equal the matrix twins, bytes equal the formulas."""
+"""Sums and means of m/n blocks: loopback and gloo equal the references, bytes equal the formulas."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def twin_of(n: int, estimator: str, tau: float, masks: Any) -> Tensor:
     [(1, "independent"), (2, "shared"), (4, "permutation"), pytest.param(8, "independent", marks=pytest.mark.long)],
 )
 @pytest.mark.parametrize("estimator", ESTIMATORS)
-def test_virtual_ranks_are_the_twin(n: int, estimator: str, masks: str) -> None:
+def test_virtual_ranks_match_reference(n: int, estimator: str, masks: str) -> None:
     twin = twin_of(n, estimator, 1 / n, masks)
     for aggregation in AGGREGATIONS:
         options = {"estimator": estimator, "masks": masks, "aggregation": aggregation}
@@ -72,7 +72,7 @@ def test_virtual_ranks_are_the_twin(n: int, estimator: str, masks: str) -> None:
 
 
 @pytest.mark.parametrize(("n", "estimator"), each_once([2, 4, 8], ESTIMATORS))
-def test_real_ranks_and_both_ways_are_equal_to_the_bit(ranks: RankPool, n: int, estimator: str) -> None:
+def test_real_ranks_and_both_routes_are_bit_identical(ranks: RankPool, n: int, estimator: str) -> None:
     twin = twin_of(n, estimator, 0.3, "independent")
     found = []
     for aggregation in AGGREGATIONS:
@@ -95,7 +95,7 @@ def test_bytes(ranks: RankPool, n: int) -> None:
 
 
 @pytest.mark.parametrize("estimator", ESTIMATORS)
-def test_with_everything_sent_it_is_gradient_descent(estimator: str) -> None:
+def test_sending_all_blocks_is_gradient_descent(estimator: str) -> None:
     problem, x0 = problem_of(4), torch.zeros(D, dtype=torch.float64)
     twin = IBCD(x0, problem.gradients, 4, everything(D), lr=LR)
     for _ in range(STEPS):
@@ -135,7 +135,7 @@ def _uneven(rank: int, aggregation: Any, dtype: torch.dtype) -> bool:
 
 @pytest.mark.parametrize("aggregation", AGGREGATIONS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_uneven_blocks_and_numbers_along(ranks: RankPool, aggregation: str, dtype: torch.dtype) -> None:
+def test_uneven_blocks_and_extra_scalars(ranks: RankPool, aggregation: str, dtype: torch.dtype) -> None:
     assert all(ranks.run(_uneven, 4, (aggregation, dtype)))
     assert all(run_ranks(_uneven, 3, "loopback", (aggregation, dtype)))
     assert run_ranks(_uneven, 1, "loopback", (aggregation, dtype)) == [True]
@@ -163,7 +163,7 @@ def _resume(rank: int, estimator: Any) -> tuple[bool, str]:
 
 
 @pytest.mark.parametrize("estimator", ESTIMATORS)
-def test_a_saved_state_goes_on_exactly_and_steps_are_compared(estimator: str) -> None:
+def test_saved_state_continues_exactly_and_steps_are_compared(estimator: str) -> None:
     results = run_ranks(_resume, 2, "loopback", (estimator,), timeout=30)
     assert all(same for same, _ in results)
     assert [sentence for _, sentence in results] == [
@@ -172,7 +172,7 @@ def test_a_saved_state_goes_on_exactly_and_steps_are_compared(estimator: str) ->
     ]
 
 
-def test_states_of_something_else_are_refused() -> None:
+def test_incompatible_state_raises() -> None:
     saved = BlockMean(D, 0.3, "error_feedback").state_dict()
     for field, other in {"rank": 1, "workers": 2, "numel": 7, "kept": 1, "seed": 5}.items():
         with pytest.raises(ConfigError, match=f"state_dict must have {field}=.*, got {other}$"):
@@ -198,7 +198,7 @@ def _overflow(rank: int, estimator: Any) -> tuple[bool, bool, bool]:
 
 
 @pytest.mark.parametrize("estimator", ESTIMATORS)
-def test_what_is_not_finite_is_known_to_all_and_to_no_memory(estimator: str) -> None:
+def test_nonfinite_values_reach_all_ranks_and_keep_state_clean(estimator: str) -> None:
     assert run_ranks(_overflow, 3, "loopback", (estimator,)) == [(False, True, True)] * 3
 
 
@@ -217,7 +217,7 @@ def _make(rank: int, on_rank_1: dict[str, Any], on_all: dict[str, Any]) -> None:
         ({"block": 0}, "block must be a positive integer or a sequence of positive integers, got 0"),
     ],
 )
-def test_refusals_reach_every_rank(options: dict[str, Any], sentence: str) -> None:
+def test_errors_reach_all_ranks(options: dict[str, Any], sentence: str) -> None:
     for on_rank_1, on_all, at_rank_0 in (({}, options, sentence), (options, {}, "rank 1 rejected its configuration")):
         with pytest.raises(RankFailed) as error:
             run_ranks(_make, 2, "loopback", (on_rank_1, on_all), timeout=20)
@@ -239,7 +239,7 @@ def test_ranks_agree(field: str) -> None:
     assert all(f"{field} must be the same on all ranks" in report for report in error.value.reports.values())
 
 
-def test_what_cannot_be_summed_is_refused() -> None:
+def test_unsupported_tensors_raise() -> None:
     exchange, sampler = BlockExchange(connect()), BlockSampler.over(10, 0.5)
     for v in (torch.zeros(10, dtype=torch.bfloat16), torch.zeros(2, 5), torch.zeros(20)[::2]):
         with pytest.raises(ConfigError, match="v must be flat, contiguous, and float32 or float64"):

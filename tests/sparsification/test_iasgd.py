@@ -1,4 +1,4 @@
-"""IASGD: the matrix twin under every way to get the mean, and what torch allows on an optimizer."""
+"""IASGD: the reference under every way to get the mean, and what torch allows on an optimizer."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def descend(rank: int, n: int, tau: float, aggregation: Any) -> tuple[Tensor, Te
 
 @pytest.mark.parametrize("n", quick([1, 2, 4], [1, 2, 4, 8]))
 @pytest.mark.parametrize("aggregation", ["gather", "server"])
-def test_ranks_are_the_twin(ranks: RankPool, n: int, aggregation: str) -> None:
+def test_matches_reference(ranks: RankPool, n: int, aggregation: str) -> None:
     z, v = twin_of(n, 0.4)
     virtual = run_ranks(descend, n, "loopback", (n, 0.4, aggregation), timeout=60)
     for own_z, own_v in virtual:
@@ -102,7 +102,7 @@ def under_ddp(rank: int, n: int, tau: float) -> Tensor:
     return torch.stack(path)
 
 
-def test_under_the_hook_of_ddp_it_is_the_twin(ranks: RankPool) -> None:
+def test_ddp_hook_matches_reference(ranks: RankPool) -> None:
     z, _ = twin_of(4, 0.4, first_draw=1)  # the hook counts its steps from 1
     for path in ranks.run(under_ddp, 4, (4, 0.4)):
         assert float((path - z).abs().max()) <= TOLERANCE
@@ -163,7 +163,7 @@ def flat(model: nn.Module) -> Tensor:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
-def test_copies_and_checkpoints_go_on_exactly(dtype: torch.dtype) -> None:
+def test_copies_and_checkpoints_continue_exactly(dtype: torch.dtype) -> None:
     model = model_of(dtype=dtype)
     optimizer = make(model.parameters())
     start = flat(model)
@@ -271,13 +271,13 @@ def test_grad_scaler_and_distributed_checkpoint_and_hooks() -> None:
         ),
     ],
 )
-def test_refusals(options: dict[str, float], sentence: str) -> None:
+def test_invalid_arguments_raise(options: dict[str, float], sentence: str) -> None:
     with pytest.raises(ConfigError) as error:
         make([nn.Parameter(torch.ones(1))], **options)
     assert str(error.value) == sentence
 
 
-def test_sparse_gradients_and_an_l_below_mu_are_refused() -> None:
+def test_sparse_gradients_and_l_below_mu_are_rejected() -> None:
     embedding = nn.Embedding(5, 2, sparse=True)
     embedding(torch.tensor([1])).sum().backward()
     with pytest.raises(ConfigError, match="IASGD does not support sparse gradients"):

@@ -1,4 +1,4 @@
-"""ISAGA: virtual and real ranks equal the matrix twins and a plain reference; the optimum, bytes, saving, refusals."""
+"""ISAGA on virtual and real ranks: agreement with the references, convergence, traffic, resuming and validation."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def default_lr(problem: twins.FiniteSum, n: int, tau: float) -> float:
     ("n", "loss"), [(1, "logistic"), (2, "squared"), pytest.param(8, "logistic", marks=pytest.mark.long)]
 )
 @pytest.mark.parametrize("data", ["distributed", "shared"])
-def test_virtual_ranks_are_the_reference(n: int, loss: str, data: str) -> None:
+def test_virtual_ranks_match_plain_reference(n: int, loss: str, data: str) -> None:
     problem = problem_of(n, loss, 0.1)
     expected = reference(n, problem, data, 1 / n, default_lr(problem, n, 1 / n))
     assert float(expected[-1].norm()) > 0.01
@@ -98,7 +98,7 @@ def test_virtual_ranks_are_the_reference(n: int, loss: str, data: str) -> None:
 
 @pytest.mark.parametrize("loss", ["squared", "logistic"])
 @pytest.mark.parametrize("data", ["distributed", "shared"])
-def test_virtual_ranks_are_the_matrix_twin(loss: Any, data: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_virtual_ranks_match_matrix_reference(loss: Any, data: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The twin's shared table is refreshed where blocks are sent: the same with tau = 1."""
 
     def draws(workers: int, count: int, seed: int, step: int) -> Tensor:
@@ -119,7 +119,7 @@ def test_virtual_ranks_are_the_matrix_twin(loss: Any, data: str, monkeypatch: py
 
 @pytest.mark.parametrize("n", quick([4], [2, 4, 8]))
 @pytest.mark.parametrize("data", [pytest.param("distributed", marks=pytest.mark.long), "shared"])
-def test_real_ranks_and_both_ways_are_equal_to_the_bit(ranks: RankPool, n: int, data: str) -> None:
+def test_real_ranks_and_both_routes_are_bit_identical(ranks: RankPool, n: int, data: str) -> None:
     found = []
     for aggregation in ("gather", "server"):
         args = (n, "logistic", 0.1, data, {"aggregation": aggregation, "masks": "permutation"})
@@ -142,7 +142,7 @@ def _long(rank: int, data: Any, orthogonal: bool) -> float:
     [("shared", False, True), ("distributed", True, True), ("distributed", False, False)],
 )
 @pytest.mark.long
-def test_it_reaches_the_optimum_where_it_should(data: str, orthogonal: bool, reached: bool) -> None:
+def test_reaches_optimum_where_it_should(data: str, orthogonal: bool, reached: bool) -> None:
     """Distributed data need grad f_i = 0 for every worker, which orthogonal noise gives; samples' gradients stay."""
     for distance in run_ranks(_long, 2, "loopback", (data, orthogonal)):
         assert (distance < 1e-8) if reached else (distance > 1e-3)
@@ -198,7 +198,7 @@ def _resume(rank: int, data: Any) -> tuple[bool, str, str]:
 
 
 @pytest.mark.parametrize("data", ["distributed", "shared"])
-def test_a_saved_state_goes_on_exactly(data: str) -> None:
+def test_saved_state_continues_exactly(data: str) -> None:
     for same, other_seed, other_step in run_ranks(_resume, 2, "loopback", (data,)):
         assert same and other_seed == "state_dict must have seed=1, got 0"
         assert other_step.startswith("step must be the same on all ranks, got ")
@@ -228,7 +228,7 @@ def _make(rank: int, on_rank_1: dict[str, Any]) -> None:
         ({"x0": torch.ones(4)}, "x0 must be a tensor of shape (3,), got torch.Size([4])"),
     ],
 )
-def test_refusals_reach_every_rank(options: dict[str, Any], sentence: str) -> None:
+def test_errors_reach_all_ranks(options: dict[str, Any], sentence: str) -> None:
     with pytest.raises(RankFailed) as error:
         run_ranks(_make, 2, "loopback", (options,), timeout=20)
     assert sentence in error.value.reports[1] and "rank 1 rejected its configuration" in error.value.reports[0]

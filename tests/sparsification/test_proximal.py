@@ -56,7 +56,7 @@ def _isega(rank: int, n: int) -> Tensor:
 
 
 @pytest.mark.parametrize("n", quick([2], [2, 4, 8]))
-def test_after_sgd_it_is_isega_with_a_prox(ranks: RankPool, n: int) -> None:
+def test_sgd_with_prox_matches_isega(ranks: RankPool, n: int) -> None:
     problem = least_squares(n, 8, D, noise=1.0, heterogeneity=1.0, seed=1)
     sampler = BlockSampler.over(D, 0.3, block=2)
     tau, x0 = sampler.kept / sampler.blocks.count, torch.zeros(D, dtype=torch.float64)
@@ -157,7 +157,7 @@ def test_a_box_holds_after_rounds_too() -> None:
         ),
     ],
 )
-def test_refusals(make: Any, sentence: str) -> None:
+def test_invalid_arguments_raise(make: Any, sentence: str) -> None:
     with pytest.raises(ConfigError) as error:
         make()
     assert str(error.value) == sentence

@@ -1,4 +1,4 @@
-"""The sampler: how the vector is cut, how often each block comes, who draws what."""
+"""The block sampler: partitioning, block frequencies and each worker's draws."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_a_draw_is_a_function_of_seed_step_rank_and_tensor(masks: Masks) -> None
 
 @pytest.mark.parametrize("block", [7, 1000, (5, 1, 40, 30, 24)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_what_is_packed_is_added_in_its_place(block: int | tuple[int, ...], dtype: torch.dtype) -> None:
+def test_packed_blocks_are_added_at_their_offsets(block: int | tuple[int, ...], dtype: torch.dtype) -> None:
     sampler = BlockSampler.over(100, 0.4, block=block)
     x = torch.randn(100, generator=torch.Generator().manual_seed(0)).to(dtype).float()
     seen = torch.zeros(100)
@@ -101,7 +101,7 @@ def test_what_is_packed_is_added_in_its_place(block: int | tuple[int, ...], dtyp
         ({"block": [5, 6]}, "block lengths must add up to 10 elements, got a sum of 11"),
     ],
 )
-def test_refusals(options: dict[str, object], sentence: str) -> None:
+def test_invalid_arguments_raise(options: dict[str, object], sentence: str) -> None:
     with pytest.raises(ConfigError) as error:
         BlockSampler.over(10, **{"tau": 0.5, **options})  # type: ignore[arg-type]
     assert str(error.value) == sentence

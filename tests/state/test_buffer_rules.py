@@ -83,7 +83,7 @@ def reach_consensus(rank: int, make: Make, options: dict[str, Any]) -> tuple[dic
     ],
     ids=["BatchNorm", "spectral norm", "older spectral norm", "mask", "quantiser", "queue"],
 )
-def test_a_buffer_is_averaged_where_its_mean_is_one(
+def test_buffers_are_averaged_or_taken_from_rank_0(
     make: Make, averaged: list[str], of_rank_0: list[str], options: dict[str, Any]
 ) -> None:
     results = run_ranks(reach_consensus, 3, "loopback", (make, options))
@@ -101,7 +101,7 @@ def test_a_buffer_is_averaged_where_its_mean_is_one(
     assert not averaged + of_rank_0  # each was there
 
 
-def test_rules_by_name_win_and_are_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_named_rules_take_precedence_and_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     rules = {"1.q*": "average", "1.mean": "broadcast", "1.seen": "local"}
     with caplog.at_level(logging.INFO, "decent_opt"):
         results = run_ranks(reach_consensus, 2, "loopback", (Keys, {"buffers": rules}))
@@ -159,7 +159,7 @@ def misnamed(rank: int, sync_init: bool) -> str:
 
 
 @pytest.mark.parametrize("sync_init", [True, False])
-def test_a_name_of_no_buffer_is_refused_on_every_rank(sync_init: bool) -> None:
+def test_unknown_buffer_name_raises_on_all_ranks(sync_init: bool) -> None:
     for text in run_ranks(misnamed, 2, "loopback", (sync_init,)):
         assert "buffers must match a buffer name, got " in text and "The model has 'running_mean', for example" in text
 

@@ -1,4 +1,4 @@
-"""What a model holds besides the parameters that are stepped: what training changes is averaged, and no more."""
+"""Buffers and other tensors outside the optimizer are averaged only if training changes them."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def with_a_value_that_is_not_finite(rank: int) -> Tensor:
     return torch.stack([model[1].running_mean, model[1].running_var])
 
 
-def test_a_buffer_that_is_not_finite_is_restored_and_harms_no_other() -> None:
+def test_nonfinite_buffer_is_restored_and_harms_no_other() -> None:
     results = run_ranks(with_a_value_that_is_not_finite, 3, "loopback")
     assert torch.equal(results[0], results[1])
     torch.testing.assert_close(results[0][0], torch.ones(2))
@@ -111,7 +111,7 @@ def momentum_encoder(rank: int, options: dict[str, Any]) -> tuple[Tensor, Tensor
 
 
 @pytest.mark.parametrize("options", ROUNDS)
-def test_what_follows_the_parameters_is_averaged_with_them(options: dict[str, Any]) -> None:
+def test_tensors_tracking_parameters_are_averaged(options: dict[str, Any]) -> None:
     results = run_ranks(momentum_encoder, 2, "loopback", (options,))
     mean = (results[0][0] + results[1][0]) / 2
     assert not torch.equal(results[0][0], results[1][0])
@@ -142,7 +142,7 @@ def copied_together(rank: int, copied: Callable[[Any], Any], later: int) -> tupl
 
 @pytest.mark.parametrize("later", [0, 2])
 @pytest.mark.parametrize("copied", [copy.deepcopy, by_pickle])
-def test_a_copy_of_model_and_optimizer_minds_the_copied_model(copied: Callable[[Any], Any], later: int) -> None:
+def test_copied_optimizer_tracks_copied_model(copied: Callable[[Any], Any], later: int) -> None:
     (key, mean), (other_key, other_mean) = run_ranks(copied_together, 2, "loopback", (copied, later), timeout=30)
     assert torch.equal(key, other_key)
     assert torch.equal(mean, other_mean)
@@ -164,14 +164,14 @@ def stepped_by_another(rank: int, options: dict[str, Any]) -> tuple[Tensor, str]
     return model[1].weight.detach(), ""
 
 
-def test_parameters_of_another_optimizer_are_mixed_in_rounds_that_wait() -> None:
+def test_other_optimizers_parameters_are_mixed_in_blocking_rounds() -> None:
     (first, _), (second, _) = run_ranks(stepped_by_another, 2, "loopback", ({"topology": "complete"},))
     assert torch.equal(first, second)
 
 
 # With a round at every step the first one comes before the head has changed.
 @pytest.mark.parametrize("options", [*ROUNDS[1:], {"algorithm": "cpd", "period": 1}])
-def test_and_refused_by_name_in_rounds_that_do_not(options: dict[str, Any]) -> None:
+def test_other_optimizers_parameters_raise_in_overlapped_rounds(options: dict[str, Any]) -> None:
     for _, error in run_ranks(stepped_by_another, 2, "loopback", (options,)):
         assert "['1.weight', '1.bias']" in error
         assert "decentralize(model, [first, second])" in error
@@ -196,7 +196,7 @@ def cleared_by_another(rank: int, options: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("options", ROUNDS[1:])
-def test_also_where_the_other_optimizer_clears_its_gradients_at_once(options: dict[str, Any]) -> None:
+def test_other_optimizer_is_detected_when_it_clears_gradients(options: dict[str, Any]) -> None:
     for error in run_ranks(cleared_by_another, 2, "loopback", (options,), timeout=30):
         assert "['1.weight', '1.bias']" in error
 
@@ -244,7 +244,7 @@ def in_other_places(rank: int, buffers: str) -> list[Tensor]:
 
 
 @pytest.mark.parametrize("buffers", ["average", "broadcast"])
-def test_the_same_values_in_other_places_are_a_change(buffers: str) -> None:
+def test_permuted_values_count_as_change(buffers: str) -> None:
     first, second = run_ranks(in_other_places, 2, "loopback", (buffers,))
     assert all(torch.equal(a, b) for a, b in zip(first, second, strict=True))
     if buffers == "broadcast":
@@ -261,7 +261,7 @@ def after_a_consensus(rank: int) -> Tensor:
     return model[1].running_mean
 
 
-def test_what_moved_before_a_consensus_moves_on_after_it() -> None:
+def test_changed_tensors_stay_tracked_after_consensus() -> None:
     first, second = run_ranks(after_a_consensus, 2, "loopback")
     assert torch.equal(first, second)
 
@@ -297,7 +297,7 @@ def views_of_a_flat_parameter(rank: int) -> int:
     return optimizer.decent_round
 
 
-def test_views_of_what_is_stepped_are_nothing_else() -> None:
+def test_views_of_stepped_parameters_are_not_extra_state() -> None:
     assert run_ranks(views_of_a_flat_parameter, 2, "loopback") == [3, 3]
 
 
@@ -335,7 +335,7 @@ def with_parameters_of_their_own(rank: int) -> str:
     return str(error.value)
 
 
-def test_a_parameter_may_not_and_is_named() -> None:
+def test_parameter_shape_mismatch_is_named() -> None:
     for error in run_ranks(with_parameters_of_their_own, 2, "loopback", timeout=30):
         assert "parameter users.weight must be the same on all ranks" in error
         assert "(3, 4)" in error and "(4, 4)" in error

@@ -1,4 +1,4 @@
-"""What workers compare before the first round."""
+"""The configuration handshake before the first round."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What DDP is told to ignore is each worker's own: its optimizer trains it, and nobody else ever sees it."""
+"""Parameters that DDP ignores are trained locally and never sent."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def trained(rank: int, options: dict[str, Any]) -> tuple[list[bool], Tensor]:
         {"period": 1, "overlap_steps": 1, "global_every": 2},
     ],
 )
-def test_an_expert_learns_what_it_would_learn_alone(options: dict[str, Any]) -> None:
+def test_ignored_expert_trains_independently(options: dict[str, Any]) -> None:
     (one, dense), (other, same) = run_ranks(trained, 2, "loopback", (options,))
     assert one == other == [True] * 4
     assert torch.equal(dense, same)
@@ -156,7 +156,7 @@ def stage(rank: int, make: Callable[[int], nn.Module]) -> None:
 
 
 @pytest.mark.parametrize("make", [of_a_named_layer, of_a_numbered_layer])
-def test_another_part_of_a_model_is_no_copy(make: Callable[[int], nn.Module]) -> None:
+def test_different_pipeline_stages_need_process_group(make: Callable[[int], nn.Module]) -> None:
     with pytest.raises(RankFailed) as failed:
         run_ranks(stage, 2, "loopback", (make,))
     assert all("process_group" in report for report in failed.value.reports.values())

@@ -66,7 +66,7 @@ def joined(rank: int) -> tuple[str, list[int], list[int]]:
     return exchanged, [group["warmup_steps"] for group in groups], [group[WARMUP] for group in groups]
 
 
-def test_of_several_optimizers_each_keeps_its_own() -> None:
+def test_each_optimizer_keeps_its_own_entries() -> None:
     assert run_ranks(joined, 2, "loopback") == [("gg.r", [2, 30, 30], [2, 2, 2])] * 2
 
 
@@ -102,6 +102,6 @@ def older(rank: int, theirs: bool) -> tuple[str, str, Any]:
     return exchanged, train(resumed, x, 2), resumed.plain_state_dict()["param_groups"][0].get("warmup_steps")
 
 
-def test_a_state_with_the_options_names_goes_on() -> None:
+def test_state_with_option_names_resumes() -> None:
     assert run_ranks(older, 2, "loopback", (False,)) == [("gggg.r.", "gg", None)] * 2
     assert run_ranks(older, 2, "loopback", (True,)) == [("gggg.r.", ".r", 100)] * 2

@@ -125,7 +125,7 @@ def same_data(rank: int, shared: bool, overlap: int) -> int:
 
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("shared", [True, False])
-def test_identical_data_are_noticed_once(caplog: pytest.LogCaptureFixture, shared: bool, overlap: int) -> None:
+def test_identical_data_are_detected_once(caplog: pytest.LogCaptureFixture, shared: bool, overlap: int) -> None:
     with caplog.at_level(logging.WARNING, "decent_opt"):
         run_ranks(same_data, 3, "loopback", (shared, overlap))
     warnings = [r for r in caplog.records if "same data" in r.getMessage()]

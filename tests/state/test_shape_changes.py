@@ -114,7 +114,7 @@ def unlike(rank: int, rows: list[int], options: dict[str, Any]) -> None:
         ([20, 30, 20], "(must be the same on all ranks|the same step on all ranks)"),
     ],
 )
-def test_shapes_that_differ_are_refused_in_a_sentence(options: dict[str, Any], rows: list[int], said: str) -> None:
+def test_shapes_that_differ_are_rejected(options: dict[str, Any], rows: list[int], said: str) -> None:
     with pytest.raises(RankFailed) as failed:
         run_ranks(unlike, N, "loopback", (rows, options), timeout=30)
     assert len(failed.value.reports) == N

@@ -45,7 +45,7 @@ def taking_turns(rank: int, turns: str, own_size: int, options: dict[str, Any]) 
         ("bbaaaa", "BBaAAA"),  # b is not used any more
     ],
 )
-def test_one_of_them_mixes_it(turns: str, mixed: str) -> None:
+def test_shared_parameter_is_mixed_by_one_optimizer(turns: str, mixed: str) -> None:
     for found, average, same in run_ranks(taking_turns, 2, "loopback", (turns, 4, GOSSIP)):
         assert found == mixed
         assert average == same == pytest.approx(2.0, abs=1.0)

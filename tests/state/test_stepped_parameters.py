@@ -1,4 +1,4 @@
-"""What an optimizer steps is mixed, however it came to its gradient; and with it the places that its state holds."""
+"""Every stepped parameter is mixed along with its weight-like state, whatever produced its gradient."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def by_hand(rank: int, options: dict[str, Any]) -> tuple[Tensor, Tensor]:
 
 
 @pytest.mark.parametrize("options", [{}, {"algorithm": "cpd"}, {"overlap_steps": 1}, {"warmup_steps": 3}])
-def test_gradients_that_were_set_by_hand(options: dict[str, Any]) -> None:
+def test_gradients_that_were_set_manually(options: dict[str, Any]) -> None:
     (first, frozen), (second, _) = run_ranks(by_hand, 2, "loopback", (options,))
     assert torch.equal(first, second)
     assert not torch.equal(first, frozen)
@@ -63,7 +63,7 @@ EVERY_ROUND: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("options", EVERY_ROUND)
-def test_a_gradient_by_hand_on_one_worker_is_everybodys_matter(options: dict[str, Any]) -> None:
+def test_manual_gradient_on_one_worker_keeps_ranks_in_sync(options: dict[str, Any]) -> None:
     (first, rounds), (second, others) = run_ranks(with_a_stale_gradient, 2, "loopback", (options,), timeout=30)
     assert torch.equal(first, second)
     assert rounds == others > 0
@@ -82,7 +82,7 @@ def skipping_the_first(rank: int, dtype: torch.dtype) -> tuple[Tensor, bool]:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_worker_that_steps_by_hand_later_than_others(dtype: torch.dtype) -> None:
+def test_worker_that_steps_manually_later_than_others(dtype: torch.dtype) -> None:
     results = run_ranks(skipping_the_first, 3, "loopback", (dtype,), timeout=30)
     assert all(torch.equal(x, results[0][0]) for x, _ in results)
     assert all(wide == (dtype == torch.bfloat16) for _, wide in results)  # rounding loses nothing, as elsewhere
@@ -97,7 +97,7 @@ def with_frozen_integers(rank: int) -> Tensor:
     return packed.detach()
 
 
-def test_frozen_integers_start_alike_and_are_no_obstacle() -> None:
+def test_frozen_integers_start_identically_and_are_no_obstacle() -> None:
     for packed in run_ranks(with_frozen_integers, 2, "loopback"):
         assert packed.tolist() == [0, 7]
 
@@ -145,7 +145,7 @@ def looking_ahead(rank: int, options: dict[str, Any]) -> tuple[float, float]:
         return float(x.detach()), float(base.state[x]["slow"])
 
 
-def test_places_in_the_state_are_mixed_unless_the_table_says_that_there_are_none(
+def test_weight_like_state_is_mixed_unless_declared_absent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     together = run_ranks(looking_ahead, 2, "loopback", ({},))
@@ -157,7 +157,7 @@ def test_places_in_the_state_are_mixed_unless_the_table_says_that_there_are_none
 
 
 @pytest.mark.parametrize("options", [{"algorithm": "cpd"}, {"overlap_steps": 1}, {"outer_momentum": 0.5}])
-def test_rounds_that_cannot_mix_them_are_refused(options: dict[str, Any]) -> None:
+def test_rounds_that_cannot_mix_weight_like_state_raise(options: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=f"^{next(iter(options))} must be .* with SlowWeights"):
         Decentralized(SlowWeights([nn.Parameter(torch.zeros(1))], lr=0.1), **options)
 

@@ -1,4 +1,4 @@
-"""What an optimizer's state holds besides momenta is found by trying it, whatever the optimizer is called."""
+"""Weight-like optimizer state is detected by probing the optimizer, not by its name."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ NOTHING = WeightLikeState()
     ],
 )
 @pytest.mark.usefixtures("try_every_optimizer")
-def test_what_the_state_holds(make: Callable[[Any], torch.optim.Optimizer], places: WeightLikeState) -> None:
+def test_detects_weight_like_state(make: Callable[[Any], torch.optim.Optimizer], places: WeightLikeState) -> None:
     before, optimizer = torch.get_rng_state(), make(parameters())
     values = [p.detach().clone() for group in optimizer.param_groups for p in group["params"]]
     assert find_weight_like(optimizer) == places
@@ -171,7 +171,7 @@ KINDS = [kind for kind in vars(torch.optim).values() if isinstance(kind, type) a
 
 @pytest.mark.parametrize("shape", [(), (1,), (1, 1), (2,), (3, 2)], ids=str)
 @pytest.mark.usefixtures("try_every_optimizer")
-def test_moments_of_a_few_numbers_are_no_places(shape: tuple[int, ...]) -> None:
+def test_small_moments_are_not_weight_like(shape: tuple[int, ...]) -> None:
     """Of torch's optimizers, and of the base of `LocalAdamW`, which may then have outer momentum."""
     for kind in KINDS:
         if kind is not torch.optim.SparseAdam and (kind is not torch.optim.Muon or len(shape) == 2):
@@ -214,19 +214,19 @@ def trained(rank: int, kind: Callable[[Any], torch.optim.Optimizer], options: di
 
 
 @pytest.mark.parametrize("kind", [ScheduleFree, lambda p: SlowWeights(torch.optim.SGD(p, lr=0.1)), MeanOfWeights])
-def test_the_answer_is_common(kind: Callable[[Any], torch.optim.Optimizer]) -> None:
+def test_workers_agree_on_weight_like_state(kind: Callable[[Any], torch.optim.Optimizer]) -> None:
     first, second = run_ranks(trained, 2, "loopback", (kind, {}))
     assert first == second
     assert all(value == pytest.approx(10.0, abs=0.3) for value in first.values())
 
 
-def test_a_start_stays_where_it_was() -> None:
+def test_stored_initial_weights_are_unchanged() -> None:
     for found in run_ranks(trained, 2, "loopback", (DistanceFromStart, {})):
         assert found["start"] == 10.0
 
 
 @pytest.mark.parametrize("kind", [WithResources, WithItsModel])
-def test_one_that_cannot_be_tried_is_looked_at_in_its_first_round(
+def test_unprobeable_optimizer_is_inspected_in_first_round(
     kind: Callable[[Any], torch.optim.Optimizer], caplog: pytest.LogCaptureFixture
 ) -> None:
     run_ranks(trained, 2, "loopback", (kind, {}))
@@ -234,6 +234,6 @@ def test_one_that_cannot_be_tried_is_looked_at_in_its_first_round(
     assert len(told) == 2  # once on each worker
 
 
-def test_rounds_whose_effect_is_lost_are_told_of_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_ineffective_rounds_warn_once(caplog: pytest.LogCaptureFixture) -> None:
     run_ranks(trained, 2, "loopback", (MastersElsewhere, {}))
     assert sum("soon undoes" in line for line in caplog.messages) == 1

@@ -39,7 +39,7 @@ from decent_opt.theory import (
 from tests.helpers.combinations import quick
 
 
-def test_by_hand() -> None:
+def test_known_values() -> None:
     assert ibcd_step(L=4.0, workers=4, tau=0.25) == 4 / (4 * 1.75)
     assert ibcd_step(L=4.0, workers=4, tau=0.25, mean_L=2.0) == 4 / (2 + 3)
     assert ibcd_rate(L=4.0, mu=0.7, workers=4, tau=0.25) == pytest.approx(0.9)
@@ -60,7 +60,7 @@ def test_by_hand() -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 2, 10, 100])
-def test_at_one_nth_of_the_blocks_the_price_is_below_two(workers) -> None:
+def test_slowdown_is_below_two_at_one_nth_of_blocks(workers) -> None:
     tau = 1 / workers
     assert ibcd_slowdown(workers, tau) == pytest.approx(2 - 1 / workers)
     assert ibcd_slowdown(workers, tau) == pytest.approx(1 / (tau * ibcd_step(1.0, workers, tau)))
@@ -68,7 +68,7 @@ def test_at_one_nth_of_the_blocks_the_price_is_below_two(workers) -> None:
     assert sparsified_dissimilarity(1.0, workers, tau) == pytest.approx(2 - 1 / workers)
 
 
-def test_with_everything_sent_they_are_those_of_the_dense_methods() -> None:
+def test_step_sizes_with_all_blocks_match_dense_methods() -> None:
     assert ibcd_step(2.0, 7, 1.0) == isega_step(2.0, 7, 1.0) == isega_practical_step(2.0, 7, 1.0) == 0.5
     assert ibcd_step(2.0, 7, 1.0, mean_L=0.5) == 2.0
     assert ibcd_slowdown(7, 1.0, spread=5.0) == sparsified_dissimilarity(9.0, 7, 1.0) == 1
@@ -85,7 +85,7 @@ def test_without_growth_the_constants_are_nesterovs() -> None:
 
 
 @pytest.mark.parametrize("tau", [1.0, 0.5, 0.1])
-def test_the_second_moment_that_all_rests_on(tau) -> None:
+def test_estimator_second_moment(tau) -> None:
     """E||(1/n) sum (g_i)_{U_i}||^2 = tau^2 ||mean g||^2 + tau (1 - tau) / n * mean ||g_i||^2."""
     n, d = 5, 20
     g = torch.randn(n, d, generator=torch.Generator().manual_seed(0), dtype=torch.float64) + 0.5
@@ -99,7 +99,7 @@ def test_the_second_moment_that_all_rests_on(tau) -> None:
 ZERO = torch.zeros(10, dtype=torch.float64)
 
 
-def test_ibcd_is_as_fast_as_proved() -> None:
+def test_ibcd_meets_proven_rate() -> None:
     problem, tau = least_squares(10, 3, 10, seed=1), 0.1
     rate, steps = ibcd_rate(problem.L, problem.mu, 10, tau), 200
     left = []
@@ -158,7 +158,7 @@ def test_decreasing_steps_bring_the_noise_down() -> None:
     )  # 1/t: 3.5; correlated over thousands of steps, hence the room
 
 
-def test_isaga_is_as_fast_as_proved() -> None:
+def test_isaga_meets_proven_rate() -> None:
     problem, tau = least_squares(10, 6, 10, noise=1.0, heterogeneity=0.5, seed=5), 0.2
     lr = isaga_safe_step(problem.sample_L, 10, tau)
     rate = isaga_rate(problem.mu, tau, lr, refresh=1 - (1 - tau / 60) ** 10)
@@ -170,7 +170,7 @@ def test_isaga_is_as_fast_as_proved() -> None:
 
 @pytest.mark.parametrize("refresh", ["full", "masked"])
 @pytest.mark.long
-def test_isaga_with_data_of_their_own_is_as_fast_as_proved(refresh) -> None:
+def test_isaga_with_local_data_meets_proven_rate(refresh) -> None:
     """Where grad f_i(x*) = 0 for every worker; the samples' own gradients do not vanish."""
     problem, tau = least_squares(10, 15, 10, noise=1.0, orthogonal=True, seed=5), 0.2
     lr = isaga_safe_step(problem.sample_L, 10, tau)
@@ -181,7 +181,7 @@ def test_isaga_with_data_of_their_own_is_as_fast_as_proved(refresh) -> None:
     assert rate**steps > 1e-10
 
 
-def test_acceleration_is_as_fast_as_proved_and_needs_its_alpha() -> None:
+def test_acceleration_meets_proven_rate_and_needs_its_alpha() -> None:
     problem, n, d = least_squares(10, 100, 10, kappa=100, seed=6), 10, 10
     growth = sparsified_dissimilarity(problem.dissimilarity, n, 1 / d)
     constants = nesterov_constants(problem.mean_L, problem.mu, growth)

@@ -35,7 +35,7 @@ def test_consensus_bounds_of_a_ring_of_8(momentum, square, bounds) -> None:
         assert found == pytest.approx(bound, rel=6e-3)
 
 
-def test_by_hand() -> None:
+def test_known_values() -> None:
     assert largest_lr(L=4.0, momentum=0.5) == 1 / 32
     assert consensus_bound(G=2.0, lr=0.25, period=3, rho=1.0, momentum=0.5) == 90
     assert compressed_consensus_bound(G=2.0, lr=0.25, period=3, alpha=0.5, momentum=0.5) == 594
@@ -49,7 +49,7 @@ def sign(worker: int, x: Tensor, round: int) -> Tensor:
 
 
 @pytest.mark.parametrize(("period", "momentum", "compressed"), each_once([1, 6], [0.0, 0.8], [False, True]))
-def test_what_is_measured_is_below(period, momentum, compressed) -> None:
+def test_measurements_are_below_bounds(period, momentum, compressed) -> None:
     problem = noisy_quadratics(8, 30, sigma=0.5, seed=3)
     largest = 0.0
 

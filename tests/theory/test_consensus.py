@@ -1,4 +1,4 @@
-"""The provably stable consensus step size: the numbers of a ring of 8, its refusals, and what happens with it."""
+"""The provably stable consensus step size: values for a ring of 8, validation and convergence."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_single_worker_and_a_compressor_that_loses_nothing_are_allowed() -> No
     assert 0 < choco_gamma(RING, 1.0) < 1
 
 
-def test_refusals() -> None:
+def test_invalid_arguments_raise() -> None:
     directed = np.roll(np.eye(3), 1, axis=1) / 2 + np.eye(3) / 2
     for W, delta, text in (
         (directed, 0.5, "topology must have a symmetric"),
@@ -61,7 +61,7 @@ def test_refusals() -> None:
     ("name", "n", "gamma"),
     [("ring", 4, 1 / 2), ("ring", 8, 0.6541), ("complete", 5, 1 / 2), ("ring", 2, 1 / 2), ("ring", 1, 1)],
 )
-def test_the_gamma_that_old_copies_bear(name: str, n: int, gamma: float) -> None:
+def test_stable_gamma_with_stale_copies(name: str, n: int, gamma: float) -> None:
     assert stale_gamma(make_topology(name, n)) == pytest.approx(gamma, abs=1e-4)
 
 
@@ -79,7 +79,7 @@ def distance(gamma: float, order: Literal["paper", "fresh"], momentum: float = 0
 
 
 @pytest.mark.long
-def test_beyond_the_edge_of_old_copies_workers_part_where_the_loss_is_steep() -> None:
+def test_stale_copies_diverge_beyond_stability_limit() -> None:
     assert distance(stale_gamma(make_topology("ring", 4)), "paper") < 10
     assert distance(0.74, "paper") < 10  # the edge is at 1 / (1 - lambda_n) = 3 / 4
     assert distance(0.78, "paper") > 1000
@@ -114,7 +114,7 @@ def gossip(
 
 
 @pytest.mark.parametrize(("operator", "delta"), [(sign, 2 / pi), (top_tenth, 0.1)])
-def test_a_round_with_the_theorys_gamma_takes_the_theorys_share_of_the_error_away(operator, delta) -> None:
+def test_theoretical_gamma_gives_predicted_contraction(operator, delta) -> None:
     twin = gossip(operator, choco_gamma(RING, delta), "paper")
     twin.step()
     rate, before = 1 - choco_rate(RING, delta), np.inf
@@ -127,7 +127,7 @@ def test_a_round_with_the_theorys_gamma_takes_the_theorys_share_of_the_error_awa
 
 @pytest.mark.parametrize("order", ["paper", "fresh"])
 @pytest.mark.long
-def test_top_tenth_beyond_the_edge_falls_for_hundreds_of_rounds_and_then_explodes(order) -> None:
+def test_top_tenth_beyond_stability_limit_falls_for_hundreds_of_rounds_and_then_explodes(order) -> None:
     """At 0.35 on a ring of 8; the defaults' 0.15 is stable, and far faster than the theory's 0.0018."""
     errors = []
     twin = gossip(top_tenth, 0.35, order)
@@ -150,7 +150,7 @@ def test_top_tenth_beyond_the_edge_falls_for_hundreds_of_rounds_and_then_explode
     [("sign", 1.0, 1.0), ("top 10 %", 0.3, 0.3), ("blocks 1/8", 0.2, 0.15), ("top 1 %", 0.05, None)],
 )
 @pytest.mark.long
-def test_the_edges_that_the_manual_names(name: str, stable: float, diverges: float | None) -> None:
+def test_stability_limits_in_manual(name: str, stable: float, diverges: float | None) -> None:
     """docs/papers.md: largest stable gammas, and some that are too large with an outer momentum of 0.5."""
 
     def growth(gamma: float, outer: float) -> float:

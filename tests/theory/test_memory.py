@@ -1,4 +1,4 @@
-"""What the planner says that a worker holds, against the tensors that there are."""
+"""The planner's memory estimates match the allocated tensors."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def train(rank: int, local_adamw: bool, options: dict[str, Any]) -> list[object]
         ],
     ),
 )
-def test_a_worker_holds_what_is_planned(workers: int, name: str) -> None:
+def test_allocated_memory_matches_plan(workers: int, name: str) -> None:
     job = Job(workers, 2 * WIDTH**2, 1.0)
     method = next(method for method in methods(job) if method.name == name)
     options = method.options | ({"warmup_steps": 2} if method.warmup else {})

@@ -1,4 +1,4 @@
-"""Which method comes first, what fits into a GPU, and what stands behind a loss."""
+"""The planner's ranking of methods, memory limits and loss estimates."""
 
 from __future__ import annotations
 
@@ -46,11 +46,11 @@ def cluster(gbit: float) -> Link:
         (Job(2, 5e6, 60.0), Link.nominal(1e8, 1e-3)),  # long steps
     ],
 )
-def test_plain_ddp_is_the_answer_where_nothing_is_worth_its_trouble(job: Job, link: Link) -> None:
+def test_ddp_is_recommended_without_worthwhile_gain(job: Job, link: Link) -> None:
     assert plan(job, link, Processor())[0].method.name == DDP
 
 
-def test_on_a_slow_link_signs_win_and_whole_gradients_are_last() -> None:
+def test_slow_link_ranks_onebit_first_and_dense_gradients_last() -> None:
     rows = [row for row in plan(SMALL, Link.nominal(1e8, 1e-3), Processor()) if row.method.key != "blocks"]
     assert rows[0].method.key in ("signs", "common")
     assert [row.method.name for row in rows if row.estimate][-2:] == [DDP, FSDP]
@@ -78,7 +78,7 @@ def test_70b_on_512_gpus_waits_for_bytes_and_not_for_latencies() -> None:
     assert sending < rows[DDP].seconds < 1.3 * sending
 
 
-def test_what_would_fit_fits() -> None:
+def test_suggested_layout_fits_in_memory() -> None:
     job = Job(32, 7e9, 8.0, gpus_per_host=4, activations=30e9)
     row = next(row for row in plan(job, cluster(10), Processor(memory=60e9)) if row.method.key == "common")
     gpus = int(row.too_large.split()[0])
@@ -98,7 +98,7 @@ def test_local_steps_with_adam_pay_for_their_warmup() -> None:
 
 
 @pytest.mark.parametrize("topology", MOST_NEIGHBOURS)
-def test_workers_have_as_many_neighbours_as_is_planned_with(topology: str) -> None:
+def test_workers_have_as_many_neighbors_as_is_planned_with(topology: str) -> None:
     for workers in range(2, 30):
         peers = make_topology(topology, workers).peers(0, 0)
         assert len(peers.send) == neighbours(topology, workers)

@@ -65,7 +65,7 @@ def test_ddp_is_within_30_percent_of_what_was_published(name: str) -> None:
     assert seconds_per_step(job, link, Processor(), exchange) == pytest.approx(measured, rel=0.3)
 
 
-def test_the_latencies_are_what_counts_there() -> None:
+def test_latency_dominates_latency_bound_case() -> None:
     """With 4 ms a step takes 7 times as long as without, and a plan that knew no latency would be far off."""
     with_them, job, _ = PUBLISHED["latency-bound: BERT-Large, 128 GPUs, 100 Gbit/s, 4 ms"]
     exchange = next(method.exchange for method in methods(job) if method.name == DDP)

@@ -1,7 +1,7 @@
 """The conditions of the linear speed-up, on both sides of their edges: the error times n for n = 1 .. 16 workers.
 
-On quadratics that only one half of the workers bends. A round of the twin is then a linear map, from which the error
-follows without any sampling.
+On quadratics that only one half of the workers bends. A round of the reference is then a linear map, from which the
+error follows without any sampling.
 """
 
 from __future__ import annotations
@@ -187,7 +187,7 @@ def test_how_much_of_the_formula_is_reached(bending: int, share: float) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_with_signs_it_is_as_without_compression() -> None:
+def test_sign_compression_matches_uncompressed() -> None:
     """Signs are not linear, so here noise is drawn: 1500 columns with the same law."""
     n, columns, lr = 16, 1500, 8e-3
     curvature, slope = quadratics(n)
@@ -215,7 +215,7 @@ def test_with_signs_it_is_as_without_compression() -> None:
 # -- the functions themselves ----------------------------------------------------------------------------------------
 
 
-def test_by_hand() -> None:
+def test_known_values() -> None:
     about = SpeedUp(workers=4, rho=0.5, L=2.0, sigma=3.0, zeta=1.5, gap=9.0, momentum=0.5)
     assert about.lag(5) == 5 + 2
     assert about.excess(0.01, 5) == pytest.approx(0.02 * 2 * 7 * (1 + 2 * 4 * 7 / 4))
@@ -234,7 +234,7 @@ BOTH = [
 
 
 @pytest.mark.parametrize("about", BOTH, ids=["expected", "proved", "proved, compressed"])
-def test_each_is_the_others_inverse(about: SpeedUp | ProvedSpeedUp) -> None:
+def test_period_and_step_formulas_are_inverses(about: SpeedUp | ProvedSpeedUp) -> None:
     for period in (1, 3, 50):
         lr = about.largest_lr(period, excess=0.1)
         assert about.excess(lr, period) == pytest.approx(0.1)
@@ -244,7 +244,7 @@ def test_each_is_the_others_inverse(about: SpeedUp | ProvedSpeedUp) -> None:
         assert about.lr(steps) <= lr < 1.001 * about.lr(steps - 1)
 
 
-def test_the_proved_one_is_the_theorems() -> None:
+def test_proven_bound_matches_theorem() -> None:
     """At its lr the start costs as much as the noise, and the workers' distances the given share of that."""
     about, problem = BOTH[1], Constants(workers=8, L=2.0, sigma=3.0, G=4.0, gap=5.0)
     steps = about.fewest_steps(4, excess=0.05)
@@ -269,7 +269,7 @@ def test_exact_averages_in_every_step_cost_nothing() -> None:
         ({"order": "new"}, "order must be 'paper' or 'fresh', got 'new'"),
     ],
 )
-def test_refusals(options: dict[str, Any], sentence: str) -> None:
+def test_invalid_arguments_raise(options: dict[str, Any], sentence: str) -> None:
     with pytest.raises(ConfigError) as error:
         SpeedUp(**{"workers": 4, "rho": 0.5, "L": 1, "sigma": 1, "zeta": 1, "gap": 1, **options})
     assert str(error.value) == sentence

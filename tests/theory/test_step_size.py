@@ -1,4 +1,4 @@
-"""The guard and the automatic gamma: on made-up errors, and on those of the twin, stable and not."""
+"""The guard and the automatic gamma: on made-up errors, and on those of the reference, stable and not."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def alarm(errors, scales=None, lrs=None) -> int | None:
 
 @pytest.mark.parametrize("noise", [0.0, 0.3])
 @pytest.mark.parametrize(("growth", "within"), [(1.012, 400), (1.03, 150), (1.1, 60), (1.5, 40)])
-def test_growth_is_noticed_soon_after_it_shows_and_long_before_the_end(growth, within, noise) -> None:
+def test_growth_is_detected_soon_after_it_shows_and_long_before_end(growth, within, noise) -> None:
     rng = np.random.default_rng(0)
     visible = int(math.log(100) / math.log(growth))  # where the growing part equals the other
     rounds = range(visible + within)
@@ -43,7 +43,7 @@ def test_growth_is_noticed_soon_after_it_shows_and_long_before_the_end(growth, w
 
 
 @pytest.mark.parametrize(("power", "noise"), [(0.5, 0.3), (1, 0.3), (2, 0.0), (2, 0.3), (3, 0.0), (4, 0.0)])
-def test_powers_of_time_are_no_growth(power, noise) -> None:
+def test_polynomial_increase_is_not_growth(power, noise) -> None:
     """Copies that are left behind at the start of training."""
     rng = np.random.default_rng(0)
     errors = [0.9 * ((r + 1) / ROUNDS) ** power * math.exp(noise * rng.standard_normal()) for r in range(ROUNDS)]
@@ -67,7 +67,7 @@ def test_an_odd_round_is_no_growth() -> None:
     assert alarm(errors) is None
 
 
-def test_what_is_not_finite_or_goes_farther_away_than_zero_is_reported() -> None:
+def test_nonfinite_or_excessive_error_is_reported() -> None:
     assert alarm([0.1, math.nan]) == 2
     assert alarm([0.1, math.inf]) == 2
     assert alarm([0.1, 0.1], scales=[1.0, math.inf]) == 2
@@ -139,7 +139,7 @@ def watch(twin: CompressedSimulator, rounds: int, lr=None) -> tuple[int | None, 
 
 
 @pytest.mark.parametrize("order", ["paper", "fresh"])
-def test_the_trap_is_noticed_while_the_error_is_still_tiny(order) -> None:
+def test_slow_divergence_is_detected_early(order) -> None:
     """Top-10 % at 0.35: the error falls to 1e-7 of its start within 200 to 300 rounds, then grows by 1.5 % a round."""
     found, relative = watch(twin_of(top(0.1), 0.35, order, training=False), 1600)
     assert 250 < found < 700
@@ -151,7 +151,7 @@ def test_the_trap_is_noticed_while_the_error_is_still_tiny(order) -> None:
     [("top 10 %", 0.8, 150), ("top 10 %", 1.0, 100), ("top 1 %", 0.5, 150), ("blocks 1/8", 0.4, 150)],
 )
 @pytest.mark.parametrize("order", ["paper", "fresh"])
-def test_training_beyond_the_edge_is_noticed(order, name, gamma, within) -> None:
+def test_training_beyond_stability_limit_is_detected(order, name, gamma, within) -> None:
     found, _ = watch(twin_of(OPERATORS[name], gamma, order), within)
     assert found is not None
 
@@ -161,7 +161,7 @@ STABLE = [("sign", 0.4), ("sign", 1.0), ("top 10 %", 0.15), ("top 1 %", 0.03), (
 
 @pytest.mark.parametrize(("name", "gamma"), STABLE)
 @pytest.mark.long
-def test_training_below_the_edge_gives_no_alarm(name, gamma) -> None:
+def test_training_below_stability_limit_gives_no_alarm(name, gamma) -> None:
     operator = OPERATORS[name]
     for start in (None, 3.0):
         assert watch(twin_of(operator, gamma, start=start), 300)[0] is None
@@ -225,7 +225,7 @@ def test_gamma_waits_while_the_error_or_the_learning_rate_rises_and_where_the_er
     assert {auto.update(0.2, 1.0, 0.1) for _ in range(10)} == {0.1}
 
 
-def test_its_state_is_a_text_that_goes_on_exactly() -> None:
+def test_state_serializes_and_resumes_exactly() -> None:
     rng = np.random.default_rng(3)
     errors = (0.01 * np.exp(rng.standard_normal(100).cumsum() / 2)).tolist()
     one, other = AutoGamma(0.01), AutoGamma(0.01)
@@ -239,7 +239,7 @@ def test_its_state_is_a_text_that_goes_on_exactly() -> None:
 @pytest.mark.parametrize("name", [*DELTAS])
 @pytest.mark.parametrize(("training", "order"), [(True, "paper"), (True, "fresh"), (False, "paper")])
 @pytest.mark.long
-def test_it_finds_a_gamma_that_is_stable_and_mixes_far_better_than_the_theorys(training, order, name) -> None:
+def test_finds_gamma_that_is_stable_and_mixes_far_better_than_theorys(training, order, name) -> None:
     start = choco_gamma(RING, DELTAS[name])
     careful, twin = (twin_of(OPERATORS[name], start, order, training=training) for _ in range(2))
     auto, rounds = AutoGamma(start), 1000 if training else 1500

@@ -83,7 +83,7 @@ def test_a_measured_all_reduce_counts_for_all_reduces_only() -> None:
         assert (after > before) == (exchange.all_reduce or exchange.same_backend)
 
 
-def test_a_round_hides_or_is_waited_for() -> None:
+def test_overlapped_and_blocking_round_times() -> None:
     assert with_rounds(1.0, way=3.0, codec=0.2, period=2, hides=True) == pytest.approx(1.6)
     assert with_rounds(1.0, way=3.0, codec=0.2, period=4, hides=True) == pytest.approx(1.05)
     assert with_rounds(1.0, way=3.0, codec=0.2, period=4, hides=False) == pytest.approx(1.8)
@@ -118,7 +118,7 @@ def conditions(cell: dict[str, Any]) -> tuple[Job, Link]:
     return job, Link.nominal(1e6 * cell["mbit"], 0.2e-3 if cell["mbit"] == 1000 else 1e-3)
 
 
-def test_the_benchmark_s_seconds_per_step() -> None:
+def test_benchmarks_seconds_per_step() -> None:
     assert len(cells()) >= 12
     for cell in cells():
         job, link = conditions(cell)

@@ -64,7 +64,7 @@ def test_hyper_hypercube_needs_small_prime_factors(size, k):
     assert hyper_hypercube(size, k) is None
 
 
-def test_six_workers_with_one_neighbour():
+def test_six_workers_with_one_neighbor():
     # simple: 6 = 4 + 2; two rounds inside {0 1 2 3} and {4 5}, 4 and 5 meet 0 and 1, two rounds inside {0 1 2 3} again
     simple = make_topology(simple_base(6, 1), 6)
     assert simple.period == 5

@@ -85,7 +85,7 @@ def test_random_regular_has_degree_four_where_that_is_possible():
     assert [len(neighbours("random-regular", size)[0]) for size in (1, 2, 3, 5, 6, 7)] == [0, 1, 2, 4, 4, 4]
 
 
-def test_hypercube_neighbours_differ_in_one_digit():
+def test_hypercube_neighbors_differ_in_one_digit():
     assert make_topology("hypercube", 8).peers(5, 0).send == (0b001, 0b100, 0b111)
 
 

@@ -26,7 +26,7 @@ def test_the_weights_on_two_hosts_of_two():
     np.testing.assert_array_equal(W, expected)
 
 
-def test_with_as_many_links_as_workers_it_is_the_mean_of_the_two_levels():
+def test_full_links_give_mean_of_both_levels():
     W = make_topology("hierarchical:group=3,links=3,inner=path,outer=ring", 12).matrix(0)
     within, between = make_topology("path", 3).matrix(0), make_topology("ring", 4).matrix(0)
     np.testing.assert_allclose(W, (np.kron(np.eye(4), within) + np.kron(between, np.eye(3))) / 2, atol=1e-16)
@@ -39,7 +39,7 @@ def test_most_edges_stay_inside_a_host_and_only_speakers_send_out():
     assert sum(out) < 0.1 * sum(len(topology.peers(rank, 0).send) for rank in range(32))
 
 
-def test_it_mixes_faster_than_a_ring_that_sends_as_much_between_hosts():
+def test_mixes_faster_than_ring_that_sends_as_much_between_hosts():
     ring, hierarchy = make_topology("ring", 64), make_topology("hierarchical:group=8", 64)
     assert sum(crossing(ring, 8)) == sum(crossing(hierarchy, 8)) == 16
     assert spectral_gap(hierarchy) > 3 * spectral_gap(ring)

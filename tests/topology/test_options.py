@@ -1,4 +1,4 @@
-"""Names with options: what they mean, and the sentence for what cannot be read."""
+"""Parsing of topology names with options, and its error messages."""
 
 from __future__ import annotations
 
@@ -83,6 +83,6 @@ def test_spaces_order_and_defaults_make_no_difference(spec, same):
         ),
     ],
 )
-def test_what_cannot_be_read_is_refused_in_words(spec, size, sentence):
+def test_unparsable_options_raise(spec, size, sentence):
     with pytest.raises(ConfigError, match="^topology .*" + re.escape(sentence)):
         make_topology(spec, size)

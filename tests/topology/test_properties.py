@@ -116,7 +116,7 @@ def test_the_gap_of_a_connected_topology_is_a_number_in_0_1(topology):
 
 @given(topologies(), st.randoms(use_true_random=False))
 @settings(max_examples=settings.default.max_examples // 3)
-def test_the_gap_does_not_depend_on_who_is_where(topology, generator):
+def test_gap_is_permutation_invariant(topology, generator):
     order = generator.sample(range(topology.size), topology.size)
     moved = permute(topology, order)
     # a rounding error of 1e-16 after a period of 11 rounds: its 11th root may differ by percents, its power may not
@@ -159,7 +159,7 @@ PIECES = st.sampled_from(
 
 @given(st.text(max_size=20) | st.lists(PIECES, max_size=8).map("".join), st.integers(1, 12))
 @settings(max_examples=2 * settings.default.max_examples)
-def test_any_text_is_a_topology_or_a_sentence(text, size):
+def test_any_text_parses_or_raises(text, size):
     sentence, topology = "", None
     try:
         topology = make_topology(text, size)

@@ -1,4 +1,4 @@
-"""What users may pass as a topology, and the sentence they read where they may not."""
+"""Accepted forms of a topology, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_schedule_may_mix_graphs_names_and_matrices():
         ([], "must be square, got shape (0,)"),
     ],
 )
-def test_a_schedule_that_cannot_work_is_refused_in_words(schedule, sentence):
+def test_invalid_schedule_is_rejected(schedule, sentence):
     with pytest.raises(ConfigError, match=re.escape(sentence)):
         make_topology(schedule, 4)
 
@@ -130,7 +130,7 @@ NAN, SWAP = float("nan"), np.array([[0.0, 1.0], [1.0, 0.0]])
         (SimpleNamespace(name="mine", size=2, period=0, matrix=None), 2, "period must be a positive integer"),
     ],
 )
-def test_what_cannot_work_is_refused_in_words(spec, size, sentence):
+def test_invalid_topology_raises(spec, size, sentence):
     with pytest.raises(ConfigError, match=re.escape(sentence)):
         make_topology(spec, size)
 
@@ -141,7 +141,7 @@ def test_workers_without_self_weight_are_fine_where_they_blend():
     assert make_topology((P + P @ P) / 2, 5).peers(0, 0).self_weight == 0.0
 
 
-def test_rounds_of_different_sizes_are_refused():
+def test_rounds_of_different_sizes_are_rejected():
     with pytest.raises(ConfigError, match="got 1 in W of round 1 and 2 in W of round 0"):
         CyclicTopology([PAIR, np.eye(1)], "mixed")
 

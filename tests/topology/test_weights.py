@@ -35,7 +35,7 @@ def test_metropolis_hastings_ignores_self_loops_edge_weights_and_the_order_of_in
     np.testing.assert_array_equal(metropolis_hastings(graph), metropolis_hastings(plain))
 
 
-def test_metropolis_hastings_refuses_a_directed_graph():
+def test_metropolis_hastings_rejects_directed_graph():
     with pytest.raises(ConfigError, match=r"must be undirected, got a DiGraph.*to_undirected"):
         metropolis_hastings(nx.DiGraph([(0, 1)]))
 
@@ -68,14 +68,14 @@ def test_a_graph_goes_by_its_nodes_not_by_the_order_in_which_they_came():
     assert make_topology(graph, 3).peers(0, 0).send == (1, 2)
 
 
-def test_a_graph_with_weights_keeps_them_and_the_rest_is_for_oneself():
+def test_weighted_graph_puts_remainder_on_diagonal():
     graph = nx.Graph()
     graph.add_weighted_edges_from([(0, 1, 0.5), (1, 2, 0.25), (1, 1, 7.0)])
     W = make_topology(graph, 3).matrix(0)
     np.testing.assert_array_equal(W, [[0.5, 0.5, 0], [0.5, 0.25, 0.25], [0, 0.25, 0.75]])
 
 
-def test_weights_that_sum_to_one_but_for_rounding_leave_nothing_for_oneself():
+def test_rounding_leaves_no_self_weight():
     graph = nx.complete_graph(21)
     nx.set_edge_attributes(graph, 1 / 20, "weight")  # twenty of them sum to 1 + 2e-16
     W = make_topology(graph, 21).matrix(0)
@@ -105,17 +105,17 @@ def weighted(*edges: tuple[int, int, object]) -> nx.Graph:
         (nx.Graph([(0, 1), (2, 3)]), "no path between worker 0 and worker 2"),
     ],
 )
-def test_a_graph_that_cannot_work_is_refused_in_words(graph, sentence):
+def test_invalid_graph_is_rejected(graph, sentence):
     with pytest.raises(ConfigError, match=re.escape(sentence)):
         make_topology(graph, max(1, len(graph)))
 
 
-def test_a_graph_of_another_size_is_refused():
+def test_graph_of_another_size_is_rejected():
     with pytest.raises(ConfigError, match="must be for 8 workers, got 'custom' for 10 workers"):
         make_topology(nx.petersen_graph(), 8)
 
 
-def test_fastest_mixing_says_what_it_needs(monkeypatch):
+def test_fastest_mixing_names_missing_dependency(monkeypatch):
     monkeypatch.setitem(sys.modules, "cvxpy", None)  # as if it were not installed
     with pytest.raises(ConfigError, match=r"fastest_mixing requires cvxpy.*metropolis_hastings"):
         fastest_mixing(CLAW)

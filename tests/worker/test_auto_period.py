@@ -30,11 +30,11 @@ from decent_opt.worker.worker import Worker
         (True, 1e-9, 1.0, 1.0, LONGEST),
     ],
 )
-def test_the_rule(overlaps: bool, step: float, codec: float, transfer_seconds: float, period: int) -> None:
+def test_period_formula(overlaps: bool, step: float, codec: float, transfer_seconds: float, period: int) -> None:
     assert AutoPeriod(0.05, overlaps).period(step, codec, transfer_seconds) == period
 
 
-def test_a_step_ends_when_the_device_has_done_it() -> None:
+def test_step_time_includes_device_time() -> None:
     """In the rounds that measure; else the host does not wait."""
     pace, runner = AutoPeriod(0.05, True), mock.MagicMock()
     runner.monitor.records[-1].kind = "average"
@@ -85,14 +85,14 @@ def train(rank: int, steps: int) -> tuple[list[int], int]:
     return periods, resumed.param_groups[0]["period"]
 
 
-def test_a_run_sends_as_often_as_messages_hide(ranks: RankPool) -> None:
+def test_selects_shortest_period_that_overlaps(ranks: RankPool) -> None:
     (first, resumed), (second, also) = ranks.run(train, 2, (40,))
     assert first == second and first[0] == 1 and first[-1] > 1  # 4 on a quiet machine
     assert resumed == also == first[-1]
 
 
 @pytest.mark.parametrize("period", ["often", "auto:share=2", "auto:speed=1", "auto:share=x", ""])
-def test_other_texts_are_refused(period: str) -> None:
+def test_invalid_period_string_raises(period: str) -> None:
     with pytest.raises(ConfigError, match=r'period must be an integer .* or "auto", got'):
         DecentConfig(period=period)
 

@@ -40,7 +40,7 @@ def on_all(*args, workers=WORKERS, **kwargs):
 @pytest.mark.parametrize(
     "mean", [pytest.param(0.0, marks=pytest.mark.long), pytest.param(0.5, marks=pytest.mark.long), 5.0]
 )
-def test_the_mean_is_as_long_as_under_ddp(mean, kind, workers):
+def test_mean_gradient_norm_matches_ddp(mean, kind, workers):
     gradients, left, norms = on_all(mean, kind, workers=workers)
     # The moment has noise, too. A worker's own norm is up to twice as large.
     assert norms.tolist() == pytest.approx([float(gradients.mean(0).norm())] * workers, rel=0.08)
@@ -56,7 +56,7 @@ def test_a_hard_batch_keeps_its_weight_and_a_spike_does_not(last, length):
     assert float(left.mean(0).norm()) == pytest.approx(length, rel=0.08)
 
 
-def test_a_gradient_stays_if_the_mean_is_short_enough():
+def test_no_clipping_when_mean_norm_is_small():
     gradients, left, _ = on_all(0.0, most=0.7 * SIZE**0.5)
     assert torch.equal(gradients, left)
 
@@ -77,7 +77,7 @@ def test_an_overflow_shows_in_the_norm():
     ],
     ids=["no momentum", "SGD with few workers", "parameters", "first step", "largest element"],
 )
-def test_else_the_own_norm_counts(how):
+def test_falls_back_to_local_norm(how):
     gradients, left, norms = on_all(0.0, **{"steps": 20, **how})
     torch.testing.assert_close(norms, gradients.norm(how.get("norm_type", 2), dim=1))
     torch.testing.assert_close(left, gradients / norms[:, None])

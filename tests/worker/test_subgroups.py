@@ -27,7 +27,7 @@ def in_pairs(rank: int) -> tuple[torch.Tensor, float, str]:
     return weight.detach(), optimizer.consensus_distance(), refusal
 
 
-def test_pairs(ranks: RankPool) -> None:
+def test_pairs_mix_independently(ranks: RankPool) -> None:
     results = ranks.run(in_pairs, 4)
     assert [weight.tolist() for weight, _, _ in results] == [[0.5] * 3, [0.5] * 3, [2.5] * 3, [2.5] * 3]
     assert all(distance == 0 for _, distance, _ in results)

@@ -1,4 +1,4 @@
-"""Second moments are found in the state of any Adam, and nothing else is taken for one."""
+"""Second moments are detected in the state of any Adam variant, without false positives."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def test_every_adam_is_corrected(make: Callable[..., torch.optim.Optimizer], nam
 
 
 @pytest.mark.parametrize("kind", [L2, Belief])
-def test_what_is_no_moment_of_the_gradient_stays(kind: type[Theirs]) -> None:
+def test_other_state_is_unchanged(kind: type[Theirs]) -> None:
     """From the first step on, and in a state that was loaded."""
     (x, y), gradients = (parameter(), parameter()), drawn(8)
     optimizer, plain = kind([x]), kind([y])
@@ -153,7 +153,7 @@ def test_what_is_no_moment_of_the_gradient_stays(kind: type[Theirs]) -> None:
     assert note_before_step(optimizer) == "it does not follow the squares of the gradients"
 
 
-def test_a_step_that_was_none_changes_nothing() -> None:
+def test_skipped_step_changes_nothing() -> None:
     x, gradients = parameter(), drawn(6)
     optimizer = torch_adam(LeavesOut)([x])
     spoilt = torch.cat([gradients[:1] * torch.nan, gradients[:3], gradients[:1] * torch.nan, gradients[3:]])
@@ -161,7 +161,7 @@ def test_a_step_that_was_none_changes_nothing() -> None:
     torch.testing.assert_close(optimizer.state[x]["exp_avg_sq"], by_the_formula(gradients, 3))
 
 
-def test_state_that_begins_late_or_anew() -> None:
+def test_late_or_reset_state() -> None:
     (x, y), gradients = (parameter(), parameter()), drawn(6)
     optimizer = torch_adam(torch.optim.AdamW)([x, y])
     for step, g in enumerate(gradients):
@@ -192,7 +192,7 @@ def said_by(rank: int, kind: type[torch.optim.Optimizer]) -> None:
 
 
 @pytest.mark.parametrize(("kind", "why"), [(In8Bits, "fewer bits"), (Belief, "squares"), (Theirs, None)])
-def test_what_is_left_is_said_once(caplog: pytest.LogCaptureFixture, kind: type[Theirs], why: str | None) -> None:
+def test_uncorrected_state_warns_once(caplog: pytest.LogCaptureFixture, kind: type[Theirs], why: str | None) -> None:
     run_ranks(said_by, 2, "loopback", (kind,))
     found = [message for message in caplog.messages if "second moment" in message]
     assert len(found) == (why is not None)
@@ -236,7 +236,7 @@ def begun_anew(rank: int, how: str) -> Tensor:
 
 
 @pytest.mark.parametrize("how", ["by name", "whole"])
-def test_moments_that_a_program_removes_begin_anew(how: str) -> None:
+def test_removed_moments_restart(how: str) -> None:
     for rank, found in enumerate(run_ranks(begun_anew, 2, "loopback", (how,))):
         torch.testing.assert_close(found, by_the_formula(drawn(4, rank)[2:], 2))
 
@@ -259,7 +259,7 @@ class Codes(Tensor):
         raise NotImplementedError(func)
 
 
-def test_moments_in_8_bits_are_cleaned_of_what_is_not_finite() -> None:
+def test_nonfinite_8_bit_moments_are_cleaned() -> None:
     x = parameter()
     optimizer = Theirs([x])
     codes = Codes(torch.ones(SIZE, dtype=torch.uint8), torch.tensor([torch.nan, 2.0]))

@@ -1,4 +1,4 @@
-"""A worker's second moment is that of the gradient which all workers would have together."""
+"""A worker's second moment is corrected to that of the mean gradient."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_equals_the_formula(options: dict[str, Any]) -> None:
     torch.testing.assert_close(optimizer.state[x]["exp_avg_sq"], by_the_formula(gradients(0, 7), 3))
 
 
-def test_is_nearly_what_ddp_would_have() -> None:
+def test_second_moment_is_close_to_ddp() -> None:
     """Of noise with variance 1 each of 4 workers has 1.09 alone, and 0.34 with the others."""
     drawn = torch.stack([gradients(rank, 200, 500) for rank in range(4)])
     assert drawn[0].square().mean() > 3 * drawn.mean(0).square().mean()
@@ -78,7 +78,7 @@ def wrapped(rank: int, kind: str) -> Tensor:
 
 
 @pytest.mark.parametrize("kind", ["hook", "hook, fused", "wrapper", "wrapper, fused"])
-def test_every_way_in_corrects_it_and_leaves_out_what_overflowed(ranks: RankPool, kind: str) -> None:
+def test_every_entry_point_corrects_and_excludes_overflows(ranks: RankPool, kind: str) -> None:
     for rank, found in enumerate(ranks.run(wrapped, 2, (kind,))):
         drawn = gradients(rank, 5)
         torch.testing.assert_close(found, by_the_formula(drawn[[0, 1, 3, 4]], 2))
@@ -102,7 +102,7 @@ def left_alone(rank: int) -> list[bool]:
     return same
 
 
-def test_is_left_alone() -> None:
+def test_second_moment_is_unchanged_without_correction() -> None:
     assert run_ranks(left_alone, 2, "loopback") == [[True] * 3] * 2
 
 
@@ -119,7 +119,7 @@ def refused(rank: int) -> list[str]:
     return sentences
 
 
-def test_who_asks_for_it_without_adam_is_told() -> None:
+def test_option_without_adam_is_reported() -> None:
     for sentences in run_ranks(refused, 2, "loopback"):
         assert [s.split(",")[0] for s in sentences] == [
             "averaged_moment must be False with SGD",

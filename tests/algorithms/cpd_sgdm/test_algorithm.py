@@ -1,4 +1,4 @@
-"""CPD-SGDM as an optimizer: resume with messages in flight, restarts, what is not finite, hidden waits."""
+"""CPD-SGDM as an optimizer: resuming with messages in flight, restarts, non-finite values and overlap."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def restarted(rank: int, how: str) -> tuple[list[str], bool]:
         ("from pd", ["average", "gossip", "gossip"]),
     ],
 )
-def test_copies_of_another_w_are_replaced_after_an_exact_average(how: str, kinds: list[str]) -> None:
+def test_topology_change_resets_copies_after_exact_average(how: str, kinds: list[str]) -> None:
     for found, consistent in run_ranks(restarted, 4, "loopback", (how,)):
         assert found == kinds
         assert consistent
@@ -151,7 +151,7 @@ def poisoned(rank: int) -> tuple[bool, bool, bool]:
     return bool(flat(model).isfinite().all()), all(map(bool, copies)), bool(pulls_of(optimizer).isfinite().all())
 
 
-def test_what_is_not_finite_stays_on_its_worker() -> None:
+def test_nonfinite_value_stays_on_its_worker() -> None:
     assert run_ranks(poisoned, 4, "loopback") == [(True, True, True)] * 4
 
 
@@ -166,7 +166,7 @@ def different_starts(rank: int) -> str:
     return ""
 
 
-def test_copies_begin_at_the_same_start() -> None:
+def test_copies_start_identical() -> None:
     assert all(
         m.startswith("sync_init=False, start of 0 of group 0") for m in run_ranks(different_starts, 2, "loopback")
     )
@@ -178,7 +178,7 @@ def different_compressors(rank: int) -> str:
     return str(error.value)
 
 
-def test_a_difference_of_compressors_is_not_called_one_of_gamma() -> None:
+def test_compressor_mismatch_is_not_reported_as_gamma_mismatch() -> None:
     messages = run_ranks(different_compressors, 2, "loopback")
     assert all(m.startswith("compressor must be the same on all ranks") for m in messages)
 
@@ -252,7 +252,7 @@ def exposed(rank: int, order: str, share: float) -> tuple[list[float], float, Te
 
 
 @pytest.mark.parametrize("share", quick([0.9], [0.5, 0.9]))
-def test_the_paper_s_order_hides_the_wait(ranks: RankPool, share: float) -> None:
+def test_paper_order_overlaps_communication(ranks: RankPool, share: float) -> None:
     hidden = ranks.run(exposed, 2, ("paper", share))
     shown = ranks.run(exposed, 2, ("fresh", share))
     prompt = ranks.run(exposed, 2, ("paper", 0.0))
@@ -278,7 +278,7 @@ def gossip_only(rank: int, gamma: float, rounds: int) -> float:
 
 
 @pytest.mark.long
-def test_the_guard_notices_a_gamma_that_is_far_too_large(caplog: pytest.LogCaptureFixture) -> None:
+def test_guard_detects_gamma_that_is_far_too_large(caplog: pytest.LogCaptureFixture) -> None:
     run_ranks(gossip_only, 4, "loopback", (0.15, 60))
     assert not caplog.records
     run_ranks(gossip_only, 4, "loopback", (1.0, 80))  # the first rank warns in round 45, the last in 54
@@ -287,7 +287,7 @@ def test_the_guard_notices_a_gamma_that_is_far_too_large(caplog: pytest.LogCaptu
 
 
 @pytest.mark.long
-def test_the_guard_notices_a_gamma_that_is_too_large(caplog: pytest.LogCaptureFixture) -> None:
+def test_guard_detects_gamma_that_is_too_large(caplog: pytest.LogCaptureFixture) -> None:
     fine = run_ranks(gossip_only, 8, "loopback", (0.15, 300), timeout=100)
     assert max(fine) < 1.0 and not caplog.records
     run_ranks(
@@ -317,7 +317,7 @@ def usual_gamma(rank: int, order: str) -> float:
 
 
 @pytest.mark.parametrize(("order", "gamma"), [("fresh", 1.0), ("paper", 0.5)])
-def test_the_default_gamma_is_one_that_the_order_bears(order: str, gamma: float) -> None:
+def test_default_gamma_is_stable_for_each_order(order: str, gamma: float) -> None:
     assert run_ranks(usual_gamma, 4, "loopback", (order,)) == [pytest.approx(gamma)] * 4
 
 
@@ -338,7 +338,7 @@ def tuned(rank: int, how: str) -> tuple[float, float, bool]:
 
 @pytest.mark.parametrize("how", ["sign", "topk:share=0.1,block=64"])
 @pytest.mark.long
-def test_gamma_tunes_itself_alike_on_all_ranks(how: str) -> None:
+def test_gamma_tunes_itself_identically_on_all_ranks(how: str) -> None:
     results = run_ranks(tuned, 4, "loopback", (how,), timeout=60)
     assert len({gamma for gamma, _, _ in results}) == 1
     for gamma, default, same in results:
@@ -366,7 +366,7 @@ def unfrozen(rank: int) -> tuple[list[str], float, float]:
     return kinds, float(total.abs().max()), optimizer.consensus_distance()
 
 
-def test_what_is_unfrozen_between_rounds_is_averaged_before_its_copies_begin() -> None:
+def test_unfrozen_parameters_are_averaged_before_copying() -> None:
     for kinds, total, distance in run_ranks(unfrozen, 3, "loopback"):
         assert kinds == ["gossip", "average", "gossip", "gossip"]
         assert total < 1e-6
@@ -410,14 +410,14 @@ def drawing_as_saved(rank: int, names: list[str | None]) -> tuple[str, Tensor]:
 @pytest.mark.parametrize(
     ("names", "draws"), [([None, None], "mt19937"), (["philox", None], "philox"), ([None, "philox"], "mt19937")]
 )
-def test_a_run_draws_as_it_began_and_all_ranks_alike(names: list[str | None], draws: str) -> None:
+def test_random_generator_is_kept_and_same_on_all_ranks(names: list[str | None], draws: str) -> None:
     (first, z), (second, opposite) = run_ranks(drawing_as_saved, 2, "loopback", (names,))
     assert first == second == draws
     assert torch.allclose(z, -opposite, atol=1e-7) and bool(z.any())  # unless a receiver drew other elements
 
 
 @pytest.mark.parametrize("compressor", ["sign", "topk:share=0.2", "bf16"])
-def test_identical_data_is_warned_about(compressor: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_identical_data_warns(compressor: str, caplog: pytest.LogCaptureFixture) -> None:
     run_ranks(on_the_same_data, 3, "loopback", (compressor, True))
     assert len([r for r in caplog.records if "same data" in r.getMessage()]) == 3
     caplog.clear()
@@ -483,7 +483,7 @@ def loaded_on_rank_0(rank: int, warmup: int) -> tuple[float, Tensor]:
 
 
 @pytest.mark.parametrize("warmup", [0, 3])
-def test_workers_that_begin_apart_are_averaged_and_told_so(warmup: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_different_initial_weights_are_averaged_with_warning(warmup: int, caplog: pytest.LogCaptureFixture) -> None:
     (distance, _), _ = run_ranks(loaded_on_rank_0, 2, backend="loopback", args=(warmup,))
     assert distance < 0.1  # they began 3.5 apart
     assert "started with different parameters" in caplog.text
@@ -500,6 +500,6 @@ def loaded_by_rank_0_alone(rank: int) -> None:
     train(model, optimizer, rank, range(5))
 
 
-def test_a_state_that_one_rank_alone_has_loaded_is_refused_in_a_sentence() -> None:
+def test_state_loaded_on_one_rank_only_raises() -> None:
     with pytest.raises(RankFailed, match="the ranks are out of step"):
         run_ranks(loaded_by_rank_0_alone, 2, backend="loopback")

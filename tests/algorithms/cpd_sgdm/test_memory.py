@@ -1,4 +1,4 @@
-"""What CPD-SGDM sends and holds with models of 25 million parameters."""
+"""Traffic and memory of CPD-SGDM with models of 25 million parameters."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ MOST = {
 
 
 @pytest.mark.parametrize("spec", MOST)
-def test_bytes_of_the_messages_about_a_transformer(spec: str) -> None:
+def test_message_bytes_for_transformer(spec: str) -> None:
     # `empty` takes no memory before it is written to, and here it never is.
     state = [Mixable(*(torch.empty(shape) for _ in range(3)), make_compressor(spec)) for shape in transformer()]
     gossip = CompressedGossip(Echo(2), make_topology("ring", 2), BUCKET_MB * 10**6)

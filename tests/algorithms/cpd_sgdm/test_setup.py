@@ -34,7 +34,7 @@ def load(model: nn.Linear, optimizer: torch.optim.Optimizer) -> None:
 
 
 @pytest.mark.parametrize("change", [move, transpose, freeze, load])
-def test_a_change_is_seen(change: Callable[[nn.Linear, torch.optim.Optimizer], None]) -> None:
+def test_change_rebuilds_setup(change: Callable[[nn.Linear, torch.optim.Optimizer], None]) -> None:
     model = nn.Linear(5, 5)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     replica = Replica(optimizer, model)

@@ -45,7 +45,7 @@ def average(rank, bucket_bytes):
 
 
 @pytest.mark.parametrize("workers", [2, 3, 7])
-def test_any_tensors_are_averaged_alike_on_all_ranks_and_in_any_buckets(workers):
+def test_any_tensors_are_averaged_identically_on_all_ranks_and_in_any_buckets(workers):
     results = on_threads(average, workers, 25_000_000) + on_threads(average, workers, 10_000)
     for index, inputs in enumerate(zip(*map(tensors_of, range(workers)), strict=True)):
         found = results[0][index]
@@ -61,7 +61,7 @@ def average_with_gaps(rank):
     return buffer
 
 
-def test_gaps_between_matrices_are_left_alone():
+def test_gaps_between_matrices_are_unchanged():
     expected = torch.zeros(1000)
     expected[10:30] = 1
     expected[500:600] = 1
@@ -122,7 +122,7 @@ def test_different_shapes_are_an_error_on_all_ranks():
     on_threads(average_other_shapes, 3)
 
 
-def test_a_model_of_vectors_is_told_to_use_plain_ddp(caplog):
+def test_model_of_vectors_gets_advice_to_use_ddp(caplog):
     with caplog.at_level(logging.WARNING):
         on_threads(bits_per_parameter, 2, [(1000,)])
     assert caplog.text.count("use plain DDP") == 1

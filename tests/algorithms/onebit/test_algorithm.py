@@ -68,7 +68,7 @@ def resumed(rank: int, options: dict[str, Any], save_at: int) -> tuple[list[Tens
     ),
     ids=str,
 )
-def test_a_saved_run_goes_on_in_the_same_bits(workers: int, options: dict[str, Any], save_at: int) -> None:
+def test_resume_bit_exact(workers: int, options: dict[str, Any], save_at: int) -> None:
     for whole, again in run_ranks(resumed, workers, "loopback", (options, save_at), timeout=60):
         assert all(torch.equal(a, b) for a, b in zip(whole, again, strict=True))
 
@@ -93,7 +93,7 @@ def frozen_for_a_while(rank: int, save_at: int) -> Tensor:
 
 
 @pytest.mark.parametrize("workers", [2, pytest.param(3, marks=pytest.mark.long)])
-def test_so_does_one_whose_first_parameter_is_frozen(workers: int) -> None:
+def test_resume_bit_exact_with_frozen_parameter(workers: int) -> None:
     whole, again = (run_ranks(frozen_for_a_while, workers, "loopback", (at,), timeout=60) for at in (-1, 10))
     assert all(map(torch.equal, whole, again))
 
@@ -111,7 +111,7 @@ def known_to_all(rank: int, options: dict[str, Any]) -> tuple[list[Tensor], set[
 @pytest.mark.parametrize(
     "options", [{}, pytest.param({"compressor": "int8", "period": 2, "parts": 2}, marks=pytest.mark.long)], ids=str
 )
-def test_all_workers_hold_one_model_to_the_bit(workers: int, options: dict[str, Any]) -> None:
+def test_global_model_is_bit_identical(workers: int, options: dict[str, Any]) -> None:
     (first, keys), *others = run_ranks(known_to_all, workers, "loopback", (options,), timeout=60)
     assert "decent_pull" not in keys  # 4 bytes a parameter; messages say as much
     for copies, _ in others:
@@ -134,7 +134,7 @@ def test_workers_stay_near_each_other_and_agree_in_the_end() -> None:
     assert found[0][0] < 1.1
 
 
-def test_a_gamma_has_no_meaning_here() -> None:
+def test_gamma_is_rejected() -> None:
     with pytest.raises(RankFailed, match=r'gamma must be None or 1 with topology="common", got 0\.4') as caught:
         run_ranks(make_alone, 2, "loopback", timeout=30)
     assert ConfigError.__name__ in str(caught.value)
@@ -203,7 +203,7 @@ def scheduled(rank: int, early: bool) -> Tensor:
     return torch.cat([p.detach().flatten() for p in model.parameters()])
 
 
-def test_a_scheduler_does_not_reach_into_the_round_before(ranks: RankPool) -> None:
+def test_scheduler_does_not_affect_previous_round(ranks: RankPool) -> None:
     early, late = ranks.run(scheduled, 2, (True,)), ranks.run(scheduled, 2, (False,))
     assert torch.equal(early[0], late[0])
 
@@ -227,16 +227,16 @@ def first_hidden_round(rank: int, options: dict[str, Any]) -> int:
     ],
     ids=str,
 )
-def test_the_first_rounds_wait(workers: int, options: dict[str, Any], expected: int) -> None:
+def test_first_rounds_block(workers: int, options: dict[str, Any], expected: int) -> None:
     assert run_ranks(first_hidden_round, workers, "loopback", (options,), timeout=100) == [expected] * workers
 
 
-def test_many_workers_with_shared_moments_wait_longer() -> None:
+def test_many_workers_with_shared_moments_block_longer() -> None:
     assert [waiting_rounds(n, pulled=True) for n in (8, 12, 16, 64)] == [64, 144, 256, 256]
     assert waiting_rounds(64, pulled=False) == 64
 
 
-def test_waiting_rounds_without_a_common_model_are_not_ignored_in_silence(caplog: pytest.LogCaptureFixture) -> None:
+def test_waiting_rounds_without_global_model_warns(caplog: pytest.LogCaptureFixture) -> None:
     def begin(_: int) -> None:
         Decentralized(torch.optim.SGD([nn.Parameter(torch.zeros(3))]), waiting_rounds=0).close()
 
@@ -245,7 +245,7 @@ def test_waiting_rounds_without_a_common_model_are_not_ignored_in_silence(caplog
 
 
 @pytest.mark.long
-def test_a_compiled_step_leaves_the_second_moment_to_us() -> None:
+def test_compiled_step_keeps_second_moment_estimate() -> None:
     """In a graph, tables for kernels would be made at every step, and their reads and writes not be seen."""
     operations = list[str]()
 

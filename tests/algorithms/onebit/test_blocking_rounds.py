@@ -28,7 +28,7 @@ def waits(rank, optimizer, which, signs, latency=0.0):
     ],
 )
 @pytest.mark.usefixtures("link")
-def test_auto_waits_for_messages_where_the_share_pays_for_it(signs, latency, options, expected):
+def test_auto_blocks_when_within_communication_share(signs, latency, options, expected):
     options = {"period": "auto", "waiting_rounds": 0, **options}
     found = run_ranks(lambda r: waits(r, make(**options)[1], range(10), signs, latency), WORKERS, "loopback")
     assert found == [expected] * WORKERS
@@ -55,7 +55,7 @@ def waiting_and_not(rank, saved):
 
 
 @pytest.mark.usefixtures("link")
-def test_it_waits_as_long_as_the_link_is_fast_also_after_loading():
+def test_blocks_on_fast_link_also_after_resume():
     (found, x), *_ = run_ranks(waiting_and_not, WORKERS, "loopback", (None,))
     assert [found[step] for step in (2, 4, 6, 9, 14, 17)] == [False, True, True, False, False, True]
     (again, y), *_ = run_ranks(waiting_and_not, WORKERS, "loopback", (16,))  # just as the workers begin to wait
@@ -82,7 +82,7 @@ def with_another_order(rank):
     return gradient, before, y.detach()
 
 
-def test_what_is_late_is_not_lost_when_a_run_goes_on_with_rounds_that_wait():
+def test_pending_correction_survives_resume_with_blocking_rounds():
     gradients, *means = map(torch.stack, zip(*run_ranks(with_another_order, WORKERS, "loopback"), strict=True))
     for mean in means:
         torch.testing.assert_close(mean[0], -2 * gradients.mean(dim=0))

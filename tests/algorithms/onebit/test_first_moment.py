@@ -45,7 +45,7 @@ def moments(count=100, **options):
 
 @pytest.mark.long
 @pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.bfloat16, marks=pytest.mark.long)])
-def test_moments_come_together_and_their_mean_stays(dtype):
+def test_moments_converge_and_keep_their_mean(dtype):
     pulled = moments(500, dtype=dtype)  # at first a worker with large gradients has a larger v, and counts for less
     # A message is the step less the move ahead, so it tells d / (1 + 1.7 x 0.9 x 0.4) of an offset d, and a quarter of
     # d is pulled. In a step d becomes 0.9 x 0.75 d + 0.1, in the end 0.31; after the pull 0.23 is left.
@@ -57,7 +57,7 @@ def test_periods_may_follow_a_schedule():
     assert torch.equal(moments(20, **common, period=[(0, 2), (50, 4)]), moments(20, **common, period=2))
 
 
-def test_moments_of_a_long_memory_do_not_swing():
+def test_long_memory_moments_do_not_oscillate():
     assert float(moments(beta1=0.995).std(0).mean()) < 0.1  # the offsets alone have filled 0.39 of them
 
 
@@ -78,7 +78,7 @@ def test_gradients_may_be_cleared_before_the_round():
 
 
 @pytest.mark.long
-def test_compiled_code_pulls_as_torch_does():
+def test_native_correction_matches_torch():
     common = {"algorithm": "cpd", "topology": "common", "period": 1, "averaged_moment": True, "momentum_pull": 0.4}
     compiled = moments(**common, dense=["*"])
     with in_torch():
@@ -94,7 +94,7 @@ def head_of_one(rank, pull):
 
 
 @pytest.mark.long
-def test_what_one_worker_trains_alone_is_not_held_back():
+def test_parameter_trained_by_one_worker_is_not_slowed():
     alone, pulled = (run_ranks(head_of_one, WORKERS, "loopback", (pull,), timeout=60)[0] for pull in (0.0, 0.4))
     assert float(alone.mean()) < 0.7
     assert float(1 - pulled.mean()) == pytest.approx(float(1 - alone.mean()), rel=0.03)  # v expects less noise in m
@@ -120,7 +120,7 @@ def resumed(rank, at):
 
 
 @pytest.mark.parametrize("workers", [2, 4])
-def test_a_run_goes_on_to_the_bit(workers):
+def test_resume_bit_exact(workers):
     whole, *others = (torch.stack(run_ranks(resumed, workers, "loopback", (at,), timeout=60)) for at in (0, 41, 70, 71))
     assert all(torch.equal(whole, other) for other in others)
 
@@ -139,7 +139,7 @@ def after_a_pause(rank, rate):
 @pytest.mark.parametrize(
     "rate", [pytest.param(0.0, marks=pytest.mark.long), pytest.param(1e-12, marks=pytest.mark.long), 1e-42]
 )
-def test_no_leap_comes_of_a_learning_rate_near_0(rate):
+def test_stable_with_learning_rate_near_zero(rate):
     # m is 2 sqrt(v) at most, and the move ahead 1.7 x 0.9 x 0.4 x 6.
     assert max(run_ranks(after_a_pause, WORKERS, "loopback", (rate,), timeout=60)) < 6
 
@@ -159,7 +159,7 @@ def beside_untrained(rank, beta1):
 
 @pytest.mark.long
 @pytest.mark.parametrize("beta1", [0.9, 0.95])
-def test_elements_among_untrained_ones_do_not_run_away(beta1):
+def test_elements_among_untrained_ones_do_not_diverge(beta1):
     assert max(run_ranks(beside_untrained, WORKERS, "loopback", (beta1,), timeout=100)) < 0.1
 
 
@@ -173,11 +173,11 @@ def pull_after_loading(rank):
     return new, optimizer.rounds.config.momentum_pull
 
 
-def test_a_run_that_was_saved_without_a_pull_goes_on_without():
+def test_resume_keeps_correction_disabled():
     assert run_ranks(pull_after_loading, 2, "loopback", timeout=60) == [(0.4, 0.0)] * 2
 
 
-def test_a_pull_that_does_nothing_is_told(caplog):
+def test_ineffective_momentum_pull_warns(caplog):
     with caplog.at_level(logging.WARNING):
         run_ranks(lambda _: make(averaged_moment=False) and None, 2, "loopback", timeout=60)
         assert not caplog.text

@@ -47,5 +47,5 @@ def with_ones_added(rank):
     return alike.tolist(), other.sort().values.tolist()
 
 
-def test_a_tensor_whose_zeros_differ_is_left_alone():
+def test_tensor_whose_zeros_differ_is_unchanged():
     assert run_ranks(with_ones_added, 2, "loopback") == [([0, 6, 0], [1, 1, 6])] * 2

@@ -58,7 +58,7 @@ def train(rank: int, slowly: bool, rule: dict[str, Any]) -> list[Tensor]:
 
 @pytest.mark.skipif(not available(), reason="no compiled code on this machine")
 @pytest.mark.parametrize("rule", [{}, dict(DEFAULT_EXCHANGE)], ids=["a common model", "neighbours"])
-def test_a_slow_encoder_changes_no_bit(ranks: RankPool, rule: dict[str, Any]) -> None:
+def test_slow_encoder_is_bit_exact(ranks: RankPool, rule: dict[str, Any]) -> None:
     for slow, fast in zip(ranks.run(train, N, (True, rule)), ranks.run(train, N, (False, rule)), strict=True):
         assert all(torch.equal(a, b) for a, b in zip(slow, fast, strict=True))
 
@@ -101,12 +101,12 @@ def train_adam(rank: int, slowly: bool, inference: bool = False) -> list[Tensor]
 
 @pytest.mark.skipif(not available(), reason="only compiled code encodes on the message thread")
 @pytest.mark.parametrize("inference", [pytest.param(False, marks=pytest.mark.long), True])
-def test_a_slow_thread_changes_no_bit_of_adam(ranks: RankPool, inference: bool) -> None:
+def test_slow_thread_is_bit_exact_with_adam(ranks: RankPool, inference: bool) -> None:
     for slow, fast in zip(ranks.run(train_adam, N, (True, inference)), ranks.run(train_adam, N, (False,)), strict=True):
         assert all(torch.equal(a, b) for a, b in zip(slow, fast, strict=True))
 
 
-def test_a_call_of_the_thread_itself_is_done_at_once() -> None:
+def test_call_from_message_thread_runs_inline() -> None:
     thread = MessageThread()
     assert thread(lambda: thread(lambda: 5).result(timeout=5)).result(timeout=10) == 5
     thread.close()

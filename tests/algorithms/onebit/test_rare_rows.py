@@ -82,7 +82,7 @@ def test_a_row_that_one_worker_sees_once_moves_as_under_ddp() -> None:
 @pytest.mark.parametrize(
     "saved_at", [pytest.param(0, marks=pytest.mark.long), pytest.param(16, marks=pytest.mark.long), 22]
 )
-def test_it_equals_the_reference_also_after_a_resume(saved_at: int) -> None:
+def test_matches_reference_after_resume(saved_at: int) -> None:
     twin = GlobalModelSimulator.one_bit_sync(
         START.flatten(),
         lambda worker, x, step: gradient(worker, step).flatten(),

@@ -88,7 +88,7 @@ def test_the_workers_have_the_second_moment_of_ddp(mean: float, options: dict[st
 @pytest.mark.long
 @pytest.mark.usefixtures("unbiased_estimate")
 @pytest.mark.parametrize("warmup", [2, 30])
-def test_it_is_that_of_ddp_after_a_warm_up_too(warmup: int) -> None:
+def test_matches_ddp_after_warmup(warmup: int) -> None:
     options = {"betas": (0.9, 0.999)}
     right, _ = under_ddp(0.0, options)
     for v, _ in run_ranks(train, WORKERS, "loopback", (0.0, options, {"warmup_steps": warmup}), timeout=60):
@@ -121,7 +121,7 @@ def first_steps(rank: int, rates: list[float], alike: bool, saved_at: int | None
         ([1e-4 * max(0, step - 1) for step in range(13)], True, 8),  # as DeepSpeed's WarmupLR begins
     ],
 )
-def test_steps_lengthen_more_slowly_without_a_warm_up_of_the_rate(rates: list[float], alike: bool, ramp: int) -> None:
+def test_updates_grow_more_slowly_without_lr_warmup(rates: list[float], alike: bool, ramp: int) -> None:
     v, *_ = run_ranks(first_steps, 4, "loopback", (rates, alike), timeout=60)
     # The two differ by a factor of 2.2. What is more is noise that the first m had.
     assert 1 <= float(v.mean()) / 4 ** (-1.125 * min(1, 12 / ramp)) < 1.5
@@ -179,7 +179,7 @@ def pulled_to_one(rank: int, how: str, options: dict[str, Any]) -> Tensor:
     ),
     ids=str,
 )
-def test_no_leap_comes_of_what_is_seldom_or_set_by_hand(how: str, options: dict[str, Any]) -> None:
+def test_stable_with_rare_gradients_and_manual_edits(how: str, options: dict[str, Any]) -> None:
     for x, other in run_ranks(pulled_to_one, 2, "loopback", (how, options), timeout=60):
         if how == "held":
             assert float(other[40:].abs().max()) < 0.2
@@ -202,7 +202,7 @@ def second_moment_after(rank: int, steps: int, size: Any, dtype: torch.dtype = t
 
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize(("seen", "steps"), [(10, 32), pytest.param(70, 140, marks=pytest.mark.long)])
-def test_what_one_worker_has_seen_comes_to_all(workers: int, seen: int, steps: int) -> None:
+def test_spike_on_one_worker_reaches_all(workers: int, seen: int, steps: int) -> None:
     """Also of the elements whose message was on its way just then."""
     size = lambda rank, step: 1000.0 if (rank, step) == (0, seen) else 1.0  # noqa: E731
     v = torch.stack(run_ranks(second_moment_after, workers, "loopback", (steps, size), timeout=60))
@@ -214,7 +214,7 @@ def test_what_one_worker_has_seen_comes_to_all(workers: int, seen: int, steps: i
 
 
 @pytest.mark.parametrize("compiled", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_it_follows_growing_gradients_without_a_message(compiled: bool) -> None:
+def test_estimate_tracks_growing_gradients_between_messages(compiled: bool) -> None:
     with nullcontext() if compiled else in_torch():
         found = run_ranks(
             second_moment_after, 4, "loopback", (60, lambda _, step: 30.0 if step >= 40 else 1.0), timeout=60
@@ -234,7 +234,7 @@ def test_rounding_leaves_no_second_moment_below_0(dtype: torch.dtype, workers: i
 
 @pytest.mark.parametrize("steps", [3, 100])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_skipped_step_changes_nothing_and_another_as_much_as_without_a_scaler(steps: int, dtype) -> None:
+def test_grad_scaler_skipped_and_regular_steps(steps: int, dtype) -> None:
     noise, weights = gradients(0.0, 0), second_moment.weights(8, steps, (0.9, 0.999), 0.4, torch.float32)
     v, m, g = torch.stack([noise() ** 2, noise(), noise()]).to(dtype)
     found = v.clone()
@@ -247,7 +247,7 @@ def test_a_skipped_step_changes_nothing_and_another_as_much_as_without_a_scaler(
 
 @pytest.mark.parametrize("compiled", [True, pytest.param(False, marks=pytest.mark.long)])
 @pytest.mark.parametrize("directions", [1, 4, 64])
-def test_noise_of_few_directions_counts_as_noise(compiled: bool, directions: int) -> None:
+def test_low_rank_noise_counts_as_noise(compiled: bool, directions: int) -> None:
     """As a classifier's, whose gradients often point against the first moment by chance."""
     random, steps = torch.Generator().manual_seed(0), 2000
     basis = torch.randn(directions, 512, generator=random)
@@ -327,7 +327,7 @@ OTHER_RULES = {
 
 @pytest.mark.parametrize("saved_at", [None, 1, 4])
 @pytest.mark.parametrize("rule", OTHER_RULES)
-def test_nothing_is_taken_from_a_second_moment_that_the_step_would_not_add_again(rule: str, saved_at) -> None:
+def test_other_update_rules_keep_their_second_moment(rule: str, saved_at) -> None:
     def train(rank: int, wrap: Any = Decentralized) -> Tensor:
         x, noise = torch.nn.Parameter(torch.zeros(SIZE)), gradients(1.0, rank)
         optimizer = wrap(OTHER_RULES[rule]([x]))

@@ -1,4 +1,4 @@
-"""What is told of second moments beside a bucket's message, and what an owner makes of it."""
+"""Second moments are encoded alongside a bucket's message, and averaged by its reducer."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_every_element_has_one_turn_in_a_cycle() -> None:
 
 
 @pytest.mark.parametrize("largest", [1e-30, 1.0, 1e30])
-def test_logarithms_keep_what_counts(largest: float) -> None:
+def test_log_encoding_precision(largest: float) -> None:
     values = largest * torch.rand(1000, generator=torch.Generator().manual_seed(0)) ** 6
     values[3] = 0
     message = torch.empty(second_moment_sync.nbytes(slice(0, 1000)), dtype=torch.uint8)
@@ -39,7 +39,7 @@ def test_zeros_alone_come_back_as_zeros() -> None:
 
 
 @pytest.mark.parametrize("compiled", [True, False])
-def test_the_mean_takes_the_place_of_what_was_sent(compiled: bool) -> None:
+def test_mean_replaces_sent_values(compiled: bool) -> None:
     # v has grown since; a mean of 0 says nothing; rounding has added more than the mean; v is below that bound.
     v, sent, mean = torch.tensor([[5.0, 5, 100, 0.1], [4, 4, 204, 3], [2, 0, 2, 2]]).repeat(1, 9)
     with nullcontext() if compiled else in_torch():
@@ -64,7 +64,7 @@ def test_rounding_errors_of_an_element_cancel_over_its_turns() -> None:
 
 @pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")
 @pytest.mark.parametrize("largest", [1e-42, 1e-30, 1.0, 3e38])
-def test_compiled_code_sends_and_reads_what_torch_does(largest: float) -> None:
+def test_native_codec_matches_torch(largest: float) -> None:
     values = largest * torch.rand(5003, generator=torch.Generator().manual_seed(0)) ** 8
     values[:6] = torch.tensor([0.0, -0.0, -largest, torch.nan, torch.inf, -torch.inf])
     for grid in range(8):

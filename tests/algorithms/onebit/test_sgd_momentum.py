@@ -48,19 +48,19 @@ def test_workers_stay_closer():
     assert on_all().std(0).mean() < 0.5 * on_all(momentum_pull=0).std(0).mean()
 
 
-def test_their_average_moves_as_under_ddp():
+def test_average_follows_ddp():
     ddp = on_all(warmup_steps=60)[0]
     assert (on_all().mean(0) - ddp).abs().mean() < 2 * 0.03  # two of 60 steps; that comes of what owners owe
     torch.testing.assert_close(on_all(workers=2).mean(0), on_all(workers=2, warmup_steps=60)[0], rtol=0, atol=1e-4)
 
 
-def test_compiled_code_follows_as_torch_does():
+def test_native_correction_matches_torch():
     compiled = on_all(6, 2)
     with in_torch():
         assert ((on_all(6, 2) - compiled).abs() < 1e-5).float().mean() > 0.99  # next to 0 rounding decides a sign
 
 
-def test_parameters_of_16_bits_have_it_too():
+def test_correction_with_16_bit_parameters():
     assert on_all(40, 2, dtype=torch.bfloat16).std(0).mean() < 0.5 * on_all(40, 2, momentum_pull=0).std(0).mean()
 
 
@@ -75,7 +75,7 @@ def kept(rank):
     return found
 
 
-def test_parameters_without_a_momentum_have_none():
+def test_no_correction_without_momentum():
     assert run_ranks(kept, 2, "loopback") == [[[True, False], [True, True], [True, False]]] * 2
 
 
@@ -98,7 +98,7 @@ def resumed(rank, rule):
 
 
 @pytest.mark.parametrize(("rule", "topology"), [({}, "common"), (dict(DEFAULT_EXCHANGE), "auto")])
-def test_a_run_goes_on_to_the_bit_also_one_that_began_with_neighbours(rule, topology):
+def test_resume_bit_exact_including_from_gossip(rule, topology):
     for first, second, found in run_ranks(resumed, 3, "loopback", (rule,)):
         assert torch.equal(first, second) and found == topology
 
@@ -119,7 +119,7 @@ def set_by_hand(rank, share, value):
         pytest.param(4, 1.0, 1.0, marks=pytest.mark.long),
     ],
 )
-def test_weights_that_are_set_by_hand_do_not_swing(workers, share, value):
+def test_manually_set_weights_do_not_oscillate(workers, share, value):
     assert run_ranks(set_by_hand, workers, "loopback", (share, value), timeout=120)[0] < 10 * LR * 1.3  # a step
 
 
@@ -133,11 +133,11 @@ def after_a_pause(rank):
     return float((parameters[0].detach() - 1).abs().max())
 
 
-def test_no_leap_comes_of_a_learning_rate_near_0():
+def test_stable_with_learning_rate_near_zero():
     assert max(run_ranks(after_a_pause, WORKERS, "loopback")) < 1.5  # 13 steps of the workers' own would be 1 long
 
 
-def test_the_rule_warns_of_nothing(caplog):
+def test_no_warnings(caplog):
     on_all(2, 2), on_all(2, 2, order="fresh"), on_all(2, 2, **DEFAULT_EXCHANGE_WITH_SGD)
     assert not caplog.records
 
@@ -178,6 +178,6 @@ def without_drifts(rank):
     optimizer.close()
 
 
-def test_a_state_that_has_lost_them_is_told(caplog):
+def test_missing_drift_state_warns(caplog):
     run_ranks(without_drifts, 2, "loopback")
     assert caplog.text.count("lacks decent_drift, so training continues but the resume is not bit-exact") == 1

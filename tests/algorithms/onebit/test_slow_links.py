@@ -1,4 +1,4 @@
-"""Slow links: the owners' rate and momentum, and how `period="auto"` goes from the default to them and back."""
+"""Slow links: the outer learning rate and momentum, and how `period="auto"` switches schemes."""
 
 import copy
 import json
@@ -27,7 +27,7 @@ from tests.algorithms.onebit.simulated_link import link as link
     ],
 )
 @pytest.mark.usefixtures("link")
-def test_auto_takes_the_most_exact_scheme_that_hides(signs, options, taken):
+def test_auto_selects_most_exact_scheme_that_overlaps(signs, options, taken):
     found = run_ranks(lambda r: steps(r, make(period="auto", **options)[1], range(18), signs), WORKERS, "loopback")
     assert found == [taken] * WORKERS
 
@@ -76,7 +76,7 @@ def there_and_back(rank):
 
 @pytest.mark.long
 @pytest.mark.usefixtures("link")
-def test_a_run_follows_its_link():
+def test_scheme_adapts_to_link_speed():
     first, *others = run_ranks(there_and_back, WORKERS, "loopback")
     assert all(torch.equal(first, other) for other in others) and (first - 1).abs().mean() < 0.05
 
@@ -93,12 +93,12 @@ def resumed(rank, at):
 
 @pytest.mark.parametrize("at", [2, 3, pytest.param(70, marks=pytest.mark.long)])
 @pytest.mark.usefixtures("link")
-def test_it_resumes_to_the_bit(at):
+def test_resume_bit_exact(at):
     run_ranks(resumed, WORKERS, "loopback", (at,))
 
 
 @pytest.mark.usefixtures("link")
-def test_a_saved_run_goes_back_to_signs_if_it_asks_for_their_moments():
+def test_momentum_pull_on_resume_restores_sign_compression():
     def train(rank):
         (_, optimizer), (_, again) = make(period="auto"), make(momentum_pull=0.3)
         steps(rank, optimizer, range(3), 13.6)
@@ -109,7 +109,7 @@ def test_a_saved_run_goes_back_to_signs_if_it_asks_for_their_moments():
 
 
 @pytest.mark.usefixtures("link")
-def test_one_slow_measurement_is_made_good():
+def test_recovers_from_one_slow_measurement():
     def train(rank):
         _, optimizer = make(period="auto")
         return [steps(rank, optimizer, range(4 * i, 4 * i + 4), way, latency=0.4)[0] for i, way in enumerate((9, 0.1))]
@@ -118,7 +118,7 @@ def test_one_slow_measurement_is_made_good():
 
 
 @pytest.mark.usefixtures("link")
-def test_a_run_that_was_saved_with_sparse_messages_goes_on_with_them():
+def test_resume_keeps_sparse_messages():
     def train(rank):
         (_, optimizer), (_, again) = make(**SPARSE_EXCHANGE), make(period="auto")
         steps(rank, optimizer, range(3), 13.6)
@@ -143,7 +143,7 @@ def speed(rank, momentum):
 
 
 @pytest.mark.long
-def test_the_momentum_makes_a_lasting_move_longer():
+def test_outer_momentum_amplifies_persistent_updates():
     assert run_ranks(speed, 2, "loopback", (0.75,)) == pytest.approx([1.5 / (1 - 0.75)] * 2, rel=0.01)
 
 
@@ -160,7 +160,7 @@ def untrained(rank, options):
 
 @pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {**slow_exchange(64, 60), "period": 6}], ids=["default", "momentum"])
-def test_what_no_worker_trains_stays_0(options):
+def test_untrained_elements_stay_zero(options):
     assert run_ranks(untrained, 4, "loopback", (options,), timeout=100) == [0] * 4
 
 
@@ -183,7 +183,7 @@ def moved(rank, rate):
 @pytest.mark.long
 @pytest.mark.parametrize("rate", [1.0, 1.75])
 @pytest.mark.usefixtures("link")
-def test_no_move_is_lost_when_the_period_changes(rate):
+def test_period_change_loses_no_update(rate):
     gradients, ends = map(torch.stack, zip(*run_ranks(moved, WORKERS, "loopback", (rate,)), strict=True))
     torch.testing.assert_close(ends.mean(dim=0), -rate * gradients.mean(dim=0))
 
@@ -202,7 +202,7 @@ def masked(rank, options):
     [SPARSE_EXCHANGE, *({**slow_exchange(64, period), "period": 2, "parts": 2} for period in (15, 60))],
     ids=["rate", "momentum", "both"],
 )
-def test_weights_that_are_set_by_hand_are_borne(options):
+def test_stable_with_manually_set_weights(options):
     assert (
         run_ranks(masked, WORKERS, "loopback", (options,))[0] < 0.3
     )  # of 1 at the start; with a rate of 2 it stays there
@@ -220,7 +220,7 @@ def rows_set_back(rank):
 
 
 @pytest.mark.long
-def test_owners_that_lead_bear_rows_that_are_set_by_hand():
+def test_stable_with_manually_reset_rows():
     assert run_ranks(rows_set_back, 5, "loopback", timeout=200)[0] < 0.1  # five steps
 
 
@@ -234,6 +234,6 @@ def test_owners_that_lead_bear_rows_that_are_set_by_hand():
         ({**slow_exchange(4, 8), "momentum_pull": 0.4}, "momentum_pull must be 0 with owner_momentum, got 0.4"),
     ],
 )
-def test_the_owners_step_is_refused_where_it_cannot_work(options, sentence):
+def test_unsupported_outer_step_raises(options, sentence):
     with pytest.raises(ConfigError, match=sentence):
         DecentConfig(**options)

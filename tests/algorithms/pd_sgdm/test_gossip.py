@@ -1,4 +1,4 @@
-"""One round on awkward tensors: any dtype, shape and memory order, cut anywhere; bytes are the buffers' own."""
+"""One gossip round with any dtype, shape, memory format and bucket boundary, and the bytes that it sends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A round behind the local steps: the wait is hidden, nothing is lost by saving, copying, evaluating or closing."""
+"""Overlapped rounds lose no update when the optimizer is saved, copied, evaluated or closed."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def exposed(rank: int, overlap: int, share: float) -> tuple[list[float], float]:
 
 
 @pytest.mark.parametrize("share", quick([0.9], [0.5, 0.9]))
-def test_the_wait_is_hidden(ranks: RankPool, share: float) -> None:
+def test_communication_overlaps_with_compute(ranks: RankPool, share: float) -> None:
     hidden = ranks.run(exposed, 2, (5, share))
     shown = ranks.run(exposed, 2, (0, share))
     for (waited, delay), (waited_without, _) in zip(hidden, shown, strict=True):
@@ -112,7 +112,7 @@ def test_the_wait_is_hidden(ranks: RankPool, share: float) -> None:
         assert waited_without == pytest.approx([delay] * 3)
 
 
-def test_refusals() -> None:
+def test_invalid_arguments_raise() -> None:
     for options, text in (
         (
             {"period": 4, "overlap_steps": 5},

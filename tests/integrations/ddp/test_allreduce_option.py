@@ -112,7 +112,7 @@ def skip_and_schedule_inside_join(rank: int, wrap: bool) -> tuple[Tensor, int]:
 
 
 @pytest.mark.parametrize("wrap", [True, False])
-def test_a_joined_rank_follows_skipped_steps_and_is_warned_of_its_scheduler(ranks: RankPool, wrap: bool) -> None:
+def test_joined_rank_follows_skipped_steps_and_warns_its_scheduler(ranks: RankPool, wrap: bool) -> None:
     parameters, warnings = zip(*ranks.run(skip_and_schedule_inside_join, 2, (wrap,)), strict=True)
     assert_identical(parameters)
     assert warnings == (1, 0)

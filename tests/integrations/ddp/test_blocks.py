@@ -255,7 +255,7 @@ def warmed_up(rank: int) -> tuple[Tensor, Tensor, list[int]]:
     return *equal, [sum(record.bytes_sent.values()) for record in state.monitor.records]
 
 
-def test_the_warm_up_is_ddp(ranks: RankPool) -> None:
+def test_warmup_is_ddp(ranks: RankPool) -> None:
     for plain, ours, sent in ranks.run(warmed_up, 4):
         assert torch.equal(plain, ours)
         dense = 2 * 3 / 4 * 4 * len(plain)
@@ -365,7 +365,7 @@ def copied(rank: int, how: str, options: dict[str, Any]) -> tuple[bool, str]:
         {"estimator": "error_feedback"},
     ],
 )
-def test_a_copy_goes_on_where_the_original_was(ranks: RankPool, how: str, options: dict[str, Any]) -> None:
+def test_copy_continues_from_original_state(ranks: RankPool, how: str, options: dict[str, Any]) -> None:
     for same, complaint in ranks.run(copied, 2, (how, options)):
         assert same and complaint == "A copied BlockSparseState must be bound before use. Call bind(ddp_model) first."
 
@@ -405,7 +405,7 @@ def overflow(rank: int, bad: float, options: dict[str, Any]) -> tuple[list[Tenso
 
 @pytest.mark.parametrize(("bad", "aggregation"), [(float("inf"), "gather"), (float("nan"), "server")])
 @pytest.mark.parametrize("estimator", ESTIMATORS)
-def test_an_overflow_on_one_rank_is_seen_by_all_and_enters_no_memory(
+def test_overflow_reaches_all_ranks_and_keeps_state_clean(
     ranks: RankPool, bad: float, estimator: str, aggregation: str
 ) -> None:
     options = {"estimator": estimator, "aggregation": aggregation, "tau": 0.1, "block": 16}
@@ -488,7 +488,7 @@ def refusals(rank: int) -> list[str]:
     return texts
 
 
-def test_refusals(ranks: RankPool) -> None:
+def test_invalid_arguments_raise(ranks: RankPool) -> None:
     for texts in ranks.run(refusals, 2):
         assert texts[:9] == [
             "tau must be a number in (0, 1], got 0",
@@ -555,7 +555,7 @@ def warnings(rank: int) -> list[str]:
     return texts
 
 
-def test_warns_of_what_does_not_pay(ranks: RankPool) -> None:
+def test_inefficient_settings_warn(ranks: RankPool) -> None:
     (dear,), *others = ranks.run(warnings, 3)
     assert dear.startswith("block_sparse_hook sends ")
     assert dear.endswith("tau = 0.9 with aggregation 'gather' does not reduce traffic with 3 workers.")
@@ -570,5 +570,5 @@ def one_worker(rank: int) -> bool:
     return torch.equal(flat(model), flat(reference))
 
 
-def test_one_worker_alone_is_left_alone(ranks: RankPool) -> None:
+def test_single_worker_is_unchanged(ranks: RankPool) -> None:
     assert ranks.run(one_worker, 1) == [True]

@@ -144,7 +144,7 @@ def uneven(rank: int) -> tuple[int, Tensor]:
     return state.step, flat(model)
 
 
-def test_a_worker_without_data_goes_on_exchanging_under_join(ranks: RankPool) -> None:
+def test_joined_worker_keeps_exchanging(ranks: RankPool) -> None:
     results = ranks.run(uneven, 3)
     assert [step for step, _ in results] == [7, 7, 7]
     assert all(torch.equal(parameters, results[0][1]) for _, parameters in results)
@@ -185,7 +185,7 @@ def way_to_draw(rank: int) -> list[str]:
     return found
 
 
-def test_a_saved_run_draws_as_it_did(ranks: RankPool) -> None:
+def test_resume_keeps_random_generator(ranks: RankPool) -> None:
     assert ranks.run(way_to_draw, 2) == [["mt19937", "philox"]] * 2
 
 
@@ -210,7 +210,7 @@ def refused_states(rank: int) -> list[str]:
     return [*texts, str(error.value)]
 
 
-def test_a_state_that_does_not_fit_is_refused(ranks: RankPool) -> None:
+def test_state_that_does_not_fit_is_rejected(ranks: RankPool) -> None:
     texts = ranks.run(refused_states, 2)[0]
     fields = ("compressor", "rank", "workers", "error_feedback", "seed")
     for field, text in zip(fields, texts, strict=False):
@@ -399,7 +399,7 @@ def refusals(rank: int) -> list[str]:
     return texts
 
 
-def test_refusals(ranks: RankPool) -> None:
+def test_invalid_arguments_raise(ranks: RankPool) -> None:
     for unknown, seed, compressor, dtype, other, sparse in ranks.run(refusals, 2):
         assert unknown.startswith("compressor must be one of argmax, identity") and "did you mean 'sign'" in unknown
         assert seed.startswith("seed must be the same on all ranks, got ")
@@ -438,7 +438,7 @@ def warnings(rank: int) -> list[str]:
     return texts
 
 
-def test_warns_of_what_is_lost_and_of_what_does_not_pay(ranks: RankPool) -> None:
+def test_lossy_and_inefficient_settings_warn(ranks: RankPool) -> None:
     first, *others = ranks.run(warnings, 3)
     lost, dear = first
     assert lost.startswith("With error_feedback=False, the compression error of Sign(")

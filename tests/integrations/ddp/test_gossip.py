@@ -1,4 +1,4 @@
-"""The real DistributedDataParallel on gloo ranks: silent between rounds, equal to DDP where theory says so."""
+"""DDP on gloo ranks sends nothing between rounds, and matches plain DDP where theory predicts it."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def both_forms(rank: int, use_amp: bool) -> list[tuple[Tensor, int, int]]:
 
 
 @pytest.mark.parametrize("use_amp", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_the_registered_form_does_what_decentralize_does(ranks: RankPool, use_amp: bool) -> None:
+def test_registered_hook_matches_decentralize(ranks: RankPool, use_amp: bool) -> None:
     for (ours, rounds, sent), (hooked, hooked_rounds, hooked_sent) in ranks.run(both_forms, 3, (use_amp,)):
         # Warm-up gradients are summed in another order (DDP's buckets), which Adam's division keeps at rounding level.
         assert torch.allclose(ours, hooked, rtol=1e-4, atol=1e-6) and bool(ours.isfinite().all())
@@ -217,7 +217,7 @@ def refusals(rank: int) -> list[str]:
     return texts
 
 
-def test_refusals(ranks: RankPool) -> None:
+def test_invalid_arguments_raise(ranks: RankPool) -> None:
     twice, unused, options, typo = ranks.run(refusals, 2)[0]
     assert "already decentralized" in twice
     assert unused.startswith("find_unused_parameters must be False, got True") and "decentralize()" in unused

@@ -61,7 +61,7 @@ def train(rank: int, options: dict[str, Any]) -> tuple[Tensor, int, bool]:
     ],
     ids=str,
 )
-def test_two_by_two_equals_the_twin_of_two_hosts(ranks: RankPool, options: dict[str, Any]) -> None:
+def test_two_hosts_match_reference(ranks: RankPool, options: dict[str, Any]) -> None:
     results = ranks.run(train, 4, (options,))
     for host in (0, 2):  # inside a host parameters never differ, not by a bit
         assert torch.equal(results[host][0], results[host + 1][0])
@@ -87,7 +87,7 @@ def test_two_by_two_equals_the_twin_of_two_hosts(ranks: RankPool, options: dict[
     assert all(equal for _, _, equal in results)
 
 
-def test_a_host_sends_each_parameter_once_per_neighbour(ranks: RankPool) -> None:
+def test_host_sends_each_parameter_once_per_neighbor(ranks: RankPool) -> None:
     results = ranks.run(train, 4, ({"period": 3},))
     model, rounds, headers = 4 * sum(p.numel() for p in net().parameters()), STEPS // 3, HEADER_BYTES
     for host in (0, 2):
@@ -154,7 +154,7 @@ def bad_uses(rank: int) -> list[str]:
     return texts
 
 
-def test_refusals(ranks: RankPool) -> None:
+def test_invalid_arguments_raise(ranks: RankPool) -> None:
     divisor, model, overlap = ranks.run(bad_uses, 4)[3]
     assert divisor == "host_size must be a divisor of the 4 ranks, got 3"
     assert model.startswith("model must be DistributedDataParallel")

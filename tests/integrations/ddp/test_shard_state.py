@@ -81,7 +81,7 @@ def train(rank: int, kind: Any, options: dict[str, Any], count: int = 12, clip: 
     ],
     ids=["parameters", "differences", "common model", "Adagrad"],
 )
-def test_it_changes_no_value(ranks: RankPool, kind: Any, options: dict[str, Any], count: int) -> None:
+def test_matches_unsharded_state(ranks: RankPool, kind: Any, options: dict[str, Any], count: int) -> None:
     sharded, whole = (ranks.run(train, 4, (kind, {**options, "shard_state": on}, count)) for on in (True, False))
     for rank, (found, wanted) in enumerate(zip(sharded, whole, strict=True)):
         for name in ("own", "average", "met"):
@@ -91,7 +91,7 @@ def test_it_changes_no_value(ranks: RankPool, kind: Any, options: dict[str, Any]
 
 
 @pytest.mark.long
-def test_the_default_with_clipping_ends_alike(ranks: RankPool) -> None:
+def test_default_with_clipping_matches_unsharded(ranks: RankPool) -> None:
     sharded, whole = (ranks.run(train, 4, (ADAMW, {**EXACT, "shard_state": on}, 40, 0.02)) for on in (True, False))
     assert torch.equal(sharded[0]["own"], sharded[1]["own"])
     # Second moments are averaged in 8 bits, on a grid that hangs on the bucket: 2 % of a step at most.
@@ -187,7 +187,7 @@ def changed(rank: int, does: str, on: bool, folder: Path) -> tuple[Tensor, list[
 @pytest.mark.parametrize(
     "does", ["freezes", "unfreezes", "resumes unfrozen", "resumes appended", "draws anew", "shares memory"]
 )
-def test_a_change_that_one_keeper_meets_is_followed_by_all(ranks: RankPool, tmp_path: Path, does: str) -> None:
+def test_change_on_one_shard_owner_reaches_all_ranks(ranks: RankPool, tmp_path: Path, does: str) -> None:
     sharded, whole = (ranks.run(changed, 4, (does, on, tmp_path / str(on))) for on in (True, False))
     (first, counts), (second, others), (wanted, all_counts) = *sharded[:2], whole[0]
     assert torch.equal(first, second) and list(map(max, counts, others)) == all_counts
@@ -296,7 +296,7 @@ def loads(rank: int, folder: Path, size: int, on: bool, at: int = 6) -> Result:
     return {**result, "end": flat(model)}
 
 
-def test_a_run_resumes_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
+def test_resume_bit_exact(ranks: RankPool, tmp_path: Path) -> None:
     whole = ranks.run(saves, 4, (tmp_path, 2, True, True, 66))
     assert same(whole, ranks.run(loads, 4, (tmp_path, 2, True, 66)), "end")
 
@@ -316,7 +316,7 @@ def test_a_run_resumes_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
     ),
     ids=str,
 )
-def test_other_hosts_go_on_with_the_mean_of_all_moments(
+def test_new_host_layout_resumes_with_mean_moments(
     ranks: RankPool, tmp_path: Path, before: tuple[int, bool], exact: bool, after: tuple[int, bool], workers: int
 ) -> None:
     saved = ranks.run(saves, 4, (tmp_path, *before, exact))
@@ -348,7 +348,7 @@ def test_the_average_is_exported(ranks: RankPool, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("train", [accelerated, pytest.param(trained, marks=pytest.mark.long)])
-def test_frameworks_resume_to_the_bit_and_without_the_option(ranks: RankPool, tmp_path: Path, train: Any) -> None:
+def test_frameworks_resume_bit_exactly_and_without_option(ranks: RankPool, tmp_path: Path, train: Any) -> None:
     config = {**AUTO, "shard_state": True}
     whole = run(ranks, "aabb", train, config=config, save=tmp_path)
     assert same(whole[:1], whole[1:2]) and same(whole, run(ranks, "aabb", train, config=config, load=tmp_path))
@@ -389,7 +389,7 @@ def refusals(rank: int) -> list[str]:
     return texts
 
 
-def test_refusals(ranks: RankPool) -> None:
+def test_invalid_arguments_raise(ranks: RankPool) -> None:
     wanted = [
         "shard_state must be False without hosts= or host_size",
         "shard_state must be False with LBFGS",

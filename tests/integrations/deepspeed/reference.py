@@ -1,7 +1,7 @@
-"""The matrix twin of a DeepSpeed run: a row is a replica, laid out as its ranks' optimizers hold it.
+"""The reference implementation of a DeepSpeed run. Each row is a replica, in the layout of its optimizers.
 
-With ZeRO a row is the shards of one replica, one after the other, padding included. Which element is which parameter is
-read off the start, whose values are all different.
+With ZeRO, a row concatenates one replica's shards, including padding. Elements are matched to parameters by their
+initial values, which are all different.
 """
 
 from __future__ import annotations

@@ -110,14 +110,14 @@ def test_bfloat16_workers_stay_equal(pool: RankPool) -> None:
         (1, {}, "The ZeRO stage must be 0 with decent_opt_blocks, got stage 1"),
     ],
 )
-def test_what_is_refused(stage: int, options: Any, beginning: str) -> None:
+def test_unsupported_setup_raises(stage: int, options: Any, beginning: str) -> None:
     config = {**small.settings(Cell(stage)), "decent_opt_blocks": options}
     with pytest.raises(ConfigError) as error:
         small.engine_of(Cell(stage), config)
     assert str(error.value).startswith(beginning)
 
 
-def test_both_blocks_are_refused() -> None:
+def test_both_blocks_are_rejected() -> None:
     config = {**small.settings(Cell(), {}), "decent_opt_blocks": {}}
     with pytest.raises(ConfigError, match="must have either decent_opt_blocks or decent_opt, got both"):
         small.engine_of(Cell(), config)

@@ -1,4 +1,4 @@
-"""Saving and loading with the real DeepSpeed: every replica comes back, and the consensus model is what is exported."""
+"""DeepSpeed checkpoints restore every replica, and export the average."""
 
 from __future__ import annotations
 
@@ -97,9 +97,7 @@ def elsewhere(rank: int, cell: Cell, folder: str, exact: bool, saves: bool) -> t
 @pytest.mark.parametrize(
     ("stage", "exact"), quick([(2, True), (0, False)], [(s, e) for s in (0, 2, 3) for e in (True, False)])
 )
-def test_another_number_of_replicas_starts_from_the_average(
-    pool: RankPool, tmp_path: Path, stage: int, exact: bool
-) -> None:
+def test_new_replica_count_resumes_from_average(pool: RankPool, tmp_path: Path, stage: int, exact: bool) -> None:
     cell = Cell(stage, algorithm="cpd")
     average, _ = pool.run(elsewhere, 4, (cell, str(tmp_path), exact, True))[0]
     assert (tmp_path / "replica-1").exists() == exact
@@ -130,7 +128,7 @@ def export(rank: int, cell: Cell, folder: str) -> tuple[Tensor, Tensor]:
     ],
     ids=str,
 )
-def test_what_is_exported_is_the_average(pool: RankPool, tmp_path: Path, cell: Cell) -> None:
+def test_export_writes_average(pool: RankPool, tmp_path: Path, cell: Cell) -> None:
     found = pool.run(export, 4, (cell, str(tmp_path)))
     model = torch.load(tmp_path / "model.bin", weights_only=True)
     average = torch.stack([before for before, _ in found]).mean(0)

@@ -1,4 +1,4 @@
-"""A block of ours in DeepSpeed's settings that nobody has read: the first step says so."""
+"""The first step raises if DeepSpeed's config has a `decent_opt` block that was never read."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def stepped(rank: int, make: str) -> dict[str, str]:
     return said
 
 
-def test_the_dotted_call_does_not_train_past_a_block(deepspeed_ranks: RankPool) -> None:
+def test_unread_config_block_raises(deepspeed_ranks: RankPool) -> None:
     pytest.importorskip("deepspeed", reason="deepspeed is not installed")
     (dotted,) = deepspeed_ranks.run(stepped, 1, ("dotted",))
     for name in ("a block, with ZeRO", "blocks of gradients"):
@@ -64,9 +64,7 @@ class DeepSpeedEngine:
 
 
 @pytest.mark.parametrize("first", ["deepspeed", "decent_opt"])
-def test_it_does_not_matter_which_is_imported_first(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, first: str
-) -> None:
+def test_guard_is_independent_of_import_order(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, first: str) -> None:
     # A stand-in, since DeepSpeed itself is imported once in a process.
     (tmp_path / "deepspeed" / "runtime").mkdir(parents=True)
     for file, text in {"__init__.py": "", "runtime/__init__.py": "", "runtime/engine.py": ENGINES}.items():

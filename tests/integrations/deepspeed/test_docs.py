@@ -132,14 +132,14 @@ def refuse(rank: int) -> list[tuple[str, str]]:
     return found
 
 
-def test_every_row_of_the_table_is_refused_on_all_ranks_with_its_advice(deepspeed_ranks: RankPool) -> None:
+def test_documented_unsupported_settings_raise_with_advice(deepspeed_ranks: RankPool) -> None:
     for found in deepspeed_ranks.run(refuse, 2):
         for (first, message), (_, advice) in zip(found, ROWS, strict=True):
             assert advice in message, f"{first}: {message}"
             assert "\n" not in message
 
 
-def test_the_table_has_all_that_is_looked_for() -> None:
+def test_table_lists_every_checked_setting() -> None:
     from decent_opt.integrations._internal.deepspeed import checks as deepspeed_checks
 
     written = " ".join(first for first, _ in ROWS)

@@ -1,4 +1,4 @@
-"""What surrounds the rounds under the real DeepSpeed: warm-up, silence, overflow, refusals, attach, the monitor."""
+"""The DeepSpeed engine: warmup, slow peers, overflow, unsupported setups, `attach` and monitoring."""
 
 from __future__ import annotations
 
@@ -55,13 +55,13 @@ def losses(rank: int, cell: Cell, make: str) -> list[float]:
 
 
 @pytest.mark.parametrize("cell", quick([Cell(2)], [Cell(0, groups=2), Cell(0, "bf16"), Cell(2)]), ids=str)
-def test_without_the_block_it_is_deepspeed_to_the_bit(pool: RankPool, cell: Cell) -> None:
+def test_bit_identical_to_deepspeed_without_config_block(pool: RankPool, cell: Cell) -> None:
     plain = pool.run(losses, 2, (cell, "deepspeed"))
     for make in ("initialize", "attach"):
         assert pool.run(losses, 2, (cell, make)) == plain
 
 
-def test_the_signature_is_that_of_deepspeed_and_meet() -> None:
+def test_signature_extends_deepspeed_with_meet() -> None:
     from decent_opt.integrations.deepspeed import initialize
 
     ours, theirs = (inspect.signature(f).parameters for f in (initialize, deepspeed.initialize))
@@ -91,7 +91,7 @@ def warm_plain(rank: int, cell: Cell) -> Tensor:
 @pytest.mark.parametrize(
     "cell", quick([Cell(3)], [Cell(0), Cell(1, groups=2), Cell(2, accumulation=2), Cell(3)]), ids=str
 )
-def test_the_warm_up_is_plain_deepspeed_on_all_ranks(pool: RankPool, cell: Cell) -> None:
+def test_warmup_is_plain_deepspeed_on_all_ranks(pool: RankPool, cell: Cell) -> None:
     warmed, plain = pool.run(warm, 4, (cell,)), pool.run(warm_plain, 4, (cell,))
     for (weights, kinds, distance), expected in zip(warmed, plain, strict=True):
         assert float((weights - expected).abs().max()) < 1e-6  # float32: sums in another order
@@ -192,7 +192,7 @@ def test_a_worker_that_skips_a_step_takes_part_in_the_round(pool: RankPool, cell
 @pytest.mark.parametrize(
     "cell", quick([Cell(1, "bf16")], [*(Cell(stage, "bf16") for stage in range(4)), Cell(2, "fp16")]), ids=str
 )
-def test_an_overflow_in_the_warm_up_leaves_workers_equal(pool: RankPool, cell: Cell) -> None:
+def test_overflow_in_warmup_leaves_workers_equal(pool: RankPool, cell: Cell) -> None:
     found = pool.run(overflow, 4, (cell, 4))
     for weights in zip(*(w for _, _, w in found), strict=True):
         assert all(torch.equal(w, weights[0]) and w.isfinite().all() for w in weights)
@@ -284,7 +284,7 @@ REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [  # block, settings
     ),
     ids=[r[2].partition(":")[0] for r in REFUSED],
 )
-def test_what_cannot_work_is_refused_before_any_process_group(
+def test_unsupported_setup_raises_before_process_group_init(
     block: dict[str, Any], more: dict[str, Any], beginning: str
 ) -> None:
     from decent_opt.integrations.deepspeed import initialize
@@ -295,7 +295,7 @@ def test_what_cannot_work_is_refused_before_any_process_group(
     assert not torch.distributed.is_initialized()
 
 
-def test_fp16_is_refused_where_the_device_cannot(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fp16_raises_on_unsupported_device(monkeypatch: pytest.MonkeyPatch) -> None:
     from deepspeed.accelerator import get_accelerator
 
     monkeypatch.setattr(get_accelerator(), "is_fp16_supported", lambda: None)  # as DeepSpeed answers for most CPUs
@@ -305,7 +305,7 @@ def test_fp16_is_refused_where_the_device_cannot(monkeypatch: pytest.MonkeyPatch
     assert message == 'fp16 must be disabled on this device, which does not support it. Set "bf16": {"enabled": true}.'
 
 
-def test_models_and_optimizers_that_cannot_work_are_refused(tmp_path: Path) -> None:
+def test_unsupported_models_and_optimizers_are_rejected(tmp_path: Path) -> None:
     from deepspeed.runtime.pipe.module import PipelineModule
 
     from decent_opt.integrations.deepspeed import initialize
@@ -356,7 +356,7 @@ def refused_by_all(rank: int, case: str) -> str:
         ),
     ],
 )
-def test_every_rank_hears_of_it(pool: RankPool, case: str, expected: str) -> None:
+def test_error_reaches_all_ranks(pool: RankPool, case: str, expected: str) -> None:
     first, second = pool.run(refused_by_all, 2, (case,))
     assert first.startswith(expected)
     assert second != "nothing"
@@ -485,6 +485,6 @@ def built_in_shards(rank: int) -> tuple[Tensor, Tensor]:
     return found[0], found[1]
 
 
-def test_a_model_that_is_built_in_shards_starts_and_trains_alike(pool: RankPool) -> None:
+def test_model_that_is_built_in_shards_starts_and_trains_identically(pool: RankPool) -> None:
     for sharded, whole in pool.run(built_in_shards, 4):
         assert float((sharded - whole).abs().max()) < 1e-6

@@ -1,4 +1,4 @@
-"""The real DeepSpeed on gloo ranks: ZeRO stages 0 to 3 against the matrix twin, after every step."""
+"""ZeRO stages 0 to 3 on gloo ranks match the reference implementation after every step."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def check_consensus(cell: Cell, found: list[dict[str, Any]], shards: int) -> Non
     assert found[0]["distance"] == pytest.approx(float(distance), rel=1e-3 if cell.dtype == "fp32" else 0.1)
 
 
-def test_every_pair_of_levels_is_among_the_cells() -> None:
+def test_cells_cover_all_pairs() -> None:
     levels: list[tuple[Any, ...]] = [(0, 1, 2, 3), ("fp32", "bf16"), ("pd", "cpd"), (1, 2), (1, 2)]
     values = [(c.stage, c.dtype, c.algorithm, c.groups, c.accumulation) for c in CELLS]
     for (i, one), (j, two) in itertools.combinations(enumerate(levels), 2):
@@ -93,7 +93,7 @@ def test_every_pair_of_levels_is_among_the_cells() -> None:
 
 
 @pytest.mark.parametrize("cell", quick(CELLS[::9], CELLS), ids=str)
-def test_four_ranks_equal_the_twin(pool: RankPool, cell: Cell) -> None:
+def test_four_ranks_match_reference(pool: RankPool, cell: Cell) -> None:
     shards = 2 if cell.stage else 1
     found = pool.run(follow, 4, (cell, small.block_of(cell)))
     check_against_twin(cell, found, "ring", shards)
@@ -160,7 +160,7 @@ def test_after_a_round_on_the_complete_graph_all_are_equal(pool: RankPool, cell:
 
 
 @pytest.mark.parametrize("cell", [Cell(0), Cell(1, groups=2), Cell(3, algorithm="cpd")], ids=str)
-def test_two_ranks_equal_the_twin(pool: RankPool, cell: Cell) -> None:
+def test_two_ranks_match_reference(pool: RankPool, cell: Cell) -> None:
     block = small.block_of(cell, **({"shard_group_size": 1} if cell.stage else {}))
     found = pool.run(follow, 2, (cell, block))
     check_against_twin(cell, found, "ring", 1)

@@ -1,4 +1,4 @@
-"""Under DeepSpeed, too, a worker corrects its second moment, wherever DeepSpeed keeps what its optimizer steps."""
+"""Second moments are corrected wherever DeepSpeed stores the optimizer's parameters."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ def beside_ddp(rank: int) -> tuple[Tensor, Tensor]:
 
 
 @pytest.mark.long
-def test_stage_0_without_an_option_is_ddp_to_the_bit(deepspeed_ranks: RankPool) -> None:
+def test_stage_0_default_is_bit_identical_to_ddp(deepspeed_ranks: RankPool) -> None:
     for found, expected in deepspeed_ranks.run(beside_ddp, 4):
         assert torch.equal(found, expected)
 
@@ -140,7 +140,7 @@ RESUMED = [
 
 
 @pytest.mark.parametrize(("cell", "offload"), quick(RESUMED[:1], RESUMED), ids=str)
-def test_a_run_goes_on_to_the_bit(deepspeed_ranks: RankPool, tmp_path: Path, cell: Cell, offload: bool) -> None:
+def test_resume_bit_exact(deepspeed_ranks: RankPool, tmp_path: Path, cell: Cell, offload: bool) -> None:
     deepspeed_ranks.run(resumed, 4, (cell, offload, str(tmp_path)))
 
 
@@ -158,7 +158,7 @@ def saved_with_neighbours(rank: int, folder: str) -> None:
     assert engine.decent.rounds.config.topology == "auto"
 
 
-def test_a_run_that_sent_signs_to_neighbours_goes_on_so(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
+def test_resume_keeps_sign_gossip(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
     deepspeed_ranks.run(saved_with_neighbours, 4, (str(tmp_path),))
 
 
@@ -172,7 +172,7 @@ def on_a_slow_link(rank: int) -> None:
 
 
 @pytest.mark.long
-def test_each_shard_may_change_to_the_rule_for_slow_links_by_itself(deepspeed_ranks: RankPool) -> None:
+def test_shards_switch_to_slow_link_scheme_independently(deepspeed_ranks: RankPool) -> None:
     deepspeed_ranks.run(on_a_slow_link, 4)
 
 
@@ -210,7 +210,7 @@ def extensions_folder() -> Iterator[Path]:
 @pytest.mark.long  # DeepSpeed compiles them
 @pytest.mark.timeout(COMPILE_SECONDS + 400)
 @pytest.mark.parametrize(("name", "stage"), [("FusedAdam", 0), ("DeepSpeedCPUAdam", 3)])
-def test_deepspeeds_own_adams_train_as_torchs(
+def test_deepspeed_adam_matches_torch_adam(
     deepspeed_ranks: RankPool, extensions_folder: Path, name: str, stage: int
 ) -> None:
     if shutil.which("ninja") is None:

@@ -43,7 +43,7 @@ def test_train_batch_size_is_that_of_all_ranks(given: dict[str, int], micro: int
 
 
 @pytest.mark.parametrize("total", [10, 4, "auto", 0])
-def test_batch_sizes_that_do_not_fit_together_are_refused(total: object) -> None:
+def test_batch_sizes_that_do_not_fit_together_are_rejected(total: object) -> None:
     with pytest.raises(ConfigError, match="train_batch_size must be"):
         with_batch_per_rank({"train_batch_size": total, "train_micro_batch_size_per_gpu": 2}, 4)
 
@@ -144,6 +144,6 @@ def one_host_and_plain(rank: int, method: str) -> tuple[Tensor, Tensor]:
 
 @long
 @pytest.mark.parametrize("method", METHODS)
-def test_one_host_trains_as_without_us(deepspeed_ranks: RankPool, method: str) -> None:
+def test_one_host_matches_plain_training(deepspeed_ranks: RankPool, method: str) -> None:
     for plain, ours in deepspeed_ranks.run(one_host_and_plain, 2, (method,)):
         assert torch.equal(plain, ours)

@@ -1,4 +1,4 @@
-"""How a run with DeepSpeed begins: no compilation, known versions, bad blocks, several engines."""
+"""DeepSpeed startup: no compilation, version checks, invalid config blocks and multiple engines."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ def test_nothing_is_compiled_on_cpus(deepspeed_ranks: RankPool, how: str) -> Non
     assert deepspeed_ranks.run(built, 2, (how,)) == [([], True)] * 2
 
 
-def test_without_the_block_deepspeed_starts_as_ever(deepspeed_ranks: RankPool) -> None:
+def test_startup_is_unchanged_without_config_block(deepspeed_ranks: RankPool) -> None:
     assert deepspeed_ranks.run(built, 2, ("plain",)) == [(["deepspeed_shm_comm"], True)] * 2
 
 
 # -- versions ------------------------------------------------------------------------------------------------------
 
 
-def test_other_versions_are_told_which_were_tested(
+def test_untested_version_reports_tested_ones(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     import deepspeed

@@ -106,7 +106,7 @@ def given_away(rank: int) -> tuple[int, int]:
     return len(given), given.count(False)
 
 
-def test_no_gradient_is_given_away_while_it_is_exchanged(ranks: RankPool) -> None:
+def test_gradient_is_not_freed_during_exchange(ranks: RankPool) -> None:
     assert ranks.run(given_away, 4) == [(3, 0)] * 4
 
 
@@ -158,7 +158,7 @@ def interrupted(rank: int, folder: str, cut: int | None, life: int) -> Tensor | 
 
 
 @pytest.mark.parametrize("cut", quick([4], [1, 4]))
-def test_a_resumed_run_is_the_same_to_the_bit(ranks: RankPool, tmp_path: Path, cut: int) -> None:
+def test_resume_bit_exact(ranks: RankPool, tmp_path: Path, cut: int) -> None:
     wanted = ranks.run(interrupted, 4, ("", None, 0))
     ranks.run(interrupted, 4, (str(tmp_path / "saved"), cut, 0))
     found = ranks.run(interrupted, 4, (str(tmp_path / "saved"), cut, 1))
@@ -191,6 +191,6 @@ def refused(rank: int, options: dict[str, Any]) -> str:
     ],
     ids=str,
 )
-def test_bad_options_are_refused_on_every_rank(ranks: RankPool, options: dict[str, Any], message: str) -> None:
+def test_bad_options_are_rejected_on_every_rank(ranks: RankPool, options: dict[str, Any], message: str) -> None:
     for answer in ranks.run(refused, 4, (options,)):
         assert message in answer

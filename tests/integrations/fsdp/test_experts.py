@@ -1,4 +1,4 @@
-"""FSDP2 with parts that are sharded over other ranks than the rest: rounds mix what has copies, and nothing else."""
+"""FSDP2 with modules on different meshes: only replicated parameters are mixed."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def over_all_ranks(rank: int) -> bool:
     return same and torch.equal(shard(model[0].weight), shard(plain[0].weight))  # type: ignore[index]
 
 
-def test_what_is_sharded_over_all_ranks_is_trained_by_fsdp2_alone(ranks: RankPool) -> None:
+def test_globally_sharded_parameters_are_left_to_fsdp2(ranks: RankPool) -> None:
     assert ranks.run(over_all_ranks, 4, ()) == [True] * 4
 
 
@@ -100,7 +100,7 @@ def over_both_dimensions(rank: int, named: bool, blocks: bool) -> str:
     return "untouched" if torch.equal(shard(model[0].weight), before) else "changed"  # type: ignore[index]
 
 
-def test_who_has_copies_is_not_guessed(ranks: RankPool) -> None:
+def test_ambiguous_replication_raises(ranks: RankPool) -> None:
     for answer in ranks.run(over_both_dimensions, 4, (False, False)):
         assert 'got 1.weight sharded over "shard" and 0.weight over "replicate"' in answer
         assert '_set_params_and_buffers_to_ignore_for_model(model, ["0.weight"])' in answer
@@ -109,7 +109,7 @@ def test_who_has_copies_is_not_guessed(ranks: RankPool) -> None:
         assert "0.weight" in answer
 
 
-def test_torch_steps_shards_at_once_where_it_steps_parameters_at_once() -> None:
+def test_shards_support_foreach() -> None:
     from torch.optim.optimizer import _foreach_supported_types
 
     from decent_opt.integrations._internal.fsdp.shards import Shard

@@ -230,7 +230,7 @@ def interrupted(rank: int, cell: str, cut: int | None, folder: str, life: int) -
     ("cell", "cut"),
     quick([(next(iter(RESUMED)), 3), ("local adamw", 4)], itertools.product([*RESUMED, "local adamw"], [3, 4])),
 )
-def test_a_resumed_run_is_the_same_to_the_bit(ranks: RankPool, tmp_path: Path, cell: str, cut: int) -> None:
+def test_resume_bit_exact(ranks: RankPool, tmp_path: Path, cell: str, cut: int) -> None:
     wanted = ranks.run(interrupted, 4, (cell, None, "", 0))
     ranks.run(interrupted, 4, (cell, cut, str(tmp_path / "saved"), 0))
     found = ranks.run(interrupted, 4, (cell, cut, str(tmp_path / "saved"), 1))
@@ -267,7 +267,7 @@ def clipped(rank: int, folder: str, resumes: bool) -> tuple[Tensor, ...]:
 
 
 @pytest.mark.long
-def test_shards_are_clipped_by_one_norm_and_resume_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
+def test_shards_are_clipped_by_one_norm_and_resume_bit_exactly(ranks: RankPool, tmp_path: Path) -> None:
     wanted, found = (ranks.run(clipped, 4, (str(tmp_path / "saved"), resumes)) for resumes in (False, True))
     torch.testing.assert_close(found, wanted, rtol=0, atol=0)
     for rank, (norms, own, factors, _) in enumerate(wanted):
@@ -377,7 +377,7 @@ def sick(rank: int) -> tuple[Tensor, list[int]]:
     return whole(net), found
 
 
-def test_a_sick_shard_is_restored_from_the_other_replica(ranks: RankPool) -> None:
+def test_nonfinite_shard_is_restored_from_other_replica(ranks: RankPool) -> None:
     results = ranks.run(sick, 4, ())
     assert [found for _, found in results] == [[0, 0], [0, 0], [0, 0], [0, 1]]
     first, second = results[0][0], results[2][0]
@@ -510,7 +510,7 @@ REFUSED = {
         REFUSED,
     ),
 )
-def test_what_cannot_work_is_refused_on_every_rank(ranks: RankPool, case: str) -> None:
+def test_unsupported_setup_raises_on_every_rank(ranks: RankPool, case: str) -> None:
     for answer in ranks.run(refused, 4, (case,)):
         assert REFUSED[case] in answer
 
@@ -532,7 +532,7 @@ ROWS: dict[str, str] = {
 
 
 @pytest.mark.long
-def test_the_table_says_what_is_refused_and_what_to_use(ranks: RankPool) -> None:
+def test_table_lists_unsupported_setups_and_alternatives(ranks: RankPool) -> None:
     for (beginning, case), (row, advice) in zip(ROWS.items(), table("support.md", "FSDP2").items(), strict=True):
         assert row.startswith(beginning)
         for answer in ranks.run(refused, 4, (case,)):
@@ -540,7 +540,7 @@ def test_the_table_says_what_is_refused_and_what_to_use(ranks: RankPool) -> None
             assert all(part in answer for part in advice), (row, answer)
 
 
-def test_an_optimizer_of_another_kind_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
+def test_optimizer_of_another_kind_warns(caplog: pytest.LogCaptureFixture) -> None:
     from decent_opt.integrations.fsdp import check_optimizer
 
     class Lion(torch.optim.SGD):

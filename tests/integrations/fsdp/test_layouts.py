@@ -113,7 +113,7 @@ def test_tensor_parallelism_inside_a_replica(ranks: RankPool, hybrid: bool) -> N
 
 
 @pytest.mark.long
-def test_tensor_parallel_replicas_resume_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
+def test_tensor_parallel_replicas_resume_bit_exactly(ranks: RankPool, tmp_path: Path) -> None:
     wanted = ranks.run(tensor_parallel, 8, (False,))
     for found, expected in zip(ranks.run(tensor_parallel, 8, (False, str(tmp_path / "saved"))), wanted, strict=True):
         assert all(torch.equal(one, other) for one, other in zip(found, expected, strict=True))
@@ -127,7 +127,7 @@ def cut_otherwise(rank: int, folder: str) -> str:
     return str(error.value)
 
 
-def test_parts_that_are_cut_twice_open_where_they_are_cut_alike(ranks: RankPool, tmp_path: Path) -> None:
+def test_doubly_sharded_checkpoint_loads_with_same_layout(ranks: RankPool, tmp_path: Path) -> None:
     folder = str(tmp_path / "saved")
     ranks.run(tensor_parallel, 8, (False, folder))
     for message in ranks.run(cut_otherwise, 8, (folder,)):
@@ -158,6 +158,6 @@ def refused(rank: int, case: str) -> str:
         ),
     ],
 )
-def test_what_has_no_replicas_is_told_which_mesh_to_make(ranks: RankPool, case: str, expected: str) -> None:
+def test_missing_replicas_error_suggests_mesh(ranks: RankPool, case: str, expected: str) -> None:
     for message in ranks.run(refused, 8, (case,)):
         assert expected in message

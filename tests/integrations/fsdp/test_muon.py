@@ -84,7 +84,7 @@ def cut_twice(rank: int) -> None:
 
 
 @pytest.mark.long
-def test_so_they_do_with_tensor_parallelism(ranks: RankPool) -> None:
+def test_tensor_parallel_shards_match_whole_replicas(ranks: RankPool) -> None:
     ranks.run(cut_twice, 8)
 
 
@@ -130,5 +130,5 @@ def refused(rank: int) -> None:
             decentralize(model, wrong if rank == 1 else both(model))
 
 
-def test_a_wrong_list_is_refused_on_every_rank(ranks: RankPool) -> None:
+def test_wrong_list_is_rejected_on_every_rank(ranks: RankPool) -> None:
     ranks.run(refused, 4)

@@ -1,4 +1,4 @@
-"""A rank of the pool as torchrun would start it, for Accelerate and the Trainer; and diffs of the docs as programs."""
+"""Give a pool's rank the environment of torchrun, and turn the manual's diffs into programs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The real Accelerate on gloo ranks: equal to the loopback run, silent between rounds, exact resume, trackers."""
+"""Accelerate on gloo ranks: agreement with the loopback run, traffic between rounds, resuming and trackers."""
 
 from __future__ import annotations
 
@@ -269,9 +269,7 @@ def saved_and_resumed(rank: int, folder: str, config: dict[str, Any], cut: int) 
         pytest.param(4, 6, {"algorithm": "cpd", "compressor": "sign"}, marks=pytest.mark.long),
     ],
 )
-def test_a_resumed_run_is_the_same_to_the_bit(
-    ranks: RankPool, tmp_path: Path, n: int, cut: int, config: dict[str, Any]
-) -> None:
+def test_resume_bit_exact(ranks: RankPool, tmp_path: Path, n: int, cut: int, config: dict[str, Any]) -> None:
     for same in ranks.run(saved_and_resumed, n, (str(tmp_path), config, cut)):
         assert all(same.values()), same
 
@@ -309,7 +307,7 @@ def tracked(rank: int) -> tuple[list[tuple[int, dict[str, float]]], int, float]:
         return memory.seen, inner.monitor.bytes_sent, sum(p.nbytes for p in model.parameters())
 
 
-def test_trackers_hear_of_every_round(ranks: RankPool) -> None:
+def test_trackers_log_every_round(ranks: RankPool) -> None:
     (seen, sent, model_bytes), (nothing, *_) = ranks.run(tracked, 2)
     assert [step for step, _ in seen] == [4, 8]
     assert nothing == []
@@ -393,7 +391,7 @@ def refused(rank: int, folder: str) -> dict[str, str]:
     return messages
 
 
-def test_what_cannot_work_is_refused_with_what_to_use_instead(ranks: RankPool, tmp_path: Path) -> None:
+def test_unsupported_setup_raises_with_advice(ranks: RankPool, tmp_path: Path) -> None:
     messages, others = ranks.run(refused, 2, (str(tmp_path),))
     assert messages == others
     advice = table("support.md", "Accelerate")
@@ -404,7 +402,7 @@ def test_what_cannot_work_is_refused_with_what_to_use_instead(ranks: RankPool, t
             assert 'algorithm="allreduce"' in message, (name, message)
 
 
-def test_one_process_trains_as_without_us() -> None:
+def test_one_process_matches_plain_training() -> None:
     from accelerate import Accelerator
     from accelerate.state import AcceleratorState, GradientState
 

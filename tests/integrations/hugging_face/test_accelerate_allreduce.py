@@ -72,7 +72,7 @@ def train(rank: int, folder: str, by_hand: bool, resume: str | None) -> dict[str
         return {**result, "weights": flat(model)}
 
 
-def test_it_equals_plain_accelerate_with_the_hook_and_shares_its_checkpoints(ranks: RankPool, tmp_path: Path) -> None:
+def test_matches_plain_accelerate_with_hook_and_shares_its_checkpoints(ranks: RankPool, tmp_path: Path) -> None:
     ours = str(tmp_path / "ours")
     plain = str(tmp_path / "plain")
     first, second = ranks.run(train, 2, (ours, False, None))

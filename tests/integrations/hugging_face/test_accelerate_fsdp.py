@@ -1,4 +1,4 @@
-"""FSDP2 through Accelerate, two replicas of two shards. It has FSDP on accelerators only; here it is told otherwise."""
+"""FSDP2 through Accelerate on two replicas of two shards. Accelerate is patched to allow FSDP on CPUs."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def train_plain(rank: int) -> tuple[Tensor, int]:
 
 
 @pytest.mark.long
-def test_it_is_what_integrations_fsdp_does(ranks: RankPool) -> None:
+def test_matches_fsdp_integration(ranks: RankPool) -> None:
     found, wanted = ranks.run(train, 4, (None, "", 0)), ranks.run(train_plain, 4, ())
     for one, other in zip(found, wanted, strict=True):
         assert one is not None
@@ -115,7 +115,7 @@ def test_it_is_what_integrations_fsdp_does(ranks: RankPool) -> None:
 
 
 @pytest.mark.parametrize("cut", quick([5], [4, 5]))  # at a round, and between two
-def test_a_resumed_run_is_the_same_to_the_bit(ranks: RankPool, tmp_path: Path, cut: int) -> None:
+def test_resume_bit_exact(ranks: RankPool, tmp_path: Path, cut: int) -> None:
     wanted = ranks.run(train, 4, (None, "", 0))
     ranks.run(train, 4, (cut, str(tmp_path / "saved"), 0))
     for one, other in zip(ranks.run(train, 4, (cut, str(tmp_path / "saved"), 1)), wanted, strict=True):
@@ -154,7 +154,7 @@ def save_the_average(rank: int, folder: str) -> Tensor:
     return average
 
 
-def test_what_save_model_writes_inside_averaged_is_the_consensus_model(ranks: RankPool, tmp_path: Path) -> None:
+def test_save_model_inside_averaged_writes_average(ranks: RankPool, tmp_path: Path) -> None:
     averages = ranks.run(save_the_average, 4, (str(tmp_path),))
     net = Net(1)
     net.load_state_dict(load_file(tmp_path / "model.safetensors"))
@@ -178,7 +178,7 @@ def refused(rank: int, folder: str) -> list[str]:
     return told
 
 
-def test_what_cannot_work_is_refused(ranks: RankPool, tmp_path: Path) -> None:
+def test_unsupported_setup_raises(ranks: RankPool, tmp_path: Path) -> None:
     for mixes, state in ranks.run(refused, 4, (str(tmp_path),)):
         assert "must be a plain torch optimizer with FSDP2, got LocalAdamW" in mixes
         assert "load_state must be one that save_state wrote after prepare()" in state

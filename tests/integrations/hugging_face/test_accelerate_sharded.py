@@ -77,7 +77,7 @@ def train_and_resume(rank: int, root: Path, kind: str, options: dict[str, Any]) 
 @pytest.mark.long
 @pytest.mark.parametrize("options", [ALLREDUCE, ONE_BIT], ids=["allreduce", "1-bit"])
 @pytest.mark.parametrize("kind", ["zero3", "fsdp"])
-def test_it_shards_within_hosts_and_resumes_without_a_shared_folder(
+def test_shards_within_hosts_and_resumes_without_shared_folder(
     deepspeed_ranks: RankPool, tmp_path: Path, kind: str, options: dict[str, Any]
 ) -> None:
     save_base(tmp_path)

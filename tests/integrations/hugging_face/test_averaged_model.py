@@ -1,4 +1,4 @@
-"""Whoever looks at the model while it trains sees the workers' average: subclasses, callbacks, at any event."""
+"""Trainer subclasses and callbacks see the averaged model during training."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def looked(rank: int, folder: str) -> dict[str, list[Tensor]]:
     return dict(seen)
 
 
-def test_subclasses_and_callbacks_that_look_by_themselves_see_the_average(ranks: RankPool, tmp_path: Path) -> None:
+def test_subclasses_and_callbacks_see_average(ranks: RankPool, tmp_path: Path) -> None:
     first, second = ranks.run(looked, 2, (str(tmp_path),))
     own = first.pop("on_step_end"), second.pop("on_step_end")
     assert not any(torch.equal(*pair) for pair in zip(*own, strict=True))
@@ -109,9 +109,7 @@ def changed(rank: int, folder: str) -> dict[str, Any]:
     return {"same": kept["same"]}
 
 
-def test_what_a_callback_puts_back_while_the_average_is_shown_is_what_trains_on(
-    ranks: RankPool, tmp_path: Path
-) -> None:
+def test_weights_restored_by_callback_during_averaging_persist(ranks: RankPool, tmp_path: Path) -> None:
     assert ranks.run(changed, 2, (str(tmp_path),)) == [{"same": True}] * 2
 
 
@@ -142,7 +140,7 @@ def saved_by_hand(rank: int, folder: str) -> list[str]:
     return [message for message in messages if "consensus_model" in message]
 
 
-def test_saving_one_workers_own_model_is_warned_of_once(ranks: RankPool, tmp_path: Path) -> None:
+def test_saving_one_replica_warns_once(ranks: RankPool, tmp_path: Path) -> None:
     main, other = ranks.run(saved_by_hand, 2, (str(tmp_path),))
     assert len(main) == 1
     assert other == []

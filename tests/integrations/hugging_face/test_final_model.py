@@ -48,7 +48,7 @@ def ended(rank: int, folder: str) -> dict[str, Tensor]:
     return found
 
 
-def test_what_a_callback_has_loaded_at_the_end_holds_for_all(ranks: RankPool, tmp_path: Path) -> None:
+def test_weights_loaded_by_final_callback_reach_all_ranks(ranks: RankPool, tmp_path: Path) -> None:
     first, second = ranks.run(ended, 2, (str(tmp_path),))
     for name, (_, expected) in CHANGES.items():
         assert torch.equal(first[name], second[name]), name

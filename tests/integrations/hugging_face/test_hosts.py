@@ -1,4 +1,4 @@
-"""The Trainer and Accelerate on two hosts: the values of a loop with `hosts=`, or those of ranks as workers."""
+"""The Trainer and Accelerate on two hosts match a manual loop, with hosts or ranks as workers."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def by_hand(rank: int, steps: int, config: Any = None) -> Result:
     ],
     ids=str,
 )
-def test_accelerate_equals_the_loop_by_hand(ranks: RankPool, names: str, config: Any) -> None:
+def test_accelerate_equals_manual_loop(ranks: RankPool, names: str, config: Any) -> None:
     # From round 64 on messages travel during the next step; after 100 steps the ranks of a host compare.
     found, wanted = (run(ranks, names, train, steps=102, config=config) for train in (accelerated, by_hand))
     assert same(found, wanted) and same(found, wanted, "average")
@@ -95,7 +95,7 @@ def test_accelerate_equals_the_loop_by_hand(ranks: RankPool, names: str, config:
     ],
     ids=str,
 )
-def test_who_the_workers_are(ranks: RankPool, names: str, config: Any, workers: int, lines: int) -> None:
+def test_worker_count_and_hosts_advice(ranks: RankPool, names: str, config: Any, workers: int, lines: int) -> None:
     first, *others = run(ranks, names, accelerated, config=config)
     assert first["workers"] == workers and not any(one["told"] for one in others)
     assert ['"auto" would send 2 times fewer bytes' in line for line in first["told"]] == [True] * lines
@@ -133,12 +133,12 @@ def test_without_the_option_hosts_change_nothing(ranks: RankPool, does: str) -> 
         pytest.param(AUTO, "changes", "when the ranks of a host differ in 0.", marks=pytest.mark.long),
     ],
 )
-def test_every_rank_refuses(ranks: RankPool, config: Any, does: str, sentence: str) -> None:
+def test_errors_reach_all_ranks(ranks: RankPool, config: Any, does: str, sentence: str) -> None:
     for one in run(ranks, "aabb", accelerated, steps=101 if does == "changes" else 6, config=config, does=does):
         assert sentence in one["error"]
 
 
-def test_uneven_hosts_are_refused(ranks: RankPool) -> None:
+def test_uneven_hosts_are_rejected(ranks: RankPool) -> None:
     for one in run(ranks, "aaab", accelerated, config=AUTO):
         assert "when the hosts have different numbers of ranks, [3, 1], got 'auto'" in one["error"]
 
@@ -153,7 +153,7 @@ def with_other_ddp(rank: int, has: str) -> Result:
 
 
 @pytest.mark.parametrize("has", ["a process group", "a hook", "join()"])
-def test_another_ddp_is_refused(ranks: RankPool, has: str) -> None:
+def test_another_ddp_is_rejected(ranks: RankPool, has: str) -> None:
     assert all(has in one["error"] for one in run(ranks, "aabb", with_other_ddp, has=has))
 
 
@@ -167,7 +167,7 @@ def test_unused_parameters_get_the_error_of_ddp(ranks: RankPool) -> None:
     assert all("error" not in one for one in run(ranks, "aabb", with_unused))
 
 
-def test_a_loop_of_ones_own_is_told_of_hosts() -> None:
+def test_custom_loop_gets_hosts_advice() -> None:
     model = net()
     with pytest.raises(ConfigError, match=r"host_size must be None or 1 here, got 2\. .* pass hosts="):
         decentralize(model, torch.optim.AdamW(model.parameters()), host_size=2)
@@ -203,7 +203,7 @@ def trainer_and_loop(rank: int, folder: Path, finds_unused: bool) -> Result:
 
 @pytest.mark.long
 @pytest.mark.parametrize("finds_unused", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_the_trainer_equals_the_loop_by_hand(ranks: RankPool, tmp_path: Path, finds_unused: bool) -> None:
+def test_trainer_equals_manual_loop(ranks: RankPool, tmp_path: Path, finds_unused: bool) -> None:
     found = run(ranks, "aabb", trainer_and_loop, folder=tmp_path, finds_unused=finds_unused)
     assert all(torch.equal(one["model"], one["by hand"]) and one["workers"] == 2 for one in found)
     assert found[0]["logged"]["decent/bytes_sent"] == found[0]["sent"] + found[1]["sent"]
@@ -224,7 +224,7 @@ def with_own_checkpoint(rank: int, **options: Any) -> Result:
 @pytest.mark.parametrize(
     ("before", "after", "workers"), [(MIXED, MIXED, 2), pytest.param("aaaa", "aabb", 4, marks=pytest.mark.long)]
 )
-def test_a_run_resumes_to_the_bit_with_the_workers_it_had(
+def test_resume_bit_exact_with_saved_worker_layout(
     ranks: RankPool, tmp_path: Path, train: Any, before: str, after: str, workers: int
 ) -> None:
     config = AUTO if workers == 2 else None
@@ -235,7 +235,7 @@ def test_a_run_resumes_to_the_bit_with_the_workers_it_had(
 
 
 @pytest.mark.long
-def test_three_ranks_a_host_resume_to_the_bit(ranks: RankPool, tmp_path: Path) -> None:
+def test_resume_bit_exact_with_three_ranks_per_host(ranks: RankPool, tmp_path: Path) -> None:
     assert same(
         run(ranks, "aaabbb", accelerated, config=AUTO, save=tmp_path),
         run(ranks, "aaabbb", accelerated, config=AUTO, load=tmp_path),

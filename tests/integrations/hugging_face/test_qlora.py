@@ -1,4 +1,4 @@
-"""Adapters on a model whose frozen weights have 8 bits, as QLoRA trains them: only the adapters travel."""
+"""QLoRA-style training with frozen 8-bit weights sends only the adapters."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def train(rank: int) -> tuple[list[float], bool, int, Tensor]:
 
 
 @pytest.mark.long
-def test_adapters_train_and_what_is_quantised_stays(ranks: RankPool) -> None:
+def test_adapters_train_and_quantized_weights_are_unchanged(ranks: RankPool) -> None:
     results = ranks.run(train, 4)
     for losses, same, sent, adapter in results:
         assert losses[-1] < 0.2 * losses[0]

@@ -181,7 +181,7 @@ def shown(rank: int, folder: str) -> str:
     return output.getvalue()
 
 
-def test_the_progress_bar_shows_them(ranks: RankPool, tmp_path: Path) -> None:
+def test_progress_bar_shows_metrics(ranks: RankPool, tmp_path: Path) -> None:
     assert "'decent/bytes_sent': " in ranks.run(shown, 2, (str(tmp_path),))[0]
 
 
@@ -242,7 +242,7 @@ RESUMED: dict[str, tuple[int, dict[str, Any], bool]] = {
 
 
 @pytest.mark.parametrize("name", quick(["accumulation, overlap", "LoRA"], RESUMED))
-def test_a_resumed_run_is_the_same_to_the_bit(ranks: RankPool, tmp_path: Path, name: str) -> None:
+def test_resume_bit_exact(ranks: RankPool, tmp_path: Path, name: str) -> None:
     n, options, lora = RESUMED[name]
     for same in ranks.run(whole_and_resumed, n, (str(tmp_path), options, lora)):
         assert all(same.values()), same
@@ -378,7 +378,7 @@ def lora(rank: int, folder: str) -> dict[str, Any]:
     }
 
 
-def test_only_adapters_travel_and_the_base_stays_as_it_was(ranks: RankPool, tmp_path: Path) -> None:
+def test_only_adapters_are_sent_and_base_is_unchanged(ranks: RankPool, tmp_path: Path) -> None:
     for result in ranks.run(lora, 2, (str(tmp_path),)):
         assert result["frozen"]
         assert len(result["sent"]) == 2
@@ -545,7 +545,7 @@ def by_itself(rank: int, folder: str) -> bool:
     return torch.equal(*results)
 
 
-def test_one_process_trains_as_without_us(ranks: RankPool, tmp_path: Path) -> None:
+def test_one_process_matches_plain_training(ranks: RankPool, tmp_path: Path) -> None:
     assert ranks.run(by_itself, 1, (str(tmp_path),)) == [True]
 
 
@@ -562,7 +562,7 @@ def half(rank: int, folder: str) -> tuple[Tensor, int]:
         return kept[0], trainer.optimizer.param_groups[0]["period"]
 
 
-def test_fewer_workers_go_on_from_the_mean_as_they_ask_for(ranks: RankPool, tmp_path: Path) -> None:
+def test_fewer_workers_resume_from_mean_with_new_options(ranks: RankPool, tmp_path: Path) -> None:
     from safetensors.torch import load_file
 
     ranks.run(half, 4, (str(tmp_path),))
@@ -638,7 +638,7 @@ def refused(rank: int, folder: str) -> dict[str, str]:
     return messages
 
 
-def test_what_cannot_work_is_refused_with_what_to_use_instead(ranks: RankPool, tmp_path: Path) -> None:
+def test_unsupported_setup_raises_with_advice(ranks: RankPool, tmp_path: Path) -> None:
     messages, others = ranks.run(refused, 2, (str(tmp_path),))
     assert messages == others
     advice = table("support.md", "Trainer")

@@ -108,12 +108,12 @@ def like_plain(rank: int, folder: str, streamed: bool, options: dict[str, Any]) 
         wrapper.close()
 
 
-def test_it_equals_a_plain_trainer_with_the_hook(ranks: RankPool, tmp_path: Path) -> None:
+def test_matches_plain_trainer_with_hook(ranks: RankPool, tmp_path: Path) -> None:
     options = {"gradient_accumulation_steps": 2, "eval_strategy": "steps", "eval_steps": 3}
     ranks.run(like_plain, 2, (str(tmp_path), False, options))
 
 
-def test_settings_that_local_steps_refuse_work(ranks: RankPool, tmp_path: Path) -> None:
+def test_supports_settings_that_local_steps_reject(ranks: RankPool, tmp_path: Path) -> None:
     options = {"include_num_input_tokens_seen": "all", "auto_find_batch_size": True}
     ranks.run(like_plain, 2, (str(tmp_path), True, options))
 
@@ -284,7 +284,7 @@ def resumed_allreduce(rank: int, folder: str) -> None:
 
 
 @pytest.mark.parametrize("size", [2, pytest.param(3, marks=pytest.mark.long)])
-def test_it_resumes_bit_exactly_without_repeating_the_options(ranks: RankPool, tmp_path: Path, size: int) -> None:
+def test_resumes_bit_exactly_without_repeating_options(ranks: RankPool, tmp_path: Path, size: int) -> None:
     ranks.run(resumed_allreduce, size, (str(tmp_path),))
 
 

@@ -116,7 +116,7 @@ def check(pool: RankPool, root: Path, setup: Setup, shards: int = 2, is_saved: b
 
 @pytest.mark.parametrize("method", quick(["1-bit"], METHODS))
 @pytest.mark.parametrize("kind", quick(["zero3", "fsdp"], KINDS))
-def test_it_trains_saves_and_resumes_without_a_shared_folder(
+def test_trains_saves_and_resumes_without_shared_folder(
     deepspeed_ranks: RankPool, tmp_path: Path, kind: str, method: str
 ) -> None:
     check(deepspeed_ranks, tmp_path, Setup(kind, METHODS[method]))
@@ -238,7 +238,7 @@ def test_batch_size_and_learning_rate_keep_their_meaning(deepspeed_ranks: RankPo
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
-def test_one_host_trains_as_without_us(tmp_path: Path, kind: str) -> None:
+def test_one_host_matches_plain_training(tmp_path: Path, kind: str) -> None:
     save_base(tmp_path)
     setup = Setup(kind, ONE_BIT, hosts="aa", arguments={"include_num_input_tokens_seen": "all"})
     with RankPool(timeout=150) as pool:  # New processes, in which nothing is patched yet.

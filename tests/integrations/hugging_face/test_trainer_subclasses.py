@@ -1,4 +1,4 @@
-"""Trainers below the mixin have names of their own, and call what they want, as often as they want."""
+"""The mixin does not shadow a trainer's attributes, and tolerates repeated calls of `create_optimizer`."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def named(rank: int, folder: str) -> dict[str, bool]:
         }
 
 
-def test_a_trainer_below_keeps_its_names(ranks: RankPool, tmp_path: Path) -> None:
+def test_mixin_does_not_shadow_trainer_attributes(ranks: RankPool, tmp_path: Path) -> None:
     for found in ranks.run(named, 2, (str(tmp_path),)):
         assert all(found.values()), found
 
@@ -63,5 +63,5 @@ def created(rank: int, folder: str, before: int) -> tuple[bool, int]:
 
 
 @pytest.mark.parametrize("before", [0, 2])
-def test_a_second_create_optimizer_is_no_second_wrapping(ranks: RankPool, tmp_path: Path, before: int) -> None:
+def test_create_optimizer_is_idempotent(ranks: RankPool, tmp_path: Path, before: int) -> None:
     assert ranks.run(created, 2, (str(tmp_path), before)) == [(True, 2)] * 2

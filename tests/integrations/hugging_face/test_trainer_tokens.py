@@ -42,9 +42,7 @@ def train_and_resume(rank: int, folder: Path, averages: bool) -> tuple[dict[str,
 
 
 @pytest.mark.parametrize("averages", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_the_1_bit_sync_honors_it_and_resumes_as_it_was_trained(
-    ranks: RankPool, tmp_path: Path, averages: bool
-) -> None:
+def test_onebit_honors_token_averaging_and_resumes(ranks: RankPool, tmp_path: Path, averages: bool) -> None:
     (first, resumed), (other, _) = ranks.run(train_and_resume, 2, (tmp_path, averages))
     of_both = [one + two for one, two in zip(first["own"], other["own"], strict=True)]
     assert first["divisors"] == (of_both if averages else first["own"])
@@ -57,7 +55,7 @@ def train_with_a_period(rank: int, folder: Path) -> dict[str, Any]:
     return train(folder, decent_opt='{"period": 2}')
 
 
-def test_a_longer_period_turns_it_off_with_a_warning(ranks: RankPool, tmp_path: Path) -> None:
+def test_longer_period_disables_token_averaging_with_warning(ranks: RankPool, tmp_path: Path) -> None:
     first, second = ranks.run(train_with_a_period, 2, (tmp_path,))
     assert first["divisors"] == first["own"]
     assert first["warnings"] == ["workers with period=2 do not wait for each other at every step"]

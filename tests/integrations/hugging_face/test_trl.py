@@ -1,4 +1,4 @@
-"""TRL's trainers under the mixin: they have numbers, methods and overrides of their own, and all of them stay."""
+"""TRL's trainers keep their metrics, methods and overrides under the mixin."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def trained(rank: int, kind: str, folder: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("kind", quick(["SFT"], ["SFT", "DPO"]))
-def test_trainers_of_trl_train_evaluate_and_log_as_ever(ranks: RankPool, tmp_path: Path, kind: str) -> None:
+def test_trl_trainers_train_evaluate_and_log(ranks: RankPool, tmp_path: Path, kind: str) -> None:
     first, second = ranks.run(trained, 2, (kind, str(tmp_path)))
     assert first == second
     assert first["rounds"] == 2

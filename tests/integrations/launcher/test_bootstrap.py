@@ -53,7 +53,7 @@ def python(folder: Path, *words: str, **variables: str) -> tuple[list[str], str]
         ("import decent_opt", "torch decent_opt active"),
     ],
 )
-def test_it_activates_once_when_torch_and_its_importers_are_complete(folder: Path, code: str, order: str) -> None:
+def test_activates_once_when_torch_and_its_importers_are_complete(folder: Path, code: str, order: str) -> None:
     assert python(folder, "-c", code) == (order.split(), "")
 
 

@@ -192,7 +192,7 @@ def test_mistakes_are_reported_before_anything_starts(words: list[str], message:
         ("-- ./job.sh", "./job.sh", "", True),
     ],
 )
-def test_scripts_and_commands_are_told_apart(
+def test_distinguishes_scripts_from_commands(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, script: str, flags: str, is_command: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -210,7 +210,7 @@ def test_a_ddp_script_gets_the_quantized_hook(ranks: RankPool, tmp_path: Path, k
 
 
 @pytest.mark.parametrize(("kind", "hooks"), [("own_allreduce", ["quantized_hook"]), ("own_rounds", [])])
-def test_a_script_that_calls_decent_opt_is_left_alone(ranks: RankPool, tmp_path: Path, kind: str, hooks: Any) -> None:
+def test_script_that_calls_decent_opt_is_unchanged(ranks: RankPool, tmp_path: Path, kind: str, hooks: Any) -> None:
     (printed, told), _ = ranks.run(run, 2, ("ddp_variants.py", [str(tmp_path), kind], str(tmp_path)))
     lines = [line for line in told.splitlines() if "decent-opt:" in line]
     (start,) = [line for line in lines if "period=2 without an algorithm" not in line]  # the script's own report
@@ -218,7 +218,7 @@ def test_a_script_that_calls_decent_opt_is_left_alone(ranks: RankPool, tmp_path:
     assert json.loads(printed)["hooks"] == hooks
 
 
-def test_the_allreduce_refuses_an_optimizer_state_with_local_steps(ranks: RankPool, tmp_path: Path) -> None:
+def test_allreduce_rejects_optimizer_state_with_local_steps(ranks: RankPool, tmp_path: Path) -> None:
     ranks.run(run, 2, ("loop.py", [str(tmp_path)], str(tmp_path), "onebit"))
     for _, told in ranks.run(run, 2, ("loop.py", [str(tmp_path), "resume"], str(tmp_path), "allreduce")):
         assert 'algorithm must not be "allreduce" to resume' in told
@@ -263,7 +263,7 @@ def run_on_nodes(rank: int, config: dict[str, Any], *args: Any) -> str:
     [pytest.param(AUTO, marks=pytest.mark.long), {**AUTO, "warmup_steps": 2}, {"host_size": 2, "period": 2}],
     ids=str,
 )
-def test_a_plain_loop_on_hosts_equals_one_by_hand(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
+def test_plain_loop_on_hosts_equals_manual_loop(ranks: RankPool, tmp_path: Path, config: dict[str, Any]) -> None:
     told, *_ = ranks.run(run_on_nodes, 4, (config, "on_hosts.py", [], str(tmp_path)))
     assert "Sequential with AdamW: 4 ranks exchange" in told
     assert "host_size=" in told
@@ -279,7 +279,7 @@ def test_an_accelerate_script_on_hosts_resumes_with_onebit(ranks: RankPool, tmp_
 
 
 @pytest.mark.long
-def test_late_unfreezing_is_refused_with_hosts_only(ranks: RankPool, tmp_path: Path) -> None:
+def test_late_unfreezing_is_rejected_with_hosts_only(ranks: RankPool, tmp_path: Path) -> None:
     script = "loop.py", [str(tmp_path), "unfreeze"], str(tmp_path)
     assert " must be " not in "".join(ranks.run(run_on_nodes, 4, (ONEBIT_CONFIG, *script)))
     for told in ranks.run(run_on_nodes, 4, (AUTO, *script)):
@@ -322,7 +322,7 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
         ("meets", "", "DECENT_OPT_MEET must be unset with an unmodified loop", "Use decentralize() from"),
     ],
 )
-def test_a_script_that_cannot_be_served_is_told_what_to_add(
+def test_unsupported_script_gets_advice(
     ranks: RankPool, tmp_path: Path, kind: str, config: str, sentence: str, line: str
 ) -> None:
     for _, told in ranks.run(run, 2, ("unsupported.py", [kind], str(tmp_path), config)):
@@ -349,7 +349,7 @@ SRUN = {"SLURM_PROCID": "5", "SLURM_LOCALID": "1", "SLURM_NODEID": "1", "SLURM_J
         ("rack[2,4]-gpu[08-11].lan,x", "4(x9)", "rack2-gpu08.lan", "4"),
     ],
 )
-def test_srun_says_what_torchrun_would(hosts: str, tasks: str, first: str, here: str) -> None:
+def test_srun_variables_map_to_torchrun_variables(hosts: str, tasks: str, first: str, here: str) -> None:
     step = {"SLURM_STEP_NUM_TASKS": "8", "SLURM_STEP_NODELIST": hosts, "SLURM_STEP_TASKS_PER_NODE": tasks}
     assert variables_of_torchrun({**SRUN, **step}) == {
         "RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": here, "MASTER_ADDR": first,
@@ -464,7 +464,7 @@ def test_rank_0_alone_may_pass_over_a_distributed_loader(ranks: RankPool, tmp_pa
     assert [one == other for one, other in zip(first, second, strict=True)] == [False, False, True]
 
 
-def test_save_state_on_rank_0_alone_is_refused_on_all_ranks(ranks: RankPool, tmp_path: Path) -> None:
+def test_save_state_on_rank_0_alone_is_rejected_on_all_ranks(ranks: RankPool, tmp_path: Path) -> None:
     for _, told in decisions(ranks, tmp_path, "save_state_on_rank_0", "Accelerate"):
         assert "save_state must be called on all ranks with local steps" in told
 

@@ -64,7 +64,7 @@ def test_ctrl_c_reaches_the_command_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL, signal.SIGPIPE], ids=lambda s: s.name)
-def test_it_dies_of_the_signal_that_killed_the_command(tmp_path: Path, number: signal.Signals) -> None:
+def test_exits_with_signal_of_command(tmp_path: Path, number: signal.Signals) -> None:
     process = start(tmp_path, "sh", "-c", f"kill -{int(number)} $$")
     process.communicate()
     assert process.returncode == -number
@@ -86,7 +86,7 @@ def test_the_report_at_the_end(tmp_path: Path, command: list[str], events: str, 
     assert errors.count("\n") == bool(told)
 
 
-def test_later_deepspeed_runs_are_not_switched_on(tmp_path: Path) -> None:
+def test_later_deepspeed_runs_are_not_patched(tmp_path: Path) -> None:
     (tmp_path / ".deepspeed_env").write_text("NCCL_DEBUG=INFO\nPYTHON_DECENT_OPT_MARKER=x\nA=1\n", "utf-8")
     start(tmp_path, "true").communicate()
     assert (tmp_path / ".deepspeed_env").read_text("utf-8") == "NCCL_DEBUG=INFO\nA=1\n"

@@ -1,4 +1,4 @@
-"""A script that knows nothing of decent_opt; it makes the calls of Accelerate's complete_nlp_example.py.
+"""An unmodified script that makes the calls of Accelerate's complete_nlp_example.py.
 
 nlp_example.py of Accelerate makes the same, without saving.
 """

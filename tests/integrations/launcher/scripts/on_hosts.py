@@ -1,4 +1,4 @@
-"""A plain loop of DDP, and beside it, from its second step on, the same with `hosts=`: they have to be equal."""
+"""A plain DDP loop must match the same loop with `hosts=`, which runs beside it from the second step."""
 
 import copy
 from contextlib import nullcontext

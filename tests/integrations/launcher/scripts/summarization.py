@@ -1,4 +1,4 @@
-"""A script that knows nothing of decent_opt; it makes the calls of transformers' run_summarization.py."""
+"""An unmodified script that makes the calls of transformers' run_summarization.py."""
 
 import sys
 from dataclasses import dataclass, field

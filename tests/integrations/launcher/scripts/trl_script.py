@@ -1,4 +1,4 @@
-"""A script that knows nothing of decent_opt; it makes the calls of TRL's sft.py and dpo.py: `trl_script.py SFT ...`."""
+"""An unmodified script that makes the calls of TRL's sft.py and dpo.py: `trl_script.py SFT ...`."""
 
 import sys
 

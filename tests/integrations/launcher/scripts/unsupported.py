@@ -1,4 +1,4 @@
-"""Scripts that cannot be served as they are: `unsupported.py KIND`."""
+"""Scripts that the launcher does not support unmodified: `unsupported.py KIND`."""
 
 import os
 import sys
