@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from decent_opt.integrations._internal.launcher.activity import MARKER
 from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
+from decent_opt.monitoring.activity import MARKER
 
 ENVIRONMENT = "decent_opt/integrations/_internal/launcher/environment.py"
 STAND_INS = {

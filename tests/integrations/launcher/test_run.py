@@ -19,13 +19,13 @@ import torch
 import torch.distributed as dist
 
 from decent_opt.config import VARIABLE
-from decent_opt.integrations._internal.launcher import activity, averaging
+from decent_opt.integrations._internal.launcher import averaging
 from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
 from decent_opt.integrations._internal.launcher.loops import _known
 from decent_opt.integrations._internal.launcher.messages import describe_method
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.slurm import variables_of_torchrun
-from decent_opt.monitoring import report
+from decent_opt.monitoring import activity, report
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.integrations.hugging_face.environment import launched

@@ -39,7 +39,7 @@ def record_shards(callbacks: Any) -> None:
 if __name__ == "sitecustomize" and "LOCAL_RANK" in os.environ:
     os.environ.update(ACCELERATE_USE_CPU="false", ACCELERATE_TORCH_DEVICE="cpu", DS_ACCELERATOR="cpu")
     # Loaded by its path, because importing it from the package would import torch.
-    after_import = runpy.run_path(str(ROOT / "integrations/_internal/launcher/after_import.py"))["after_import"]
+    after_import = runpy.run_path(str(ROOT / "decent_opt/_patching.py"))["after_import"]
     after_import("accelerate.state", pretend_multi_gpu)
     after_import("transformers.training_args", pretend_bf16)
     after_import("transformers.trainer_callback", record_shards)
