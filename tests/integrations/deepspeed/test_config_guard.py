@@ -72,7 +72,7 @@ def test_guard_is_independent_of_import_order(monkeypatch: pytest.MonkeyPatch, t
     for name in [name for name in sys.modules if name.partition(".")[0] == "deepspeed"]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.syspath_prepend(str(tmp_path))
-    monkeypatch.setattr(sys, "meta_path", [f for f in sys.meta_path if "_patching" not in type(f).__module__])
+    monkeypatch.setattr("decent_opt._patching.import_hook.changes", {})
     if first == "decent_opt":
         refuse_unread_blocks()
     module = import_module("deepspeed.runtime.engine")
