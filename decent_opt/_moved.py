@@ -81,6 +81,9 @@ MODULES: dict[str, str] = {
     "gossip.squares": "algorithms.onebit.second_moment_sync",
     "gossip.turns": "buckets.bucket",
     "gossip.zeros": "buckets.fused_ops",
+    "integrations._internal.autopatch.averaging": "integrations._internal.launcher.averaging",
+    "integrations._internal.autopatch.ddp_scripts": "integrations._internal.launcher.ddp_scripts",
+    "integrations._internal.autopatch.loops": "integrations._internal.launcher.loops",
     "integrations.accelerate_fsdp": "integrations._internal.hugging_face.accelerate_fsdp",
     "integrations.block_routes": "integrations._internal.ddp.block_routes",
     "integrations.bucket_layout": "integrations._internal.ddp.bucket_layout",
@@ -131,7 +134,7 @@ MODULES: dict[str, str] = {
     "integrations.inside.hugging_face.trainer_checks": "integrations._internal.hugging_face.checks",
     "integrations.inside.hugging_face.trainer_side": "integrations._internal.hugging_face.trainer_state",
     "integrations.inside.hugging_face.workers": "integrations._internal.hugging_face.workers",
-    "integrations.inside.patience": "integrations._internal.distributed",
+    "integrations.inside.patience": "worker.base",
     "integrations.inside.unchanged.accelerators": "integrations._internal.launcher.accelerators",
     "integrations.inside.unchanged.advice": "integrations._internal.launcher.advice",
     "integrations.inside.unchanged.after_import": "_patching",
@@ -243,6 +246,7 @@ MODULES: dict[str, str] = {
 
 PACKAGES: set[str] = {
     "gossip",
+    "integrations._internal.autopatch",  # Pickled DDP models name the classes of their hook states.
     "integrations.inside",
     "integrations.inside.ddp",
     "integrations.inside.deepspeed",
@@ -339,6 +343,7 @@ NAMES: dict[str, dict[str, str]] = {
         "restart": "buckets.compressed:restart",
     },
     "integrations._internal.ddp.no_sync": {"silence": "disable_grad_sync"},
+    "integrations._internal.ddp.quantized_option": {"_SharedState": "QuantizedState"},
     "integrations._internal.deepspeed.checks": {
         "said_by_all": "integrations._internal.distributed:all_gather_object",
         "told_to_all": "integrations._internal.distributed:raise_on_all_ranks",
@@ -359,6 +364,7 @@ NAMES: dict[str, dict[str, str]] = {
         "watch_meetings": "patch_averaging_points",
         "will_meet": "register_for_averaging",
     },
+    "integrations._internal.launcher.ddp_scripts": {"_State": "QuantizedState"},
     "integrations._internal.launcher.install": {"switch_on": "apply_patches"},
     "integrations._internal.launcher.loops": {"InPlace": "LauncherGossipState", "watch_loops": "patch_loops"},
     "integrations._internal.launcher.messages": {"tell": "print_rank0"},
@@ -368,7 +374,7 @@ NAMES: dict[str, dict[str, str]] = {
     "native.gpu": {"follow_": "_moved:follow_", "pull_": "_moved:pull_"},
     "native.triton_kernels": {"said": "decoded"},
     "optim": {"POSITIONS": "WEIGHT_LIKE_STATE"},
-    "optim.decentralized": {"AroundBase": "Decentralized"},
+    "optim.decentralized": {"AroundBase": "Decentralized", "is_state_probe": "worker.local_step:is_state_probe"},
     "optim.local_adamw": {"SharedMomentAdamW": "WarmupMomentAdamW"},
     "optim.multi": {
         "Earlier": "SecondaryOptimizer",

@@ -48,7 +48,9 @@ def reference() -> dict[str, str]:
                 parts.append(f"`{name}`: see [{entries[defined]}][]")
             elif not name.startswith("__"):
                 entries[defined] = path
-                parts.append(f"::: {path}")
+                # `Decentralized` inherits part of its interface from classes that have no entry of their own.
+                options = "\n    options: {inherited_members: true}" if name == "Decentralized" else ""
+                parts.append(f"::: {path}{options}")
         if any(part.startswith(f"::: {module.path}.") for part in parts):
             pages[module.path] = "\n\n".join([f"# {module.path}", *parts])
     return pages

@@ -33,13 +33,12 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync
 from decent_opt.integrations._internal.ddp.quantized_option import register_quantized_hook
-from decent_opt.integrations._internal.distributed import wait_as_long_as
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim import Decentralized
-from decent_opt.optim.decentralized import is_state_probe
 from decent_opt.optim.multi import together
 from decent_opt.state.optimizer_state import for_base, restore_own_entries
-from decent_opt.worker.local_step import Scaling, called
+from decent_opt.worker.base import wait_as_long_as
+from decent_opt.worker.local_step import Scaling, called, is_state_probe
 from decent_opt.worker.worker import Worker
 
 __all__ = ["GossipState", "Hosts", "decentralize", "disable_grad_sync", "gossip_hook", "host_groups"]
@@ -85,7 +84,7 @@ def decentralize(
     By default that is the 1-bit sync for Adam and its variants, and for SGD with momentum on up to 8 workers. Other
     optimizers get the quantized all-reduce, which then runs in the optimizer's step.
 
-    With `algorithm="allreduce"` (or `bits`), DDP keeps averaging gradients, through `quantized_hook`, and its
+    With `algorithm="allreduce"` or `"blocks"`, DDP keeps averaging gradients, through `quantized_hook`, and its
     `no_sync`, buffers and `find_unused_parameters` work as before. The gradients of a plain module are averaged in
     the optimizer's step.
 

@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.compression.tiles import Matrix, matrix_of
+from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.estimate import Usage
@@ -45,6 +46,7 @@ class QuantizedState:
     """
 
     _last_bucket = -1  # the index of the latest bucket of the step in progress
+    config: DecentConfig | None = None  # the options of a state that `around` has created
 
     def __init__(
         self,
@@ -68,6 +70,21 @@ class QuantizedState:
         self._allreduce: QuantizedAllReduce | None = self._connect(process_group)
         self._is_subgroup = dist.is_initialized() and self._allreduce.size < dist.get_world_size()
 
+    @classmethod
+    def around(cls, allreduce: QuantizedAllReduce, config: DecentConfig | None = None) -> "QuantizedState":
+        """Return a state for an existing all-reduce. A copy of it can connect again only if it has the options."""
+        state = cls.__new__(cls)
+        state.config = config
+        state._is_subgroup = config is None or allreduce.size < dist.get_world_size()
+        state.use(allreduce)
+        return state
+
+    def use(self, allreduce: QuantizedAllReduce) -> None:
+        """Average the gradients with another all-reduce from now on."""
+        self._allreduce = allreduce
+        self.bits = allreduce.bits
+        self.monitor = allreduce.monitor
+
     @property
     def allreduce(self) -> QuantizedAllReduce:
         """The object that averages the gradients. A copy of the state connects again at first use."""
@@ -90,6 +107,8 @@ class QuantizedState:
         return {**self.__dict__, "monitor": monitor, "_allreduce": None}
 
     def _connect(self, process_group: dist.ProcessGroup | None) -> QuantizedAllReduce:
+        if self.config is not None:
+            return QuantizedAllReduce.from_config(self.config, process_group, self.monitor)
         return QuantizedAllReduce.connect(process_group, self.bits, monitor=self.monitor, **self._options)
 
 
@@ -107,18 +126,19 @@ def quantized_hook(state: QuantizedState, bucket: dist.GradBucket) -> torch.futu
         result: torch.futures.Future[Tensor] = torch.futures.Future(devices=[] if buffer.is_cpu else [buffer.device])
         result.set_result(buffer)
     else:
-        result = allreduce.start(buffer, _matrices(bucket))
+        parameters = bucket.parameters()
+        result = allreduce.start(buffer, _matrices(parameters), parameters)
     if bucket.is_last():
         # DDP would wait next anyway. Waiting here raises `PeerLost` as itself, and calls sinks on the training thread.
         allreduce.end_step()
     return result
 
 
-def _matrices(bucket: dist.GradBucket) -> list[Matrix]:
+def _matrices(parameters: list[Tensor]) -> list[Matrix]:
     """Return the matrices of a bucket. DDP concatenates the gradients, each in the memory order of its parameter."""
     matrices = []
     offset = 0
-    for parameter in bucket.parameters():
+    for parameter in parameters:
         matrices.append(matrix_of(parameter, offset))
         offset += matrices[-1].numel
     return matrices

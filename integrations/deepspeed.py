@@ -37,8 +37,9 @@ from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_d
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import PlainCheckpoints
 from decent_opt.integrations._internal.deepspeed.private_api import check_engine, masters_of, settings_of
 from decent_opt.integrations._internal.deepspeed.sharding import check_same_slices, reshard
-from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks, shard_ranks, wait_as_long_as
+from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks, shard_ranks
 from decent_opt.islands import VARIABLE, refuse_to_meet
+from decent_opt.worker.base import wait_as_long_as
 
 __all__ = [
     "BLOCK",
@@ -79,8 +80,8 @@ def initialize(
 
     Returns:
         (engine, optimizer, training_dataloader, lr_scheduler), as DeepSpeed. `engine.decent` is an `AllReduceEngine`
-        with `algorithm="allreduce"`, and otherwise a `DecentEngine`. It provides `engine.consensus_()` and
-        `with engine.averaged():`.
+        with `algorithm="allreduce"` or `"blocks"`, and otherwise a `DecentEngine`. It provides `engine.consensus_()`
+        and `with engine.averaged():`.
 
     Raises:
         ConfigError, Disagreement: If an option in the block is unknown or invalid, which is detected before any process
@@ -172,7 +173,7 @@ def attach(engine: Any, config: Source = None) -> Any:
         masters = masters_of(engine)
     if shards:
         check_same_slices(engine)
-    if ready.algorithm == "allreduce":
+    if not ready.has_rounds:
         PlainCheckpoints(AllReduceEngine(engine, masters, ready))
         return engine
     transport = connect(engine.mpu.inter_node if shards else None, ready.timeout)

@@ -44,7 +44,7 @@ def decentralize(
 ) -> Decentralized | list[Decentralized]:
     """Replace the model's gradient all-reduce with a method for slow networks, and return the optimizer to step.
 
-        optimizer = decentralize(model, optimizer, algorithm="allreduce")  # or "onebit", "pd", "cpd"
+        optimizer = decentralize(model, optimizer, algorithm="allreduce")  # or "onebit", "pd", "cpd", "blocks"
 
     Call it on every rank, after wrapping or sharding the model. Without options, Adam and its variants get the 1-bit
     sync, and so does SGD with momentum on up to 8 workers. Other optimizers get the quantized all-reduce.

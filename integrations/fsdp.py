@@ -9,7 +9,7 @@ FSDP2 still shards parameters and reduces gradients inside a host. Each rank com
 same shard in the other replicas:
 
 * With `algorithm="allreduce"`, a quantized all-reduce replaces HSDP's. Replicas stay bit-identical, and the optimizer
-  keeps stepping DTensors. `quantize_all_reduce(model)` does the same without an optimizer.
+  keeps stepping DTensors. `quantize_all_reduce(model)` does the same without an optimizer. `"blocks"` works alike.
 * The other algorithms turn HSDP's all-reduce off. The optimizer steps and mixes this rank's shards, as plain tensors
   that share the DTensors' memory.
 
@@ -33,8 +33,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import agreement, connect
 from decent_opt.config import Source, resolve
+from decent_opt.config.method import REQUESTED, EntryPoint, OptimizerTraits, ResolvedMethod, resolve_method
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.distributed import wait_as_long_as
 from decent_opt.integrations._internal.fsdp.allreduce import quantize_all_reduce
 from decent_opt.integrations._internal.fsdp.full_model import WholeModel, free_gathered
 from decent_opt.integrations._internal.fsdp.groups import mesh_of, shard_groups
@@ -43,8 +43,8 @@ from decent_opt.integrations._internal.fsdp.shards import ShardedModel, check_pa
 from decent_opt.integrations._internal.fsdp.slices import check_same_slices
 from decent_opt.islands import VARIABLE, decentralize_shards
 from decent_opt.optim import Decentralized
-from decent_opt.optim.default_method import leaves_method_open
 from decent_opt.optim.multi import together
+from decent_opt.worker.base import wait_as_long_as
 
 __all__ = ["ShardedModel", "decentralize", "quantize_all_reduce", "shard_groups"]
 
@@ -122,12 +122,12 @@ def decentralize(
     free_gathered(model)
     with closing(connect()) as transport:
         with agreement(transport) as fingerprint:
-            uses_allreduce = _replaces_all_reduce(optimizer, config, options, choose_method)
-            fingerprint["algorithm"] = "allreduce" if uses_allreduce else "pd or cpd"
-            if uses_allreduce:
-                _check_for_allreduce(model, optimizer)
-        if uses_allreduce:
-            return _with_allreduce(model, optimizer, mesh, config, options)
+            method = _gradient_method(optimizer, config, options, choose_method)
+            fingerprint["algorithm"] = "pd or cpd" if method is None else method.name
+            if method is not None:
+                _check_for_allreduce(model, optimizer, method.name)
+        if method is not None:
+            return _with_allreduce(model, optimizer, mesh, method, config, options)
         with agreement(transport) as fingerprint:
             mesh = mesh_of(model) if mesh is None else mesh
             groups = shard_groups(model, mesh)
@@ -182,40 +182,47 @@ def check_optimizer(optimizer: Any) -> None:
         logger.warning("%s will step this rank's shards, which is correct only if it is elementwise, like Adam.", name)
 
 
-def _replaces_all_reduce(optimizer: Any, config: Source, options: dict[str, Any], choose_method: bool) -> bool:
-    """Return whether the options select the quantized all-reduce, or leave it open and the optimizer needs DTensors."""
+def _gradient_method(
+    optimizer: Any, config: Source, options: dict[str, Any], choose_method: bool
+) -> ResolvedMethod | None:
+    """Return the method if it replaces HSDP's all-reduce. Otherwise the optimizer steps shards, and chooses itself."""
     settings = resolve(config, {name: value for name, value in options.items() if name != "sinks"})
-    if not isinstance(settings, ConfigError):
-        optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
-        names = {type(one).__name__ for one in optimizers if not isinstance(one, torch.optim.Muon)}
-        by_default = choose_method and leaves_method_open(settings) and bool(names & _BY_MATRIX)
-        return by_default or settings.algorithm == "allreduce"
-    if callable(optimizer):
-        return False  # a factory's optimizer class has defaults of its own, with which the options may be valid
-    raise settings
+    if isinstance(settings, ConfigError):
+        if callable(optimizer):
+            return None  # a factory's optimizer class has defaults of its own, with which the options may be valid
+        raise settings
+    optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
+    names = {type(one).__name__ for one in optimizers if not isinstance(one, torch.optim.Muon)}
+    entry_point = EntryPoint.DECENTRALIZE if choose_method and names & _BY_MATRIX else EntryPoint.OTHER
+    method = resolve_method(settings, entry_point, OptimizerTraits("other", "this optimizer under FSDP2"))
+    return None if method.config.has_rounds else method
 
 
-def _check_for_allreduce(model: nn.Module, optimizer: Any) -> None:
+def _check_for_allreduce(model: nn.Module, optimizer: Any, algorithm: str) -> None:
     """Raise `ConfigError` unless `optimizer` is a torch optimizer for the model, or a nonempty list of them."""
     for base in optimizer if isinstance(optimizer, Sequence) and optimizer else [optimizer]:
         if not isinstance(base, torch.optim.Optimizer) or isinstance(base, Decentralized):
             raise ConfigError(
-                f'optimizer must be a plain torch optimizer with algorithm="allreduce", got {type(base).__name__}. '
+                f'optimizer must be a plain torch optimizer with algorithm="{algorithm}", got {type(base).__name__}. '
                 "Pass one such as torch.optim.AdamW(model.parameters())."
             )
         check_parameters(base, model.parameters())
 
 
 def _with_allreduce(
-    model: nn.Module, optimizer: Any, mesh: DeviceMesh | None, config: Source, options: dict[str, Any]
+    model: nn.Module,
+    optimizer: Any,
+    mesh: DeviceMesh | None,
+    method: ResolvedMethod,
+    config: Source,
+    options: dict[str, Any],
 ) -> Decentralized | list[Decentralized]:
     """Attach the quantized all-reduce to the model, and return wrappers that only step the optimizers."""
     sinks = options.pop("sinks", ())
-    is_default = getattr(resolve(config, options), "algorithm", None) != "allreduce"
-    options["algorithm"] = "allreduce"
+    options["algorithm"] = method.name
     allreduce = quantize_all_reduce(model, mesh=mesh, config=config, sinks=sinks, **options)
-    if is_default:
-        allreduce.monitor.report.reason = "the 1-bit sync does not suit this optimizer under FSDP2"
+    if method.reason != REQUESTED:
+        allreduce.monitor.report.reason = method.reason
         allreduce.monitor.report.is_tunable = False
     wrap = together if isinstance(optimizer, Sequence) else Decentralized
     return wrap(optimizer, model=model, allreduce=allreduce, config=config, **options)

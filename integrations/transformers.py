@@ -49,8 +49,8 @@ class DecentArguments:
     decent_opt: str | None = field(
         default=None,
         metadata={
-            "help": "A decent-opt method (allreduce, onebit, pd or cpd), or options as the path of a JSON or YAML file "
-            "or as JSON text. Defaults to the environment variable DECENT_OPT_CONFIG."
+            "help": "A decent-opt method (allreduce, onebit, pd, cpd or blocks), or options as the path of a JSON or "
+            "YAML file or as JSON text. Defaults to the environment variable DECENT_OPT_CONFIG."
         },
     )
 

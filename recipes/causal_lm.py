@@ -51,7 +51,7 @@ RATES = {"sgd": (0.5, 0.05, 0.5), "adamw": (1e-3, 5e-5, 5e-4)}
 class Settings:
     """The settings of a run, with one field per command line flag."""
 
-    method: str = method_flag(blocks="m/n blocks of each gradient", ddp="plain DDP")
+    method: str = method_flag(ddp="plain DDP")
     period: int | None = period_flag()
     topology: str | None = topology_flag()
     warmup_steps: int = flag(0, "initial steps with an exact all-reduce; 0: none, or 20%% to fine-tune with pd or cpd")

@@ -7,6 +7,7 @@ import logging
 from typing import Any
 
 from decent_opt.config import DecentConfig
+from decent_opt.config.method import running_name
 from decent_opt.recipes.flags import flag
 from decent_opt.recipes.workers import world
 
@@ -17,6 +18,7 @@ ALGORITHMS = {
     "onebit": "1-bit sync",
     "pd": "PD-SGDM, periodic gossip of parameters",
     "cpd": "CPD-SGDM, compressed gossip",
+    "blocks": "m/n blocks of each gradient",
 }
 GOSSIP = ("pd", "cpd")
 BASELINES = {"ddp": "DDP all-reduce", "hsdp": "HSDP all-reduce"}
@@ -90,7 +92,9 @@ def describe(config: DecentConfig) -> str:
     """Name the method of a running optimizer's configuration."""
     if config.algorithm == "allreduce":
         return f"{config.bits}-bit all-reduce"
-    if config.topology == "common" and str(config.compressor).startswith("sign"):
+    if config.algorithm == "blocks":
+        return "m/n blocks" if config.tau is None else f"m/n blocks, tau={config.tau:g}"
+    if running_name(config) == "onebit" and str(config.compressor).startswith("sign"):
         return "1-bit sync" if config.period == 1 else f"1-bit sync, p={config.period}"
     compressor = f" {config.compressor}" if config.algorithm == "cpd" else ""
     return f"{config.algorithm.upper()}{compressor}, {config.topology}, p={config.period}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,19 +11,21 @@ import networkx as nx
 import pytest
 
 from decent_opt.algorithms.base import Algorithm
+from tests.helpers.sources import sources
 
-PACKAGE = Path(__file__).resolve().parents[1] / "decent_opt"
 ROOT = "the package itself"  # `import decent_opt`: its public names, for those who use it as a stranger would
 
 # Low to high. Folders of the same layer do not import each other.
 LAYERS: list[set[str]] = [
     {"_version", "_compile", "_extras", "_patching", "errors"},
     {"_moved", "_private_api"},
-    {"config", "monitoring", "native"},
+    {"config", "native"},
+    {"monitoring"},
     {"topology", "compression", "communication"},
     {"theory", "buckets"},
     {"state"},
-    {"algorithms", "sparsification"},
+    {"sparsification"},
+    {"algorithms"},
     {"worker"},
     {"optim", "simulation"},
     {"checkpoint", "testing", "islands"},
@@ -37,25 +38,13 @@ LAYERS: list[set[str]] = [
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
 INTEGRATION_LAYERS: list[set[str]] = [
     {"distributed", "memory_advice"},
-    {"ddp"},
+    {"ddp", "block_files"},
     {"fsdp", "deepspeed", "horovod"},
     {"hugging_face", "dispatch"},
     {"launcher"},
 ]
 ALGORITHMS = ("pd_sgdm", "cpd_sgdm", "onebit", "gradient_allreduce")
 NO_DISTRIBUTED = {"topology", "compression", "errors", "config", "native"}
-
-
-def sources() -> dict[str, Path]:
-    """Dotted name below decent_opt ("" is its __init__) -> file; os.walk, because it follows the links."""
-    found = {}
-    for folder, _, files in os.walk(PACKAGE, followlinks=True):
-        for file in files:
-            path = Path(folder, file)
-            if path.suffix == ".py":
-                parts = path.relative_to(PACKAGE).with_suffix("").parts
-                found[".".join(p for p in parts if p != "__init__")] = path
-    return found
 
 
 def folder_of(dotted: str) -> str:
@@ -184,7 +173,7 @@ def test_every_folder_with_modules_is_a_package() -> None:
         ("topology.graphs", "from ..optim import PDSGDM", "topology imports optim"),
         ("topology.graphs", "from .. import optim", "topology imports optim"),
         ("topology.graphs", "from decent_opt import compression", "topology imports compression"),
-        ("algorithms.base", "import decent_opt.sparsification.blocks", "algorithms imports sparsification"),
+        ("sparsification.mean", "import decent_opt.algorithms.base", "sparsification imports algorithms"),
         ("optim.pdsgdm", "from decent_opt import PDSGDM", f"optim imports {ROOT}"),
         ("integrations.ddp", "from decent_opt.recipes import demo", "integrations imports recipes"),
         ("errors", "from decent_opt.config import DecentConfig", "errors imports config"),

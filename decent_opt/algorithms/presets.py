@@ -1,4 +1,4 @@
-"""Choose the method of a run whose options do not name one.
+"""Fill in the options of the default method with local steps, once `config/method.py` has chosen it.
 
 A preset is a set of options from `config/default_exchange.py`, as JSON. It is stored in the parameter groups, so a
 saved run resumes with its own method even if a later release has another default.
@@ -17,9 +17,9 @@ from decent_opt.config.default_exchange import (
     DEFAULT_EXCHANGE_WITH_ADAM,
     DEFAULT_EXCHANGE_WITH_SGD,
     SPARSE_EXCHANGE,
-    has_exchange_options,
     with_preset,
 )
+from decent_opt.config.method import takes_preset
 from decent_opt.state.param_groups import PRESET, STEP
 from decent_opt.state.replica import Replica
 
@@ -29,8 +29,8 @@ SPARSE = json.dumps(dict(SPARSE_EXCHANGE))
 
 def uses_presets(config: DecentConfig, replica: Replica) -> bool:
     """Return whether the run takes its method from a preset: the default one, or that of a loaded state."""
-    # Reference copies need equal parameters at the start, and weight-like optimizer state has no such copies.
-    return config.sync_init and not has_exchange_options(config) and not replica.weight_like
+    # The presets need reference copies, which weight-like optimizer state does not have.
+    return takes_preset(config) and not replica.weight_like
 
 
 def preset_of(config: DecentConfig, replica: Replica) -> str | None:

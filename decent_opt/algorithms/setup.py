@@ -25,10 +25,10 @@ def make_setup(replica: Replica, requested: DecentConfig, transports: Transports
     Raises:
         ConfigError: an option is not supported in this setting.
     """
-    if requested.algorithm == "allreduce":
+    if not requested.has_rounds:
         raise ConfigError(
             'algorithm must be "onebit", "pd" or "cpd" for a hook that runs rounds, such as gossip_hook, got '
-            '"allreduce". Register quantized_hook with a QuantizedState, or call decentralize().'
+            f'"{requested.algorithm}". Register quantized_hook or block_sparse_hook, or call decentralize().'
         )
     LOCAL_STEPS.check()
     preset = preset_of(requested, replica)

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from decent_opt.communication import DistributedTransport
+from decent_opt.config.fields import GRADIENT_METHODS
 from decent_opt.optim import Decentralized
 
 
@@ -73,7 +74,7 @@ class PartMetadata:
     @property
     def identical(self) -> bool:
         """Whether all replicas have the same parameters and optimizer state, so that any one stands for all."""
-        return bool(json.loads(self.options).get("algorithm") == "allreduce")
+        return json.loads(self.options).get("algorithm") in GRADIENT_METHODS
 
     def replicas(self, ranks: int) -> list[list[int]]:
         """Return the ranks of each saved replica."""

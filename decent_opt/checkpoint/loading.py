@@ -24,25 +24,29 @@ from decent_opt.checkpoint.source import Source, first_there, goes_on, saved_rep
 from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.config import DecentConfig
+from decent_opt.config.method import SavedMethod, options_to_save
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
 from decent_opt.state.param_groups import SHARD, STEP
+from decent_opt.state.saved_options import add_missing_options
 from decent_opt.worker.allreduce import AllReduceWorker
 
 logger = logging.getLogger(__name__)
 
-# The options that determine what is sent, and that the optimizer's parameter groups do not restore.
+# The options that determine what is sent, besides the hyperparameters in the parameter groups.
 METHOD_OPTIONS = (
     "algorithm",
     "bits",
     "compressor",
+    "estimator",
     "message_dtype",
     "order",
     "outer_rate",
     "overlap_steps",
     "owner_momentum",
     "parts",
+    "tau",
     "topology",
 )
 
@@ -77,6 +81,7 @@ def load(
     try:
         transport.gather("has written what it writes")
         found = find(path, transport)
+        saved_options = json.loads(found.about.options)
         with own_is_wanted():
             state = _read(path, keys, found, bare_model, optimizer, transport)
         with agreement(transport):
@@ -85,7 +90,10 @@ def load(
                     raise ConfigError(f"Cannot load {name}, because the checkpoint {os.fspath(folder)!r} has none")
             if optimizer is not None:
                 _check_kind(optimizer, state)
-        if isinstance(optimizer, Decentralized) and STEP in state["optimizer"]["param_groups"][0]:
+                add_missing_options(state["optimizer"]["param_groups"], saved_options)
+        if isinstance(optimizer, Decentralized) and found.about.identical:
+            optimizer.resume_method(SavedMethod(options_to_save(saved_options)))
+        elif isinstance(optimizer, Decentralized) and STEP in state["optimizer"]["param_groups"][0]:
             optimizer.fall_back_to_rounds()
         with agreement(transport), own_is_wanted():
             if bare_model is not None:
@@ -101,15 +109,12 @@ def load(
     if isinstance(optimizer, Decentralized):
         config = optimizer.rounds.config  # On every rank, because the first access connects.
         if transport.rank == 0:
-            _warn_of_changed_options(folder, json.loads(found.about.options), config)
+            _warn_of_changed_options(folder, saved_options, config)
     return state["extra"]
 
 
 def _warn_of_changed_options(folder: str | os.PathLike[str], saved: dict[str, Any], config: DecentConfig) -> None:
-    """Warn if the resumed run communicates differently from the saved one.
-
-    The optimizer's state restores the default method, but not options that the user had set explicitly.
-    """
+    """Warn if the new options make the resumed run communicate differently from the saved one."""
     current = {name: field.default for name, field in DecentConfig.model_fields.items()}
     current |= json.loads(json.dumps(config.to_dict(), default=repr))
     changed = [name for name in METHOD_OPTIONS if name in saved and saved[name] != current[name]]

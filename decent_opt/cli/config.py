@@ -38,44 +38,62 @@ def check(
         typer.Option("--import", metavar="MODULE", help="A module to import first, to register custom compressors."),
     ] = None,
 ) -> None:
-    """Validate a configuration and print all options, including defaults.
+    """Validate a configuration and print its options, including defaults, and the method that it selects.
 
     Exits with status 2 if the configuration is invalid.
     """
     from decent_opt.config import DecentConfig
-    from decent_opt.config.default_exchange import (
-        DEFAULT_EXCHANGE,
-        DEFAULT_EXCHANGE_WITH_ADAM,
-        DEFAULT_EXCHANGE_WITH_SGD,
-        has_exchange_options,
-        with_preset,
-    )
-    from decent_opt.config.fields import ALLREDUCE_OPTIONS
+    from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, with_preset
+    from decent_opt.config.method import takes_preset
     from decent_opt.errors import ConfigError
 
     try:
         for module in modules or ():
             _import(module)
         config = DecentConfig.load(file)
-        if unasked := not has_exchange_options(config) and config.sync_init:
-            config = with_preset(config, DEFAULT_EXCHANGE)
         workers = _rows(config.topology) if size is None else size
-        _check_exchange(config, workers)
+        _check_exchange(with_preset(config, DEFAULT_EXCHANGE) if takes_preset(config) else config, workers)
     except ConfigError as error:
         typer.echo(f"decent-opt: {error}", err=True)
         raise typer.Exit(2) from None
-    has_rounds = config.algorithm != "allreduce"
-    applicable = set(DecentConfig.model_fields) - {"bits"} if has_rounds else set(ALLREDUCE_OPTIONS)
-    typer.echo(json.dumps(config.model_dump(mode="json", include=applicable), indent=2))
-    if unasked:
-        names, adam = ", ".join(DEFAULT_EXCHANGE), json.dumps(dict(DEFAULT_EXCHANGE_WITH_ADAM))
-        typer.echo(f"The configuration selects no method, so a new run uses the values shown for {names}.", err=True)
-        typer.echo(f"With momentum SGD, it uses {json.dumps(dict(DEFAULT_EXCHANGE_WITH_SGD))}.", err=True)
-        typer.echo(f"With Adam or AdamW, it uses {adam}.", err=True)
-    if workers is None and has_rounds:
+    typer.echo(json.dumps(config.model_dump(mode="json", include=_known_options(config)), indent=2))
+    typer.echo("\n".join(_describe_methods(config)), err=True)
+    if workers is None and config.has_rounds and ("topology" in config.model_fields_set or not takes_preset(config)):
         typer.echo("The topology was not checked against the number of workers. Pass --size N to check it.", err=True)
     if config.dense or isinstance(config.buffers, dict):
         typer.echo("Name patterns are matched against the model when training starts.", err=True)
+
+
+def _known_options(config: DecentConfig) -> set[str]:
+    """Return the options that apply to the method, except those that depend on the entry point or the optimizer."""
+    from decent_opt.config.fields import GENERAL_OPTIONS, GRADIENT_METHODS, METHOD_OF_OPTION
+    from decent_opt.config.method import EntryPoint, resolve_method, takes_preset
+
+    if not config.has_rounds:
+        return set(GRADIENT_METHODS[config.algorithm])
+    if takes_preset(config) or not resolve_method(config, EntryPoint.LAUNCHER).config.has_rounds:
+        return config.model_fields_set | GENERAL_OPTIONS
+    return type(config).model_fields.keys() - METHOD_OF_OPTION
+
+
+def _describe_methods(config: DecentConfig) -> list[str]:
+    """Name the method of a new run and the reason, for each entry point and optimizer that differs."""
+    from decent_opt.config.method import MAX_SGD_WORKERS, TITLES, EntryPoint, OptimizerTraits, resolve_method
+
+    optimizers = [
+        OptimizerTraits("adam", "Adam"),
+        OptimizerTraits("sgd", "momentum SGD"),
+        OptimizerTraits("sgd at scale", f"momentum SGD on more than {MAX_SGD_WORKERS} workers"),
+        OptimizerTraits("other", "other optimizers"),
+    ]
+    texts = {}
+    for entry_point in EntryPoint:
+        methods = [resolve_method(config, entry_point, optimizer) for optimizer in optimizers]
+        lines = (f"\n  {TITLES[method.name]}, because {method.reason}" for method in methods)
+        texts[entry_point] = "".join(dict.fromkeys(lines))
+    if len(set(texts.values())) == 1:
+        return [f"Method:{texts[EntryPoint.LAUNCHER]}"]
+    return [f"Method with {entry_point.value}:{text}" for entry_point, text in texts.items()]
 
 
 def _import(module: str) -> None:
@@ -109,7 +127,7 @@ def _check_exchange(config: DecentConfig, workers: int | None) -> None:
     from decent_opt.topology import make_topology
     from decent_opt.topology.factory import check_names
 
-    if config.algorithm == "allreduce":
+    if not config.has_rounds:
         return
     check_names(config.topology)
     topology = None if workers is None else make_topology(config.topology, workers)

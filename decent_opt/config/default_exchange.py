@@ -107,12 +107,12 @@ def slow_exchange(workers: int, period: int) -> dict[str, Any]:
 
 def has_exchange_options(config: DecentConfig) -> bool:
     """Return whether the config replaces the default preset."""
-    return config.algorithm != "onebit" and replaces_default(config.model_fields_set, config.period)
+    return config.algorithm != "onebit" and replaces_default(config.active_options(), config.period)
 
 
 def with_preset(config: DecentConfig, rule: Mapping[str, Any]) -> DecentConfig:
     """Return the config merged with a preset. Its explicitly set options take precedence."""
-    own = {name: getattr(config, name) for name in config.model_fields_set}
+    own = config.given()
     if config.algorithm == "onebit":  # It stands for the preset's algorithm.
         del own["algorithm"]
         if own.get("compressor") == "sign" and "compressor" in rule:  # The preset has the chunk size and gain for it.

@@ -13,9 +13,10 @@ setting only these two (`ADJUSTING`) adjusts the default preset instead of repla
 `algorithm="onebit"` names the default preset, and then every other option changes only itself. The exceptions are
 `owner_momentum` and `outer_rate`, which replace the preset's corrections to the moments: see `_with_outer_step`.
 
-`algorithm="allreduce"` has no rounds and accepts only `ALLREDUCE_OPTIONS`.
+The `GRADIENT_METHODS` have no rounds, and accept only their own options and `GENERAL_OPTIONS`.
 
-Without an `algorithm`, `bits` and `compressor` select one that uses them: see `_implied_options`.
+Without an `algorithm`, `bits`, `tau`, `estimator` and `compressor` imply one that uses them: see `_implied_options`.
+`method.py` chooses the method of a run whose options imply none.
 """
 
 from __future__ import annotations
@@ -56,22 +57,18 @@ EXCHANGE_OPTIONS = ADJUSTING | {
     "seed",
     "topology",
 }
-ALLREDUCE_OPTIONS = frozenset(
-    {
-        "algorithm",
-        "bits",
-        "bucket_mb",
-        "buffers",
-        "exact_checkpoints",
-        "host_size",
-        "report",
-        "shard_group_size",
-        "sync_init",
-        "timeout",
-    }
+GENERAL_OPTIONS = frozenset(
+    {"bucket_mb", "buffers", "exact_checkpoints", "host_size", "report", "shard_group_size", "sync_init", "timeout"}
 )
+# The methods that average gradients at every step, and all options that each accepts.
+GRADIENT_METHODS = {
+    "allreduce": GENERAL_OPTIONS | {"algorithm", "bits"},
+    "blocks": GENERAL_OPTIONS | {"algorithm", "estimator", "seed", "tau", "warmup_steps"},
+}
+# The options that belong to one of these methods alone.
+METHOD_OF_OPTION = {"bits": "allreduce", "tau": "blocks", "estimator": "blocks"}
 # The default values of these options request something, whereas those of the others turn a feature off.
-_WITHOUT_NEUTRAL_VALUE = frozenset({"compressor", "period", "topology"})
+_WITHOUT_NEUTRAL_VALUE = frozenset({"algorithm", "bits", "compressor", "period", "topology"})
 
 # The 1-bit compressors that suit `owner_momentum` and an `outer_rate` above 1. `slow_exchange` gives the reasons.
 SIGN_WITH_OWNER_MOMENTUM = "sign:chunk=256,gain=1.2"
@@ -93,8 +90,10 @@ ALLOWED = {
     "averaged_moment": "True or False",
     "momentum_pull": "a number from 0 to 0.6",
     "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
-    "algorithm": '"allreduce", "onebit", "pd" or "cpd"',
+    "algorithm": '"allreduce", "onebit", "pd", "cpd" or "blocks"',
     "bits": "2, 3 or 4",
+    "tau": "None or a number > 0 and <= 1",
+    "estimator": 'None, "error_feedback", "unbiased" or "control_variate"',
     "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor (for algorithm="cpd")',
     "order": '"paper" or "fresh"',
     "gamma": 'None, a number > 0 and <= 1, "theory" or "auto"',
@@ -131,12 +130,18 @@ def replaces_default(given: Set[str], period: object) -> bool:
     return any(name != "period" or not isinstance(period, str) for name in given & EXCHANGE_OPTIONS - ADJUSTING)
 
 
+def _gradient_method(options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the `algorithm` that `bits`, `tau` or `estimator` implies, if one of them is set."""
+    methods = [method for name, method in METHOD_OF_OPTION.items() if options.get(name) is not None]
+    return {"algorithm": methods[0]} if methods else {}
+
+
 def _implied_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the algorithm, with its defaults, that `bits` or `compressor` selects if the options name none."""
+    """Return the algorithm, with its defaults, that the options imply if they name none."""
     if "algorithm" in options:
         return {}
-    if "bits" in options:
-        return {"algorithm": "allreduce"}
+    if implied := _gradient_method(options):
+        return implied
     if "compressor" not in options:
         return {}
     compressor = options["compressor"]
@@ -231,17 +236,24 @@ class DecentConfig(BaseModel):
     to 256. The default preset for SGD with momentum sets it to 0.
     """
 
-    algorithm: Literal["pd", "cpd", "allreduce", "onebit"] = "pd"
+    algorithm: Literal["pd", "cpd", "allreduce", "onebit", "blocks"] = "pd"
     """The algorithm that keeps the workers in sync.
 
     "pd" sends parameters (PD-SGDM). "cpd" sends compressed differences from public copies (CPD-SGDM). "allreduce"
     averages quantized gradients at every step, so replicas stay bit-identical and the optimizer is untouched.
+    "blocks" does the same with a random fraction of each gradient (m/n blocks).
     "onebit" is the default 1-bit method for the given optimizer; with it, other options change only themselves,
     except for `owner_momentum` and `outer_rate`.
     """
 
     bits: int = Field(default=4, ge=2, le=4)
     """For "allreduce", the number of bits per gradient element. Setting it without `algorithm` selects "allreduce"."""
+
+    tau: float | None = Field(default=None, gt=0, le=1)
+    """For "blocks", the fraction of each gradient that a worker sends. None means 1 / workers."""
+
+    estimator: Literal["error_feedback", "unbiased", "control_variate"] | None = None
+    """For "blocks", how the mean gradient is estimated from the blocks. None means "error_feedback"."""
 
     compressor: Any = Field(default="sign", json_schema_extra=lambda schema: replace_schema(schema, COMPRESSOR_SCHEMA))
     """For "cpd" and "onebit", the compressor that is applied to the differences.
@@ -270,7 +282,7 @@ class DecentConfig(BaseModel):
     """For "cpd", name patterns ("*.bias", "*norm*") of the parameters that are sent uncompressed."""
 
     seed: int = Field(default=0, ge=-(2**63), lt=2**63)
-    """For "cpd", the seed of random compressors."""
+    """For "cpd", the seed of random compressors. For "blocks", that of the sampled blocks."""
 
     buffers: BufferRule | dict[str, BufferRule] = "average"
     """How to synchronize the buffers that change during training.
@@ -370,15 +382,16 @@ class DecentConfig(BaseModel):
         except ValidationError as error:
             name = str(error.errors(include_url=False)[0]["loc"][0])
             raise ConfigError(f"{name} must be {ALLOWED[name]}, got {short_repr(options[name])}") from None
-        if self.algorithm == "allreduce":
-            self._check_allreduce_options()
+        for name, method in METHOD_OF_OPTION.items():
+            if options.get(name) is not None and self.algorithm != method:
+                raise ConfigError(
+                    f'algorithm must be "{method}" when {name} is set, got {self.algorithm!r}. Remove one of the two.'
+                )
+        if not self.has_rounds:
+            self._check_gradient_options()
             return
         if self.algorithm == "onebit" and not self.sync_init:
             raise ConfigError('sync_init must be True with algorithm="onebit", got False. Remove it, or use "pd".')
-        if "bits" in options:
-            raise ConfigError(
-                f'algorithm must be "allreduce" when bits is set, got {self.algorithm!r}. Remove one of the two.'
-            )
         if self.algorithm == "onebit" and (self.owner_momentum or self.outer_rate != 1):
             super().__init__(**_with_outer_step(options))
         period = 1 if self.algorithm == "onebit" and "period" not in options else self.period
@@ -401,17 +414,13 @@ class DecentConfig(BaseModel):
         self._check_reducer_options()
         self._check_algorithm()
 
-    def _check_allreduce_options(self) -> None:
-        """Reject the options of rounds, which would have no effect on the quantized all-reduce."""
-        for name, value in self._set().items():
-            if name in ALLREDUCE_OPTIONS:
-                continue
-            if name in _WITHOUT_NEUTRAL_VALUE or value != type(self).model_fields[name].default:
-                raise ConfigError(
-                    f'{name} must not be set with algorithm="allreduce", which averages the gradients of all workers '
-                    f"at every step, got {short_repr(value)}. Remove it, or remove algorithm and bits, either of "
-                    "which selects the all-reduce."
-                )
+    def _check_gradient_options(self) -> None:
+        """Reject the options of rounds, which would have no effect on a method that averages gradients."""
+        for name in sorted(self.active_options() - GRADIENT_METHODS[self.algorithm]):
+            raise ConfigError(
+                f'{name} must not be set with algorithm="{self.algorithm}", which averages the gradients of all '
+                f"workers at every step, got {short_repr(getattr(self, name))}. Remove it, or choose another algorithm."
+            )
 
     def _check_reducer_options(self) -> None:
         """Validate the options of the reducers' step, `outer_rate` and `owner_momentum`.
@@ -432,7 +441,7 @@ class DecentConfig(BaseModel):
 
     def _check_algorithm(self) -> None:
         """Reject options that the selected algorithm does not support."""
-        if self.sync_init and not replaces_default(self.model_fields_set, self.period):
+        if self.sync_init and not replaces_default(self.active_options(), self.period):
             return  # the preset selects the algorithm once the optimizer is known
         if self.algorithm == "pd" and self.overlap_steps and isinstance(self.gamma, str):
             raise ConfigError(f"gamma must be None or a number > 0 and <= 1 with overlap_steps, got {self.gamma!r}")
@@ -468,7 +477,7 @@ class DecentConfig(BaseModel):
     @classmethod
     def _merged(cls, source: Source, overrides: Mapping[str, Any], defaults: Mapping[str, Any]) -> DecentConfig:
         if isinstance(source, DecentConfig):
-            values = source._set()
+            values = source.given()
         else:
             values, origin = read(source, cls.model_fields)
             try:
@@ -477,9 +486,27 @@ class DecentConfig(BaseModel):
                 message = str(error) if isinstance(source, Mapping) else as_written(str(error))
                 raise ConfigError(f"{message} (in {origin})" if origin else message) from None
         given = {**values, **overrides}
-        if "bits" in given:
-            given.setdefault("algorithm", "allreduce")  # wins over an optimizer class's default algorithm
-        return cls(**{**defaults, **given})
+        return cls(**{**defaults, **_gradient_method(given), **given})
+
+    @property
+    def has_rounds(self) -> bool:
+        """Whether workers take local steps and communicate in rounds, as opposed to averaging every gradient."""
+        return self.algorithm not in GRADIENT_METHODS
+
+    @property
+    def explicit_timeout(self) -> float | None:
+        """`timeout` if it is set. Otherwise None, which stands for the timeout of the framework's process group."""
+        return self.timeout if "timeout" in self.model_fields_set else None
+
+    def given(self) -> dict[str, Any]:
+        """Return the explicitly set options."""
+        return {name: getattr(self, name) for name in type(self).model_fields if name in self.model_fields_set}
+
+    def active_options(self) -> set[str]:
+        """Return the names of the explicitly set options, except those that only switch a feature off."""
+        fields = type(self).model_fields
+        given = self.given().items()
+        return {name for name, value in given if name in _WITHOUT_NEUTRAL_VALUE or value != fields[name].default}
 
     def to_dict(self) -> dict[str, Any]:
         """Return the explicitly set fields in JSON-compatible form, so that `DecentConfig(**d)` rebuilds this config.
@@ -487,7 +514,7 @@ class DecentConfig(BaseModel):
         Matrices become nested lists. A `Topology` is converted to its matrices; an object without matrices is returned
         unchanged.
         """
-        values = self._set()
+        values = self.given()
         if isinstance(values.get("period"), list):
             values["period"] = [list(segment) for segment in values["period"]]
         spec: Any = values.get("topology")
@@ -508,9 +535,6 @@ class DecentConfig(BaseModel):
         super().__setstate__(state)
         for name, option in type(self).model_fields.items():
             self.__dict__.setdefault(name, option.default)  # the field may be newer than the pickle
-
-    def _set(self) -> dict[str, Any]:
-        return {name: getattr(self, name) for name in type(self).model_fields if name in self.model_fields_set}
 
     @field_validator("*", mode="before")
     @classmethod

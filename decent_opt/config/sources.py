@@ -16,7 +16,7 @@ from decent_opt.config.unicode import decode
 from decent_opt.errors import ConfigError
 
 VARIABLE = "DECENT_OPT_CONFIG"
-ALGORITHMS = ("allreduce", "onebit", "pd", "cpd")  # Each of these names is a configuration by itself.
+ALGORITHMS = ("allreduce", "onebit", "pd", "cpd", "blocks")  # Each of these names is a configuration by itself.
 _EXPONENT = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
 LARGEST = 2**26  # the maximum file size in bytes; the matrices of a thousand workers take a third of it
 

@@ -56,7 +56,7 @@ class CopiedModel:
             return
         tensors = [*self._model.parameters(), *self._model.buffers()]
         with torch.no_grad():
-            broadcast_(self._inside, [tensor.detach() for tensor in tensors], self._optimizer.rounds.bucket_bytes)
+            broadcast_(self._inside, [tensor.detach() for tensor in tensors], self._optimizer.local_worker.bucket_bytes)
 
     def _scatter_all(self) -> None:
         gives = self._inside.rank == 0
@@ -104,13 +104,13 @@ class IslandRanks:
             if intra_node.rank == 0:
                 self._training = begin_or_join()
         # Rounds also change such entries of the optimizer's state, see `replica.WEIGHT_LIKE_STATE`.
-        self._has_weight_like_state = bool(optimizer.rounds.replica.weight_like)
+        self._has_weight_like_state = bool(optimizer.local_worker.replica.weight_like)
         self._small_state = SmallState(optimizer) if self._training is None else self._training.small_state
         self.place, self._seen, self._life = (0, 1), self._now(), self._name()
         if shared is not None:
             self._take_state_of_rank_0(shared)
-            optimizer.rounds.data.may_be_uneven = False
-            optimizer.rounds.local_step.workers = lambda: self.place[1]
+            optimizer.local_worker.data.may_be_uneven = False
+            optimizer.local_worker.local_step.workers = lambda: self.place[1]
             optimizer.after_change = lambda: shared.scatter(self._has_weight_like_state)
         self._termination = TerminationSignal(self._leave, at_once=intra_node.size == 1)
         self._agree()

@@ -26,6 +26,7 @@ from decent_opt.islands.state import CHUNK, HasState
 from decent_opt.islands.training import IslandTraining
 from decent_opt.optim import Decentralized
 from decent_opt.state.replica import describe
+from decent_opt.worker.base import BaseWorker
 from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
@@ -112,7 +113,7 @@ def decentralize_shards(
     return sharded
 
 
-def _to_ranks(group: dist.ProcessGroup | None, rounds: Worker) -> DistributedTransport:
+def _to_ranks(group: dist.ProcessGroup | None, rounds: BaseWorker) -> DistributedTransport:
     """Connect this island's ranks, with a long timeout because they wait while rank 0 waits for other islands."""
     return DistributedTransport(group, 600 + 10 * rounds.config.timeout)
 
@@ -129,7 +130,7 @@ def _begin_or_join(model: nn.Module, optimizer: Decentralized, address: str) -> 
 
 
 def _try_to_begin_or_join(model: nn.Module, optimizer: Decentralized, address: str) -> IslandTraining:
-    rounds = optimizer.rounds
+    rounds = optimizer.local_worker
     # If any island has an accelerator, the buckets of the 1-bit sync grow with the model.
     model_bytes = sum(p.nbytes for group in optimizer.param_groups for p in group["params"])
     largest_bucket = max(rounds.bucket_bytes, model_bytes)
@@ -204,10 +205,10 @@ def _claims(rounds: Worker) -> dict[str, str]:
 def check(address: str, config: DecentConfig, several: bool) -> None:
     """Raise `ConfigError` for an invalid address or an unsupported option. `several` means a multi-rank island."""
     read_address(address)
-    if config.algorithm == "allreduce":
+    if not config.has_rounds:
         raise ConfigError(
-            'algorithm must be "onebit", "pd" or "cpd" with meet, got "allreduce", which needs a fixed set of workers. '
-            "Remove algorithm and bits."
+            f'algorithm must be "onebit", "pd" or "cpd" with meet, got "{config.algorithm}", which needs a fixed set '
+            "of workers. Remove algorithm and its options."
         )
     if not isinstance(config.topology, str):
         raise ConfigError("topology must be a name with meet, so that it can be built for any number of islands")

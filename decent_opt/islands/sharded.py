@@ -75,7 +75,7 @@ class ShardedIslandRanks(IslandRanks):
         if self._training is not None:
             gathered = self._training.optimizer
             _copy_groups(self._optimizer, gathered)  # the user may have changed them
-            gathered.rounds.before_step()
+            gathered.local_worker.before_step()
             _copy_groups(gathered, self._optimizer)
         self._agree()
 
@@ -85,7 +85,7 @@ class ShardedIslandRanks(IslandRanks):
         if gathered is not None and self._optimizer.decent_step > gathered.decent_step:
             if _touches_parameters(gathered):
                 self._gather(self._has_weight_like_state)
-            gathered.rounds.after_step()
+            gathered.local_worker.after_step()
             _copy_groups(gathered, self._optimizer)
         super()._end_step()
 
@@ -159,7 +159,7 @@ class ShardedOptimizer(Decentralized):
 
 def _touches_parameters(gathered: Decentralized) -> bool:
     """Return whether the next `after_step` of the gathered model's optimizer reads or changes the parameters."""
-    rounds, group = gathered.rounds, gathered.rounds.group
+    rounds, group = gathered.local_worker, gathered.local_worker.group
     step, due = group[STEP] + 1, group[DUE]
     if rounds.alone:
         return False

@@ -93,7 +93,7 @@ class IslandTraining:
             return
         self.gather(False)
         with self.surviving():
-            self.optimizer.rounds.finish_round()
+            self.optimizer.local_worker.finish_round()
         if view.number > self.view.number:  # otherwise `surviving` has already switched after a loss
             self._change_over(view)
 
@@ -149,7 +149,7 @@ class IslandTraining:
             state = receive_state(self.island, view, count)
             self._model.load_state_dict(state["model"])
             self.optimizer.load_state_dict({**self.optimizer.base.state_dict(), "state": state["optimizer"]})
-            rounds = self.optimizer.rounds
+            rounds = self.optimizer.local_worker
             rounds.non_optimized.begin(rounds.transport)  # these tensors now equal the members'
             logger.warning(
                 "island %s received the state of the run, %.3g MB from %d islands in %.1f s",
@@ -163,7 +163,7 @@ class IslandTraining:
     def _change_over(self, view: View) -> None:
         """Switch to the members of a view, or of a later view if one of them is lost in the meantime."""
         began, before = time.perf_counter(), {member.address for member in self.view.members}
-        old = self.optimizer.rounds.transport
+        old = self.optimizer.local_worker.transport
         if isinstance(old, IslandTransport):
             old.message_thread(int).result()  # wait until its thread has processed the received messages
         while True:
@@ -193,14 +193,14 @@ class IslandTraining:
         """Average with the members of a view, and receive the small state if this island is new. Collective."""
         knowing = [rank for rank, has_state in enumerate(transport.gather(self._has_state)) if has_state]
         transport.counting = knowing or transport.counting
-        self.optimizer.rounds.continue_with(transport)
+        self.optimizer.local_worker.continue_with(transport)
         transport.counting = list(range(transport.size))
         if 0 < len(knowing) < transport.size:
             answers = transport.gather(self.small_state.pack() if transport.rank == knowing[0] else None)
             if not self._has_state:
                 self.small_state.take(answers[knowing[0]])
-                self.optimizer.rounds.enter_hyperparameters()
-                self.optimizer.rounds.local_step.end_learning()
+                self.optimizer.local_worker.enter_hyperparameters()
+                self.optimizer.local_worker.local_step.end_learning()
 
     # -- reports to the other islands ----------------------------------------------------------------------------
 

@@ -15,9 +15,7 @@ import json
 from dataclasses import dataclass, fields
 from enum import Enum
 
-REQUESTED = "the options ask for it"
-RESUMED = "the resumed run was saved with it"
-RESUMED_WITHOUT_PRESET = "it is the default for a loaded state that names no method"
+from decent_opt.config.method import REQUESTED
 
 BACKWARD_SHARE = 2 / 3  # of a step's compute
 NEGLIGIBLE = 0.05  # a share of the time that is not worth any compression
@@ -50,7 +48,7 @@ class Method:
     """The method of a run, as far as the report needs to know it.
 
     Attributes:
-        algorithm: "allreduce", "onebit", "pd" or "cpd".
+        algorithm: A key of `config.method.TITLES`.
         bits: The nominal size of a message per parameter and step. None if the period varies with the network.
         reason: Why the run uses this method, as the clause after "because".
         is_tunable: Whether the optimizer supports the 1-bit sync and `period="auto"`, as far as that is known.
@@ -119,6 +117,8 @@ def _remedy(method: Method, usage: Usage, costs: Costs, lost: float) -> str | No
     has_rounds = method.is_tunable and usage not in (Usage.HOOK, Usage.HOROVOD)
     onebit = f"with Adam or momentum SGD, try {usage.spell(algorithm='onebit')} instead, which sends 1 bit"
     onebit += " per parameter while the next step computes"
+    if method.algorithm == "blocks":
+        return f"try {usage.spell(algorithm='allreduce')} instead, which sends 4 bits per parameter"
     if method.algorithm == "allreduce":
         if has_rounds and (lost >= VERY_SLOW or method.bits == 2):
             return onebit

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import median
 
+from decent_opt.config.method import TITLES
 from decent_opt.monitoring.estimate import SLOW, Costs, Method, Usage, advice, plain_ddp_advice, speedup
 
 VARIABLE = "DECENT_OPT_REPORT"
@@ -28,7 +29,6 @@ _RESOLVED = 2  # an exchange must take this many times the latency to reveal the
 _PAUSE_RATIO = 10  # a step that computes this many times longer than usual contains a pause, such as an evaluation
 _MIN_PAUSE_SECONDS = 1.0
 _PATIENCE = 8  # steps after which a model reports by itself if the one that reported for it has not stepped
-_NAMES = {"allreduce": "quantized all-reduce", "onebit": "1-bit sync", "pd": "PD-SGDM", "cpd": "CPD-SGDM"}
 
 
 @dataclass(frozen=True)
@@ -61,6 +61,7 @@ class _Process:
     leader: RunReport | None = None  # the report that prints
     is_introduced: bool = False  # whether the launcher has named the method of the next report
     launcher_reason: str | None = None
+    launcher_method: str | None = None
 
 
 _process = _Process()
@@ -76,10 +77,11 @@ def say(sentence: str) -> None:
     print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
 
 
-def introduced_by_launcher(reason: str | None) -> None:
+def introduced_by_launcher(reason: str | None, method: str | None = None) -> None:
     """Note that `decent-opt run` has named the method of the run that starts next, and why if it has chosen it."""
     _process.is_introduced = True
     _process.launcher_reason = reason
+    _process.launcher_method = method
 
 
 class RunReport:
@@ -245,14 +247,15 @@ class RunReport:
 
     def _start(self, method: Method) -> None:
         reason = self.reason or method.reason
-        title = _NAMES[method.algorithm] + ","
+        title = TITLES[method.algorithm] + ","
         if self._network.prints:
             self._lead_or_follow()
             if _process.is_introduced:
                 _process.is_introduced = False
                 self.usage = Usage.LAUNCHER
-                reason = self.reason or _process.launcher_reason or reason
-                title = "this method was"
+                if _process.launcher_method in (None, method.algorithm):  # A checkpoint may have changed it since.
+                    reason = self.reason or _process.launcher_reason or reason
+                    title = "this method was"
         self._method = Method(method.algorithm, method.bits, reason, method.is_tunable and self.is_tunable)
         network = self._network
         workers = f"{network.workers} workers"

@@ -6,42 +6,38 @@ Each worker steps its own optimizer on its own data and synchronizes with the ot
 The wrapper behaves as a `torch.optim.Optimizer` for schedulers, GradScaler, checkpoint tools and training frameworks.
 Its `state` and `param_groups` are those of the base optimizer.
 
-With `algorithm="allreduce"` there are no rounds: gradients are averaged at every step (`worker/allreduce.py`).
+With `algorithm="allreduce"` or `"blocks"` there are no rounds: every gradient is averaged (`worker/allreduce.py`).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
-from typing import Any, ClassVar, cast
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
 from torch.nn.utils import clip_grad_norm_ as torch_clip_grad_norm_  # bound here because `decent_opt.run` patches it
 
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.communication import Hosts, ShardedHosts, SurvivorsTransport, Transport, connect
+from decent_opt.communication import Hosts, SurvivorsTransport, Transport
 from decent_opt.config import DecentConfig, Source, resolve
+from decent_opt.config.method import SavedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.monitoring.activity import connected_optimizers
-from decent_opt.optim.default_method import DefaultAllReduce, reason_for_allreduce
-from decent_opt.state.optimizer_state import apart_from_base, for_base, restore_own_entries, without_own_entries
-from decent_opt.state.param_groups import ROUND, STEP
-from decent_opt.state.sharding import Transports, needs_closure
-from decent_opt.worker.allreduce import AllReduceWorker, connect_allreduce
-from decent_opt.worker.clip_grad import clip_grad_norm_
-from decent_opt.worker.local_step import Scaling, called, is_state_probe
-from decent_opt.worker.worker import Worker
+from decent_opt.optim.connection import ConnectedOptimizer
+from decent_opt.state.optimizer_state import BLOCKS, for_base, restore_own_entries, without_own_entries
+from decent_opt.state.param_groups import STEP
+from decent_opt.worker.allreduce import AllReduceWorker
+from decent_opt.worker.local_step import Scaling
 
 Closure = Callable[[], Any]
 # These optimizers share work or parameters across ranks and require identical gradients.
 _COMMUNICATING = {"ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "_DistributedOptimizer"}
 
 
-class Decentralized(torch.optim.Optimizer):
+class Decentralized(ConnectedOptimizer):
     """Wrap a torch optimizer so that it takes local steps and runs a communication round every `period` steps.
 
         optimizer = Decentralized(torch.optim.AdamW(model.parameters()), algorithm="pd", period=8, topology="ring")
@@ -50,7 +46,8 @@ class Decentralized(torch.optim.Optimizer):
     a single rank, the wrapper behaves exactly like the base optimizer.
 
     With `algorithm="allreduce"` the wrapper instead averages quantized gradients once per step, in `clip_grad_norm_` or
-    else in `step`. Replicas then stay bit-identical, and `state_dict` is exactly the base optimizer's.
+    else in `step`. Replicas then stay bit-identical, and `state_dict` is exactly the base optimizer's. What is said
+    about it below also holds for `algorithm="blocks"`, whose `state_dict` adds this rank's error feedback.
 
     With local steps, Adam's first moment contains some of its worker's own noise, so its norm differs between ranks and
     from DDP's. A worker whose `GradScaler` finds an overflow skips only its own update, but during `warmup_steps` all
@@ -69,11 +66,11 @@ class Decentralized(torch.optim.Optimizer):
         transport: A connection to the other workers, for use when torch.distributed does not connect them. It keeps its
             own timeout.
         allreduce: For integrations, a `QuantizedAllReduce` that is already attached to the model, so that gradients
-            arrive averaged. It implies `algorithm="allreduce"` and its own `bits`. The wrapper then only steps `base`
+            arrive averaged. It implies its own `algorithm` and `bits`. The wrapper then only steps `base`
             and never inspects its parameters, which may be DTensors. It does not communicate at construction, shares
             `allreduce.monitor`, and closes `allreduce` in `close`. Calling `end_step` is up to the integration.
         choose_method: Whether to use the quantized all-reduce where the options name no method and the 1-bit sync does
-            not suit the optimizer (`default_method.py`), as `decentralize` does.
+            not suit the optimizer (`config/method.py`), as `decentralize` does.
         options: The fields of `DecentConfig`, such as period, topology, warmup_steps, global_every, outer_momentum,
             momentum_sync, algorithm, bits, compressor, order, gamma, bucket_mb, timeout, sync_init and report.
 
@@ -89,18 +86,6 @@ class Decentralized(torch.optim.Optimizer):
     counts_steps: ClassVar[bool] = True
     # Called after the parameters are modified outside a step, for models that keep copies of them.
     after_change: Callable[[], object] = staticmethod(lambda: None)
-
-    base: torch.optim.Optimizer
-    monitor: Monitor
-    _config: DecentConfig | ConfigError
-    _model: torch.nn.Module | None
-    _buffers: list[torch.Tensor]  # for older pickles, which store the buffers instead of the model
-    _at_start: dict[str, int] | None
-    _subset: bool
-    _rounds: Worker | AllReduceWorker | None
-    _chooses_method: bool
-    _default: DefaultAllReduce | None
-    _steps: int  # with "allreduce", the step counter of a copy that has not connected yet
 
     def __init__(
         self,
@@ -125,7 +110,9 @@ class Decentralized(torch.optim.Optimizer):
                 "the same gradients on all ranks. Pass the optimizer that it wraps, and use shard_state to shard its "
                 "state inside each host."
             )
-        if allreduce is not None:
+        if allreduce is not None and allreduce.blocks is not None:
+            options |= allreduce.blocks.config.given()
+        elif allreduce is not None:
             options["bits"] = allreduce.bits
         resolved = self._resolve(config, options)
         self.__setstate__({"base": base, "_config": resolved, "_model": model, "_at_start": None})
@@ -138,135 +125,6 @@ class Decentralized(torch.optim.Optimizer):
         """Resolve the configuration from `options`, then `config`, then `config_defaults`."""
         return resolve(config, options, self.config_defaults)
 
-    def connect(
-        self,
-        process_group: dist.ProcessGroup | Hosts | None = None,
-        model: torch.nn.Module | None = None,
-        transport: Transport | None = None,
-        allreduce: QuantizedAllReduce | None = None,
-    ) -> Worker:
-        """Connect to the other workers. This is a collective operation.
-
-        It is called by the constructor, and on first use after unpickling.
-
-        Raises:
-            ConfigError: If both `process_group` and `transport` are given, or if the optimizer was created with one of
-                them and neither is given. They cannot be pickled, so they must be passed again.
-        """
-        connected_optimizers.add(self)
-        if model is not None:
-            self._model = model
-        if allreduce is not None:
-            self._adopt(allreduce)
-            return self.rounds
-        if process_group is not None and transport is not None:
-            raise ConfigError(
-                "Only one of transport and process_group may be given, got both. A transport already defines its "
-                "workers."
-            )
-        if self._subset and process_group is None and transport is None:
-            raise ConfigError(
-                "This optimizer was constructed with a process_group or a transport. After copying or unpickling it, "
-                "call connect(process_group) or connect(transport=...)."
-            )
-        timeout = getattr(self._config, "timeout", None)
-        intra_node = None
-        sharded = isinstance(process_group, ShardedHosts)
-        if isinstance(process_group, Hosts):
-            intra_node = connect(process_group.intra_node, timeout)
-            process_group = process_group.inter_node
-        finds_hosts = transport is None and intra_node is None
-        if transport is None:
-            transport = connect(process_group, timeout)
-        transports = Transports(transport, intra_node, sharded)
-        if self._chooses_method:
-            self._choose_method(transport.size)
-        if isinstance(config := self._config, DecentConfig) and config.algorithm == "allreduce":
-            make = partial(connect_allreduce, config, transports, self.monitor, process_group, finds_hosts)
-            fresh = self._at_start is None
-            self._rounds = AllReduceWorker.connect(self.mixed, config, make, transports, self._model, fresh)
-            self._rounds.resume_at(self._steps)
-            self._at_start = {}
-        else:
-            self._start_rounds(transports)
-        return self.rounds
-
-    def _choose_method(self, workers: int) -> None:
-        """Select the quantized all-reduce if the options name no method and the 1-bit sync does not suit this run."""
-        self._chooses_method = False
-        if isinstance(self._config, ConfigError):
-            return
-        optimizers = getattr(self.mixed, "optimizers", [self.mixed])
-        if (reason := reason_for_allreduce(optimizers, self._config, workers)) is not None:
-            self._default = DefaultAllReduce(self._config, reason, frozenset(self.mixed.param_groups[0]))
-            self._config = DecentConfig.load(self._config, algorithm="allreduce")
-            self.monitor.report.reason = reason
-            self.monitor.report.is_tunable = False
-
-    def _start_rounds(self, transports: Transports) -> None:
-        self._rounds = Worker(
-            self.mixed,
-            self._config,
-            transports.inter_node,
-            self.monitor,
-            buffers=self._buffers,
-            model=self._model,
-            intra_node=transports.intra_node,
-            at_start=self._at_start,
-            sharded=transports.sharded,
-        )
-        self._at_start = self._rounds.non_optimized.at_start
-
-    @property
-    def defaulted_to_allreduce(self) -> bool:
-        """Whether this run uses the quantized all-reduce although its options do not ask for it."""
-        return self._default is not None
-
-    def fall_back_to_rounds(self) -> None:
-        """Replace an all-reduce that was chosen by default with the method of earlier releases. Collective.
-
-        It is called for a saved run of that method, and when the script sets an option of rounds in `param_groups`.
-        """
-        if self._default is None:
-            return
-        self._config = self._default.requested
-        self._default = None
-        self.monitor.report.reason = None
-        if isinstance(worker := self._rounds, AllReduceWorker):
-            self._start_rounds(worker.hand_over_transports())
-
-    def _adopt(self, allreduce: QuantizedAllReduce) -> None:
-        """Step on the gradients that an integration averages with this all-reduce."""
-        if isinstance(self._config, ConfigError):
-            raise self._config
-        allreduce.monitor.sinks += self.monitor.sinks
-        self.monitor = allreduce.monitor
-        transports = Transports(allreduce.transport, allreduce.intra_node)
-        self._rounds = AllReduceWorker(self.mixed, self._config, allreduce, transports, self._model)
-        self._rounds.steps = self._steps
-
-    @property
-    def mixed(self) -> torch.optim.Optimizer:
-        """The optimizer whose parameters are mixed in the communication rounds."""
-        return self.base
-
-    @property
-    def rounds(self) -> Worker:
-        """The `Worker` that handles everything except the base optimizer's step. Connects first if necessary.
-
-        With `algorithm="allreduce"` it is an `AllReduceWorker`, which lacks the attributes that concern rounds.
-        """
-        return self.connect() if self._rounds is None else cast(Worker, self._rounds)
-
-    @property
-    def allreduce_worker(self) -> AllReduceWorker | None:
-        """`rounds` with `algorithm="allreduce"`, and None with any other algorithm."""
-        return cast(AllReduceWorker, self.rounds) if self._uses_allreduce else None
-
-    @property
-    def _uses_allreduce(self) -> bool:
-        return isinstance(self._config, DecentConfig) and self._config.algorithm == "allreduce"
-
     @property
     def _step_supports_amp_scaling(self) -> bool:
         """Whether GradScaler calls `step` even on an overflow, so that a rank that overflowed still communicates."""
@@ -275,65 +133,6 @@ class Decentralized(torch.optim.Optimizer):
         return bool(getattr(self.base, "_step_supports_amp_scaling", False))
 
     # -- torch.optim.Optimizer interface -------------------------------------------------------------------------
-
-    @property
-    def state(self) -> Any:
-        """The base optimizer's state, including this library's entries, whose keys start with "decent_"."""
-        return self.base.state
-
-    @state.setter
-    def state(self, value: Any) -> None:
-        self.base.state = value
-
-    @property
-    def param_groups(self) -> list[dict[str, Any]]:
-        """The base optimizer's parameter groups, which also hold this library's hyperparameters and counters."""
-        return self.base.param_groups
-
-    @param_groups.setter
-    def param_groups(self, value: list[dict[str, Any]]) -> None:
-        self.base.param_groups = value
-
-    @property
-    def defaults(self) -> dict[str, Any]:
-        """The base optimizer's default hyperparameters."""
-        return self.base.defaults
-
-    @defaults.setter
-    def defaults(self, value: dict[str, Any]) -> None:
-        self.base.defaults = value
-
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear the gradients of all parameters."""
-        self.base.zero_grad(set_to_none)
-
-    def __getstate__(self) -> dict[str, Any]:
-        # The transport and process group are specific to a process, so a copy reconnects. Monitoring records are not
-        # copied. The model is included so that, when both are copied together, the new optimizer uses the new model.
-        if self._rounds is not None:
-            self._rounds.flush_state()
-        base, bare = apart_from_base(self.base)
-        own = {name: self.__dict__[name] for name in ("_config", "_model", "_buffers", "_at_start", "_subset")}
-        if self._uses_allreduce:
-            own["_steps"] = self.decent_step
-            own["_default"] = self._default
-        return {"base": base, "_bare": bare, **own}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        # The constructor calls this instead of Optimizer.__init__, which would create separate parameter groups and
-        # state. Optimizer.__setstate__ sets up everything else (hooks, profiling) and leaves those two alone.
-        self._rounds = None
-        self._model = None
-        self._buffers = []
-        self._at_start = {}
-        self._subset = False
-        self._steps = 0
-        self._chooses_method = False
-        self._default = None
-        self.equal_at = 0  # the last step at which all replicas are known to be identical
-        self.monitor = Monitor()
-        super().__setstate__(state)
-        self.state.update(self.__dict__.pop("_bare", {}))
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a parameter group and broadcast its parameters from rank 0.
@@ -351,7 +150,8 @@ class Decentralized(torch.optim.Optimizer):
         """
         if self._rounds is not None:
             self._rounds.flush_state()
-        return self.base.state_dict()
+        blocks = self._blocks_state() if self.counts_steps else None
+        return self.base.state_dict() if blocks is None else {**self.base.state_dict(), BLOCKS: blocks}
 
     def plain_state_dict(self) -> dict[str, Any]:
         """Return a state dict without this library's entries, for resuming with the base optimizer under plain DDP.
@@ -371,37 +171,27 @@ class Decentralized(torch.optim.Optimizer):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state dict of this optimizer or of a plain base optimizer.
 
-        After loading the state of a plain optimizer, rounds are counted from 0. A run that defaulted to the quantized
-        all-reduce continues with the method of the saved state; all ranks must then load at the same time.
+        After loading the state of a plain optimizer, rounds are counted from 0. A run whose options select no
+        method continues with that of the saved state; all ranks must then load at the same time.
 
         Raises:
             ConfigError: If `algorithm` is "allreduce" and the state was saved by another method.
         """
         if any(STEP in group for group in state_dict["param_groups"]):
             self.fall_back_to_rounds()
+        if BLOCKS in state_dict:
+            self.resume_method(SavedMethod(state_dict[BLOCKS]["options"]))
+            self._load_blocks_state(state_dict[BLOCKS])
         if self._uses_allreduce:
             AllReduceWorker.check_loadable(state_dict)
             self.base.load_state_dict(state_dict)
         else:
             if self._rounds is not None:
-                state_dict = self.rounds.before_load(state_dict)
+                state_dict = self.local_worker.before_load(state_dict)
             self.base.load_state_dict(for_base(state_dict))
             restore_own_entries(self.base, state_dict)
         if self._rounds is not None:
             self._rounds.enter_loaded()
-
-    # The base optimizer runs these hooks, but they receive the wrapper, on which the user registered them.
-    def register_state_dict_pre_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
-        return self.base.register_state_dict_pre_hook(lambda _: hook(self), prepend)
-
-    def register_state_dict_post_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
-        return self.base.register_state_dict_post_hook(lambda _, saved: hook(self, saved), prepend)
-
-    def register_load_state_dict_pre_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
-        return self.base.register_load_state_dict_pre_hook(lambda _, saved: hook(self, saved), prepend)
-
-    def register_load_state_dict_post_hook(self, hook: Callable[..., Any], prepend: bool = False) -> Any:
-        return self.base.register_load_state_dict_post_hook(lambda _: hook(self), prepend)
 
     # -- training ------------------------------------------------------------------------------------------------
 
@@ -417,24 +207,7 @@ class Decentralized(torch.optim.Optimizer):
         """
         if self._default is not None and self._default.is_overridden(self.mixed.param_groups[0]):
             self.fall_back_to_rounds()
-        rounds = self.rounds
-        probe = is_state_probe(self.base, closure)
-        if (worker := self.allreduce_worker) is not None:
-            if probe:
-                return self.base.step()
-            result = worker.step(self.base, Scaling.of(self), closure)
-            if self.counts_steps:
-                worker.count_step()
-            return result
-        rounds.before_step()
-        sharded = rounds.sharded_state
-        if sharded is not None and closure is not None:
-            closure = called(closure)  # evaluate it now, because it computes the gradients of all parameters
-        with rounds.hide_own_state(), nullcontext() if sharded is None else sharded.own_gradients():
-            result = self.base.step(closure) if probe else rounds.local_step(self.base, Scaling.of(self), closure)
-        if self.counts_steps and not probe:
-            rounds.after_step()
-        return result
+        return self.rounds.run_step(self, Scaling.of(self), closure)
 
     @contextmanager
     def join(self) -> Iterator[None]:
@@ -449,19 +222,8 @@ class Decentralized(torch.optim.Optimizer):
         With `algorithm="allreduce"`, such a worker contributes zero gradients, as under DDP's `join`. At the end it
         takes the parameters and optimizer state of the last worker. Its learning rate scheduler does not advance.
         """
-        with self._join([self]):
+        with self.rounds.join([self]):
             yield
-
-    def _join(self, wrappers: Sequence[Decentralized]) -> AbstractContextManager[None]:
-        """Return the context manager for uneven inputs of all optimizers that share this one's worker."""
-        if (worker := self.allreduce_worker) is not None:
-            return worker.join([wrapper.base for wrapper in wrappers])
-
-        def skip() -> None:
-            for wrapper in wrappers:
-                wrapper.skip_step()
-
-        return self.rounds.data.until_all_are_done(skip)
 
     def skip_step(self) -> None:
         """Count a step without applying this worker's gradient, as in `if norm > limit: optimizer.skip_step()`.
@@ -472,18 +234,7 @@ class Decentralized(torch.optim.Optimizer):
         With `algorithm="allreduce"`, all workers skip the update. If a hook averages the gradients in the backward
         pass, all of them must call this. Otherwise, as in a run that chose this method by default, one is enough.
         """
-        if (worker := self.allreduce_worker) is not None:
-            worker.skip(self.base)
-            if self.counts_steps:
-                worker.count_step()
-            return
-
-        def empty_closure() -> torch.Tensor:
-            self.zero_grad()
-            return torch.zeros((), device=self.rounds.replica.device)
-
-        self.zero_grad()
-        self.step(empty_closure if needs_closure(self.base) else None)
+        self.rounds.skip_step(self)
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> torch.Tensor:
         """Clip gradients by the norm of the workers' mean gradient, as `torch.nn.utils.clip_grad_norm_` does under DDP.
@@ -495,9 +246,7 @@ class Decentralized(torch.optim.Optimizer):
         """
         if self._default is not None and max_norm == math.inf:  # a query, which a script may make on one rank only
             return torch_clip_grad_norm_(parameters, max_norm, *args, **kwargs)
-        if (worker := self.allreduce_worker) is not None:
-            return worker.clip_grad_norm_(parameters, max_norm, *args, **kwargs)
-        return clip_grad_norm_(self.rounds, parameters, max_norm, *args, **kwargs)
+        return self.rounds.clip_grad_norm_(parameters, max_norm, *args, **kwargs)
 
     def train(self) -> None:
         """Switch the base optimizer to training mode, if it has one, as Schedule-Free optimizers do."""
@@ -549,22 +298,6 @@ class Decentralized(torch.optim.Optimizer):
         This is a collective operation that costs one all-reduce of the model.
         """
         return self.rounds.consensus_distance()
-
-    @property
-    def decent_step(self) -> int:
-        """The number of completed optimizer steps.
-
-        With `algorithm="allreduce"` it is not part of `state_dict`. `decent_opt.checkpoint` restores it, and
-        `load_state_dict` takes the base optimizer's own counter, or 0 if it has none.
-        """
-        if self._uses_allreduce:
-            return self._rounds.steps if isinstance(self._rounds, AllReduceWorker) else self._steps
-        return int(self.param_groups[0][STEP])
-
-    @property
-    def decent_round(self) -> int:
-        """The number of completed communication rounds. With `algorithm="allreduce"`, every step counts as one."""
-        return self.decent_step if self._uses_allreduce else int(self.param_groups[0][ROUND])
 
     @property
     def place_among_survivors(self) -> tuple[int, int] | None:

@@ -1,8 +1,4 @@
-"""Choose between the 1-bit sync and the quantized all-reduce when the options of `decentralize` name no method.
-
-The 1-bit sync corrects the state of Adam and of SGD with momentum. With other optimizers, and with SGD on many workers,
-its final loss is several percent higher than DDP's. The quantized all-reduce works with any optimizer.
-"""
+"""Inspect the optimizers of `decentralize` for `config/method.py`, and remember an all-reduce that it has chosen."""
 
 from __future__ import annotations
 
@@ -15,17 +11,14 @@ import torch
 from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.algorithms.adam.find_moments import has_betas
 from decent_opt.config import DecentConfig
-from decent_opt.config.fields import EXCHANGE_OPTIONS
-from decent_opt.errors import ConfigError
+from decent_opt.config.method import MAX_SGD_WORKERS, EntryPoint, OptimizerTraits, leaves_method_open, resolve_method
 from decent_opt.state.param_groups import HYPERPARAMETERS, STEP
 from decent_opt.state.replica import mixer_of, weight_like_state_of
-
-MAX_SGD_WORKERS = 8
 
 
 @dataclass(frozen=True)
 class DefaultAllReduce:
-    """Records that a run uses the quantized all-reduce although its options do not ask for it.
+    """Records that a run averages gradients although its options do not ask for it.
 
     Attributes:
         requested: The user's options.
@@ -46,25 +39,19 @@ def reason_for_allreduce(optimizers: Sequence[torch.optim.Optimizer], config: De
     """Return why this run defaults to the quantized all-reduce, or None if it uses a method with rounds."""
     if not leaves_method_open(config) or any(map(_needs_rounds, optimizers)):
         return None
+    method = resolve_method(config, EntryPoint.DECENTRALIZE, _traits_of(optimizers, workers))
+    return None if method.config.has_rounds else method.reason
+
+
+def _traits_of(optimizers: Sequence[torch.optim.Optimizer], workers: int) -> OptimizerTraits:
+    names = " with ".join(type(optimizer).__name__ for optimizer in optimizers)
     if all(map(_is_adam_variant, optimizers)):
-        return None
+        return OptimizerTraits("adam", names)
     if not _is_momentum_sgd(optimizers):
-        names = " with ".join(type(optimizer).__name__ for optimizer in optimizers)
-        return f"the 1-bit sync does not suit {names}"
+        return OptimizerTraits("other", names)
     if workers > MAX_SGD_WORKERS:
-        return f"the 1-bit sync does not suit SGD on more than {MAX_SGD_WORKERS} workers"
-    return None
-
-
-def leaves_method_open(config: DecentConfig) -> bool:
-    """Return whether the options neither select a method nor ask for something that only rounds provide."""
-    if config.model_fields_set & EXCHANGE_OPTIONS or not config.sync_init:
-        return False
-    try:
-        DecentConfig.load(config, algorithm="allreduce")
-    except ConfigError:
-        return False
-    return True
+        return OptimizerTraits("sgd at scale", f"SGD on more than {MAX_SGD_WORKERS} workers")
+    return OptimizerTraits("sgd", names)
 
 
 def _needs_rounds(optimizer: torch.optim.Optimizer) -> bool:

@@ -18,6 +18,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from decent_opt.config.method import SavedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.optim.decentralized import Decentralized
 
@@ -59,13 +60,21 @@ class PrimaryOptimizer(Decentralized):
     def fall_back_to_rounds(self) -> None:
         """Replace the method of all optimizers. See `Decentralized.fall_back_to_rounds`."""
         super().fall_back_to_rounds()
+        self._share_method()
+
+    def resume_method(self, saved: SavedMethod) -> None:
+        """Replace the method of all optimizers. See `Decentralized.resume_method`."""
+        super().resume_method(saved)
+        self._share_method()
+
+    def _share_method(self) -> None:
         for earlier in self.__dict__.get("earlier", ()):  # a copy has none
             earlier.follow(self)
 
     @contextmanager
     def join(self) -> Iterator[None]:
         """Return one context manager for uneven inputs that covers all optimizers. See `Decentralized.join`."""
-        with self._join([*self.earlier, self]):
+        with self.rounds.join([*self.earlier, self]):
             yield
 
     @property
@@ -97,6 +106,10 @@ class SecondaryOptimizer(Decentralized):
         """Replace the method of all optimizers. See `Decentralized.fall_back_to_rounds`."""
         if self._default is not None:
             self._leader.fall_back_to_rounds()
+
+    def resume_method(self, saved: SavedMethod) -> None:
+        """Replace the method of all optimizers. See `Decentralized.resume_method`."""
+        self._leader.resume_method(saved)
 
     @contextmanager
     def join(self) -> Iterator[None]:

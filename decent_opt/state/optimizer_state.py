@@ -84,6 +84,7 @@ MOMENTS = OWN_PREFIX + "second_moments"
 IDLE = OWN_PREFIX + "idle"
 JUMPED = OWN_PREFIX + "jumped"
 NORM = OWN_PREFIX + "gradient_norm"
+BLOCKS = OWN_PREFIX + "blocks"  # beside "state" and "param_groups": `BlockAllReduce.state_dict()`
 OF_ROUNDS = frozenset(
     [REMAINDER, CORRECTION, COPY, CONSENSUS_TERM, DRIFT, outer_momentum.X_PREV, outer_momentum.VELOCITY]
 )
@@ -248,7 +249,8 @@ def without_own_entries(state_dict: dict[str, Any]) -> dict[str, Any]:
         for index, entries in state_dict["state"].items()
     }
     groups = [without_ours(group) for group in state_dict["param_groups"]]
-    return {**state_dict, "state": {i: e for i, e in state.items() if e}, "param_groups": groups}
+    others = {key: value for key, value in state_dict.items() if key != BLOCKS}
+    return {**others, "state": {i: e for i, e in state.items() if e}, "param_groups": groups}
 
 
 def _fits(entry: Tensor, key: str, parameter: Tensor) -> bool:

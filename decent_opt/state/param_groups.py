@@ -1,7 +1,7 @@
 """The keys that decent_opt stores in `optimizer.param_groups`, and the round schedule that they define.
 
 These keys are part of the checkpoint format and never change. `optimizer_state.py` lists the per-parameter keys. All
-values are numbers, strings or None, because every framework can save those.
+values are numbers, strings, None or dicts of these, because every framework can save those.
 
 Hyperparameters (`HYPERPARAMETERS`) hold the current value of the option of the same name:
 
@@ -37,6 +37,7 @@ Keys that are present only in some runs:
     decent_unmixed         The positions in this group of the parameters that the last round left out, such as
                            {"positions": "0 1"} if those were frozen, or {}. It exists from the group's first step on.
                            See `last_round.py`.
+    decent_options         The explicit options of the method, if there are any. See `saved_options.py`.
     decent_first_lr        The initial learning rate. It is in the first group only, during the first steps of 1-bit
                            sync, while `LONG_RAMP` of `algorithms/onebit/second_moment.py` applies.
     decent_own_moment      The reason why 1-bit sync must not modify this group's second moment, if there is one.
@@ -83,6 +84,7 @@ PRESET = "decent_rule"
 MATRIX = "decent_matrix"
 DRAWS = "decent_draws"
 UNMIXED = "decent_unmixed"
+OPTIONS = "decent_options"
 FIRST_LR = "decent_first_lr"
 OWN_MOMENT = "decent_own_moment"
 RARE_ROWS = "decent_rare_rows"
@@ -102,7 +104,7 @@ HYPERPARAMETERS = {
 
 OURS = (*HYPERPARAMETERS, *HYPERPARAMETERS.values(), STEP, ROUND, DUE, GAMMA, MATRIX, AUTO, PRESET, DRAWS, SHOWN)
 # OWN_MOMENT, SHARD and KEEPERS are left out because they must stay with the moments.
-OURS += (UNMIXED, FIRST_LR, RARE_ROWS, MAX_BUCKETS)
+OURS += (UNMIXED, OPTIONS, FIRST_LR, RARE_ROWS, MAX_BUCKETS)
 
 
 def in_force(optimizer: torch.optim.Optimizer) -> dict[str, Any]:

@@ -27,19 +27,20 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable
 from functools import reduce
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 from torch.nn import utils
 
 from decent_opt._compile import untraced
-from decent_opt.algorithms.base import SharedMomentum
+from decent_opt.algorithms.base import Algorithm, SharedMomentum
 from decent_opt.algorithms.onebit.first_moment import is_like
 from decent_opt.algorithms.onebit.grad_noise import products
 from decent_opt.state.optimizer_state import NORM
 from decent_opt.state.param_groups import STEP
-from decent_opt.worker.worker import Worker
+from decent_opt.state.sharding import ShardedState
+from decent_opt.worker.local_step import LocalStep
 
 FIRST_STEPS = 32  # steps without smoothing, because early gradients turn faster than m follows
 DOUBT = 0.95  # a fraction DOUBT^t of the noise is kept, so the local norm counts until m has caught up
@@ -50,7 +51,15 @@ MAX_RATIO = 2  # caps the smoothed norm at this multiple of the estimate, so tha
 _torch_clip_grad_norm_ = utils.clip_grad_norm_  # saved here because `decent_opt.run` patches it
 
 
-def estimates_mean(rounds: Worker, parameters: Iterable[Tensor]) -> bool:
+class LocalWorker(Protocol):
+    """The parts of a `Worker` that clipping reads."""
+
+    algorithm: Algorithm
+    local_step: LocalStep
+    sharded_state: ShardedState | None
+
+
+def estimates_mean(rounds: LocalWorker, parameters: Iterable[Tensor]) -> bool:
     """Return whether any of these parameters is clipped by the estimated norm of the mean gradient.
 
     The result is the same on all ranks of a replica.
@@ -62,7 +71,7 @@ def estimates_mean(rounds: Worker, parameters: Iterable[Tensor]) -> bool:
 @untraced
 @torch.no_grad()
 def clip_grad_norm_(
-    rounds: Worker,
+    rounds: LocalWorker,
     parameters: Tensor | Iterable[Tensor],
     max_norm: float,
     norm_type: float = 2.0,
@@ -88,7 +97,7 @@ def clip_grad_norm_(
 
     # Estimate the norm of the mean gradient.
     noise_share, squares = _share_of_noise(rounds, momentum.key, parameters, corrected)
-    is_whole = rounds.shards is None and rounds.sharded_state is None and by_mesh.keys() == {None}
+    is_whole = rounds.algorithm.transports.shards is None and rounds.sharded_state is None and by_mesh.keys() == {None}
     if is_whole and not squares.is_cpu and not error_if_nonfinite:  # this saves a pass over the gradients
         local_norm = squares.sqrt()
     else:
@@ -96,12 +105,12 @@ def clip_grad_norm_(
         norms = [utils.get_total_norm(on_mesh, 2, error_if_nonfinite, foreach) for on_mesh in gradients]
         full_norms = (part.full_tensor() if hasattr(part, "full_tensor") else part for part in norms)
         local_norm = reduce(torch.hypot, (part.float() for part in full_norms))
-    averaged_away = (1 - 1 / rounds.local_step.workers()) * (1 - DOUBT ** rounds.group[STEP])
+    averaged_away = (1 - 1 / rounds.local_step.workers()) * (1 - DOUBT ** rounds.algorithm.group[STEP])
     norm: Tensor = local_norm * (1 - averaged_away * noise_share.to(local_norm.device)).sqrt()
 
-    state = rounds.optimizer.state
+    state = rounds.algorithm.optimizer.state
     # With an infinite `max_norm` the caller only queries the norm, so the running norm is not updated.
-    if rounds.group[STEP] >= FIRST_STEPS and max_norm < math.inf:
+    if rounds.algorithm.group[STEP] >= FIRST_STEPS and max_norm < math.inf:
         with_momentum = (state[p] for p in corrected.values() if momentum.key in state.get(p, {}))
         if (entries := next(with_momentum, None)) is not None:
             norm = _smoothed(norm, entries)
@@ -118,20 +127,22 @@ def listed(parameters: Tensor | Iterable[Tensor]) -> list[Tensor]:
     return [parameters] if isinstance(parameters, Tensor) else list(parameters)
 
 
-def _shared_momentum(rounds: Worker) -> SharedMomentum | None:
+def _shared_momentum(rounds: LocalWorker) -> SharedMomentum | None:
     """Return the momentum m, or None if the next step is clipped by the local norm."""
     workers = rounds.local_step.workers()
-    if workers == 1 or rounds.averages_gradients:
+    if workers == 1 or rounds.local_step.averages_gradients:
         return None
     return rounds.algorithm.shared_momentum(workers)
 
 
-def _corrected_parameters(rounds: Worker, momentum: SharedMomentum, parameters: Iterable[Tensor]) -> dict[int, Tensor]:
+def _corrected_parameters(
+    rounds: LocalWorker, momentum: SharedMomentum, parameters: Iterable[Tensor]
+) -> dict[int, Tensor]:
     """Return those of the parameters that get a momentum correction.
 
     The result maps a parameter's id to the tensor that the optimizer updates for it, which under FSDP2 is a shard.
     """
-    replica = rounds.replica
+    replica = rounds.algorithm.replica
     wanted = set(map(id, parameters))
     mixed = set(map(id, replica.mixed.values()))
     if rounds.sharded_state is not None:  # all ranks of the host must get the same result
@@ -149,18 +160,18 @@ def _smoothed(estimate: Tensor, entries: dict[str, Any]) -> Tensor:
 
 
 def _share_of_noise(
-    rounds: Worker, key: str, parameters: list[Tensor], corrected: dict[int, Tensor]
+    rounds: LocalWorker, key: str, parameters: list[Tensor], corrected: dict[int, Tensor]
 ) -> tuple[Tensor, Tensor]:
     """Return noise / ||g||^2, which is in [0, 1], and ||g||^2 averaged over the shards, without a host sync."""
-    device = rounds.replica.device
+    device = rounds.algorithm.replica.device
     gradients = []
     moments = []
     others = []
     for parameter in parameters:
         stepped = corrected.get(id(parameter), parameter)
-        if (gradient := stepped.grad) is None or not rounds.replica.keeps(parameter):
+        if (gradient := stepped.grad) is None or not rounds.algorithm.replica.keeps(parameter):
             continue
-        moment = rounds.optimizer.state.get(stepped, {}).get(key)
+        moment = rounds.algorithm.optimizer.state.get(stepped, {}).get(key)
         if id(parameter) in corrected and is_like(moment, gradient):
             gradients.append(gradient)
             moments.append(moment)
@@ -174,6 +185,6 @@ def _share_of_noise(
         noise = (grad_norms.square() - (dots / momentum_norms).square()).nan_to_num(nan=0.0).clamp(min=0).sum()
         norms.append(grad_norms)
     sums = torch.stack([noise.float(), torch.cat([part.float() for part in norms]).square().sum()])
-    if rounds.shards is not None:
-        rounds.shards.average_([sums])
+    if (shards := rounds.algorithm.transports.shards) is not None:
+        shards.average_([sums])
     return (sums[0] / sums[1]).nan_to_num(nan=0.0).clamp(max=1), sums[1]

@@ -149,7 +149,7 @@ class GradientExchange:
             transport.average_([flags])
 
         # 2. Fill in zeros, and give the gradients the same layout on all ranks.
-        gradients = []
+        gradients = {}
         for p, (is_selected, is_dense, is_sparse, anyone_skips) in zip(parameters, flags.tolist(), strict=True):
             if not is_selected:
                 continue
@@ -158,11 +158,11 @@ class GradientExchange:
                 self._dropped.add(p)
             elif is_dense or is_sparse:
                 p.grad = _dense_gradient(p) if is_dense else _sparse_gradient(p)
-                gradients.append(p.grad)
+                gradients[p] = p.grad
 
         # 3. Average the gradients.
         if gradients:
-            self._allreduce.average_(gradients)
+            self._allreduce.average_(list(gradients.values()), list(gradients))
             self._has_sent = True
         return bool(flags.any())
 

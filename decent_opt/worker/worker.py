@@ -2,7 +2,7 @@
 
 An optimizer step consists of `before_step`, the base optimizer's own step (`local_step.py`) and `after_step`. The last
 counts the step and, when a round is due, lets the algorithm run it (`algorithms/base.py`). `Decentralized` calls them
-from its `step`, and `GossipState` from an optimizer's step hooks. Hyperparameters and counters live in the parameter
+via `run_step`, and `GossipState` from an optimizer's step hooks. Hyperparameters and counters live in the parameter
 groups (`state/param_groups.py`).
 """
 
@@ -26,6 +26,7 @@ from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.communication.survey import one_worker_per_host, survey
 from decent_opt.config import DecentConfig
+from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.estimate import Method
@@ -33,13 +34,16 @@ from decent_opt.state import param_groups
 from decent_opt.state.buffers import NonOptimizedTensors
 from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, PRESET, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.state.replica import Replica, describe
-from decent_opt.state.sharding import ShardedState, Transports, check_part
+from decent_opt.state.saved_options import record_options, saved_method
+from decent_opt.state.sharding import ShardedState, Transports, check_part, needs_closure
 from decent_opt.topology import Topology
 from decent_opt.worker.auto_period import AutoPeriod
 from decent_opt.worker.averaging import Consensus
+from decent_opt.worker.base import Wrapper
+from decent_opt.worker.clip_grad import clip_grad_norm_
 from decent_opt.worker.description import adapted, method_of
 from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_bare_period, warn_about_options
-from decent_opt.worker.local_step import LocalStep
+from decent_opt.worker.local_step import Closure, LocalStep, Scaling, called, is_state_probe
 from decent_opt.worker.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
 
 logger = logging.getLogger(__name__)
@@ -62,6 +66,7 @@ class Worker:
         sharded: whether the ranks of a host hold shards of one replica rather than copies of it.
 
     Attributes:
+        requested: the user's options, without those of a preset or of a loaded state.
         algorithm: runs the rounds. Loading a state, `period="auto"` and islands may replace it.
         non_optimized: the model's tensors that no optimizer updates.
         sharded_state: None without the option `shard_state`.
@@ -101,9 +106,11 @@ class Worker:
         copies = intra_node if transports.have_copies else None
         buffer_rule: Any = getattr(config, "buffers", "local")
         self.non_optimized = NonOptimizedTensors(self.replica, model, buffers, buffer_rule, copies)
-        setup = agree(self.replica, config, transports, self.non_optimized.fingerprint, learner, fresh)
-        assert isinstance(config, DecentConfig)
-        self._requested = config
+        options = self._with_saved_options(config)
+        setup = agree(self.replica, options, transports, self.non_optimized.fingerprint, learner, fresh)
+        assert isinstance(config, DecentConfig) and isinstance(options, DecentConfig)
+        self.requested = config
+        self._options = options
         network = survey(transport, intra_node)
 
         # Create the algorithm.
@@ -136,8 +143,17 @@ class Worker:
             self.elastic = PeerLossRecovery(self.config, transports, self._regroup_survivors)
         self.data = UnevenData(self.algorithm)
         self.local_step = LocalStep(self.algorithm, learner, self.data, self._surviving)
-        self._auto_period = AutoPeriod.of(self.config, config)
+        self._auto_period = AutoPeriod.of(self.config, options)
         self._consensus = Consensus(self.algorithm, self._surviving, self.sharded_state)
+
+    def _with_saved_options(self, config: DecentConfig | ConfigError) -> DecentConfig | ConfigError:
+        """Complete the options with those of the optimizer's state. An error is returned, for the handshake."""
+        if isinstance(config, ConfigError) or not self.optimizer.param_groups:
+            return config
+        try:
+            return resolve_method(config, saved=saved_method(self.optimizer.param_groups[0])).config
+        except ConfigError as error:
+            return error
 
     def _make_algorithm(self, setup: AlgorithmSetup) -> Algorithm:
         self._preset = setup.preset
@@ -162,7 +178,53 @@ class Worker:
                 if part is not None:
                     part.close()
 
+    def hand_over_transports(self) -> Transports:
+        """Stop working, and return the transports, still open, for another worker."""
+        self.finish_round()
+        self.replica.release()
+        for group in self.optimizer.param_groups:
+            for key in group.keys() - param_groups.without_ours(group).keys():
+                del group[key]
+        return self.algorithm.transports
+
     # -- one optimizer step --------------------------------------------------------------------------------------
+
+    def run_step(self, wrapper: Wrapper, scaling: Scaling, closure: Closure | None) -> Any:
+        """Take a local step with the wrapper's base optimizer, and run a round if one is due."""
+        base = wrapper.base
+        probe = is_state_probe(base, closure)
+        self.before_step()
+        sharded = self.sharded_state
+        if sharded is not None and closure is not None:
+            closure = called(closure)  # evaluate it now, because it computes the gradients of all parameters
+        with self.hide_own_state(), nullcontext() if sharded is None else sharded.own_gradients():
+            result = base.step(closure) if probe else self.local_step(base, scaling, closure)
+        if wrapper.counts_steps and not probe:
+            self.after_step()
+        return result
+
+    def skip_step(self, wrapper: Wrapper) -> None:
+        """Take a step without gradients, so that this worker does not miss a round."""
+
+        def empty_closure() -> Tensor:
+            wrapper.zero_grad()
+            return torch.zeros((), device=self.replica.device)
+
+        wrapper.zero_grad()
+        wrapper.step(empty_closure if needs_closure(wrapper.base) else None)
+
+    def join(self, wrappers: Sequence[Wrapper]) -> AbstractContextManager[None]:
+        """Return a context after which this worker skips steps until all workers have run out of batches."""
+
+        def skip() -> None:
+            for wrapper in wrappers:
+                self.skip_step(wrapper)
+
+        return self.data.until_all_are_done(skip)
+
+    def clip_grad_norm_(self, parameters: Any, *args: Any, **kwargs: Any) -> Tensor:
+        """Clip by the estimated norm of the mean gradient; see `clip_grad.py`."""
+        return clip_grad_norm_(self, parameters, *args, **kwargs)
 
     @untraced
     def before_step(self) -> None:
@@ -222,7 +284,7 @@ class Worker:
             self.sharded_state.broadcast_()
 
     def _method(self) -> Method:
-        return method_of(self.algorithm, self._requested, self._is_resumed)
+        return method_of(self.algorithm, self.requested, self._is_resumed)
 
     def _end_warmup(self) -> None:
         self._in_warmup = False
@@ -291,8 +353,12 @@ class Worker:
         """Adopt a state after `load_state_dict`, including the method that it was saved with."""
         if self.sharded_state is not None:
             self.sharded_state.take_own()
-        if preset_of(self._requested, self.replica) != self._preset:
-            self._replace_algorithm(make_setup(self.replica, self._requested, self.algorithm.transports))
+        options = resolve_method(self.requested, saved=saved_method(self.optimizer.param_groups[0])).config
+        if options != self._options or preset_of(options, self.replica) != self._preset:
+            self._replace_algorithm(make_setup(self.replica, options, self.algorithm.transports))
+        if options != self._options:
+            self._options = options
+            self._auto_period = AutoPeriod.of(self.config, options)
         self.enter_hyperparameters()
         self._is_resumed = self.group[STEP] > 0
         self.algorithm.on_load()
@@ -300,6 +366,7 @@ class Worker:
     def enter_hyperparameters(self) -> None:
         """Write the hyperparameters and counters into every parameter group. The first group's values win."""
         in_force = param_groups.enter(self.optimizer, self.config, self._default_gamma, self._preset)
+        record_options(self.optimizer.param_groups, self._options.given())
         if self.sharded_state is None:
             # A checkpoint of a run with `shard_state` also has a file with only the groups, which keeps these entries.
             for group in self.optimizer.param_groups:
@@ -339,7 +406,7 @@ class Worker:
         """Continue with a new set of islands, from their exact average and with a new gamma. Collective among them."""
         if self.alone and self._in_warmup:
             self.local_step.end_learning()
-        setup = self._setup_for(transport, self._requested)
+        setup = self._setup_for(transport, self._options)
         if self.group[GAMMA] == self._default_gamma:
             self.group[GAMMA] = None  # the user has not edited it, and the new topology has its own
         # A new algorithm object puts all workers in the same position as those that have just joined.

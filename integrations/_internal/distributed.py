@@ -8,12 +8,11 @@ from contextlib import closing, contextmanager
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
-from decent_opt.communication import DistributedTransport, Transport, agreement, connect, time_limit
+from decent_opt.communication import Transport, agreement, connect, time_limit
 from decent_opt.communication.groups import set_time_limit
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.worker.worker import Worker
 
 
 def connected(process_group: dist.ProcessGroup | None = None) -> closing[Transport]:
@@ -67,25 +66,6 @@ def shard_ranks(size: int | None) -> list[list[int]]:
             f"All hosts must have the same number of ranks to form shard groups, got {sizes}. Set shard_group_size."
         )
     return hosts
-
-
-def wait_as_long_as(process_group: dist.ProcessGroup | None, rounds: Worker) -> None:
-    """Apply the timeout of a framework's process group to a worker, unless the user set `timeout`.
-
-    The Trainer, Accelerate and DeepSpeed configure that group from `ddp_timeout`, `InitProcessGroupKwargs` and
-    `DEEPSPEED_TIMEOUT`. With `on_peer_loss="continue"` the worker keeps its own timeout, because it determines when
-    the remaining workers continue without a peer.
-
-    Args:
-        process_group: the framework's process group, or None for the default group.
-        rounds: the worker whose transports get the timeout.
-    """
-    config = rounds.config
-    if "timeout" in config.model_fields_set or config.on_peer_loss == "continue":
-        return
-    for transport in rounds.transports:
-        if isinstance(transport, DistributedTransport) and (limit := time_limit(process_group)) is not None:
-            transport.wait_up_to(limit)
 
 
 def mesh_of_shard_groups(device_type: str, groups: list[list[int]], names: tuple[str, str]) -> DeviceMesh:

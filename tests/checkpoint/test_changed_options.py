@@ -1,4 +1,4 @@
-"""Resuming without the saved run's options is never silent."""
+"""A resumed run continues with its saved options, and warns if new ones replace them."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ import torch
 
 from decent_opt import checkpoint, decentralize
 from decent_opt.checkpoint import loading
+from decent_opt.state.param_groups import OPTIONS
 from decent_opt.testing import RankPool
-from tests.integrations.ddp.small_ddp import batch, net, train
+from tests.integrations.ddp.small_ddp import batch, flat, net, train
 
 OUTER_MOMENTUM = {"algorithm": "onebit", "owner_momentum": 0.3, "period": 2, "parts": 2}
 
@@ -41,10 +42,10 @@ def warnings_on_resume(rank: int, folder: Path, saved: dict[str, Any], resumed: 
 @pytest.mark.parametrize(
     ("saved", "resumed", "lost"),
     [
-        (OUTER_MOMENTUM, {}, "owner_momentum=0.3, parts=2, topology='common', but"),
-        ({"algorithm": "onebit", "period": 2, "parts": 2}, {"algorithm": "onebit"}, "with parts=2, but"),
-        ({"algorithm": "cpd", "compressor": "int8"}, {}, "algorithm='cpd', compressor='int8', but"),
-        ({"bits": 2}, {"algorithm": "allreduce"}, "bits=2, but this run continues with bits=4"),
+        (OUTER_MOMENTUM, {"algorithm": "pd"}, "owner_momentum=0.3, parts=2, topology='common', but"),
+        ({"algorithm": "onebit", "period": 2, "parts": 2}, {"algorithm": "onebit", "period": 2}, "with parts=2, but"),
+        ({"algorithm": "cpd", "compressor": "int8"}, {"period": 8}, "algorithm='cpd', compressor='int8', but"),
+        ({"bits": 2}, {"bits": 4}, "bits=2, but this run continues with bits=4"),
     ],
     ids=str,
 )
@@ -65,6 +66,40 @@ def test_the_same_method_resumes_silently(
     ranks: RankPool, tmp_path: Path, saved: dict[str, Any], resumed: dict[str, Any]
 ) -> None:
     assert ranks.run(warnings_on_resume, 2, (tmp_path, saved, resumed)) == [[], []]
+
+
+def check_resume_without_options(rank: int, folder: Path, saved: dict[str, Any], is_earlier_release: bool) -> None:
+    first = build(saved)
+    train(*first.values(), rank, range(5))
+    if is_earlier_release:
+        del first["optimizer"].param_groups[0][OPTIONS]
+    checkpoint.save(folder, **first)
+    second = build({})
+    checkpoint.load(folder, **second)
+    for run in (first, second):
+        train(*run.values(), rank, range(5, 12))
+        run["optimizer"].close()
+    assert second["optimizer"].rounds.config == first["optimizer"].rounds.config
+    assert torch.equal(flat(second["model"]), flat(first["model"]))
+
+
+@pytest.mark.parametrize(
+    ("saved", "is_earlier_release"),
+    [
+        (OUTER_MOMENTUM, False),
+        ({"algorithm": "onebit", "period": 2, "parts": 2}, False),
+        ({"algorithm": "onebit", "period": 2, "parts": 2}, True),
+        ({"algorithm": "cpd", "compressor": "int8", "period": 2}, True),
+        ({"period": [(0, 2), (8, 4)], "topology": "complete", "overlap_steps": 2}, False),
+        ({"averaged_moment": False}, False),
+        ({"bits": 2}, False),
+    ],
+    ids=str,
+)
+def test_resumes_bit_exactly_without_options(
+    ranks: RankPool, tmp_path: Path, saved: dict[str, Any], is_earlier_release: bool
+) -> None:
+    ranks.run(check_resume_without_options, 2, (tmp_path, saved, is_earlier_release))
 
 
 def switch_to_onebit(rank: int, folder: Path, saved: dict[str, Any]) -> None:

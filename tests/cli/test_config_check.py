@@ -67,7 +67,9 @@ def test_invalid_config_is_rejected(options: dict[str, Any], more: list[str], se
 def test_valid_config_passes_and_lists_unchecked_options(options: dict[str, Any], told: str, tmp_path: Path) -> None:
     result = checked(tmp_path, options)
     assert result.exit_code == 0, result.output
-    assert told in result.stderr and bool(told) == bool(result.stderr)
+    method, _, notes = result.stderr.partition(", because the options ask for it\n")
+    assert method.startswith("Method:")
+    assert told in notes and bool(told) == bool(notes)
 
 
 def test_custom_compressor_is_loaded_from_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

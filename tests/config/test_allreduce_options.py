@@ -53,4 +53,4 @@ def test_check_prints_the_options_that_apply(tmp_path: Path) -> None:
     file.write_text('{"bits": 2}')
     result = CliRunner().invoke(app, ["check", str(file)])
     assert result.exit_code == 0
-    assert DecentConfig(**json.loads(result.output)).bits == 2
+    assert DecentConfig(**json.loads(result.stdout)).bits == 2

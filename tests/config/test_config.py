@@ -104,6 +104,8 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("algorithm", None, "None"),
     ("bits", 8, "8"),
     ("bits", 4.0, "4.0"),
+    ("tau", 1.5, "1.5"),
+    ("estimator", "mean", "'mean'"),
     ("compressor", 4, "4"),
     ("compressor", " ", "' '"),
     ("order", "stale", "'stale'"),
@@ -631,7 +633,9 @@ def test_the_command_checks_a_file(tmp_path: Path) -> None:
     path = write(tmp_path, "a.yaml", "period: 4\ntopology: hypercube\n")
     result = runner.invoke(app, ["check", str(path), "--size", "4"])
     assert result.exit_code == 0, result.output
-    assert json.loads(result.stdout) == DecentConfig(period=4, topology="hypercube").model_dump(exclude={"bits"})
+    assert json.loads(result.stdout) == DecentConfig(period=4, topology="hypercube").model_dump(
+        exclude={"bits", "tau", "estimator"}
+    )
     result = runner.invoke(app, ["check", str(path), "--size", "6"])
     assert result.exit_code == 2 and result.stderr.startswith("decent-opt: topology hypercube must ")
     result = runner.invoke(app, ["check", str(path)])

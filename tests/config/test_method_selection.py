@@ -1,7 +1,9 @@
 """Which method each entry point selects, by optimizer, options and saved state.
 
-The tables record the behavior of commit 5fe6065, including its inconsistencies, so that a refactoring cannot change a
-selection unnoticed. A method with rounds is shown with its period, as in "pd/8". "error" is a `ConfigError`, and
+A star marks the rows and columns that differ from commit 5fe6065: options that switch a feature off, saved options,
+`config check` and m/n blocks.
+
+A method with rounds is shown with its period, as in "pd/8". "error" is a `ConfigError`, and
 "local" means that the entry point leaves the choice among the methods with rounds to the worker.
 """
 
@@ -21,8 +23,9 @@ from typer.testing import CliRunner
 
 from decent_opt import ConfigError, DecentConfig, Decentralized, decentralize
 from decent_opt.cli import app
+from decent_opt.config.method import TITLES, SavedMethod
 from decent_opt.integrations import deepspeed, fsdp
-from decent_opt.integrations._internal.hugging_face.method import SavedMethod, allreduce_config
+from decent_opt.integrations._internal.hugging_face.method import allreduce_config
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.optim.default_method import reason_for_allreduce
 from decent_opt.testing import run_ranks
@@ -56,6 +59,10 @@ NEW_RUN = {
         compressor=int8      cpd/1      cpd/1      cpd/1      cpd/1
         period=4             pd/4       pd/4       pd/4       pd/4
         period=auto          cpd/1      onebit/1   onebit/1   cpd/1
+        outer_momentum=0*    cpd/1      onebit/1   onebit/1   cpd/1
+        overlap_steps=0*     cpd/1      onebit/1   onebit/1   cpd/1
+        algorithm=blocks*    blocks     blocks     blocks     blocks
+        tau=0.5*             blocks     blocks     blocks     blocks
     """,
     "decentralize": """
         options              SGD        SGDM       AdamW      RMSprop
@@ -73,6 +80,10 @@ NEW_RUN = {
         compressor=int8      cpd/1      cpd/1      cpd/1      cpd/1
         period=4             pd/4       pd/4       pd/4       pd/4
         period=auto          cpd/1      onebit/1   onebit/1   cpd/1
+        outer_momentum=0*    allreduce  onebit/1   onebit/1   allreduce
+        overlap_steps=0*     allreduce  onebit/1   onebit/1   allreduce
+        algorithm=blocks*    blocks     blocks     blocks     blocks
+        tau=0.5*             blocks     blocks     blocks     blocks
     """,
 }
 
@@ -96,33 +107,48 @@ RESUMED = {
     """,
 }
 
+# The same for both entry points. Like the learning rate, a saved period belongs to the loaded parameter groups.
+RESUMED_WITH_OPTIONS = """
+    options              AdamW,compressor=int8*  RMSprop,algorithm=cpd*  AdamW,tau=0.5*  RMSprop,tau=0.5*
+    none                 cpd/1                   cpd/8                   blocks          blocks
+    warmup_steps=0       cpd/1                   cpd/8                   blocks          blocks
+    algorithm=allreduce  error                   error                   allreduce       allreduce
+    algorithm=blocks     error                   error                   blocks          blocks
+    algorithm=onebit     onebit/1                cpd/1                   onebit/1        cpd/1
+    algorithm=pd         pd/1                    pd/8                    pd/8            pd/8
+"""
+
 # The decisions that integrations take before they create a worker. After "local", FSDP2 continues like `decentralize`,
-# so RMSprop can still get the all-reduce. `config check` is shown with the algorithm and topology that it prints.
+# so RMSprop can still get the all-reduce. `config check` is shown with the methods that it names.
 FRAMEWORKS = """
-    options              launcher   DeepSpeed  FSDP2,AdamW  FSDP2,RMSprop  FSDP2,Adafactor  check
-    none                 allreduce  local      local        local          allreduce        cpd/auto
-    warmup_steps=0       local      local      local        local          allreduce        cpd/auto
-    warmup_steps=5       local      local      local        local          local            cpd/auto
-    shard_state=False    local      local      local        local          allreduce        cpd/auto
-    sync_init=False      allreduce  local      local        local          local            pd/ring
+    options              launcher   DeepSpeed  FSDP2,AdamW  FSDP2,RMSprop  FSDP2,Adafactor  check*
+    none                 allreduce  local      local        local          allreduce        allreduce/onebit/cpd
+    warmup_steps=0*      allreduce  local      local        local          allreduce        allreduce/onebit/cpd
+    warmup_steps=5       local      local      local        local          local            onebit/cpd
+    shard_state=False*   allreduce  local      local        local          allreduce        allreduce/onebit/cpd
+    sync_init=False      allreduce  local      local        local          local            allreduce/pd
     algorithm=allreduce  allreduce  allreduce  allreduce    allreduce      allreduce        allreduce
-    algorithm=onebit     local      local      local        local          local            cpd/auto
-    algorithm=pd         local      local      local        local          local            pd/ring
-    algorithm=cpd        local      local      local        local          local            cpd/ring
+    algorithm=onebit     local      local      local        local          local            onebit/cpd
+    algorithm=pd         local      local      local        local          local            pd
+    algorithm=cpd        local      local      local        local          local            cpd
     bits=3               allreduce  allreduce  allreduce    allreduce      allreduce        allreduce
-    compressor=sign      local      local      local        local          local            cpd/auto
-    compressor=int8      local      local      local        local          local            cpd/auto
-    period=4             local      local      local        local          local            pd/ring
-    period=auto          local      local      local        local          local            cpd/auto
+    compressor=sign      local      local      local        local          local            onebit/cpd
+    compressor=int8      local      local      local        local          local            cpd
+    period=4             local      local      local        local          local            pd
+    period=auto          local      local      local        local          local            onebit/cpd
+    outer_momentum=0*    allreduce  local      local        local          allreduce        allreduce/onebit/cpd
+    overlap_steps=0*     allreduce  local      local        local          allreduce        allreduce/onebit/cpd
+    algorithm=blocks*    blocks     blocks     blocks       blocks         blocks           blocks
+    tau=0.5*             blocks     blocks     blocks       blocks         blocks           blocks
 """
 
 # The Trainer and Accelerate. The columns name the caller's default, and the method of the checkpoint.
 HUGGING_FACE = """
     options              none,new  allreduce,new  none,local  allreduce,local  none,bits=2  allreduce,bits=2
     none                 local     bits=4         local       local            bits=2       bits=2
-    warmup_steps=0       local     local          local       local            local        local
+    warmup_steps=0*      local     bits=4         local       local            bits=2       bits=2
     warmup_steps=5       local     local          local       local            local        local
-    shard_state=False    local     local          local       local            local        local
+    shard_state=False*   local     bits=4         local       local            bits=2       bits=2
     sync_init=False      local     bits=4         local       local            bits=2       bits=2
     algorithm=allreduce  bits=4    bits=4         error       error            bits=2       bits=2
     algorithm=onebit     local     local          local       local            local        local
@@ -133,12 +159,16 @@ HUGGING_FACE = """
     compressor=int8      local     local          local       local            local        local
     period=4             local     local          local       local            local        local
     period=auto          local     local          local       local            local        local
+    outer_momentum=0*    local     bits=4         local       local            bits=2       bits=2
+    overlap_steps=0*     local     bits=4         local       local            bits=2       bits=2
+    algorithm=blocks*    blocks    blocks         error       error            blocks       blocks
+    tau=0.5*             blocks    blocks         error       error            blocks       blocks
 """
 
 
 def parse(text: str) -> Table:
     """Return a table's cells by row and column."""
-    header, *rows = (line.split() for line in text.strip().splitlines())
+    header, *rows = (line.replace("*", "").split() for line in text.strip().splitlines())
     return {row[0]: dict(zip(header[1:], row[1:], strict=True)) for row in rows}
 
 
@@ -173,7 +203,7 @@ def wrap(entry_point: str, optimizer: str, options: Options) -> Decentralized:
 def running_method(optimizer: Decentralized) -> str:
     """Return the method by the class that runs it, because the 1-bit sync's config says "cpd"."""
     if optimizer.allreduce_worker is not None:
-        return "allreduce"
+        return "allreduce" if optimizer.allreduce_worker.allreduce.blocks is None else "blocks"
     names = {"OneBitSync": "onebit", "CPDSGDMAlgorithm": "cpd", "PDSGDMAlgorithm": "pd"}
     return f"{names[type(optimizer.rounds.algorithm).__name__]}/{optimizer.param_groups[0]['decent_period']}"
 
@@ -206,24 +236,26 @@ def observe_resumed_runs(rank: int, entry_point: str, table: Table) -> Table:
 def select_in_framework(options: Options, column: str) -> str:
     if column == "check":
         result = CliRunner().invoke(app, ["config", "check", json.dumps(options)])
-        printed = json.loads(result.stdout)
-        return "/".join(printed[name] for name in ("algorithm", "topology") if name in printed)
+        return "/".join(name for name, title in TITLES.items() if f" {title}, because" in result.stderr)
     if column == "launcher":
-        uses_allreduce = launcher_options(options).algorithm == "allreduce"
+        config = launcher_options(options)
     elif column == "DeepSpeed":
-        uses_allreduce = deepspeed._ready(deepspeed._resolved(options)).algorithm == "allreduce"
+        config = deepspeed._ready(deepspeed._resolved(options))
     else:
         optimizer = OPTIMIZERS[column.removeprefix("FSDP2,")]([torch.ones(4)])
-        uses_allreduce = fsdp._replaces_all_reduce(optimizer, None, options, choose_method=True)
-    return "allreduce" if uses_allreduce else "local"
+        method = fsdp._gradient_method(optimizer, None, options, choose_method=True)
+        return "local" if method is None else method.name
+    return "local" if config.has_rounds else config.algorithm
 
 
 def select_in_hugging_face(options: Options, column: str) -> str:
     default, saved = column.split(",")
-    checkpoints = {"new": None, "local": SavedMethod("saved", None), "bits=2": SavedMethod("saved", 2)}
+    checkpoints = {"new": None, "local": SavedMethod({}), "bits=2": SavedMethod({"algorithm": "allreduce", "bits": 2})}
     accelerator: Any = SimpleNamespace(state=SimpleNamespace(deepspeed_plugin=None))
     config = allreduce_config(accelerator, options, None, None if default == "none" else default, checkpoints[saved])
-    return "local" if config is None else f"bits={config.bits}"
+    if config is None:
+        return "local"
+    return f"bits={config.bits}" if config.algorithm == "allreduce" else config.algorithm
 
 
 @pytest.mark.parametrize("entry_point", NEW_RUN)
@@ -234,8 +266,8 @@ def test_method_of_a_new_run(entry_point: str) -> None:
 
 @pytest.mark.parametrize("entry_point", RESUMED)
 def test_method_of_a_resumed_run(entry_point: str) -> None:
-    table = parse(RESUMED[entry_point])
-    assert run_ranks(observe_resumed_runs, 2, "loopback", (entry_point, table), timeout=60) == [table] * 2
+    for table in map(parse, (RESUMED[entry_point], RESUMED_WITH_OPTIONS)):
+        assert run_ranks(observe_resumed_runs, 2, "loopback", (entry_point, table), timeout=60) == [table] * 2
 
 
 def test_method_of_the_frameworks_and_the_command_line() -> None:

@@ -17,7 +17,7 @@ def flat_buckets(tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[tuple
 
     Large tensors are used in place. Small ones are concatenated, up to `bucket_bytes`, to save round trips.
     """
-    for bucket in _buckets(tensors, bucket_bytes):
+    for bucket in buckets_of(tensors, bucket_bytes):
         views = [_in_memory_order(tensor) for tensor in bucket]
         matrices: list[Matrix] = []
         offset = 0
@@ -33,7 +33,7 @@ def flat_buckets(tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[tuple
         torch._foreach_copy_(views, [result.view(view.shape) for result, view in zip(results, views, strict=True)])
 
 
-def _buckets(tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[list[Tensor]]:
+def buckets_of(tensors: Sequence[Tensor], bucket_bytes: int) -> Iterator[list[Tensor]]:
     """Group the tensors by device and dtype, in an order that is the same on all ranks."""
     small: dict[tuple[torch.device, torch.dtype], list[Tensor]] = defaultdict(list)
     nbytes: dict[tuple[torch.device, torch.dtype], int] = defaultdict(int)

@@ -13,29 +13,31 @@ import torch
 from torch import Tensor
 
 from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
-from decent_opt.communication.transport import Transport, send_and_receive
+from decent_opt.communication.transport import Traffic, Transport, send_and_receive
 from decent_opt.compression.base import wide
 from decent_opt.native import gpu, hadamard_gpu
 
 
-def reduce_scatter_(host: Transport, buffer: Tensor, spans: Sequence[slice], scratch: Scratch) -> None:
+def reduce_scatter_(host: Transport, buffer: Tensor, spans: Sequence[slice], scratch: Scratch) -> Traffic:
     """Replace this rank's span of the buffer with its mean over the ranks of the host."""
     own = buffer[spans[host.rank]]
     peers = [peer for peer in range(host.size) if peer != host.rank]
     received = scratch.take(buffer, len(peers) * own.nbytes).view(own.dtype).view(len(peers), len(own))
-    send_and_receive(host, {peer: buffer[spans[peer]] for peer in peers}, dict(zip(peers, received, strict=True)))
+    sends = {peer: buffer[spans[peer]] for peer in peers}
+    traffic = send_and_receive(host, sends, dict(zip(peers, received, strict=True)))
     if not len(own):
-        return
+        return traffic
     if has_kernels(own.device, own.dtype):
         hadamard_gpu.mean_in_order_(own, received, host.rank)
     else:
         _mean_in_order_(own, received, host.rank)
+    return traffic
 
 
-def all_gather_(host: Transport, buffer: Tensor, spans: Sequence[slice]) -> None:
+def all_gather_(host: Transport, buffer: Tensor, spans: Sequence[slice]) -> Traffic:
     """Copy every rank's span to the buffers of the other ranks of the host."""
     others = {peer: buffer[spans[peer]] for peer in range(host.size) if peer != host.rank}
-    send_and_receive(host, dict.fromkeys(others, buffer[spans[host.rank]]), others)
+    return send_and_receive(host, dict.fromkeys(others, buffer[spans[host.rank]]), others)
 
 
 def has_kernels(device: torch.device, dtype: torch.dtype) -> bool:

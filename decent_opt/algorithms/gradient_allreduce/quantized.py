@@ -9,6 +9,9 @@ with one quantization. If hosts have several ranks, an exact reduce-scatter insi
 runs the steps above on its span with its counterparts on the other hosts, and an all-gather inside the host follows.
 
 The codec (`compression/hadamard_reference.py`) is unbiased, so there is no error feedback and no state to save.
+
+With `algorithm="blocks"`, the same entry points pass their buffers to `blocks.py` instead. Every integration thus has
+both methods, and a run can change to the method of its checkpoint while it is attached to a model.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
@@ -28,7 +31,9 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import ALLREDUCE
-from decent_opt.algorithms.gradient_allreduce.flatten import flat_buckets
+from decent_opt.algorithms.base import bytes_of_buckets
+from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
+from decent_opt.algorithms.gradient_allreduce.flatten import buckets_of, flat_buckets
 from decent_opt.algorithms.gradient_allreduce.intra_node import all_gather_, reduce_scatter_
 from decent_opt.algorithms.gradient_allreduce.partition import Partition, chunks, partition
 from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
@@ -39,6 +44,8 @@ from decent_opt.communication.transport import send_and_receive
 from decent_opt.communication.two_levels import connect_two_levels
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix
+from decent_opt.config import DecentConfig
+from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.device_timer import DeviceTimer
@@ -63,6 +70,7 @@ class QuantizedAllReduce:
 
     Attributes:
         step: The number of calls of `end_step`. It only labels the records.
+        blocks: The exchange and the state of m/n blocks, or None if gradients are quantized.
         timer: Times the exchanges where the host does not wait for them, as with NCCL. A caller that averages on a
             side stream of its own wraps the wait for that stream in `timer.span("exposed")`.
 
@@ -92,6 +100,9 @@ class QuantizedAllReduce:
         self.timer = DeviceTimer()
         self._background = Background(transport)
         self._scratch = Scratch()
+        self.blocks: BlockAllReduce | None = None
+        self._indices: dict[Hashable, int] = {}
+        self._check_layout = lru_cache(maxsize=4096)(self._compare_layout)
         self._partitions = lru_cache(maxsize=4096)(self._make_partitions)
         self._devices: set[torch.device] = set()
         self._exchanges = 0
@@ -113,6 +124,52 @@ class QuantizedAllReduce:
         transport, intra_node = connect_two_levels(process_group, host_size, timeout, options)
         return cls(transport, bits, intra_node=intra_node, monitor=monitor, bucket_bytes=bucket_bytes)
 
+    @classmethod
+    def from_config(
+        cls,
+        config: DecentConfig,
+        ranks: dist.ProcessGroup | tuple[Transport, Transport | None] | None = None,
+        monitor: Monitor | None = None,
+        host_size: int | str | None = None,
+    ) -> QuantizedAllReduce:
+        """Create the all-reduce that the options describe.
+
+        Args:
+            ranks: A process group, whose hosts are then detected, or the transports across hosts and inside this one.
+            host_size: Replaces that option, for a group that has only some ranks of each host.
+        """
+        if not isinstance(ranks, tuple):
+            options = partial(method_fingerprint, config)
+            ranks = connect_two_levels(ranks, host_size or config.host_size, config.explicit_timeout, options)
+        allreduce = cls(
+            ranks[0], config.bits, intra_node=ranks[1], monitor=monitor, bucket_bytes=bytes_of_buckets(config)
+        )
+        allreduce.monitor.report.enabled = config.report
+        allreduce._configure(config)
+        return allreduce
+
+    def resume_with(self, method: ResolvedMethod) -> None:
+        """Change to the method of a checkpoint. All ranks must do so between the same two steps."""
+        self.monitor.report.reason = method.reason
+        if self.blocks is None or self.blocks.config != method.config:
+            self._configure(method.config)
+
+    def _configure(self, config: DecentConfig) -> None:
+        self.bits = config.bits
+        self._partitions.cache_clear()
+        self.blocks = None
+        if config.algorithm == "blocks":
+            self.blocks = BlockAllReduce(config, self.transport, self.intra_node, self._scratch)
+
+    def index(self, parameters: Iterable[Hashable]) -> list[int]:
+        """Return the indices by which m/n blocks know these parameters. Pass all of a model's first, in its order."""
+        return [self._indices.setdefault(parameter, len(self._indices)) for parameter in parameters]
+
+    @property
+    def method(self) -> str:
+        """The method and its rate, as in the records."""
+        return f"hadamard:bits={self.bits}" if self.blocks is None else f"blocks:tau={self.blocks.tau:g}"
+
     @property
     def size(self) -> int:
         """The number of ranks whose gradients are averaged."""
@@ -120,7 +177,11 @@ class QuantizedAllReduce:
 
     # -- the algorithm -------------------------------------------------------------------------------------------
 
-    def _average(self, buffer: Tensor, matrices: tuple[Matrix, ...]) -> None:
+    def _average(self, buffer: Tensor, matrices: tuple[Matrix, ...], parameters: Sequence[Hashable]) -> None:
+        self._check_layout(matrices, buffer.dtype, buffer.device)
+        if self.blocks is not None:
+            self._average_blocks(self.blocks, buffer, matrices, parameters)
+            return
         for part in self._partitions(matrices, buffer.dtype, buffer.device):
             if self.intra_node is not None:
                 reduce_scatter_(self.intra_node, buffer, part.spans, self._scratch)
@@ -165,35 +226,51 @@ class QuantizedAllReduce:
         self._send_and_receive({peer: messages[rank]}, {peer: messages[peer]})
         self._decode_mean(messages, part.layout, buffer)
 
+    def _average_blocks(
+        self, blocks: BlockAllReduce, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable]
+    ) -> None:
+        gradients = [buffer.narrow(0, matrix.offset, matrix.numel) for matrix in matrices]
+        with self.timer.span("transfer"):
+            self._costs.traffic.include(blocks.average_(dict(zip(self.index(parameters), gradients, strict=True))))
+        self._costs.gradient_bytes += sum(gradient.nbytes for gradient in gradients) * self.transport.size // self.size
+
     # -- entry points --------------------------------------------------------------------------------------------
 
     @untraced
     @torch.no_grad()
-    def average_(self, tensors: Sequence[Tensor]) -> None:
-        """Replace each tensor with its mean over the workers. Sparse tensors are averaged exactly."""
+    def average_(self, tensors: Sequence[Tensor], parameters: Sequence[Hashable] = ()) -> None:
+        """Replace each tensor with its mean over the workers. Sparse tensors are averaged exactly.
+
+        Args:
+            parameters: The parameter of each gradient. Here and below, only m/n blocks need them.
+        """
         if self.size == 1:
             return
+        parameter_of = dict(zip(tensors, parameters or range(len(tensors)), strict=True))
         with self._blocking():
-            for buffer, matrices in flat_buckets([t for t in tensors if not t.is_sparse], self.bucket_bytes):
-                self._average(buffer, matrices)
+            for bucket in buckets_of([t for t in tensors if not t.is_sparse], self.bucket_bytes):
+                for buffer, matrices in flat_buckets(bucket, self.bucket_bytes):
+                    self._average(buffer, matrices, [parameter_of[tensor] for tensor in bucket])
             for tensor in tensors:
                 if tensor.is_sparse:
                     self._average_sparse(tensor)
 
     @untraced
-    def average_flat_(self, buffer: Tensor, matrices: Sequence[Matrix]) -> None:
+    def average_flat_(self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable] = ()) -> None:
         """Replace the matrices in a contiguous one-dimensional buffer with their means over the workers.
 
         Gaps between the matrices must be padding, because they may be averaged inside a host.
         """
         if self.size > 1:
             with self._blocking():
-                self._average(buffer.detach(), tuple(matrices))
+                self._average(buffer.detach(), tuple(matrices), parameters)
 
     @untraced
-    def start(self, buffer: Tensor, matrices: Sequence[Matrix]) -> torch.futures.Future[Tensor]:
+    def start(
+        self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable] = ()
+    ) -> torch.futures.Future[Tensor]:
         """Run `average_flat_` in the background, after those started earlier. The future's value is the buffer."""
-        return self._background.run(partial(self._average, buffer.detach(), tuple(matrices)), buffer)
+        return self._background.run(partial(self._average, buffer.detach(), tuple(matrices), parameters), buffer)
 
     def wait(self) -> None:
         """Wait for everything that was started. With NCCL, only the current stream waits.
@@ -216,7 +293,12 @@ class QuantizedAllReduce:
             return
         if self.timer.device is not None:
             costs.use_device_times(self.timer.end_step())
-        self.monitor.emit(costs.record(self.step, self.bits, self.transport.size))
+        record = costs.record(self.step, self.method, self.transport.size)
+        self.monitor.emit(record)
+        if self.blocks is not None:
+            self.blocks.end_step(record)
+            self.monitor.report.end_step(partial(Method, "blocks", 32 * self.blocks.tau))
+            return
         self.monitor.report.end_step(partial(Method, "allreduce", self.bits))
         if self.step == 1 and self.transport.rank == 0 and costs.message_bytes >= costs.gradient_bytes > 0:
             logger.warning(
@@ -231,6 +313,7 @@ class QuantizedAllReduce:
         self.monitor.report.finish()
         self._background.close()
         self._scratch.clear()
+        self._indices.clear()
         for level in self._levels:
             level.close()
 
@@ -240,12 +323,11 @@ class QuantizedAllReduce:
     def _levels(self) -> list[Transport]:
         return [self.transport] if self.intra_node is None else [self.intra_node, self.transport]
 
-    def _make_partitions(
-        self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device
-    ) -> list[Partition]:
-        """Check that all ranks have this layout, and divide it among them. Called once per layout."""
+    def _compare_layout(self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device) -> None:
+        """Check that all ranks have this layout and the same method. Called once per layout."""
         for level in self._levels:
             with agreement(level) as fingerprint:
+                fingerprint["method"] = self.method
                 fingerprint["gradients to average"] = _describe(matrices, dtype)
             if device.type != "cpu" and device not in self._devices:
                 # NCCL connects a group in its first call, which all ranks must make. Some may have nothing to send.
@@ -253,6 +335,11 @@ class QuantizedAllReduce:
         self._devices.add(device)
         if device.type == "cuda" and self._background.is_stream_ordered(device):
             self.timer.device = device
+
+    def _make_partitions(
+        self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device
+    ) -> list[Partition]:
+        """Divide a layout among the ranks."""
         host = (0, 1) if self.intra_node is None else (self.intra_node.rank, self.intra_node.size)
         bands = chunks(matrices, self.bucket_bytes)
         return [partition(chunk, self.bits, dtype, self.transport.size, *host) for chunk in bands]
@@ -312,7 +399,7 @@ class _Costs:
         self.decode_seconds = seconds.get("decode", 0.0)
         self.blocked_seconds = seconds.get("exposed", seconds.get("blocked", 0.0))
 
-    def record(self, step: int, bits: int, workers: int) -> RoundRecord:
+    def record(self, step: int, method: str, workers: int) -> RoundRecord:
         self.traffic.waited_at_most(self.blocked_seconds)  # the rest overlapped with compute
         return RoundRecord(
             kind="gradient",
@@ -324,10 +411,16 @@ class _Costs:
             encode_seconds=self.encode_seconds,
             wait_seconds=self.traffic.wait_seconds,
             decode_seconds=self.decode_seconds,
-            compressor=f"hadamard:bits={bits}",
+            compressor=method,
             workers=workers,
             overlapped_seconds=self.traffic.overlapped_seconds,
         )
+
+
+def method_fingerprint(config: DecentConfig) -> dict[str, str]:
+    """Return the options of a method that averages gradients, to compare between ranks."""
+    names = ("algorithm", "bits", "tau", "estimator", "seed", "warmup_steps", "bucket_mb")
+    return {name: str(getattr(config, name)) for name in names}
 
 
 def _checked_options(bits: object, bucket_bytes: int) -> dict[str, str]:

@@ -7,7 +7,6 @@ from weakref import WeakKeyDictionary
 
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
@@ -16,21 +15,8 @@ from decent_opt.worker.allreduce import AllReduceWorker
 logger = logging.getLogger(__name__)
 
 
-class _SharedState(QuantizedState):
-    """A hook state that uses the all-reduce of an optimizer instead of connecting its own."""
-
-    def __init__(self, allreduce: QuantizedAllReduce) -> None:
-        self._is_subgroup = True  # a copy of this state cannot reconnect by itself
-        self.use(allreduce)
-
-    def use(self, allreduce: QuantizedAllReduce) -> None:
-        self._allreduce = allreduce
-        self.bits = allreduce.bits
-        self.monitor = allreduce.monitor
-
-
 # DDP accepts only one hook, but a model may get a second optimizer.
-_states: WeakKeyDictionary[DistributedDataParallel, _SharedState] = WeakKeyDictionary()
+_states: WeakKeyDictionary[DistributedDataParallel, QuantizedState] = WeakKeyDictionary()
 
 
 def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorker, inside_hosts: bool) -> None:
@@ -44,28 +30,30 @@ def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorke
     """
     if is_grad_sync_disabled(ddp):
         return  # it is a plain module now, so the worker averages the gradients in the step
+    algorithm = worker.config.algorithm
     if inside_hosts and (ddp.find_unused_parameters or ddp.static_graph):
         raise ConfigError(
-            'hosts must be None with algorithm="allreduce" and find_unused_parameters or static_graph. '
+            f'hosts must be None with algorithm="{algorithm}" and find_unused_parameters or static_graph. '
             "Build DistributedDataParallel on all ranks; hosts are then detected automatically."
         )
     if ddp in _states:
-        if _states[ddp].bits != worker.allreduce.bits:
+        if _states[ddp].allreduce.method != worker.allreduce.method:
             logger.warning(
-                "A DDP model has only one hook, so all its gradients now use bits=%d instead of bits=%d.",
-                worker.allreduce.bits,
-                _states[ddp].bits,
+                "A DDP model has only one hook, so all its gradients now use %s instead of %s.",
+                worker.allreduce.method.removeprefix("hadamard:"),
+                _states[ddp].allreduce.method.removeprefix("hadamard:"),
             )
         _states[ddp].use(worker.allreduce)
     else:
-        state = _SharedState(worker.allreduce)
+        state = QuantizedState.around(worker.allreduce)
         try:
             ddp.register_comm_hook(state, quantized_hook)
         except RuntimeError as error:
             raise ConfigError(
-                'model must not have a communication hook with algorithm="allreduce", which registers its own. '
+                f'model must not have a communication hook with algorithm="{algorithm}", which registers its own. '
                 "Remove the call of register_comm_hook."
             ) from error
         _states[ddp] = state
+    worker.allreduce.index(ddp.module.parameters())
     reduced = [p for p in ddp.module.parameters() if p.requires_grad]
     worker.leave_averaging_to_hook(reduced, None if inside_hosts else ddp.join)

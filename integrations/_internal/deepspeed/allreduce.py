@@ -19,7 +19,7 @@ from torch import Tensor
 
 from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.communication import Transport, time_limit
+from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters
@@ -44,25 +44,24 @@ class AllReduceEngine(EngineExtension):
     The instance is available as `engine.decent`. Construction is collective over all ranks.
 
     Attributes:
+        requested: the user's options. The launcher sets them, because `config` includes its default.
         masters: the tensors that the optimizer updates.
         allreduce: the exchange, between all ranks or, with ZeRO, between the ranks that hold the same shard.
     """
 
     def __init__(self, engine: Any, masters: Masters, config: DecentConfig) -> None:
         super().__init__(engine, config)
+        self.requested = config
         self.masters = masters
         self._bucket_bytes = bytes_of_buckets(config)
         masters.clean()
         if config.sync_init:
             self._equalize_replicas()
-        self.allreduce = QuantizedAllReduce.connect(
-            engine.mpu.inter_node if masters.shares else None,
-            config.bits,
-            host_size=1 if masters.shares else config.host_size,
-            timeout=config.timeout if "timeout" in config.model_fields_set else time_limit(),
-            monitor=self.monitor,
-            bucket_bytes=self._bucket_bytes,
-        )
+        if masters.shares:
+            self.allreduce = QuantizedAllReduce.from_config(config, engine.mpu.inter_node, self.monitor, host_size=1)
+        else:
+            self.allreduce = QuantizedAllReduce.from_config(config, monitor=self.monitor)
+            self.allreduce.index(engine.module.parameters())
         if self.allreduce.size > 1 and masters.shares:
             self._shards = gradient_shards(engine)
             before_zero_step(engine, self._average_shards)
@@ -121,7 +120,7 @@ class AllReduceEngine(EngineExtension):
                 parameter.grad = torch.zeros_like(parameter)
         self.allreduce.step = self.engine.global_steps
         gradients = [p.grad for p in parameters]
-        self.allreduce.average_(gradients)
+        self.allreduce.average_(gradients, parameters)
         self._sum_if_asked(gradients)
         self.allreduce.end_step()
 

@@ -22,13 +22,15 @@ import torch
 import torch.distributed as dist
 
 from decent_opt.checkpoint.disk_full import say_not_saved
-from decent_opt.config import DecentConfig
-from decent_opt.config.fields import ALLREDUCE_OPTIONS
+from decent_opt.config.method import SavedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, written_by
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.state.param_groups import STEP
+from decent_opt.state.saved_options import add_missing_options, saved_method
+
+OPTIONS_FILE = "decent_options.json"  # in the checkpoints of `plain_checkpoint.py`
 
 
 class Checkpoints:
@@ -68,7 +70,6 @@ class Checkpoints:
         if not exact:
             carrier["state"] = []
         part = {**self._layout(), "run": self._run, "exact": exact, "carrier": carrier}
-        part["options"] = _plain_options(self.decent.config)
         part["padding"] = [padding.clone() for padding in self.decent.masters.padding()]
         averaging = nullcontext() if exact else average_of_all(self.decent)
         with averaging, written_by(engine, writes, folder) as disk_full_errors:
@@ -215,34 +216,28 @@ def parts_in(folder: Path, tag: str) -> list[Path]:
 def load_part(part: Path) -> dict[str, Any]:
     """Read one rank's file with decent-opt's state."""
     saved: dict[str, Any] = torch.load(part, map_location="cpu", weights_only=True)
+    add_missing_options(saved["carrier"]["groups"], json.loads(saved.get("options", "{}")))
     return saved
 
 
-def saved_options(folder: Any, tag: Any) -> dict[str, Any] | None:
-    """Return the options of the method with local steps that saved a checkpoint, or None if none did. Collective.
+def saved_method_in(folder: Any, tag: Any) -> SavedMethod | None:
+    """Return the method of a checkpoint, or None for a plain one. Collective.
 
-    The result is empty if they were not recorded. It is rank 0's, because other hosts may lack the first replica.
+    The result is rank 0's, because other hosts may lack the first replica.
     """
     found = None
     with raise_on_all_ranks():
         if dist.get_rank() == 0 and (tag := tag_of(folder, tag)) is not None:
-            for path in parts_in(Path(folder), tag)[:1]:
-                found = json.loads(load_part(path).get("options", "{}"))
-    return cast("dict[str, Any] | None", all_gather_object(found)[0])
+            if parts := parts_in(Path(folder), tag):
+                found = saved_method(load_part(parts[0])["carrier"]["groups"][0])
+            elif (file := Path(folder, tag, OPTIONS_FILE)).is_file():
+                found = SavedMethod(json.loads(file.read_text("utf-8")))
+    return cast("SavedMethod | None", all_gather_object(found)[0])
 
 
 def described(tag: str | None) -> str:
     """Format a tag for comparison between ranks, which may use different paths but must load the same tag."""
     return "none, without a file 'latest'" if tag is None else repr(tag)
-
-
-def _plain_options(config: DecentConfig) -> str:
-    """Return the options that select the method as JSON, or none of them if one is an object such as a compressor."""
-    names = config.model_fields_set - (ALLREDUCE_OPTIONS - {"algorithm"})
-    try:
-        return json.dumps({name: getattr(config, name) for name in sorted(names)})
-    except TypeError:
-        return "{}"
 
 
 def _folder(folder: Any, replica: int) -> Path:

@@ -85,7 +85,7 @@ def check_world(config: DecentConfig, world: int) -> None:
             f"shard_group_size must be a divisor of the {world} ranks, got {size}. It is the number of consecutive "
             "ranks that hold one replica together, for example the GPUs of a host."
         )
-    if world > size and config.algorithm != "allreduce":
+    if world > size and config.has_rounds:
         make_topology(config.topology, world // size)
 
 
@@ -97,8 +97,7 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
 
     stage = stage_of(settings)
     size = config.shard_group_size
-    has_rounds = config.algorithm != "allreduce"
-    if not has_rounds:
+    if not config.has_rounds:
         yield from _allreduce_problems(settings, optimizer, config)
     if stage and config.host_size not in (None, "auto", group_size(config)):
         yield f"host_size must be unset or equal to shard_group_size with ZeRO, got {config.host_size} and {size}."
@@ -111,7 +110,7 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
         )
     for path, allowed, reason in _SETTINGS:
         value = _lookup(settings, path)
-        if value not in allowed and (has_rounds or path not in _ONLY_WITH_ROUNDS):
+        if value not in allowed and (config.has_rounds or path not in _ONLY_WITH_ROUNDS):
             choices = " or ".join("unset" if v is None else repr(v) for v in allowed)
             yield f"{path} must be {choices} with decent_opt, because {reason}, got {value!r}."
     if _lookup(settings, "fp16.enabled") is True:
@@ -138,14 +137,16 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
 
 
 def _allreduce_problems(settings: dict[str, Any], optimizer: Any, config: DecentConfig) -> Iterator[str]:
-    """Yield an error message for each setting that only the quantized all-reduce does not support."""
+    """Yield an error message for each setting that only the methods that average gradients do not support."""
     if "buffers" in config.model_fields_set and config.buffers != "local":
         yield (
-            f'buffers must be "local" or unset with algorithm="allreduce", because DeepSpeed does not synchronize '
-            f"buffers, got {config.buffers!r}."
+            f'buffers must be "local" or unset with algorithm="{config.algorithm}", because DeepSpeed does not '
+            f"synchronize buffers, got {config.buffers!r}."
         )
     if not stage_of(settings):
         return
+    if config.algorithm == "blocks":
+        yield f'The ZeRO stage must be 0 with algorithm="blocks", got stage {stage_of(settings)}. Use "allreduce".'
     name = str(_lookup(settings, "optimizer.type")) if optimizer is None else type(optimizer).__name__
     if "muon" in name.lower():
         yield (

@@ -1,11 +1,13 @@
-"""DeepSpeed's own checkpoints for identical replicas: each folder receives the files of one replica and nothing else.
+"""DeepSpeed's own checkpoints for identical replicas: each folder receives the files of one replica.
 
 DeepSpeed knows only its shard group, so every group would write the same files. Instead, the first group that sees a
 folder writes them. On a shared file system that is the group of rank 0, and otherwise each host keeps its own copy.
+Options other than the default ones, and the state of m/n blocks, are stored beside these files.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from pathlib import Path
@@ -13,13 +15,25 @@ from typing import Any
 
 import torch.distributed as dist
 
-from decent_opt.checkpoint.disk_full import say_not_saved
+from decent_opt.checkpoint.disk_full import is_full, say_not_saved
+from decent_opt.config.method import SavedMethod, options_to_save, resolve_method
 from decent_opt.errors import ConfigError, Disagreement
+from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
-from decent_opt.integrations._internal.deepspeed.checkpoint import described, load_part, parts_in, tag_of, write_latest
+from decent_opt.integrations._internal.deepspeed.checkpoint import (
+    OPTIONS_FILE,
+    described,
+    load_part,
+    parts_in,
+    saved_method_in,
+    tag_of,
+    write_latest,
+)
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing, written_by
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.state.initial_sync import differing
+
+_DEFAULT = SavedMethod({"algorithm": "allreduce"})
 
 
 class PlainCheckpoints:
@@ -58,7 +72,9 @@ class PlainCheckpoints:
         deferred = save_latest and engine.checkpoint_engine.is_decoupled()
         with written_by(engine, writes, folder) as disk_full_errors:
             self._save(os.fspath(folder), tag, client_state or {}, deferred, exclude_frozen_parameters)
-        saved = not any(all_gather_object(bool(disk_full_errors)))
+        with raise_on_all_ranks():
+            has_room = not disk_full_errors and self._save_method(folder / tag, writes_options=rank == min(sharing))
+        saved = all(all_gather_object(has_room))
         with raise_on_all_ranks():  # no rank may return before `latest` is written
             if not saved and rank == min(sharing):
                 shutil.rmtree(folder / tag, ignore_errors=True)
@@ -104,7 +120,34 @@ class PlainCheckpoints:
             custom_load_fn,
         )
         self._check_identical(load_dir)
+        if tag is not None and load_optimizer_states and result[0] is not None:
+            self._load_method(load_dir, str(tag))
         return result
+
+    def _save_method(self, folder: Path, writes_options: bool) -> bool:
+        """Write our own files into a checkpoint, and return False if the disk is full."""
+        config = self.decent.config
+        try:
+            save_blocks(self.decent.allreduce, folder)
+            if writes_options and _DEFAULT.matches(config):
+                (folder / OPTIONS_FILE).unlink(missing_ok=True)
+            elif writes_options:
+                folder.mkdir(parents=True, exist_ok=True)
+                (folder / OPTIONS_FILE).write_text(json.dumps(options_to_save(config.given())), "utf-8")
+        except (OSError, RuntimeError) as error:
+            if not is_full(error, folder):
+                raise
+            return False
+        return True
+
+    def _load_method(self, folder: Any, tag: str) -> None:
+        """Continue with the checkpoint's options, unless the user's select another method, and with its state."""
+        saved = saved_method_in(folder, tag)
+        if saved is not None and not saved.has_rounds:
+            method = resolve_method(self.decent.requested, saved=saved)
+            self.decent.config = method.config
+            self.decent.allreduce.resume_with(method)
+        load_blocks(self.decent.allreduce, Path(folder, tag))
 
     def _check_identical(self, load_dir: Any) -> None:
         """Raise on every rank if hosts have loaded different weights, which no later step would reconcile."""

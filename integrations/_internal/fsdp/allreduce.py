@@ -21,7 +21,7 @@ from torch.distributed.tensor import DTensor
 
 from decent_opt._private_api import FSDP_ALLREDUCE
 from decent_opt.algorithms.base import bytes_of_buckets
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig, Source, resolve, short_repr
 from decent_opt.errors import ConfigError
@@ -43,7 +43,7 @@ from decent_opt.state.initial_sync import broadcast_differing_
 
 logger = logging.getLogger(__name__)
 
-_COMPARED = ("bits", "bucket_mb", "host_size", "sync_init")
+_COMPARED = ("host_size", "sync_init")
 
 
 def quantize_all_reduce(
@@ -77,7 +77,9 @@ def quantize_all_reduce(
     with closing(connect()) as world:
         with agreement(world) as fingerprint:
             settings = _settings(config, options)
-            fingerprint.update({name: repr(getattr(settings, name)) for name in _COMPARED})
+            fingerprint.update(
+                method_fingerprint(settings) | {name: repr(getattr(settings, name)) for name in _COMPARED}
+            )
             _check_model(model, settings)
             mesh = mesh_of(model) if mesh is None else mesh
             replicas = mesh.get_group(replicate_dimension(model, mesh))
@@ -85,18 +87,15 @@ def quantize_all_reduce(
             FSDP_ALLREDUCE.check(*fsdp_parameters(groups))
             host_size = _replicas_per_host(settings, mesh.size() // replicas.size())
             fingerprint["mesh"] = f"{mesh.mesh.tolist()} {mesh.mesh_dim_names}"
-        timeout = settings.timeout if "timeout" in settings.model_fields_set else time_limit(replicas)
-        bucket_bytes = bytes_of_buckets(settings)
-        with closing(connect(replicas, timeout)) as transport:
+        with closing(connect(replicas, settings.explicit_timeout or time_limit(replicas))) as transport:
             # The outer agreement passes a mismatch on to the ranks that hold the other shards.
             with agreement(world), agreement(transport) as fingerprint:
                 fingerprint.update(_describe_slices(model, groups))
             if settings.sync_init:
-                broadcast_differing_(transport, _local_tensors(model), bucket_bytes)
-    allreduce = QuantizedAllReduce.connect(
-        replicas, settings.bits, host_size=host_size, timeout=timeout, monitor=Monitor(sinks), bucket_bytes=bucket_bytes
-    )
-    allreduce.monitor.report.enabled = settings.report
+                broadcast_differing_(transport, _local_tensors(model), bytes_of_buckets(settings))
+    allreduce = QuantizedAllReduce.from_config(settings, replicas, Monitor(sinks), host_size)
+    managed = {parameter.sharded_param: parameter for parameter in fsdp_parameters(groups)}
+    allreduce.index(managed.get(parameter, parameter) for parameter in model.parameters())
     QuantizedReplicateGroup(allreduce).install(groups, fsdp_states(model))
     _warn_of_unsharded(model)
     return allreduce
@@ -113,15 +112,15 @@ def _settings(config: Source, options: dict[str, Any]) -> DecentConfig:
     settings = resolve(config, options, {"algorithm": "allreduce"})
     if isinstance(settings, ConfigError):
         raise settings
-    if settings.algorithm != "allreduce":
+    if settings.has_rounds:
         raise ConfigError(
-            f'algorithm must be "allreduce" without an optimizer, got {settings.algorithm!r}. '
+            f'algorithm must be "allreduce" or "blocks" without an optimizer, got {settings.algorithm!r}. '
             "Use decentralize(model, optimizer) for the other algorithms."
         )
     if "buffers" in settings.model_fields_set and settings.buffers != "local":
         raise ConfigError(
-            'buffers must be "local" or unset with algorithm="allreduce", because FSDP2 does not synchronize buffers, '
-            f"got {settings.buffers!r}."
+            f'buffers must be "local" or unset with algorithm="{settings.algorithm}", because FSDP2 does not '
+            f"synchronize buffers, got {settings.buffers!r}."
         )
     return settings
 

@@ -63,8 +63,8 @@ class QuantizedReplicateGroup:
         """Reduce a flat buffer of gradient shards across the replicas, in place and on the current stream."""
         (buffer,) = tensors
         try:
-            for matrices in _runs_of_matrices(self._parameters, buffer):
-                self._allreduce.average_flat_(buffer, matrices)
+            for run in _runs_of_matrices(self._parameters, buffer):
+                self._allreduce.average_flat_(buffer, list(run), list(run.values()))
         except Exception as error:
             # `dist.all_reduce` would look up this object to log the error, and raise a ValueError in its place.
             self._error = error
@@ -112,19 +112,19 @@ def _patch_foreach_reduce() -> None:
     patch(_fsdp_param_group.__name__, foreach_reduce=foreach_reduce)
 
 
-def _runs_of_matrices(parameters: Sequence[FSDPParam], buffer: Tensor) -> list[list[Matrix]]:
+def _runs_of_matrices(parameters: Sequence[FSDPParam], buffer: Tensor) -> list[dict[Matrix, FSDPParam]]:
     """Locate the gradients in FSDP2's buffer, where each shard is padded to the size of the largest one.
 
     A parameter that each replica keeps to itself ends a run, so that only padding lies between a run's matrices.
     """
-    runs: list[list[Matrix]] = [[]]
+    runs: list[dict[Matrix, FSDPParam]] = [{}]
     offset = 0
     for parameter in parameters:
         shape = parameter.sharded_size
         if is_ddp_ignored(parameter.sharded_param):
-            runs.append([])
+            runs.append({})
         else:
-            runs[-1] += matrices_of_slice(shape, 0, shape.numel(), offset)
+            runs[-1] |= dict.fromkeys(matrices_of_slice(shape, 0, shape.numel(), offset), parameter)
         offset += parameter.padded_sharded_param_size.numel()
     if offset != buffer.numel():
         raise DecentError(

@@ -14,12 +14,18 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decent_opt.config import DecentConfig
+from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, continue_from
+from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
+from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
-from decent_opt.integrations._internal.hugging_face.run_file import restore_metrics, saved_method, write_run_file
+from decent_opt.integrations._internal.hugging_face.run_file import (
+    restore_metrics,
+    saved_method,
+    write_run_file,
+)
 from decent_opt.integrations._internal.hugging_face.trackers import report_allreduce
 from decent_opt.worker.allreduce import AllReduceWorker
 
@@ -47,6 +53,12 @@ def prepare_allreduce(accelerator: Accelerator, objects: tuple[Any, ...], config
     return prepared
 
 
+def workers_of(accelerator: Accelerator) -> list[AllReduceWorker]:
+    """Return the workers of the models that `prepare_allreduce` has prepared, in order."""
+    owners = (getattr(hook, "__self__", None) for hook in accelerator._load_model_state_pre_hook.values())
+    return [owner.worker for owner in owners if isinstance(owner, _RunState)]
+
+
 def _trains(optimizer: Optimizer, model: nn.Module) -> bool:
     stepped = {id(p) for group in optimizer.param_groups for p in group["params"]}
     return any(id(p) in stepped for p in model.parameters())
@@ -64,32 +76,35 @@ def _with_files_on_every_host(state_method: Callable[..., Any]) -> Callable[...,
 class _RunState:
     """Log one model's metrics, and keep their counters in the run file of `save_state` and `load_state`.
 
-    There is one run file, for the first model. Its step count also applies to the others.
+    There is one run file. It has each model's options, and the first one's counters, which also apply to the others.
     """
 
     def __init__(self, accelerator: Accelerator, worker: AllReduceWorker) -> None:
         self._accelerator = accelerator
-        self._worker = worker
+        self.worker = worker
         self._metrics = report_allreduce(accelerator, worker.allreduce.monitor)
-        hooks = accelerator._load_model_state_pre_hook.values()
-        if not any(isinstance(getattr(hook, "__self__", None), _RunState) for hook in hooks):
+        self._number = len(workers_of(accelerator))
+        if self._number == 0:
             if accelerator.is_fsdp2:
                 accelerator.save_state = _with_files_on_every_host(accelerator.save_state)
                 accelerator.load_state = _with_files_on_every_host(accelerator.load_state)
             agree_before_loading(accelerator)
-            accelerator.register_save_state_pre_hook(self._save)
-            accelerator.register_load_state_pre_hook(self._check_method)
+        accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._load)
 
     def _save(self, models: list[nn.Module], weights: list[Any], folder: str) -> None:
         accelerator = self._accelerator
         each_node = accelerator.project_configuration.save_on_each_node
-        if accelerator.is_local_main_process if each_node else accelerator.is_main_process:
-            write_run_file(Path(folder), self._worker.config.bits, self._metrics)
-
-    def _check_method(self, models: list[nn.Module], folder: str) -> None:
-        agree_on_config(self._accelerator, self._worker.config, saved=saved_method(folder, None))
+        if self._number == 0 and (accelerator.is_local_main_process if each_node else accelerator.is_main_process):
+            write_run_file(Path(folder), [worker.config for worker in workers_of(accelerator)], self._metrics)
+        save_blocks(self.worker.allreduce, folder, self._number)
 
     def _load(self, models: list[nn.Module], folder: str) -> None:
+        worker = self.worker
+        if (saved := saved_method(folder, None, self._number)) is not None:
+            # This raises for a checkpoint with local steps, and warns if the options override the saved ones.
+            agree_on_config(self._accelerator, worker.config if saved.has_rounds else worker.requested, saved=saved)
+            worker.configure(resolve_method(worker.requested, saved=saved))
         restore_metrics(folder, self._metrics, 0)
-        continue_from(self._worker, self._metrics.step)
+        worker.resume_at(self._metrics.step)
+        load_blocks(worker.allreduce, folder, self._number)

@@ -46,8 +46,9 @@ def attach_allreduce(
         wrappers = fsdp.decentralize(model, optimizers, mesh=mesh, config=config)
     elif accelerator.num_processes > 1 and not is_ddp:
         raise ConfigError(
-            f'model must be wrapped in DistributedDataParallel with algorithm="allreduce", got {type(model).__name__}. '
-            "Let Accelerate or the Trainer wrap it, and check that it has trainable parameters."
+            f'model must be wrapped in DistributedDataParallel with algorithm="{config.algorithm}", got '
+            f"{type(model).__name__}. Let Accelerate or the Trainer wrap it, and check that it has trainable "
+            "parameters."
         )
     elif len(optimizers) == 1 and isinstance(optimizers[0], Decentralized):
         return _worker_of(ddp.decentralize(model, optimizers[0]))  # The user's own wrapper is stepped.
@@ -75,12 +76,6 @@ def wrapper_of(optimizer: Optimizer) -> Decentralized | None:
     """Return the wrapper that `attach_allreduce` has made for a plain optimizer, or None."""
     wrapper: Decentralized | None = vars(optimizer).get(_WRAPPER)
     return wrapper
-
-
-def continue_from(worker: AllReduceWorker, step: int) -> None:
-    """Continue the step count of the worker and its records from that of a loaded checkpoint."""
-    worker.steps = step
-    worker.allreduce.step = step
 
 
 def _worker_of(wrapper: Decentralized) -> AllReduceWorker:

@@ -46,7 +46,7 @@ class _Clip:
     def _clip(self, parameters: Any, max_norm: float, norm_type: float) -> Any:
         parameters = listed(parameters)
         for optimizer in (reference() for reference in self.optimizers):
-            if optimizer is not None and norm_type == 2 and estimates_mean(optimizer.rounds, parameters):
+            if optimizer is not None and norm_type == 2 and estimates_mean(optimizer.local_worker, parameters):
                 self.accelerator.unscale_gradients()
                 return optimizer.clip_grad_norm_(parameters, max_norm, norm_type)
         return type(self.accelerator).clip_grad_norm_(self.accelerator, parameters, max_norm, norm_type)

@@ -1,21 +1,20 @@
-"""Choose between the quantized all-reduce and the methods with local steps, for the Trainer and Accelerate.
+"""Ask `config/method.py` for the method of the Trainer or Accelerate, and verify that all ranks get the same.
 
-In order of precedence, the method is the one that the options name, the one that the resumed checkpoint was saved
-with, or the caller's default. A new run with a single shard group has no replicas that could take local steps. It gets
-the all-reduce, which then does nothing.
+A new run with a single shard group has no replicas that could take local steps. It gets the all-reduce, which then does
+nothing.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 from contextlib import closing
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from decent_opt.communication import agreement, connect
 from decent_opt.config import DecentConfig, Source
-from decent_opt.config.fields import ALLREDUCE_OPTIONS
-from decent_opt.errors import ConfigError
+from decent_opt.config.fields import GENERAL_OPTIONS
+from decent_opt.config.method import EntryPoint, SavedMethod, options_to_save, resolve_method
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCKS
 from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, load_options
 from decent_opt.optim import Decentralized
@@ -26,20 +25,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 ALLREDUCE = "allreduce"
-_OPTIONS_OF_ALL_METHODS = ALLREDUCE_OPTIONS - {"algorithm", "bits"}
-
-
-@dataclass(frozen=True)
-class SavedMethod:
-    """The method that a checkpoint was saved with.
-
-    Attributes:
-        folder: The checkpoint's folder.
-        bits: The bits of the quantized all-reduce, or None for a method with local steps.
-    """
-
-    folder: str
-    bits: int | None
 
 
 def allreduce_config(
@@ -49,7 +34,7 @@ def allreduce_config(
     default: str | None = None,
     saved: SavedMethod | None = None,
 ) -> DecentConfig | None:
-    """Return the options of the quantized all-reduce if it is the method of this run, and None otherwise.
+    """Return the options of this run if it averages gradients, and None if it takes local steps.
 
     Args:
         source: The user's options. If None, the block in DeepSpeed's config is used, or else DECENT_OPT_CONFIG.
@@ -67,22 +52,9 @@ def allreduce_config(
     plugin = accelerator.state.deepspeed_plugin
     if source is None and plugin is not None and BLOCKS in plugin.deepspeed_config:
         return None
-    config = load_options(source, plugin)
-    named = config.algorithm == ALLREDUCE
-    if not named and not config.model_fields_set <= _OPTIONS_OF_ALL_METHODS:
-        return None
-    if saved is None:
-        return DecentConfig.load(config, algorithm=ALLREDUCE) if named or default == ALLREDUCE else None
-    if saved.bits is None:
-        if named:
-            raise ConfigError(
-                f'algorithm must not be "allreduce" to resume from {saved.folder}, which was saved by a method with '
-                "local steps. Remove algorithm and bits to continue with that method, or start a new run from the "
-                "checkpoint's weights."
-            )
-        return None
-    bits = config.bits if "bits" in config.model_fields_set else saved.bits
-    return DecentConfig.load(config, algorithm=ALLREDUCE, bits=bits)
+    entry_point = EntryPoint.LAUNCHER if default == ALLREDUCE else EntryPoint.OTHER
+    config = resolve_method(load_options(source, plugin), entry_point, saved=saved).config
+    return None if config.has_rounds else config
 
 
 def agree_on_config(
@@ -100,18 +72,24 @@ def agree_on_config(
     """
     with closing(connect(None, timeout)) as transport, agreement(transport) as fingerprint:
         config = allreduce_config(accelerator, source, optimizer, default, saved)
-        fingerprint["algorithm"] = "one with local steps" if config is None else repr(ALLREDUCE)
-    resumes_local_steps = saved is not None and saved.bits is None
+        fingerprint["algorithm"] = "one with local steps" if config is None else repr(config.algorithm)
+    resumes_local_steps = saved is not None and saved.has_rounds
     if config is None and not resumes_local_steps and has_one_shard_group(accelerator, source):
         given = load_options(source, accelerator.state.deepspeed_plugin).to_dict()
-        shared = {name: value for name, value in given.items() if name in _OPTIONS_OF_ALL_METHODS}
+        shared = {name: value for name, value in given.items() if name in GENERAL_OPTIONS}
         return DecentConfig.load(shared, algorithm=ALLREDUCE)
-    bits = None if config is None else config.bits
-    if saved is not None and saved.bits not in (None, bits) and accelerator.is_main_process:
+    is_changed = saved is not None and not saved.has_rounds and (config is None or not saved.matches(config))
+    if saved is not None and is_changed and accelerator.is_main_process:
         logger.warning(
-            '%s was saved with algorithm="allreduce" and bits=%d, but continues with %s, as the options request.',
-            saved.folder,
-            saved.bits,
-            "a method with local steps" if bits is None else f"bits={bits}",
+            "%s was saved with %s, but continues with %s, as the options request.",
+            saved.source,
+            spell_method(DecentConfig(**saved.options)),
+            "a method with local steps" if config is None else spell_method(config),
         )
     return config
+
+
+def spell_method(config: DecentConfig) -> str:
+    """Return the options of a method that averages gradients, for messages."""
+    options = options_to_save(config.given()) | ({"bits": config.bits} if config.algorithm == ALLREDUCE else {})
+    return " and ".join(f"{name}={json.dumps(value)}" for name, value in options.items())

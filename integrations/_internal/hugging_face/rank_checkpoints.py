@@ -82,7 +82,7 @@ def average_replicas(optimizer: Decentralized) -> None:
     With 1-bit sync, Adam's second moments are averaged too, so that a checkpoint stores them only once.
     """
     optimizer.consensus_()
-    rounds = optimizer.rounds
+    rounds = optimizer.local_worker
     moments = rounds.second_moments()
     if all(names == list(moments) for names in rounds.transport.gather(list(moments))):  # Unused parameters have none.
         average_(rounds.transport, list(moments.values()), rounds.bucket_bytes)
@@ -153,8 +153,8 @@ class RankParts:
         extra = checkpoint.load(path)
         if not extra.get("in_files"):
             checkpoint.load(path, model=self.model, optimizer=self.optimizer)
-        rounds = self.optimizer.rounds
-        for name, (loaded, asked) in ask_again(self.optimizer.param_groups, rounds.config).items():
+        rounds = self.optimizer.local_worker
+        for name, (loaded, asked) in ask_again(self.optimizer.param_groups, rounds.requested).items():
             logger.warning("%s is now %r, as set for this run. The checkpoint was saved with %r.", name, asked, loaded)
         rounds.enter_hyperparameters()
         self.metrics.load_state_dict(extra["metrics"])

@@ -7,29 +7,38 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any, cast
 
 from decent_opt.communication import connect
-from decent_opt.integrations._internal.hugging_face.method import SavedMethod
+from decent_opt.config import DecentConfig
+from decent_opt.config.method import SavedMethod, options_to_save
 from decent_opt.integrations._internal.hugging_face.resume_check import PARTS
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 
 RUN_FILE = "decent_opt.json"
 
 
-def write_run_file(folder: Path, bits: int | None, metrics: RoundMetrics, averages_tokens: bool | None = None) -> None:
+def write_run_file(
+    folder: Path, configs: Sequence[DecentConfig], metrics: RoundMetrics, averages_tokens: bool | None = None
+) -> None:
     """Write the run file into a checkpoint folder.
 
     Args:
-        bits: The bit width of the quantized all-reduce, or None for a method with local steps.
+        configs: The options of each model that averages gradients. With local steps, the parts hold the options.
         averages_tokens: `average_tokens_across_devices` of a Trainer with local steps.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    if bits is not None:
+    content: dict[str, Any] = {
+        "allreduce_bits": None,
+        "metrics": metrics.state_dict(),
+        "averages_tokens": averages_tokens,
+    }
+    if configs:
         shutil.rmtree(folder / PARTS, ignore_errors=True)  # Left by an overwritten checkpoint of another method.
-    content = {"allreduce_bits": bits, "metrics": metrics.state_dict(), "averages_tokens": averages_tokens}
+        content |= {"allreduce_bits": configs[0].bits, "options": [options_to_save(one.given()) for one in configs]}
     (folder / RUN_FILE).write_text(json.dumps(content), "utf-8")
 
 
@@ -44,7 +53,7 @@ def restore_metrics(folder: str, metrics: RoundMetrics, step: int) -> None:
     metrics.load_state_dict(zero if content is None else content["metrics"])
 
 
-def saved_method(folder: str, timeout: float | None) -> SavedMethod | None:
+def saved_method(folder: str, timeout: float | None, model: int = 0) -> SavedMethod | None:
     """Return the method that a checkpoint was saved with, or None for a plain one. This is a collective call."""
     content = _read(folder)
     # Checkpoints of earlier releases have no such file, but per-rank parts. A new machine may have neither.
@@ -53,14 +62,16 @@ def saved_method(folder: str, timeout: float | None) -> SavedMethod | None:
         found = cast("list[tuple[dict[str, Any] | None, bool]]", transport.gather((content, has_parts)))
     for content, _ in found:
         if content is not None:
-            return SavedMethod(folder, content["allreduce_bits"])
-    return SavedMethod(folder, None) if any(has_parts for _, has_parts in found) else None
+            bits = content["allreduce_bits"]  # Earlier releases stored only this option, of the first model.
+            options = content.get("options", [{"algorithm": "allreduce", "bits": bits} if bits else {}])
+            return SavedMethod(options[min(model, len(options) - 1)], folder)
+    return SavedMethod({}, folder) if any(has_parts for _, has_parts in found) else None
 
 
 def saved_without_token_average(folder: str, timeout: float | None) -> bool:
     """Return whether a run with local steps had `average_tokens_across_devices` off. This is a collective call."""
     saved = saved_method(folder, timeout)
-    if saved is None or saved.bits is not None:
+    if saved is None or not saved.has_rounds:
         return False
     content = _read(folder) or {}  # Earlier releases always turned it off, and did not record that.
     with closing(connect(None, timeout)) as transport:

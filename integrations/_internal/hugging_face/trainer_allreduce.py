@@ -1,4 +1,4 @@
-"""Run a Trainer with the quantized all-reduce. Replicas are bit-identical, so it behaves like a plain Trainer."""
+"""Run a Trainer with the quantized all-reduce or m/n blocks. Replicas are bit-identical, as in a plain Trainer."""
 
 from __future__ import annotations
 
@@ -12,14 +12,20 @@ from typing import TYPE_CHECKING, Any
 from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.communication import connect
 from decent_opt.config import DecentConfig, Source
-from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, continue_from, unwrap_optimizer
+from decent_opt.config.method import resolve_method
+from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
+from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, unwrap_optimizer
+from decent_opt.integrations._internal.hugging_face.layout import load_options
 from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics
-from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE, restore_metrics, write_run_file
+from decent_opt.integrations._internal.hugging_face.run_file import (
+    restore_metrics,
+    saved_method,
+    write_run_file,
+)
 from decent_opt.integrations._internal.hugging_face.saving import Saving, follow_rotation
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
 from decent_opt.integrations.accelerate import attach_deepspeed
 from decent_opt.islands import refuse_to_meet
-from decent_opt.monitoring.estimate import RESUMED
 from decent_opt.state.buffer_rules import persistent_buffers
 from decent_opt.state.initial_sync import broadcast_differing_
 from decent_opt.worker.allreduce import AllReduceWorker
@@ -59,11 +65,13 @@ class AllReduceHooks(TrainerHooks):
         elif not hasattr(trainer.deepspeed, "decent"):  # transformers 4 creates the scheduler before the engine.
             self.attach()
         if self.resumed_from is not None:
-            if Path(self.resumed_from, RUN_FILE).is_file():
-                self.metrics.report.reason = RESUMED
+            if (saved := saved_method(self.resumed_from, trainer.args.ddp_timeout)) is not None:
+                requested = load_options(self.config, trainer.accelerator.state.deepspeed_plugin)
+                self.metrics.report.reason = resolve_method(requested, saved=saved).reason
             restore_metrics(self.resumed_from, self.metrics, trainer.state.global_step)
-            if self._worker is not None:  # A DeepSpeed engine restores its own step count.
-                continue_from(self._worker, self.metrics.step)
+            if self._worker is not None:  # A DeepSpeed engine restores its own state.
+                self._worker.resume_at(self.metrics.step)
+                load_blocks(self._worker.allreduce, self.resumed_from)
         self.resumed_from = None
 
     def _attach_to_model(self) -> None:
@@ -90,28 +98,33 @@ class AllReduceHooks(TrainerHooks):
 
     @contextmanager
     def saving_checkpoint(self, folder: Path) -> Iterator[None]:
-        """Add the run file. With FSDP2 and DeepSpeed, save on all hosts or on none, and rotate checkpoints on each."""
+        """Add the run file. If all hosts write, save on all of them or on none, and rotate checkpoints on each."""
         trainer: Any = self.trainer
         args = trainer.args
         best = trainer.state.best_model_checkpoint
         earlier = self.make_folder(folder)
         if args.should_save:
-            write_run_file(folder, self.options.bits, self.metrics)
-        if not (self.is_sharded or trainer.is_deepspeed_enabled):
+            write_run_file(folder, [self.options], self.metrics)
+        has_blocks = self.options.algorithm == "blocks" and not getattr(args, "enable_jit_checkpoint", False)
+        if not (self.is_sharded or trainer.is_deepspeed_enabled or has_blocks):
             yield  # Nothing here may be collective, because single ranks save just-in-time checkpoints.
             return
         with closing(connect(None, args.ddp_timeout)) as transport:
             self._saving = Saving(lambda: [transport], wait=lambda: None)  # The transport's timeout is long enough.
             with self._saving.checkpoint(folder, partial(shutil.rmtree, ignore_errors=True)):
                 yield
-            if self.is_sharded and args.save_total_limit:
+            if (self.is_sharded or has_blocks) and args.save_total_limit:
                 follow_rotation(earlier, [transport])
         if trainer.state.best_model_checkpoint == str(folder) and not folder.exists():
             trainer.state.best_model_checkpoint = best
 
-    def saving_optimizer(self, folder: str) -> AbstractContextManager[None]:
+    @contextmanager
+    def saving_optimizer(self, folder: str) -> Iterator[None]:
         """Wait for all hosts afterward, because rank 0 then marks the checkpoint as complete and deletes older ones."""
-        return self.writing()
+        with self.writing():
+            yield
+            if self._worker is not None:
+                save_blocks(self._worker.allreduce, folder)
 
     def writing(self) -> AbstractContextManager[None]:
         return nullcontext() if self._saving is None else self._saving.step()

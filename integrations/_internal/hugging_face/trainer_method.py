@@ -7,7 +7,12 @@ from typing import Any
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
-from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, agree_on_config, allreduce_config
+from decent_opt.integrations._internal.hugging_face.method import (
+    ALLREDUCE,
+    agree_on_config,
+    allreduce_config,
+    spell_method,
+)
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 from decent_opt.integrations._internal.hugging_face.trainer_allreduce import AllReduceHooks
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
@@ -28,19 +33,21 @@ def choose_for_training(trainer: Any, checkpoint: str | None) -> None:
         ConfigError, Disagreement: On every rank, if the checkpoint cannot be resumed with these options or by this
             Trainer, or if the ranks chose different methods.
     """
-    side: TrainerHooks = trainer.decent
+    hooks: TrainerHooks = trainer.decent
     timeout = trainer.args.ddp_timeout
     saved = None if checkpoint is None else saved_method(checkpoint, timeout)
-    default = ALLREDUCE if isinstance(side, AllReduceHooks) else None
-    config = agree_on_config(trainer.accelerator, side.config, _optimizer_of(trainer), default, saved, timeout)
-    if not side.connected:
+    default = ALLREDUCE if isinstance(hooks, AllReduceHooks) else None
+    config = agree_on_config(trainer.accelerator, hooks.config, _optimizer_of(trainer), default, saved, timeout)
+    if not hooks.connected:
         _install(trainer, config)
     elif (
-        isinstance(side, AllReduceHooks) and saved is not None and (config is None or config.bits != side.options.bits)
+        isinstance(hooks, AllReduceHooks)
+        and saved is not None
+        and (config is None or spell_method(config) != spell_method(hooks.options))
     ):
         raise ConfigError(
             "resume_from_checkpoint must be a checkpoint of the method that this Trainer has already trained with, "
-            f'algorithm="allreduce" and bits={side.options.bits}, got {checkpoint!r}. Resume it with a new Trainer.'
+            f"{spell_method(hooks.options)}, got {checkpoint!r}. Resume it with a new Trainer."
         )
 
 
@@ -50,14 +57,14 @@ def _install(trainer: Any, config: DecentConfig | None) -> None:
     if config is None:
         if isinstance(previous, LocalStepsHooks):
             return
-        side: TrainerHooks = LocalStepsHooks(trainer, previous.config)
+        hooks: TrainerHooks = LocalStepsHooks(trainer, previous.config)
     elif isinstance(previous, AllReduceHooks):
         previous.options = config
         return
     else:
-        side = AllReduceHooks(trainer, previous.config, config)
-    side.install()
-    trainer.decent = side
+        hooks = AllReduceHooks(trainer, previous.config, config)
+    hooks.install()
+    trainer.decent = hooks
 
 
 def _optimizer_of(trainer: Any) -> object:

@@ -270,7 +270,7 @@ class LocalStepsHooks(TrainerHooks):
             with self.own(), self.saving.step():
                 self.save_part(folder)
                 if self.trainer.args.should_save:
-                    write_run_file(Path(folder), None, self.metrics, self.trainer.args.average_tokens_across_devices)
+                    write_run_file(Path(folder), [], self.metrics, self.trainer.args.average_tokens_across_devices)
 
     def writing(self) -> AbstractContextManager[None]:
         return self.saving.step()

@@ -24,9 +24,9 @@ from decent_opt.integrations._internal.ddp.hosts import (
     settle_buckets,
     suggest_hosts,
 )
-from decent_opt.integrations._internal.distributed import wait_as_long_as
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.optim import Decentralized
+from decent_opt.worker.base import wait_as_long_as
 
 
 class Workers:
@@ -42,7 +42,7 @@ class Workers:
         if self.hosts is None:
             self.optimizer: Decentralized = decentralize(model, base, choose_method=False, config=config, **options)
             if self.optimizer is not base:
-                suggest_hosts(model, self.optimizer.rounds)
+                suggest_hosts(model, self.optimizer.local_worker)
         else:
             self.optimizer = decentralize(
                 bare(model), base, choose_method=False, config=config, process_group=self.hosts
@@ -55,7 +55,7 @@ class Workers:
         assert self.hosts is not None
         ddp = getattr(model, "_orig_mod", model)
         DDP_HOSTS.check(ddp)
-        rounds = self.optimizer.rounds
+        rounds = self.optimizer.local_worker
         if not isinstance(ddp, DistributedDataParallel) or not ddp.require_backward_grad_sync or ddp._comm_hooks:
             refuse(rounds.config.host_size, "the model is not wrapped in a DDP that averages gradients without a hook")
         average_inside(ddp, self.hosts.intra_node)

@@ -1,13 +1,14 @@
 """Hand the objects of an unmodified Accelerate script to `integrations.accelerate.prepare`.
 
 A script calls `prepare` before `load_state`, so a resumed run first gets the launcher's default method. If the
-checkpoint was saved with another one, the same models and optimizers are prepared again, inside their old wrappers.
+checkpoint was saved with local steps, the same models and optimizers are prepared again, inside their old wrappers.
 """
 
 from __future__ import annotations
 
 import functools
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,14 +19,14 @@ from torch.optim import Optimizer
 from decent_opt._patching import replaced
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import accelerate
+from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import workers_of
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
 from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, is_sharded, load_options
-from decent_opt.integrations._internal.hugging_face.method import allreduce_config
+from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, allreduce_config
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging, script
 from decent_opt.integrations._internal.launcher.loops import ddp_around, patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import tell_replaced
-from decent_opt.integrations._internal.launcher.options import DEFAULT_ALGORITHM
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
 from decent_opt.integrations._internal.launcher.sharded_scripts import tell_one_shard_group
@@ -35,15 +36,8 @@ Pair = tuple[nn.Module, Optimizer]
 _CALLS = "_decent_prepare_calls"  # The attribute of an accelerator that lists its `_Call`s.
 
 
-class OtherMethod(Exception):
-    """Interrupts `load_state` before anything is loaded, if the checkpoint was saved with another method.
-
-    Attributes:
-        config: The options of that method if it is an all-reduce, and None if it takes local steps.
-    """
-
-    def __init__(self, config: DecentConfig | None) -> None:
-        self.config = config
+class SavedWithLocalSteps(Exception):
+    """Interrupts `load_state` before anything is loaded, so that the run can change its method."""
 
 
 @dataclass
@@ -51,7 +45,6 @@ class _Call:
     """A call of `prepare` that has attached the all-reduce to DDP models, and what it has added to the accelerator."""
 
     pairs: list[Pair]
-    bits: int
     hook_ids: set[int]
     checkpoint_index: int  # The number of objects that were registered for checkpointing before it.
 
@@ -67,17 +60,18 @@ def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair],
     others = [item for item in objects if id(item) not in paired]
     unpaired = [item for item in others if isinstance(item, (nn.Module, Optimizer))]
     rest = [item for item in others if not isinstance(item, (nn.Module, Optimizer))]
-    config = allreduce_config(accelerator, None, default=DEFAULT_ALGORITHM)
+    config = allreduce_config(accelerator, None, default=ALLREDUCE)
     with _reusing_wrappers(accelerator, dict(zip(map(id, objects), placements or (), strict=False))):
         ready = {id(item): accelerator.prepare(item) for item in unpaired}
         ready |= _attach(accelerator, pairs, rest, config)
-    _announce_pairs(accelerator, pairs, unpaired, config)
+    _announce_pairs(accelerator, pairs, ready, unpaired, config)
     result = tuple(ready[id(item)] for item in objects)
     return result if len(result) > 1 else result[0]
 
 
-def switch_method(accelerator: Any, config: DecentConfig | None) -> None:
-    """Replace the all-reduce of all prepared models with the method of `OtherMethod`. This is a collective call."""
+@contextmanager
+def switching_to_local_steps(accelerator: Any) -> Iterator[None]:
+    """Replace the all-reduce of all prepared models with local steps, whose state the block then loads. Collective."""
     calls: list[_Call] = vars(accelerator)[_CALLS]
     earlier = list(calls)
     calls.clear()
@@ -86,30 +80,34 @@ def switch_method(accelerator: Any, config: DecentConfig | None) -> None:
             for key in call.hook_ids:
                 hooks.pop(key, None)
     added = 0
+    switched = []
     for call in earlier:
-        if config is None:
-            for model, _ in call.pairs:
-                _remove_comm_hook(ddp_around(model))
+        for model, _ in call.pairs:
+            _remove_comm_hook(ddp_around(model))
         registered = accelerator._custom_objects
         count = len(registered)
         with _reusing_wrappers(accelerator, {}):
-            _attach(accelerator, call.pairs, [], config)
+            ready = _attach_local_steps(accelerator, call.pairs, [])
         # Accelerate numbers these objects' files, so ours must be where the saved run had them.
         for position in range(count, len(registered)):
             registered.insert(call.checkpoint_index + added, registered.pop(position))
             added += 1
-        _announce_pairs(accelerator, call.pairs, [], config, " (as in the checkpoint)")
+        switched.append((call.pairs, ready))
+    yield
+    for pairs, ready in switched:
+        _announce_pairs(accelerator, pairs, ready, [], None, " (as in the checkpoint)")
 
 
-def announce(accelerator: Any, what: str, left_alone: list[str], source: Source) -> None:
+def announce(accelerator: Any, what: str, left_alone: list[str], source: Source, running: DecentConfig | None) -> None:
     """Report what a Trainer or a script trains with this accelerator, and how. This is a collective call."""
     if has_one_shard_group(accelerator, source):
         tell_one_shard_group(what, "FSDP2" if accelerator.is_fsdp2 else "ZeRO")
         return
     if is_sharded(accelerator):
         what += ", sharded by FSDP2" if accelerator.is_fsdp2 else ", sharded by ZeRO"
-    config = load_options(source, accelerator.state.deepspeed_plugin)
-    tell_replaced(what, accelerator.num_processes, left_alone, config)
+    plugin = accelerator.state.deepspeed_plugin
+    config = load_options(source, plugin)
+    tell_replaced(what, accelerator.num_processes, left_alone, config, running, load_options(None, plugin))
 
 
 def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: DecentConfig | None) -> dict[int, Any]:
@@ -122,7 +120,7 @@ def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: Decent
     calls = _watch_checkpoints(accelerator)
     before = _hook_ids(accelerator)
     ready = _prepare(accelerator, objects, config)
-    calls.append(_Call(pairs, config.bits, _hook_ids(accelerator) - before, len(accelerator._custom_objects)))
+    calls.append(_Call(pairs, _hook_ids(accelerator) - before, len(accelerator._custom_objects)))
     return ready
 
 
@@ -141,7 +139,7 @@ def _attach_local_steps(accelerator: Any, pairs: list[Pair], rest: list[Any]) ->
         else:
             decentralized = accelerate.decentralized(ready[id(optimizer)])
             register_for_averaging(decentralized)
-            average_before(model, decentralized.rounds, "eval")
+            average_before(model, decentralized.local_worker, "eval")
             wrap_clipping(accelerator, with_shared_norm)
             _require_all_ranks_to_save(accelerator)
     return ready
@@ -165,15 +163,31 @@ def _require_all_ranks_to_save(accelerator: Any) -> None:
 
 
 def _prepare(accelerator: Any, objects: list[Any], config: DecentConfig | None) -> dict[int, Any]:
-    return dict(zip(map(id, objects), accelerate.prepare(accelerator, *objects, config=config), strict=True))
+    count = len(workers_of(accelerator))
+    prepared = accelerate.prepare(accelerator, *objects, config=config)
+    if config is not None:  # It includes the launcher's default, which must not override a checkpoint's method.
+        engines = [item.decent for item in prepared if hasattr(item, "decent")]
+        for owner in (*workers_of(accelerator)[count:], *engines):
+            owner.requested = load_options(None, accelerator.state.deepspeed_plugin)
+    return dict(zip(map(id, objects), prepared, strict=True))
 
 
 def _announce_pairs(
-    accelerator: Any, pairs: list[Pair], unpaired: list[Any], config: DecentConfig | None, remark: str = ""
+    accelerator: Any,
+    pairs: list[Pair],
+    ready: dict[int, Any],
+    unpaired: list[Any],
+    config: DecentConfig | None,
+    remark: str = "",
 ) -> None:
     names = " and ".join(f"{type(getattr(m, 'module', m)).__name__} with {type(o).__name__}" for m, o in pairs)
     left_alone = [type(item).__name__ for item in unpaired]
-    announce(accelerator, names + remark, left_alone, config)
+    running = None
+    if config is None:
+        model, optimizer = (ready[id(item)] for item in pairs[0])
+        owner = getattr(model, "decent", None) or accelerate.decentralized(optimizer)
+        running = owner.rounds.config if hasattr(owner, "rounds") else None
+    announce(accelerator, names + remark, left_alone, config, running)
 
 
 def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> AbstractContextManager[None]:
@@ -205,16 +219,15 @@ def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> AbstractC
 
 
 def _watch_checkpoints(accelerator: Any) -> list[_Call]:
-    """Return the accelerator's list of calls, and on first use register the hook that raises `OtherMethod`."""
+    """Return the accelerator's list of calls, and on first use add the hook that raises `SavedWithLocalSteps`."""
     if _CALLS not in vars(accelerator):
         vars(accelerator)[_CALLS] = []
 
         def check_method(models: list[nn.Module], folder: str) -> None:
-            if calls := vars(accelerator)[_CALLS]:
+            if vars(accelerator)[_CALLS]:
                 saved = saved_method(folder, None)
-                config = allreduce_config(accelerator, None, default=DEFAULT_ALGORITHM, saved=saved)
-                if config is None or any(call.bits != config.bits for call in calls):
-                    raise OtherMethod(config)
+                if allreduce_config(accelerator, None, default=ALLREDUCE, saved=saved) is None:
+                    raise SavedWithLocalSteps
 
         accelerator.register_load_state_pre_hook(check_method)
     calls: list[_Call] = vars(accelerator)[_CALLS]

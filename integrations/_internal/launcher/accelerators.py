@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -64,15 +65,15 @@ def _patch_accelerator(module: Any) -> None:
 
     @functools.wraps(original_load_state)
     def load_state(self: Any, *args: Any, **kwargs: Any) -> Any:
-        from decent_opt.integrations._internal.launcher.accelerate_prepare import OtherMethod, switch_method
+        from decent_opt.integrations._internal.launcher.accelerate_prepare import (
+            SavedWithLocalSteps,
+            switching_to_local_steps,
+        )
 
-        try:
+        with suppress(SavedWithLocalSteps):
             return original_load_state(self, *args, **kwargs)
-        except OtherMethod as other:
-            config = other.config
-        with in_integration():
-            switch_method(self, config)
-        return self.load_state(*args, **kwargs)
+        with in_integration(), switching_to_local_steps(self):
+            return self.load_state(*args, **kwargs)
 
     patch("accelerate.accelerator.Accelerator", prepare=prepare, load_state=load_state)
 

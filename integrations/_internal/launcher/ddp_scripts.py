@@ -12,7 +12,6 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -20,22 +19,23 @@ from torch.optim import Optimizer
 from decent_opt._compile import untraced
 from decent_opt._patching import DDP, is_in_integration, patch
 from decent_opt._private_api import LAUNCHER_DDP
-from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig
+from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
-from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced
+from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_if_state_is_unsaved, tell_replaced
 from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.islands import refuse_to_meet
 from decent_opt.monitoring.activity import connected_optimizers
 from decent_opt.state.param_groups import STEP
+from decent_opt.state.saved_options import saved_method
 
 # These hooks of torch only average gradients, so ours can take their place.
 _AVERAGING_HOOKS = ("allreduce_hook", "bf16_compress_hook", "fp16_compress_hook")
 
-_pending: WeakKeyDictionary[DistributedDataParallel, _State] = WeakKeyDictionary()  # Connected, but without the hook.
+_pending: WeakKeyDictionary[DistributedDataParallel, QuantizedState] = WeakKeyDictionary()  # These lack the hook yet.
 _hooked: WeakSet[DistributedDataParallel] = WeakSet()
 ddp_models: WeakSet[DistributedDataParallel] = WeakSet()
 resumed_optimizers: WeakSet[Optimizer] = WeakSet()  # These have loaded the state of a method with local steps.
@@ -55,7 +55,8 @@ def patch_ddp() -> None:
         original_init(self, *args, **kwargs)
         LAUNCHER_DDP.check(self)
         if not is_in_integration() and self.process_group.size() > 1 and uses_allreduce():
-            _pending[self] = _State(self, launcher_options())
+            config = launcher_options()
+            _pending[self] = QuantizedState.around(QuantizedAllReduce.from_config(config, self.process_group), config)
         ddp_models.add(self)
         for optimizer in resumed_optimizers:  # A script may load its checkpoint before it wraps the model.
             leave_to_local_steps(optimizer)
@@ -75,7 +76,8 @@ def patch_ddp() -> None:
     def register_comm_hook(self: DistributedDataParallel, state: object, hook: Any) -> None:
         name = getattr(hook, "__name__", "")
         if self in _pending and name in _AVERAGING_HOOKS and hook.__module__.startswith("torch."):
-            print_rank0(f"the quantized all-reduce replaces {name}")
+            method = "quantized all-reduce" if _pending[self].allreduce.blocks is None else "exchange of m/n blocks"
+            print_rank0(f"the {method} replaces {name}")
         else:
             original_register(self, state, hook)
 
@@ -96,11 +98,8 @@ def leave_to_local_steps(optimizer: Optimizer) -> None:
         ConfigError: If the options ask for the all-reduce, or if a model has already trained with it.
     """
     models = [model for model in (*_pending, *_hooked) if trains(optimizer, model)]
-    if models and DecentConfig.load().algorithm == "allreduce":
-        raise ConfigError(
-            'algorithm must not be "allreduce" to resume from an optimizer state that a method with local steps has '
-            "saved. Remove algorithm and bits to continue with that method."
-        )
+    if models:
+        resolve_method(DecentConfig.load(), saved=saved_method(optimizer.param_groups[0]))
     if any(model in _hooked for model in models):
         raise ConfigError(
             "The optimizer state of a method with local steps must be loaded before the first training step. Load it "
@@ -119,19 +118,6 @@ def trains(optimizer: Optimizer, model: nn.Module) -> bool:
 def takes_local_steps(optimizer: Optimizer) -> bool:
     """Return whether the optimizer's state comes from a method with local steps."""
     return any(STEP in group for group in optimizer.param_groups)
-
-
-class _State(QuantizedState):
-    """A `QuantizedState` that takes its arguments from a `DecentConfig`."""
-
-    def __init__(self, model: DistributedDataParallel, config: DecentConfig) -> None:
-        self.config = config
-        timeout = config.timeout if "timeout" in config.model_fields_set else None
-        super().__init__(config.bits, model=model, host_size=config.host_size, timeout=timeout, report=config.report)
-
-    def _connect(self, process_group: dist.ProcessGroup | None) -> QuantizedAllReduce:
-        options = {**self._options, "monitor": self.monitor, "bucket_bytes": bytes_of_buckets(self.config)}
-        return QuantizedAllReduce.connect(process_group, self.bits, **options)
 
 
 def _register_hook(model: DistributedDataParallel) -> None:
@@ -154,8 +140,10 @@ def _register_hook(model: DistributedDataParallel) -> None:
             "The model must not have a communication hook of its own, because decent-opt registers one, got "
             f"{getattr(hooks[0], '__name__', hooks[0])}. Remove the call of register_comm_hook."
         )
+    state.allreduce.index(model.module.parameters())
     model.register_comm_hook(state, quantized_hook)
     _hooked.add(model)
     tell_replaced(type(model.module).__name__, model.process_group.size(), [], state.config)
-    if "buffers" in state.config.model_fields_set:
+    tell_if_state_is_unsaved(state.allreduce)
+    if state.config is not None and "buffers" in state.config.model_fields_set:
         print_rank0("the option buffers has no effect here, because DistributedDataParallel broadcasts them itself")

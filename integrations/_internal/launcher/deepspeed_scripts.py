@@ -15,9 +15,10 @@ import torch.distributed as dist
 
 from decent_opt._patching import after_import, patch
 from decent_opt.config import DecentConfig, Source
+from decent_opt.config.method import RESUMED, resolve_method
 from decent_opt.integrations import deepspeed as integration
 from decent_opt.integrations._internal.deepspeed.by_host import initialize_by_host, settings_in, shard_by_host
-from decent_opt.integrations._internal.deepspeed.checkpoint import saved_options
+from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_in
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
@@ -59,16 +60,16 @@ def _patch(deepspeed: Any) -> None:
         engine = result[0]
         if engine.basic_optimizer is None:
             return result
-        if config.algorithm == "allreduce" and DecentConfig.load(block).algorithm != "allreduce":
+        if not config.has_rounds and DecentConfig.load(block).has_rounds:
             _attach_default(engine, config, block)
         else:
-            _attach(engine, config)
+            _attach(engine, config, block)
         return result
 
     patch("deepspeed", initialize=initialize)
 
 
-def _attach(engine: Any, config: DecentConfig) -> None:
+def _attach(engine: Any, config: DecentConfig, block: Source) -> None:
     """Give the engine its method. With local steps, replicas are averaged where the script expects them to be equal."""
     integration.attach(engine, config)
     name = type(engine.module).__name__
@@ -78,8 +79,9 @@ def _attach(engine: Any, config: DecentConfig) -> None:
         tell_one_shard_group(name, f"ZeRO-{stage}")
     else:
         what = f"ZeRO-{stage} in {replicas} shard groups" if stage else "DeepSpeed"
-        tell_replaced(f"{name} with {what}", dist.get_world_size(), [], config)
-    if config.algorithm == "allreduce":
+        running = engine.decent.rounds.config if config.has_rounds else None
+        tell_replaced(f"{name} with {what}", dist.get_world_size(), [], config, running, block)
+    if not config.has_rounds:
         return
     patch_local_steps()
     register_for_averaging(engine)
@@ -105,7 +107,9 @@ def _attach_default(engine: Any, config: DecentConfig, block: Source) -> None:
     attributes = vars(engine)
     before = dict(attributes)
     step = engine.optimizer.step
-    _attach(engine, config)
+    _attach(engine, config, block)
+    requested = DecentConfig.load(block)
+    engine.decent.requested = requested
     changed = [name for name, value in attributes.items() if name not in before or before[name] is not value]
     load = engine.load_checkpoint
 
@@ -114,8 +118,8 @@ def _attach_default(engine: Any, config: DecentConfig, block: Source) -> None:
         call.apply_defaults()
         given = call.arguments
         resumes = given["load_optimizer_states"] and not given["load_module_only"]
-        saved = saved_options(given["load_dir"], given["tag"]) if resumes else None
-        if saved is None:
+        saved = saved_method_in(given["load_dir"], given["tag"]) if resumes else None
+        if saved is None or not saved.has_rounds:
             return load(*args, **kwargs)
         engine.decent.close()
         for name in changed:
@@ -123,7 +127,8 @@ def _attach_default(engine: Any, config: DecentConfig, block: Source) -> None:
         attributes.update({name: before[name] for name in changed if name in before})
         if engine.zero_optimization():
             engine.optimizer.step = step
-        _attach(engine, DecentConfig.load(saved | DecentConfig.load(block).model_dump(exclude_unset=True)))
+        _attach(engine, resolve_method(requested, saved=saved).config, block)
+        engine.decent.monitor.report.reason = RESUMED
         return engine.load_checkpoint(*args, **kwargs)
 
     engine.load_checkpoint = load_checkpoint

@@ -25,7 +25,7 @@ from decent_opt._private_api import LAUNCHER_FSDP
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.distributed import group_size, mesh_of_shard_groups, shard_ranks
-from decent_opt.integrations._internal.launcher.messages import tell_replaced
+from decent_opt.integrations._internal.launcher.messages import tell_if_state_is_unsaved, tell_replaced
 from decent_opt.integrations._internal.launcher.sharded_scripts import called_by_integration, tell_one_shard_group
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 from decent_opt.islands import VARIABLE
@@ -134,9 +134,10 @@ def _connect(model: nn.Module, mesh: DeviceMesh, trains: bool) -> None:
     if not uses_own_all_reduce(model):
         return
     config = _options()
-    if config.algorithm == "allreduce":
-        quantize_all_reduce(model, mesh=mesh, config=config)
+    if not config.has_rounds:
+        allreduce = quantize_all_reduce(model, mesh=mesh, config=config)
         tell_replaced(f"{name} with FSDP2 in {mesh.size(0)} shard groups", mesh.size(), [], config)
+        tell_if_state_is_unsaved(allreduce)
     elif trains:  # After an evaluation, the script may still call `decentralize`.
         raise ConfigError(
             'algorithm must be "allreduce" for an unmodified FSDP2 script, whose clipping and checkpoints need '

@@ -174,7 +174,7 @@ def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, A
         register_for_averaging(state)
         average_before(model.module, state.rounds, "eval", "state_dict")
         names = f"{type(model.module).__name__} with {type(optimizer).__name__}"
-        tell_replaced(names, workers(), [], DecentConfig.load())
+        tell_replaced(names, workers(), [], DecentConfig.load(), state.rounds.config)
 
 
 def _has_gradient(optimizer: Optimizer) -> bool:

@@ -6,11 +6,20 @@ import os
 
 import torch.distributed as dist
 
-from decent_opt.config import DecentConfig
-from decent_opt.config.default_exchange import has_exchange_options
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.config import DecentConfig, Source
+from decent_opt.config.method import EntryPoint, resolve_method, running_name
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring import report
 from decent_opt.monitoring.activity import record_active
+
+_ACTIONS = {
+    "allreduce": "average their gradients with the {bits}-bit all-reduce",
+    "blocks": "average their gradients with m/n blocks",
+    "onebit": "exchange parameter updates with the 1-bit sync",
+    "cpd": "exchange compressed parameter updates (CPD-SGDM)",
+    "pd": "exchange uncompressed parameters (PD-SGDM)",
+}
 
 replaced: list[str] = []  # Descriptions of what the patches have taken over in this process.
 
@@ -28,14 +37,23 @@ def print_rank0(sentence: str) -> None:
         report.say(sentence)
 
 
-def tell_replaced(what: str, among: int, left_alone: list[str], config: DecentConfig | None = None) -> None:
+def tell_replaced(
+    what: str,
+    among: int,
+    left_alone: list[str],
+    config: DecentConfig | None = None,
+    running: DecentConfig | None = None,
+    source: Source = None,
+) -> None:
     """Record that decent-opt is active, and report what it has taken over and with which method.
 
     Args:
         what: The trainer, or the model and its optimizer.
         among: The number of ranks.
         left_alone: The models and optimizers that are not affected.
-        config: The options in force, if they are not the launcher's.
+        config: The options, if they are not the launcher's.
+        running: With local steps, the options in force, which include those of a preset or a checkpoint.
+        source: The user's options, if they are not those of DECENT_OPT_CONFIG.
     """
     replaced.append(what)
     record_active()
@@ -44,27 +62,22 @@ def tell_replaced(what: str, among: int, left_alone: list[str], config: DecentCo
         return
     config = launcher_options() if config is None else config
     rest = f"; left alone: {', '.join(left_alone)}" if left_alone else ""
-    report.introduced_by_launcher(_reason(config))
+    name = resolve_method(config).name if running is None else running_name(running)
+    default = resolve_method(DecentConfig.load(source), EntryPoint.LAUNCHER)
+    report.introduced_by_launcher(default.reason if default.name == name == "allreduce" else None, name)
     if config.report and report.is_enabled():
-        print_rank0(f"{what}: {among} ranks {describe_method(config)}{rest}")
+        print_rank0(f"{what}: {among} ranks {describe_method(name, config)}{rest}")
 
 
-def _reason(config: DecentConfig) -> str | None:
-    """Return why the run uses the all-reduce if no option asks for it, and otherwise None."""
-    is_default = config.algorithm == "allreduce" and "algorithm" not in DecentConfig.load().model_fields_set
-    return "it is the default of `decent-opt run`" if is_default else None
-
-
-def describe_method(config: DecentConfig) -> str:
+def describe_method(method: str, config: DecentConfig) -> str:
     """Return what the ranks do under these options, as the predicate of a sentence."""
-    if config.algorithm == "allreduce":
-        method = f"average their gradients with the {config.bits}-bit all-reduce"
-    elif str(config.topology) == "common" or (not has_exchange_options(config) and config.sync_init):
-        method = "exchange parameter updates with the 1-bit sync"
-    elif config.algorithm == "cpd":
-        method = "exchange compressed parameter updates (CPD-SGDM)"
-    else:
-        method = "exchange uncompressed parameters (PD-SGDM)"
+    action = _ACTIONS[method].format(bits=config.bits)
     names = sorted(config.model_fields_set - {"algorithm", "bits", "report"})
     options = ", ".join(f"{name}={getattr(config, name)}" for name in names)
-    return f"{method}, with {options}" if options else method
+    return f"{action}, with {options}" if options else action
+
+
+def tell_if_state_is_unsaved(allreduce: QuantizedAllReduce) -> None:
+    """Say that a plain loop's own checkpoints cannot hold the state of m/n blocks."""
+    if allreduce.blocks is not None:
+        print_rank0("this script's checkpoints omit the state of m/n blocks, so a resumed run is not bit-exact")

@@ -10,7 +10,6 @@ from typing import Any
 
 from decent_opt._patching import after_import, patch
 from decent_opt.integrations._internal.launcher.accelerators import leave_to_trainer
-from decent_opt.integrations._internal.launcher.options import DEFAULT_ALGORITHM
 
 
 def patch_trainers() -> None:
@@ -51,10 +50,12 @@ def _with_mixin(trainer: type) -> type:
             self.instance = instance
 
         def on_train_begin(self, *_: Any, **__: Any) -> None:
-            announce(self.instance.accelerator, trainer.__name__, [], self.instance.decent.source)
+            hooks = self.instance.decent
+            running = hooks.rounds.config if hooks.apart else None
+            announce(self.instance.accelerator, trainer.__name__, [], hooks.source, running)
 
     class Unchanged(DecentTrainerMixin):
-        decent_default_algorithm = DEFAULT_ALGORITHM
+        decent_default_algorithm = "allreduce"
 
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             super().__init__(*args, **kwargs)

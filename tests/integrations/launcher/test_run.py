@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 
 from decent_opt.config import VARIABLE
+from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.launcher import averaging
 from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
 from decent_opt.integrations._internal.launcher.loops import _known
@@ -377,7 +378,8 @@ def test_srun_variables_map_to_torchrun_variables(hosts: str, tasks: str, first:
 )
 def test_the_options_select_the_method(config: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLE, json.dumps(config))
-    assert describe_method(launcher_options()) == said
+    options = launcher_options()
+    assert describe_method(resolve_method(options).name, options) == said
 
 
 # -- scripts that rely on identical replicas, with the 1-bit sync ------------------------------------------------

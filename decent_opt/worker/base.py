@@ -1,0 +1,80 @@
+"""What `Decentralized` needs from the object behind `optimizer.rounds`: a `Worker` or an `AllReduceWorker`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from typing import Any, ClassVar, Protocol
+
+import torch
+import torch.distributed as dist
+
+from decent_opt.communication import DistributedTransport, Transport, time_limit
+from decent_opt.config import DecentConfig
+from decent_opt.state.sharding import ShardedState, Transports
+from decent_opt.worker.local_step import Closure, Scaling
+from decent_opt.worker.peer_loss import ElasticGroup
+
+
+class Wrapper(Protocol):
+    """An optimizer that the script steps. Several of them may share a worker, and then only the last counts steps."""
+
+    base: torch.optim.Optimizer
+    counts_steps: ClassVar[bool]
+
+    def step(self, closure: Closure | None = None) -> Any: ...
+    def zero_grad(self) -> None: ...
+
+
+class BaseWorker(Protocol):
+    """The interface that both workers share. `Worker` documents its members."""
+
+    sharded_state: ShardedState | None
+    elastic: ElasticGroup | None
+
+    @property
+    def config(self) -> DecentConfig: ...
+    @property
+    def transport(self) -> Transport: ...
+    @property
+    def transports(self) -> list[Transport]: ...
+    @property
+    def copies(self) -> Transport | None: ...
+    @property
+    def alone(self) -> bool: ...
+    @property
+    def bucket_bytes(self) -> int: ...
+
+    def run_step(self, wrapper: Wrapper, scaling: Scaling, closure: Closure | None) -> Any: ...
+    def skip_step(self, wrapper: Wrapper) -> None: ...
+    def join(self, wrappers: Sequence[Wrapper]) -> AbstractContextManager[None]: ...
+    def clip_grad_norm_(self, parameters: Any, *args: Any, **kwargs: Any) -> torch.Tensor: ...
+    def admit(self, group: dict[str, Any]) -> None: ...
+    def consensus_(self) -> None: ...
+    def averaged(self) -> AbstractContextManager[None]: ...
+    def consensus_distance(self) -> float: ...
+    def wait_until_read(self) -> None: ...
+    def finish_round(self) -> None: ...
+    def flush_state(self) -> None: ...
+    def enter_loaded(self) -> None: ...
+    def hand_over_transports(self) -> Transports: ...
+    def close(self) -> None: ...
+
+
+def wait_as_long_as(process_group: dist.ProcessGroup | None, rounds: BaseWorker) -> None:
+    """Apply the timeout of a framework's process group to a worker, unless the user set `timeout`.
+
+    The Trainer, Accelerate and DeepSpeed configure that group from `ddp_timeout`, `InitProcessGroupKwargs` and
+    `DEEPSPEED_TIMEOUT`. With `on_peer_loss="continue"` the worker keeps its own timeout, because it determines when
+    the remaining workers continue without a peer.
+
+    Args:
+        process_group: the framework's process group, or None for the default group.
+        rounds: the worker whose transports get the timeout.
+    """
+    config = rounds.config
+    if config.explicit_timeout is not None or config.on_peer_loss == "continue":
+        return
+    for transport in rounds.transports:
+        if isinstance(transport, DistributedTransport) and (limit := time_limit(process_group)) is not None:
+            transport.wait_up_to(limit)

@@ -1,0 +1,210 @@
+"""Keep the replicas of an `AllReduceWorker` identical where equal gradients do not.
+
+They differ at the start, after uneven inputs, in the buffers of a plain module, and in weights that the script sets.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+
+from decent_opt.algorithms.base import bytes_of_buckets
+from decent_opt.buckets.collectives import average_, broadcast_
+from decent_opt.communication import Transport
+from decent_opt.config import DecentConfig, short_repr
+from decent_opt.state.buffer_rules import asked_rule, persistent_buffers
+from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
+from decent_opt.state.initial_sync import broadcast_differing_, differing
+from decent_opt.state.replica import mixer_of
+from decent_opt.state.sharding import Transports
+from decent_opt.worker.averaging import distance, restored
+
+logger = logging.getLogger(__name__)
+
+COMPARE_EVERY = 100  # steps between comparisons of checksums, each of which synchronizes with an accelerator
+
+
+class ReplicaSync:
+    """Compares, broadcasts and averages the tensors of the replicas. All methods are collective.
+
+    Attributes:
+        replicas: transports that together reach all ranks that hold the same tensors as this one.
+        is_plain_module: whether no framework synchronizes the model.
+        syncs_buffers: whether the options ask to synchronize buffers that DDP already broadcasts.
+    """
+
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, config: DecentConfig, layout: Transports, model: nn.Module | None
+    ) -> None:
+        self.optimizer = optimizer
+        self.config = config
+        self.transport = layout.inter_node
+        self.copies = layout.intra_node if layout.have_copies else None
+        self.shards = layout.shards
+        self.replicas = [one for one in (self.transport, self.copies) if one is not None]
+        self.bucket_bytes = bytes_of_buckets(config)
+        self.is_plain_module = False
+        self.syncs_buffers = False
+        self._model = model
+        self._has_warned = False
+
+    def take_values_of_rank_0(self) -> None:
+        """Broadcast the parameters and buffers that differ from rank 0's."""
+        buffers = self._matching({} if self._model is None else dict(self._model.named_buffers()))
+        self.broadcast_(shared_parameters(self.optimizer, self._model) | buffers)
+
+    @torch.no_grad()
+    def consensus_(self) -> None:
+        """Average the parameters that differ, if any, and synchronize the buffers."""
+        self._average_(self._differing_parameters())
+        self._synchronize_buffers_()
+
+    @contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Hold the result of `consensus_` inside the block, and restore this rank's own values after it."""
+        parameters = self._differing_parameters()
+        with restored([*parameters, *self._unsynchronized_buffers().values()]):
+            with torch.no_grad():
+                self._average_(parameters)
+                self._synchronize_buffers_()
+            yield
+
+    def consensus_distance(self) -> float:
+        """Return the workers' distance from their average, which is 0 unless the script has set different weights."""
+        parameters = self._differing_parameters()
+        own = distance(self.transport, parameters, [None] * len(parameters), self.bucket_bytes) if parameters else 0.0
+        if self.shards is None:
+            return own
+        return math.hypot(*cast("list[float]", self.shards.gather(own)))
+
+    @torch.no_grad()
+    def average_diverged_parameters(self, step: int) -> None:
+        """Average the parameters that differ, which equal gradients never bring together."""
+        # Those that another optimizer exchanges in rounds are expected to differ.
+        parameters = [p for p in self._differing_parameters() if mixer_of(p) is None]
+        if not parameters:
+            return
+        self._average_(parameters)
+        if not self._has_warned and self.transport.rank == 0:
+            logger.warning(
+                "The replicas differ at step %d, and are now averaged whenever a check finds that, every %d steps. "
+                "Set the same weights and learning rates on all ranks to avoid this traffic.",
+                step,
+                COMPARE_EVERY,
+            )
+        self._has_warned = True
+
+    def warn_about_other_parameters(self) -> None:
+        """Warn if an optimizer that is not wrapped trains part of the model on local gradients."""
+        own = set(parameters_of(self.optimizer))
+        named = shared_parameters(self.optimizer, self._model).items()
+        others = {name: p for name, p in named if p.requires_grad and p not in own and mixer_of(p) is None}
+        if others and (names := differing(self.transport, others)) and self.transport.rank == 0:
+            logger.warning(
+                "The workers differ in %s, which this optimizer does not train. If another one does, pass both: "
+                "decentralize(model, [first, second]).",
+                short_repr(names),
+            )
+
+    def catch_up(self, bases: Sequence[torch.optim.Optimizer], transport: Transport, step: int) -> int:
+        """Take the parameters and optimizer states of the rank that has taken the most steps, and return its count."""
+        steps = cast("list[int]", transport.gather(step))
+        if min(steps) == max(steps):
+            return step
+        source = steps.index(max(steps))
+        broadcast_(transport, list(shared_parameters(self.optimizer, self._model).values()), self.bucket_bytes, source)
+        for base in bases:
+            _broadcast_state_(base, transport, source, self.bucket_bytes)
+        return max(steps)
+
+    def broadcast_(self, tensors: dict[str, Tensor]) -> None:
+        """Take rank 0's values of those tensors that differ."""
+        for transport in self.replicas:
+            broadcast_differing_(transport, tensors, self.bucket_bytes)
+
+    def _average_(self, tensors: list[Tensor]) -> None:
+        for transport in reversed(self.replicas):
+            average_(transport, tensors, self.bucket_bytes)
+
+    def _differing_parameters(self) -> list[Tensor]:
+        """Return the parameters of a plain module whose checksums differ between workers."""
+        if not self.is_plain_module:
+            return []
+        named = shared_parameters(self.optimizer, self._model)
+        mixable = {name: p for name, p in named.items() if p.is_floating_point() or p.is_complex()}
+        names = set(differing(self.transport, mixable))
+        if self.copies is not None:
+            names.update(*cast("list[list[str]]", self.copies.gather([*names, *differing(self.copies, mixable)])))
+            names.update(*cast("list[list[str]]", self.transport.gather([*names])))
+        return [p for name, p in mixable.items() if name in names]
+
+    def _synchronize_buffers_(self) -> None:
+        """Average running statistics, and take rank 0's value of other buffers, unless `buffers` says otherwise."""
+        buffers = self._unsynchronized_buffers()
+        if not buffers:
+            return
+        averaged: dict[str, Tensor] = {}
+        broadcast: dict[str, Tensor] = {}
+        for name, buffer in self._matching(buffers).items():
+            is_statistic = name.rpartition(".")[2].startswith("running_")
+            rule = asked_rule(self.config.buffers, name) or ("average" if is_statistic else "broadcast")
+            (averaged if rule == "average" and buffer.is_floating_point() else broadcast)[name] = buffer
+        self.broadcast_(broadcast)
+        self._average_(list(averaged.values()))
+
+    def _unsynchronized_buffers(self) -> dict[str, Tensor]:
+        """Return the buffers of a plain module. DDP broadcasts them itself, so there only the option asks for more."""
+        if self._model is None or not (self.is_plain_module or self.syncs_buffers):
+            return {}
+        named = persistent_buffers(self._model).items()
+        return {name: buffer for name, buffer in named if asked_rule(self.config.buffers, name) != "local"}
+
+    def _matching(self, buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return the shared buffers that have the same shape and dtype on all ranks, unlike a cache."""
+        layouts = {name: (tuple(b.shape), b.dtype) for name, b in buffers.items() if not is_ddp_ignored(b)}
+        for transport in reversed(self.replicas):
+            everyone = cast("list[dict[str, object]]", transport.gather(layouts))
+            layouts = {name: own for name, own in layouts.items() if all(one.get(name) == own for one in everyone)}
+        return {name: buffers[name] for name in layouts}
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[Tensor]:
+    """Return the parameters of all groups."""
+    return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def shared_parameters(optimizer: torch.optim.Optimizer, model: nn.Module | None) -> dict[str, Tensor]:
+    """Return the parameters that all ranks share: the optimizer's in its order, and then the rest of the model's."""
+    ddp_ignored_tensors(model)  # marks those that the model lists only by name
+    of_model: dict[Tensor, str] = {} if model is None else {p: name for name, p in model.named_parameters()}
+    names = {p: of_model.get(p, str(index)) for index, p in enumerate(parameters_of(optimizer))} | of_model
+    return {name: p for p, name in names.items() if not is_ddp_ignored(p)}
+
+
+def _broadcast_state_(optimizer: torch.optim.Optimizer, transport: Transport, source: int, bucket_bytes: int) -> None:
+    """Load one rank's optimizer state on all ranks. It is serialized, because the others may have no state yet."""
+    state_dict = optimizer.state_dict()
+    # Hyperparameters go separately, because `weights_only` rejects some of them, such as NumPy's floats.
+    groups = cast("list[list[dict[str, Any]]]", transport.gather(state_dict.pop("param_groups")))
+    rates = [[float(group.get("lr") or 0) for group in of_rank] for of_rank in groups]
+    if rates[transport.rank] != rates[source]:
+        logger.warning(
+            "This rank ran out of batches in join(), so its learning rate scheduler is behind. Advance the scheduler "
+            "to optimizer.decent_step before training continues, or the replicas will diverge."
+        )
+    stream = io.BytesIO()
+    if transport.rank == source:
+        torch.save(state_dict, stream)
+    size = cast("list[int]", transport.gather(stream.tell()))[source]
+    data = bytearray(stream.getbuffer()) if transport.rank == source else bytearray(size)
+    transport.broadcast_(torch.frombuffer(data, dtype=torch.uint8).split(bucket_bytes), source)
+    if transport.rank != source:
+        received = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
+        optimizer.load_state_dict({**received, "param_groups": groups[source]})
