@@ -9,6 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+SECONDS_PER_ARGUMENT = 280
+
 
 def compile_variants(module: str, *arguments: str) -> list[dict[str, Any]]:
     """Run a compilation script of this folder, and return its description of each compiled variant.
@@ -22,7 +24,7 @@ def compile_variants(module: str, *arguments: str) -> list[dict[str, Any]]:
         cwd=Path(__file__).parents[2],
         capture_output=True,
         text=True,
-        timeout=280,
+        timeout=SECONDS_PER_ARGUMENT * max(1, len(arguments)),
     )
     assert done.returncode == 0, done.stderr[-2000:]
     return [json.loads(line) for line in done.stdout.splitlines()]

@@ -193,6 +193,7 @@ def compiled_for(request: pytest.FixtureRequest) -> Compiler:
     return compile_cases
 
 
+@pytest.mark.timeout(1200)  # The first case of an architecture compiles all nine.
 @pytest.mark.parametrize(
     ("architecture", "dtype", "bits"),
     list(product((80, 90), ("float32", "bfloat16", "float16"), BITS)),
