@@ -135,6 +135,11 @@ class RunReport:
         leader = _process.leader
         self._earlier = leader if leader is not None and leader._steps > 1 else None
 
+    def announce_resumed(self, title: str, options: str) -> None:
+        """Say that a checkpoint has replaced the method, which may have been announced already."""
+        self._method = None
+        self._say(f"method changed to {title} with {options} (as in the checkpoint)")
+
     def add(self, costs: Costs, transfer_seconds: float | None) -> None:
         """Count an exchange.
 

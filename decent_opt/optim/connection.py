@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import Hosts, ShardedHosts, Transport, connect
 from decent_opt.config import DecentConfig
@@ -23,6 +25,8 @@ from decent_opt.state.sharding import Transports
 from decent_opt.worker.allreduce import AllReduceWorker, connect_allreduce
 from decent_opt.worker.base import BaseWorker
 from decent_opt.worker.worker import Worker
+
+logger = logging.getLogger(__name__)
 
 
 class ConnectedOptimizer(OptimizerWrapper):
@@ -170,15 +174,23 @@ class ConnectedOptimizer(OptimizerWrapper):
         self._start_allreduce(method.config, worker.hand_over_transports())
         self._default = DefaultAllReduce(requested, method.reason, frozenset(self.mixed.param_groups[0]))
         self.monitor.report.reason = method.reason
+        if self.rounds.transport.rank == 0 and not self.rounds.alone:
+            logger.warning(
+                "This run continues with the checkpoint's algorithm=\"%s\", and averages gradients in the optimizer's "
+                "step. Clip with optimizer.clip_grad_norm_, or pass that algorithm to average in the backward pass.",
+                method.name,
+            )
+
+    @property
+    def _blocks(self) -> BlockAllReduce | None:
+        return self._rounds.allreduce.blocks if isinstance(self._rounds, AllReduceWorker) else None
 
     def _blocks_state(self) -> dict[str, Any] | None:
-        if isinstance(self._rounds, AllReduceWorker) and self._rounds.allreduce.blocks is not None:
-            return self._rounds.allreduce.blocks.state_dict()
-        return self._saved_blocks
+        return self._saved_blocks if self._blocks is None else self._blocks.state_dict()
 
-    def _load_blocks_state(self, state: dict[str, Any]) -> None:
-        if isinstance(self._rounds, AllReduceWorker) and self._rounds.allreduce.blocks is not None:
-            self._rounds.allreduce.blocks.load_state_dict(state)
+    def _load_blocks_state(self, state: dict[str, Any] | None) -> None:
+        if self._blocks is not None:
+            self._blocks.load_state_dict(state)
 
     @property
     def mixed(self) -> torch.optim.Optimizer:

@@ -181,7 +181,8 @@ class Decentralized(ConnectedOptimizer):
             self.fall_back_to_rounds()
         if BLOCKS in state_dict:
             self.resume_method(SavedMethod(state_dict[BLOCKS]["options"]))
-            self._load_blocks_state(state_dict[BLOCKS])
+        if self.counts_steps and (BLOCKS in state_dict or self.decent_step or state_dict["state"]):
+            self._load_blocks_state(state_dict.get(BLOCKS))
         if self._uses_allreduce:
             AllReduceWorker.check_loadable(state_dict)
             self.base.load_state_dict(state_dict)

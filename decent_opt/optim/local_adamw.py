@@ -300,6 +300,8 @@ class LocalAdamW(Decentralized):
         if isinstance(resolved, ConfigError) or resolved.algorithm != "pd":
             # Compressed rounds get no outer momentum by default: it acts like a larger gamma (docs/papers.md).
             return resolved
+        if "outer_momentum" in resolved.model_fields_set - resolved.active_options():
+            return resolve(config, options, {"algorithm": "pd"})  # A momentum of 0 would select no method.
         return resolve(config, options, {"outer_momentum": _DEFAULT_OUTER_MOMENTUM})
 
     def plain_state_dict(self) -> dict[str, Any]:

@@ -15,7 +15,7 @@ def record_options(groups: Sequence[dict[str, Any]], options: Mapping[str, Any])
     saved = options_to_save(options)
     for group in groups:
         group.pop(OPTIONS, None)
-        if saved:
+        if options:
             # `torch.distributed.checkpoint` requires every value of a group from the checkpoint, and those of earlier
             # releases lack this one. It skips empty dicts, so the options are the key of one.
             group[OPTIONS] = {json.dumps(saved): {}}
@@ -31,6 +31,8 @@ def saved_method(group: Mapping[str, Any]) -> SavedMethod | None:
 def add_missing_options(groups: Sequence[dict[str, Any]], in_force: Mapping[str, Any]) -> None:
     """Complete the groups that an earlier release has saved from its metadata, which may include the preset."""
     if STEP not in groups[0] or OPTIONS in groups[0]:
+        return
+    if "<" in json.dumps(in_force.get("topology")):  # Of a graph, the metadata has only the `repr`.
         return
     preset = json.loads(groups[0].get(PRESET) or "{}")
     options = {name: value for name, value in options_to_save(in_force).items() if (name, value) not in preset.items()}

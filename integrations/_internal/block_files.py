@@ -41,7 +41,7 @@ def load_blocks(allreduce: QuantizedAllReduce, folder: str | os.PathLike[str], m
         try:
             allreduce.blocks.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))
         except FileNotFoundError:
-            allreduce.blocks.reset()
+            allreduce.blocks.load_state_dict(None)
         except (EOFError, LookupError, OSError, RuntimeError, pickle.UnpicklingError) as error:
             raise ConfigError(
                 f"{os.fspath(file)!r} must hold the state of m/n blocks, got a damaged file. Delete it to resume "

@@ -88,12 +88,13 @@ def algorithms(rank: int) -> list[str]:
 
     WEIGHT_LIKE_STATE["Schedule"] = ("z",)
     made = [PDSGDM(model_of().parameters()), LocalAdamW(model_of().parameters(), warmup_steps=2)]
+    made.append(LocalAdamW(model_of().parameters(), warmup_steps=2, outer_momentum=0.0))
     made.append(Decentralized(Schedule(model_of().parameters(), lr=0.1)))
     return [optimizer.rounds.config.algorithm for optimizer in made]
 
 
 def test_unsupported_optimizers_keep_their_defaults() -> None:
-    assert run_ranks(algorithms, 2, "loopback") == [["pd"] * 3] * 2
+    assert run_ranks(algorithms, 2, "loopback") == [["pd"] * 4] * 2
 
 
 def goes_on(rank: int, saved_with: dict[str, Any], age: str, then: dict[str, Any]) -> tuple[Tensor, Tensor, Any]:

@@ -267,7 +267,7 @@ def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], sta
 @pytest.mark.parametrize(
     ("saved", "resumed", "start"),
     [
-        ({"algorithm": "cpd"}, {}, "CPD-SGDM, chosen because the resumed run was saved with it"),
+        ({"algorithm": "cpd", "period": 2}, {}, "CPD-SGDM, chosen because the resumed run was saved with it"),
         ({}, {"period": 4}, "PD-SGDM, chosen because the options ask for it"),
         ({}, {"compressor": "int8"}, "CPD-SGDM, chosen because the options ask for it"),
         ({"algorithm": "pd"}, {"algorithm": "onebit"}, "1-bit sync, chosen because the options ask for it"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
+import json
 import pickle
 import warnings
 from collections.abc import Callable
@@ -277,6 +278,8 @@ def test_our_hyperparameters_are_in_every_group(make: Make) -> None:
             7,
         )
         ours = {k: v for k, v in group.items() if k.startswith("decent_") or k in ("period", "momentum_sync")}
+        ((options, empty),) = ours.pop("decent_options").items()
+        assert json.loads(options)["period"] == 5 and empty == {}
         assert all(v is None or isinstance(v, (int, float, str)) for v in ours.values())
     assert optimizer.param_groups[0]["mine"] == 1
 

@@ -55,13 +55,9 @@ class BlockAllReduce:
         self._logs = global_rank(transport, transport.rank) == 0
         self._exchange = BlockExchange(transport)
         self._estimator = make_estimator(config.estimator or "error_feedback")
-        self.reset()
-
-    def reset(self) -> None:
-        """Return to the state of a new run."""
         self.steps = 0
         self._memory: dict[int, Memory] = {}  # by the index of the parameter
-        self._memory_steps = 0  # the step that the memory belongs to, which is stale after another rank's state
+        self._memory_steps = 0  # the step that the memory belongs to; differs if this rank has not loaded its own
         self._is_verified = False
 
     @torch.no_grad()
@@ -157,10 +153,14 @@ class BlockAllReduce:
             "memory": {index: dict(memory) for index, memory in sorted(self._memory.items())},
         }
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Load a saved state without communication. Of another rank's or layout's, only the step count is used."""
-        self.steps = state["steps"]
+    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+        """Load a checkpoint's state, if it has one. Of another rank's, only the step count is used. Not collective."""
         self._is_verified = False
+        if state is None:
+            self.steps = 0
+            self._memory_steps = -1
+            return
+        self.steps = state["steps"]
         if state["owner"] == self._owner():
             saved = state["memory"].items()
             self._memory = {index: {name: t.clone() for name, t in memory.items()} for index, memory in saved}

@@ -45,7 +45,7 @@ from decent_opt.communication.two_levels import connect_two_levels
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
-from decent_opt.config.method import ResolvedMethod
+from decent_opt.config.method import TITLES, ResolvedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.device_timer import DeviceTimer
@@ -151,8 +151,11 @@ class QuantizedAllReduce:
     def resume_with(self, method: ResolvedMethod) -> None:
         """Change to the method of a checkpoint. All ranks must do so between the same two steps."""
         self.monitor.report.reason = method.reason
+        before = self.method
         if self.blocks is None or self.blocks.config != method.config:
             self._configure(method.config)
+        if self.method != before:
+            self.monitor.report.announce_resumed(TITLES[method.name], self.method.partition(":")[2])
 
     def _configure(self, config: DecentConfig) -> None:
         self.bits = config.bits

@@ -140,8 +140,8 @@ def _connect(model: nn.Module, mesh: DeviceMesh, trains: bool) -> None:
         tell_if_state_is_unsaved(allreduce)
     elif trains:  # After an evaluation, the script may still call `decentralize`.
         raise ConfigError(
-            'algorithm must be "allreduce" for an unmodified FSDP2 script, whose clipping and checkpoints need '
-            "identical replicas, got options of a method with local steps. Remove them, or add to the script:"
+            'algorithm must be "allreduce" or "blocks" for an unmodified FSDP2 script, whose clipping and checkpoints '
+            "need identical replicas, got options of a method with local steps. Remove them, or add to the script:"
             "\n    from decent_opt.integrations.fsdp import decentralize"
             "\n    optimizer = decentralize(model, optimizer)"
         )

@@ -123,6 +123,7 @@ def test_resume_keeps_sparse_messages():
         (_, optimizer), (_, again) = make(**SPARSE_EXCHANGE), make(period="auto")
         steps(rank, optimizer, range(3), 13.6)
         optimizer.param_groups[0]["decent_rule"] = json.dumps(dict(SPARSE_EXCHANGE))
+        del optimizer.param_groups[0]["decent_options"]  # In earlier releases these options came from the preset.
         again.load_state_dict(optimizer.state_dict())
         return steps(rank, again, range(18), 13.6), steps(rank, again, range(18, 66), 0.5)
 
