@@ -24,7 +24,7 @@ from decent_opt.checkpoint.source import Source, first_there, goes_on, saved_rep
 from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.config import DecentConfig
-from decent_opt.config.method import SavedMethod, options_to_save
+from decent_opt.config.method import SavedMethod, options_to_save, running_name
 from decent_opt.errors import ConfigError
 from decent_opt.optim import Decentralized
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors
@@ -117,6 +117,9 @@ def _warn_of_changed_options(folder: str | os.PathLike[str], saved: dict[str, An
     """Warn if the new options make the resumed run communicate differently from the saved one."""
     current = {name: field.default for name, field in DecentConfig.model_fields.items()}
     current |= json.loads(json.dumps(config.to_dict(), default=repr))
+    if saved:  # The options in force do not tell the 1-bit sync from CPD-SGDM by name, and may omit PD-SGDM's.
+        saved = saved | {"algorithm": running_name(DecentConfig.model_construct(**saved))}
+        current["algorithm"] = running_name(config)
     changed = [name for name in METHOD_OPTIONS if name in saved and saved[name] != current[name]]
     if changed:
         logger.warning(

@@ -89,8 +89,10 @@ def _describe_methods(config: DecentConfig) -> list[str]:
     texts = {}
     for entry_point in EntryPoint:
         methods = [resolve_method(config, entry_point, optimizer) for optimizer in optimizers]
-        lines = (f"\n  {TITLES[method.name]}, because {method.reason}" for method in methods)
-        texts[entry_point] = "".join(dict.fromkeys(lines))
+        lines = [f"{TITLES[method.name]}, because {method.reason}" for method in methods]
+        if len(set(lines)) > 1:
+            lines = [f"{optimizer.name}: {line}" for optimizer, line in zip(optimizers, lines, strict=True)]
+        texts[entry_point] = "".join(f"\n  {line}" for line in dict.fromkeys(lines))
     if len(set(texts.values())) == 1:
         return [f"Method:{texts[EntryPoint.LAUNCHER]}"]
     return [f"Method with {entry_point.value}:{text}" for entry_point, text in texts.items()]

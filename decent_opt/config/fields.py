@@ -384,8 +384,10 @@ class DecentConfig(BaseModel):
             raise ConfigError(f"{name} must be {ALLOWED[name]}, got {short_repr(options[name])}") from None
         for name, method in METHOD_OF_OPTION.items():
             if options.get(name) is not None and self.algorithm != method:
+                other = "bits" if name != "bits" and "bits" in options else "algorithm"
                 raise ConfigError(
-                    f'algorithm must be "{method}" when {name} is set, got {self.algorithm!r}. Remove one of the two.'
+                    f'algorithm must be "{method}" when {name} is set, got {self.algorithm!r}. Remove {name} or '
+                    f"{other}."
                 )
         if not self.has_rounds:
             self._check_gradient_options()

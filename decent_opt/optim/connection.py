@@ -168,16 +168,18 @@ class ConnectedOptimizer(OptimizerWrapper):
         if method.config.has_rounds or worker.elastic is not None:  # Islands need rounds.
             return
         self._config = method.config
+        is_changed = not saved.matches(worker.config)
         if isinstance(worker, AllReduceWorker):
             worker.configure(method)
-            return
-        self._start_allreduce(method.config, worker.hand_over_transports())
-        self._default = DefaultAllReduce(requested, method.reason, frozenset(self.mixed.param_groups[0]))
-        self.monitor.report.reason = method.reason
-        if self.rounds.transport.rank == 0 and not self.rounds.alone:
+        else:
+            self._start_allreduce(method.config, worker.hand_over_transports())
+            self._default = DefaultAllReduce(requested, method.reason, frozenset(self.mixed.param_groups[0]))
+            self.monitor.report.reason = method.reason
+        if is_changed and self._default is not None and worker.transport.rank == 0 and not worker.alone:
             logger.warning(
-                "This run continues with the checkpoint's algorithm=\"%s\", and averages gradients in the optimizer's "
-                "step. Clip with optimizer.clip_grad_norm_, or pass that algorithm to average in the backward pass.",
+                "This run continues with the checkpoint's method, but averages gradients in the optimizer's step. If "
+                'the saved run used DDP or FSDP2, pass algorithm="%s": otherwise the resume may not be bit-exact, and '
+                "only optimizer.clip_grad_norm_ clips the mean gradient.",
                 method.name,
             )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import pickle
 from pathlib import Path
@@ -12,6 +13,8 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import place
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
+
+logger = logging.getLogger(__name__)
 
 
 def save_blocks(allreduce: QuantizedAllReduce, folder: str | os.PathLike[str], model: int = 0) -> None:
@@ -34,9 +37,11 @@ def load_blocks(allreduce: QuantizedAllReduce, folder: str | os.PathLike[str], m
     Raises:
         ConfigError, Disagreement: On every rank, if a file is damaged.
     """
-    if allreduce.blocks is None:
-        return
     file = _file(folder, model)
+    if allreduce.blocks is None:
+        if place()[0] == 0 and file.exists():
+            logger.warning('%s is ignored, because this run does not use algorithm="blocks".', file.parent)
+        return
     with raise_on_all_ranks():
         try:
             allreduce.blocks.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))

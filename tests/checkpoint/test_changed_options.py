@@ -45,6 +45,7 @@ def warnings_on_resume(rank: int, folder: Path, saved: dict[str, Any], resumed: 
         (OUTER_MOMENTUM, {"algorithm": "pd"}, "owner_momentum=0.3, parts=2, topology='common', but"),
         ({"algorithm": "onebit", "period": 2, "parts": 2}, {"algorithm": "onebit", "period": 2}, "with parts=2, but"),
         ({"algorithm": "cpd", "compressor": "int8"}, {"period": 8}, "algorithm='cpd', compressor='int8', but"),
+        ({"period": 3}, {"algorithm": "onebit"}, "algorithm='pd', but this run continues with algorithm='onebit'"),
         ({"bits": 2}, {"bits": 4}, "bits=2, but this run continues with bits=4"),
     ],
     ids=str,

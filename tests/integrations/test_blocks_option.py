@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import ConfigError, DecentConfig, Disagreement, checkpoint, decentralize
 from decent_opt.algorithms.gradient_allreduce import blocks
+from decent_opt.optim import connection
 from decent_opt.testing import run_ranks
 from tests.integrations.ddp.small_ddp import BUCKET, batch, flat, net, train
 from tests.reference.blocks import assert_matches, in_halves, simulate
@@ -81,20 +82,22 @@ def test_warm_up_averages_exactly():
     assert_matches(weights, reference("plain", 3, {"tau": 1.0}))
 
 
-def check_resume(rank, layout, options, folder):
-    model, optimizer = build(layout, 0.9, tau=0.25, warmup_steps=1)
+def check_resume(rank, layout, options, momentum, folder):
+    model, optimizer = build(layout, momentum, tau=0.25, warmup_steps=1)
     train(model, optimizer, rank, range(3))
     checkpoint.save(folder, model=model, optimizer=optimizer)
     expected = finish(model, optimizer, rank, range(3, STEPS))
-    model, optimizer = build(layout, 0.9, **options)
-    checkpoint.load(folder, model=model, optimizer=optimizer)
+    model, optimizer = build(layout, momentum, **options)
+    with mock.patch.object(connection.logger, "warning") as warning:
+        checkpoint.load(folder, model=model, optimizer=optimizer)
+    assert rank or warning.call_count == (0 if options else 1)  # Without options, gradients are averaged in the step.
     assert torch.equal(finish(model, optimizer, rank, range(3, STEPS)), expected)
 
 
-@pytest.mark.parametrize("options", [{}, {"algorithm": "blocks"}], ids=str)
+@pytest.mark.parametrize(("options", "momentum"), [({}, 0.0), ({}, 0.9), ({"algorithm": "blocks"}, 0.9)], ids=str)
 @pytest.mark.parametrize("layout", ["ddp", "hsdp"])
-def test_resumes_bit_exactly_with_the_saved_options(ranks, tmp_path, layout, options):
-    ranks.run(check_resume, 4, (layout, options, tmp_path))
+def test_resumes_bit_exactly_with_the_saved_options(ranks, tmp_path, layout, options, momentum):
+    ranks.run(check_resume, 4, (layout, options, momentum, tmp_path))
 
 
 def check_pickle(rank):

@@ -12,9 +12,10 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, cast
 
-from decent_opt.communication import connect
+from decent_opt.communication import agreement, connect
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, options_to_save
+from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.resume_check import PARTS
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 
@@ -55,10 +56,11 @@ def restore_metrics(folder: str, metrics: RoundMetrics, step: int) -> None:
 
 def saved_method(folder: str, timeout: float | None, model: int = 0) -> SavedMethod | None:
     """Return the method that a checkpoint was saved with, or None for a plain one. This is a collective call."""
-    content = _read(folder)
-    # Checkpoints of earlier releases have no such file, but per-rank parts. A new machine may have neither.
+    # Checkpoints of earlier releases have no run file, but per-rank parts. A new machine may have neither.
     has_parts = Path(folder, PARTS).is_dir() or any(Path(folder).glob("*/decent_rank_*.pt"))
     with closing(connect(None, timeout)) as transport:
+        with agreement(transport):
+            content = _read(folder)
         found = cast("list[tuple[dict[str, Any] | None, bool]]", transport.gather((content, has_parts)))
     for content, _ in found:
         if content is not None:
@@ -80,4 +82,9 @@ def saved_without_token_average(folder: str, timeout: float | None) -> bool:
 
 def _read(folder: str) -> dict[str, Any] | None:
     file = Path(folder, RUN_FILE)
-    return cast("dict[str, Any]", json.loads(file.read_text("utf-8"))) if file.is_file() else None
+    try:
+        return cast("dict[str, Any]", json.loads(file.read_text("utf-8"))) if file.is_file() else None
+    except ValueError as error:
+        raise ConfigError(
+            f"{str(file)!r} must be valid JSON, got a damaged file. Delete it, and pass the saved run's options."
+        ) from error
