@@ -48,9 +48,9 @@ PYTEST := -m pytest -n 3 --dist loadfile --ignore tests/horovod
 test: $(STAMP)  ## run all tests except the long ones and the Horovod tests
 	$(BIN)/python $(PYTEST)
 
+# Horovod's tests run even if others have failed, so that one run shows every failure.
 test-long: $(HOROVOD)  ## run the long tests, including Horovod's
-	$(BIN)/python $(PYTEST) -m long
-	$(BIN)/python -m pytest -m long tests/horovod
+	$(BIN)/python $(PYTEST) -m long; status=$$?; $(BIN)/python -m pytest -m long tests/horovod && exit $$status
 
 test-all: test test-horovod test-long  ## run all tests, including the long ones and the Horovod tests
 

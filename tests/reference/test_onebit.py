@@ -254,7 +254,8 @@ def train_with_defaults(rank: int, scenario: Scenario) -> dict[str, Tensor]:
 )
 def test_default_with_adamw_equals_the_reference(scenario: Scenario) -> None:
     n = scenario.workers
-    workers = run_ranks(train_with_defaults, n, "loopback", (scenario,), timeout=120)
+    # The ranks are threads that share one core, so the time grows with their number.
+    workers = run_ranks(train_with_defaults, n, "loopback", (scenario,), timeout=max(120, 30 * n))
     found = {name: torch.stack([worker[name] for worker in workers], dim=1) for name in workers[0]}
 
     adamw = AdamW(lr=0.0, betas=scenario.betas)
