@@ -24,6 +24,7 @@ import torch
 logger = logging.getLogger(__name__)
 
 SOURCE, SIGNS, MIX, HADAMARD = map(Path(__file__).with_name, ("kernels.c", "signs.c", "mix.c", "hadamard.c"))
+LOSSLESS = Path(__file__).with_name("lossless.c")
 HEADER, SIGNS_HEADER = map(Path(__file__).with_name, ("lanes.h", "signs.h"))
 SWITCH = "DECENT_OPT_NATIVE"  # set to 0 to disable the kernels
 # Sums must be bit-identical to torch's, so multiply-adds are fused and additions are not reordered.
@@ -56,7 +57,7 @@ def load() -> ctypes.CDLL:
         raise Unavailable(f"{SWITCH}=0")
     options = [*OPTIONS, *_instructions()]
     try:
-        made_from = [file.read_bytes() for file in (SOURCE, SIGNS, MIX, HADAMARD, HEADER, SIGNS_HEADER)]
+        made_from = [file.read_bytes() for file in (SOURCE, SIGNS, MIX, HADAMARD, LOSSLESS, HEADER, SIGNS_HEADER)]
         made_from += [text.encode() for text in (*options, platform.platform())]
         name = f"kernels-{hashlib.sha256(b'|'.join(made_from)).hexdigest()[:16]}"
         with suppress(OSError, RuntimeError):  # RuntimeError: there is no home folder
@@ -105,7 +106,7 @@ def _make(options: list[str], folder: Path, name: str | None = None) -> ctypes.C
         raise Unavailable(f"no C compiler ({command[0]}) was found")
     with tempfile.TemporaryDirectory(dir=folder) as own:
         made = Path(own) / "kernels.so"
-        command += [*options, "-o", str(made), str(SOURCE), str(SIGNS), str(MIX), str(HADAMARD), "-lm"]
+        command += [*options, "-o", str(made), str(SOURCE), str(SIGNS), str(MIX), str(HADAMARD), str(LOSSLESS), "-lm"]
         try:
             done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=60, check=False)
         except subprocess.TimeoutExpired as error:
