@@ -296,6 +296,18 @@ DEEPSPEED_RESHARDING = PrivateApi(
     "sharding a ZeRO-3 model again", {"deepspeed.runtime.zero.partition_parameters": ("Init._zero_init_param",)}
 )
 
+DEEPSPEED_REPARTITIONING = PrivateApi(
+    "repartitioning a ZeRO checkpoint",
+    {
+        "deepspeed.runtime.engine": (
+            "DeepSpeedEngine._get_all_ckpt_names",
+            "DeepSpeedEngine._get_all_zero_checkpoint_names",
+            "DeepSpeedEngine._get_all_zero_checkpoints",
+            "DeepSpeedEngine._get_zero_param_shapes",
+        ),
+    },
+)
+
 DEEPSPEED_LOCAL_STEPS = PrivateApi(
     "local steps with DeepSpeed",
     {
