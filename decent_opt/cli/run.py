@@ -18,7 +18,8 @@ def run(
         str | None,
         typer.Option(
             metavar="CONFIG",
-            help="A method (allreduce, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON text. "
+            help="A method (allreduce, lossless, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON "
+            "text. "
             "Default: DECENT_OPT_CONFIG, or else the 4-bit all-reduce.",
             show_default=False,
         ),

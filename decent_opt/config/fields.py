@@ -15,7 +15,7 @@ setting only these two (`ADJUSTING`) adjusts the default preset instead of repla
 
 The `GRADIENT_METHODS` have no rounds, and accept only their own options and `GENERAL_OPTIONS`.
 
-Without an `algorithm`, `bits`, `tau`, `estimator` and `compressor` imply one that uses them: see `_implied_options`.
+Without an `algorithm`, `compressor` and each key of `METHOD_OF_OPTION` imply one that uses them (`_implied_options`).
 `method.py` chooses the method of a run whose options imply none.
 """
 
@@ -60,13 +60,18 @@ EXCHANGE_OPTIONS = ADJUSTING | {
 GENERAL_OPTIONS = frozenset(
     {"bucket_mb", "buffers", "exact_checkpoints", "host_size", "report", "shard_group_size", "sync_init", "timeout"}
 )
+# The options of a model that is sharded across hosts.
+SHARDING_OPTIONS = frozenset({"cache_device", "cache_gb", "micro_batches"})
 # The methods that average gradients at every step, and all options that each accepts.
 GRADIENT_METHODS = {
-    "allreduce": GENERAL_OPTIONS | {"algorithm", "bits"},
+    "allreduce": GENERAL_OPTIONS | SHARDING_OPTIONS | {"algorithm", "bits", "lossless"},
     "blocks": GENERAL_OPTIONS | {"algorithm", "estimator", "seed", "tau", "warmup_steps"},
 }
 # The options that belong to one of these methods alone.
-METHOD_OF_OPTION = {"bits": "allreduce", "tau": "blocks", "estimator": "blocks"}
+METHOD_OF_OPTION = {
+    **dict.fromkeys(["bits", "lossless", *sorted(SHARDING_OPTIONS)], "allreduce"),
+    **dict.fromkeys(["tau", "estimator"], "blocks"),
+}
 # The default values of these options request something, whereas those of the others turn a feature off.
 _WITHOUT_NEUTRAL_VALUE = frozenset({"algorithm", "bits", "compressor", "period", "topology"})
 
@@ -92,6 +97,10 @@ ALLOWED = {
     "waiting_rounds": f"None or an integer {_COUNT.format(0)}",
     "algorithm": '"allreduce", "onebit", "pd", "cpd" or "blocks"',
     "bits": "2, 3 or 4",
+    "lossless": "True or False",
+    "micro_batches": f"None or an integer {_COUNT.format(1)}",
+    "cache_device": 'None, "cpu" or "gpu"',
+    "cache_gb": "None or a number from 0 to 10**6",
     "tau": "None or a number > 0 and <= 1",
     "estimator": 'None, "error_feedback", "unbiased" or "control_variate"',
     "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor (for algorithm="cpd")',
@@ -112,7 +121,7 @@ ALLOWED = {
     "exact_checkpoints": "True or False",
     "host_size": f'None, "auto" or an integer {_COUNT.format(1)}',
     "shard_state": "True or False",
-    "shard_group_size": f"None or an integer {_COUNT.format(1)}",
+    "shard_group_size": f'None, "host" or an integer {_COUNT.format(1)}',
     "report": "True or False",
 }
 
@@ -130,10 +139,15 @@ def replaces_default(given: Set[str], period: object) -> bool:
     return any(name != "period" or not isinstance(period, str) for name in given & EXCHANGE_OPTIONS - ADJUSTING)
 
 
+def _method_options(options: Mapping[str, Any]) -> list[str]:
+    """Return the keys of `METHOD_OF_OPTION` that are set and not switched off."""
+    return [name for name in METHOD_OF_OPTION if options.get(name) is not None and options[name] is not False]
+
+
 def _gradient_method(options: Mapping[str, Any]) -> dict[str, str]:
-    """Return the `algorithm` that `bits`, `tau` or `estimator` implies, if one of them is set."""
-    methods = [method for name, method in METHOD_OF_OPTION.items() if options.get(name) is not None]
-    return {"algorithm": methods[0]} if methods else {}
+    """Return the `algorithm` that an option such as `bits` or `tau` implies, if one is set."""
+    names = _method_options(options)
+    return {"algorithm": METHOD_OF_OPTION[names[0]]} if names else {}
 
 
 def _implied_options(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -249,6 +263,25 @@ class DecentConfig(BaseModel):
     bits: int = Field(default=4, ge=2, le=4)
     """For "allreduce", the number of bits per gradient element. Setting it without `algorithm` selects "allreduce"."""
 
+    lossless: bool = False
+    """For "allreduce", whether gradients are sent unquantized. A sharded model still gains from its weight cache."""
+
+    micro_batches: int | None = Field(default=None, ge=1, le=MOST)
+    """For a model that is sharded across hosts, the number of backward passes per optimizer step.
+
+    Gradients then cross the network only in the last one, or when the script accesses them. None follows the framework,
+    which does not know the number in a plain FSDP2 loop. 1 sends them in every pass, also with DeepSpeed.
+    """
+
+    cache_device: Literal["cpu", "gpu"] | None = None
+    """Where a model that is sharded across hosts keeps its weight cache and held gradients. None means "cpu"."""
+
+    cache_gb: float | None = Field(default=None, ge=0, le=1e6, allow_inf_nan=False)
+    """The limit for the weight cache and held gradients, in GB per rank. The rest crosses the network at every use.
+
+    None means this rank's share of half the available host memory, and no limit on a GPU.
+    """
+
     tau: float | None = Field(default=None, gt=0, le=1)
     """For "blocks", the fraction of each gradient that a worker sends. None means 1 / workers."""
 
@@ -362,11 +395,11 @@ class DecentConfig(BaseModel):
     waits for a broadcast of the updated parameters inside the host, which sends half the bytes of DDP's all-reduce.
     """
 
-    shard_group_size: int | None = Field(default=None, ge=1, le=MOST)
+    shard_group_size: Annotated[int, Field(ge=1, le=MOST)] | Literal["host"] | None = None
     """With ZeRO stages 1 to 3 or FSDP2, the number of consecutive ranks that together hold one replica.
 
-    None means the ranks of each host. Compressed messages are exchanged across these groups. If you pass an FSDP2 model
-    to `decentralize`, its mesh defines the groups instead.
+    "host" means the ranks of each host. With None, the launcher's "allreduce" keeps the script's own sharding, and all
+    other methods and entry points use "host". With `decentralize`, the mesh of an FSDP2 model defines the groups.
     """
 
     report: bool = Field(default=True, repr=False)  # ranks compare the repr, and may differ in this option
@@ -382,9 +415,10 @@ class DecentConfig(BaseModel):
         except ValidationError as error:
             name = str(error.errors(include_url=False)[0]["loc"][0])
             raise ConfigError(f"{name} must be {ALLOWED[name]}, got {short_repr(options[name])}") from None
-        for name, method in METHOD_OF_OPTION.items():
-            if options.get(name) is not None and self.algorithm != method:
-                other = "bits" if name != "bits" and "bits" in options else "algorithm"
+        names = _method_options(options)
+        for name in names:
+            if self.algorithm != (method := METHOD_OF_OPTION[name]):
+                other = "algorithm" if name == names[0] else names[0]
                 raise ConfigError(
                     f'algorithm must be "{method}" when {name} is set, got {self.algorithm!r}. Remove {name} or '
                     f"{other}."
@@ -418,6 +452,8 @@ class DecentConfig(BaseModel):
 
     def _check_gradient_options(self) -> None:
         """Reject the options of rounds, which would have no effect on a method that averages gradients."""
+        if self.lossless and self.bits != type(self).model_fields["bits"].default:
+            raise ConfigError(f"bits must be unset with lossless, which quantizes nothing, got {self.bits}.")
         for name in sorted(self.active_options() - GRADIENT_METHODS[self.algorithm]):
             raise ConfigError(
                 f'{name} must not be set with algorithm="{self.algorithm}", which averages the gradients of all '
@@ -494,6 +530,11 @@ class DecentConfig(BaseModel):
     def has_rounds(self) -> bool:
         """Whether workers take local steps and communicate in rounds, as opposed to averaging every gradient."""
         return self.algorithm not in GRADIENT_METHODS
+
+    @property
+    def keeps_sharding(self) -> bool:
+        """Whether a model may stay sharded across hosts, as opposed to needing one replica per shard group."""
+        return self.algorithm == "allreduce" and self.shard_group_size is None
 
     @property
     def explicit_timeout(self) -> float | None:

@@ -19,7 +19,7 @@ from enum import Enum
 from typing import Any, Literal
 
 from decent_opt.config.default_exchange import has_exchange_options
-from decent_opt.config.fields import GENERAL_OPTIONS, GRADIENT_METHODS, DecentConfig
+from decent_opt.config.fields import GENERAL_OPTIONS, GRADIENT_METHODS, SHARDING_OPTIONS, DecentConfig
 from decent_opt.errors import ConfigError
 
 TITLES = {
@@ -36,7 +36,7 @@ RESUMED = "the resumed run was saved with it"
 LAUNCHER_DEFAULT = "it is the default of `decent-opt run`"
 
 # These describe a job's hardware and error handling, so a resumed run does not take them from its checkpoint.
-_NOT_SAVED = GENERAL_OPTIONS | {"message_path", "on_nonfinite", "on_peer_loss", "shard_state"}
+_NOT_SAVED = GENERAL_OPTIONS | SHARDING_OPTIONS | {"message_path", "on_nonfinite", "on_peer_loss", "shard_state"}
 
 
 class EntryPoint(Enum):
@@ -92,7 +92,7 @@ class SavedMethod:
         if self.has_rounds:
             return False
         before = DecentConfig(**self.options)
-        names = GRADIENT_METHODS[before.algorithm] - GENERAL_OPTIONS
+        names = GRADIENT_METHODS[before.algorithm] - _NOT_SAVED
         return all(getattr(before, name) == getattr(config, name) for name in names)
 
 

@@ -36,6 +36,8 @@ def read(source: object, fields: Iterable[str]) -> tuple[dict[str, Any], str]:
         values, origin = source, ""
     elif isinstance(source, str) and source in ALGORITHMS:
         values, origin = {"algorithm": source}, ""
+    elif isinstance(source, str) and source == "lossless":
+        values, origin = {"lossless": True}, ""
     elif isinstance(source, str) and source.lstrip().startswith("{"):
         values, origin = _parse_json(field, "JSON text", source), VARIABLE if field == VARIABLE else ""
     elif isinstance(source, (str, os.PathLike)) and isinstance(os.fspath(source), str) and os.fspath(source):
@@ -55,7 +57,7 @@ def read(source: object, fields: Iterable[str]) -> tuple[dict[str, Any], str]:
 def _read_file(field: str, path: Path) -> Mapping[Any, Any]:
     kind = path.suffix.lower()
     if kind not in (".json", ".yaml", ".yml"):
-        names = "" if kind else f"; the algorithms are {', '.join(ALGORITHMS)}"
+        names = "" if kind else f"; the algorithms are {', '.join(ALGORITHMS)} and lossless"
         raise ConfigError(f"{field} must be a .json, .yaml or .yml file, got {short_repr(str(path))}{names}")
     try:
         too_large = path.stat().st_size > LARGEST

@@ -52,12 +52,14 @@ class Method:
         bits: The nominal size of a message per parameter and step. None if the period varies with the network.
         reason: Why the run uses this method, as the clause after "because".
         is_tunable: Whether the optimizer supports the 1-bit sync and `period="auto"`, as far as that is known.
+        is_lossless: Whether the user has ruled out quantization, so that `bits` does not apply.
     """
 
     algorithm: str
     bits: float | None
     reason: str = REQUESTED
     is_tunable: bool = True
+    is_lossless: bool = False
 
 
 @dataclass
@@ -99,7 +101,7 @@ def advice(method: Method, usage: Usage, costs: Costs, seconds_per_byte: float, 
     if (sentence := plain_ddp_advice(usage, costs, seconds_per_byte)) is not None:
         return sentence
     lost = _lost_to_bandwidth(costs, seconds_per_byte) / costs.seconds
-    if not is_steady or lost < SLOW:
+    if not is_steady or lost < SLOW or method.is_lossless:
         return None
     remedy = _remedy(method, usage, costs, lost)
     return None if remedy is None else f"bandwidth limits this run; {remedy}"

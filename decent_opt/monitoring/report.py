@@ -12,8 +12,8 @@ import os
 import sys
 import time
 from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from statistics import median
 
 from decent_opt.config.method import TITLES
@@ -92,7 +92,12 @@ class RunReport:
         usage: How the user passes options.
         reason: Why the method was chosen, if the caller knows better than the class that communicates.
         is_tunable: False if the caller knows that the 1-bit sync does not suit the optimizer.
+        engine: The framework that shards the model across hosts, if one does. It is then the baseline.
+        sharding_options: The options that are set and need such a model.
     """
+
+    engine: str | None = None
+    sharding_options: Sequence[str] = ()
 
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self.enabled = True
@@ -138,7 +143,7 @@ class RunReport:
     def announce_resumed(self, title: str, options: str) -> None:
         """Say that a checkpoint has replaced the method, which may have been announced already."""
         self._method = None
-        self._say(f"method changed to {title} with {options} (as in the checkpoint)")
+        self.note(f"method changed to {title} with {options} (as in the checkpoint)")
 
     def add(self, costs: Costs, transfer_seconds: float | None) -> None:
         """Count an exchange.
@@ -261,7 +266,7 @@ class RunReport:
                 if _process.launcher_method in (None, method.algorithm):  # A checkpoint may have changed it since.
                     reason = self.reason or _process.launcher_reason or reason
                     title = "this method was"
-        self._method = Method(method.algorithm, method.bits, reason, method.is_tunable and self.is_tunable)
+        self._method = replace(method, reason=reason, is_tunable=method.is_tunable and self.is_tunable)
         network = self._network
         workers = f"{network.workers} workers"
         if network.ranks_per_worker > 1:
@@ -271,7 +276,15 @@ class RunReport:
         if method.bits is not None:
             bits = f"{method.bits:.2g}" if method.bits < 10 else f"{method.bits:.0f}"
             size = f"about {bits} bit{'' if bits == '1' else 's'} per parameter and step"
-        self._say(f"{title} chosen because {reason}; {workers} on {hosts}; {size}")
+        if method.is_lossless:
+            size = "gradients are not quantized"
+        elif self.engine is not None:
+            size = f"{method.bits}-bit gradients"
+        if self.engine is not None:
+            size += ", and lossless differences of the weights"
+        self.note(f"{title} chosen because {reason}; {workers} on {hosts}; {size}")
+        if self.engine is None and self.sharding_options:
+            self.note(f"ignoring {' and '.join(self.sharding_options)}, because the model is not sharded across hosts")
 
     def _lead_or_follow(self) -> None:
         leader = _process.leader
@@ -313,8 +326,9 @@ class RunReport:
     def _summarize(self, when: str) -> None:
         self._summarized_at = self._steps
         total = self._total
-        line = f"{self._steps} step{'' if self._steps == 1 else 's'} {when}: sent {_size(total.sent_bytes)}"
-        line += f" where a plain all-reduce sends {_size(total.plain_bytes)}"
+        line = f"{self._steps} step{'' if self._steps == 1 else 's'} {when}: sent {format_bytes(total.sent_bytes)}"
+        baseline = "a plain all-reduce" if self.engine is None else f"plain {self.engine}"
+        line += f" where {baseline} sends {format_bytes(total.plain_bytes)}"
         if self._has_times:
             line += f"; waited for the network {self._timed.wait_share:.0%} of the time"
             if self._waits_for_slower_rank():
@@ -323,10 +337,10 @@ class RunReport:
             knows_peers = self._is_early_done or self._fastest_peer is not None
             if knows_peers and (seconds_per_byte := self._seconds_per_byte()) is not None:
                 ratio = speedup(self._timed, seconds_per_byte)
-                line += f"; estimated speed {ratio:.1f}x that of a plain all-reduce on this network"
+                line += f"; estimated speed {ratio:.1f}x that of {baseline} on this network"
             if not self._is_steady:
                 line += " (these first steps block; later ones overlap communication with compute)"
-        self._say(line)
+        self.note(line)
 
     def _advice(self) -> str | None:
         upper_bound = self._upper_bound()
@@ -347,18 +361,20 @@ class RunReport:
     def _advise(self) -> None:
         self._is_advised = True
         if (sentence := self._advice()) is not None:
-            self._say(f"advice: {sentence}")
+            self.note(f"advice: {sentence.replace('plain DDP', 'plain ' + (self.engine or 'DDP'))}")
 
     @property
     def _has_times(self) -> bool:
         return self._network.is_timed and self._timed.seconds > 0
 
-    def _say(self, sentence: str) -> None:
+    def note(self, sentence: str) -> None:
+        """Print a line if this rank and this model print the report."""
         if self._network.prints and self._leader is None and self.enabled and is_enabled():
             say(sentence)
 
 
-def _size(nbytes: int) -> str:
+def format_bytes(nbytes: int) -> str:
+    """Return a size with three digits and a decimal unit."""
     value = nbytes / 1e3
     for unit in ("kB", "MB", "GB", "TB"):
         if value < 999.5:

@@ -113,7 +113,7 @@ class Decentralized(ConnectedOptimizer):
         if allreduce is not None and allreduce.blocks is not None:
             options |= allreduce.blocks.config.given()
         elif allreduce is not None:
-            options["bits"] = allreduce.bits
+            options |= {"lossless": True} if allreduce.lossless else {"bits": allreduce.bits}
         resolved = self._resolve(config, options)
         self.__setstate__({"base": base, "_config": resolved, "_model": model, "_at_start": None})
         self.monitor = Monitor(sinks)

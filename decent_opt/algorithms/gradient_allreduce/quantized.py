@@ -18,11 +18,10 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import time
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from functools import lru_cache, partial
+from itertools import pairwise
 from numbers import Integral
 
 import torch
@@ -35,22 +34,23 @@ from decent_opt.algorithms.base import bytes_of_buckets
 from decent_opt.algorithms.gradient_allreduce.blocks import BlockAllReduce
 from decent_opt.algorithms.gradient_allreduce.flatten import buckets_of, flat_buckets
 from decent_opt.algorithms.gradient_allreduce.intra_node import all_gather_, reduce_scatter_
+from decent_opt.algorithms.gradient_allreduce.meter import Meter
 from decent_opt.algorithms.gradient_allreduce.partition import Partition, chunks, partition
 from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
-from decent_opt.communication import Traffic, Transport, agreement, ring_all_reduce_bytes
+from decent_opt.communication import Traffic, Transport, agreement
 from decent_opt.communication.background import Background
+from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.communication.survey import survey
-from decent_opt.communication.transport import send_and_receive
 from decent_opt.communication.two_levels import connect_two_levels
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
+from decent_opt.config.fields import SHARDING_OPTIONS
 from decent_opt.config.method import TITLES, ResolvedMethod
 from decent_opt.errors import ConfigError
-from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.monitoring.device_timer import DeviceTimer
+from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.estimate import Method
-from decent_opt.monitoring.ranges import phase
+from decent_opt.monitoring.report import Network
 
 logger = logging.getLogger(__name__)
 
@@ -70,6 +70,7 @@ class QuantizedAllReduce:
 
     Attributes:
         step: The number of calls of `end_step`. It only labels the records.
+        lossless: Whether gradients are averaged without quantization.
         blocks: The exchange and the state of m/n blocks, or None if gradients are quantized.
         timer: Times the exchanges where the host does not wait for them, as with NCCL. A caller that averages on a
             side stream of its own wraps the wait for that stream in `timer.span("exposed")`.
@@ -96,8 +97,11 @@ class QuantizedAllReduce:
             with agreement(level) as fingerprint:
                 fingerprint.update(_checked_options(bits, bucket_bytes))
         self.bits = int(bits)
+        self.lossless = False
+        self._workers = transport.size
         self.monitor.report.connect(survey(transport, self.intra_node))
-        self.timer = DeviceTimer()
+        self.meter = Meter()
+        self.timer = self.meter.timer
         self._background = Background(transport)
         self._scratch = Scratch()
         self.blocks: BlockAllReduce | None = None
@@ -106,7 +110,6 @@ class QuantizedAllReduce:
         self._partitions = lru_cache(maxsize=4096)(self._make_partitions)
         self._devices: set[torch.device] = set()
         self._exchanges = 0
-        self._costs = _Costs()
 
     @classmethod
     def connect(
@@ -145,11 +148,30 @@ class QuantizedAllReduce:
             ranks[0], config.bits, intra_node=ranks[1], monitor=monitor, bucket_bytes=bytes_of_buckets(config)
         )
         allreduce.monitor.report.enabled = config.report
+        allreduce.monitor.report.sharding_options = sorted(config.active_options() & SHARDING_OPTIONS)
         allreduce._configure(config)
         return allreduce
 
+    @classmethod
+    def of_one_replica(cls, config: DecentConfig, monitor: Monitor | None = None) -> QuantizedAllReduce:
+        """Create the all-reduce of a model that is sharded over all its ranks. It only keeps options and records."""
+        return cls.from_config(config, (LoopbackTransport(), None), monitor)
+
+    def include_shards(self, engine: str, network: Network) -> None:
+        """Record and report the collectives of `algorithms/sharded` too, which add their costs to `meter`."""
+        self.monitor.report.engine = engine
+        self.monitor.report.is_tunable = False
+        if self._workers == 1:
+            self._workers = network.workers
+            self.monitor.report.connect(network)
+
     def resume_with(self, method: ResolvedMethod) -> None:
         """Change to the method of a checkpoint. All ranks must do so between the same two steps."""
+        if method.name == "blocks" and self.monitor.report.engine is not None:
+            raise ConfigError(
+                'algorithm must be "blocks" to resume a sharded model from a checkpoint of m/n blocks, which needs one '
+                'replica per host, got none. Set it, or set "allreduce" to change the method.'
+            )
         self.monitor.report.reason = method.reason
         before = self.method
         if self.blocks is None or self.blocks.config != method.config:
@@ -159,6 +181,7 @@ class QuantizedAllReduce:
 
     def _configure(self, config: DecentConfig) -> None:
         self.bits = config.bits
+        self.lossless = config.lossless
         self._partitions.cache_clear()
         self.blocks = None
         if config.algorithm == "blocks":
@@ -171,6 +194,8 @@ class QuantizedAllReduce:
     @property
     def method(self) -> str:
         """The method and its rate, as in the records."""
+        if self.lossless:
+            return "exact:lossless=True"
         return f"hadamard:bits={self.bits}" if self.blocks is None else f"blocks:tau={self.blocks.tau:g}"
 
     @property
@@ -188,14 +213,16 @@ class QuantizedAllReduce:
         for part in self._partitions(matrices, buffer.dtype, buffer.device):
             if self.intra_node is not None:
                 reduce_scatter_(self.intra_node, buffer, part.spans, self._scratch)
-            if self.transport.size == 2:
+            if self.lossless:
+                self._average_exactly(buffer[part.spans[0 if self.intra_node is None else self.intra_node.rank]])
+            elif self.transport.size == 2:
                 self._swap(buffer, part)
             elif self.transport.size > 2:
                 self._reduce_and_gather(buffer, part)
             if self.intra_node is not None:
                 all_gather_(self.intra_node, buffer, part.spans)
-            self._costs.gradient_bytes += part.numel * buffer.itemsize
-            self._costs.message_bytes += part.layout.nbytes
+            self.meter.costs.gradient_bytes += part.numel * buffer.itemsize
+            self.meter.costs.message_bytes += 0 if self.lossless else part.layout.nbytes
 
     def _reduce_and_gather(self, buffer: Tensor, part: Partition) -> None:
         rank = self.transport.rank
@@ -229,13 +256,22 @@ class QuantizedAllReduce:
         self._send_and_receive({peer: messages[rank]}, {peer: messages[peer]})
         self._decode_mean(messages, part.layout, buffer)
 
+    def _average_exactly(self, values: Tensor) -> None:
+        workers = self.transport.size
+        spans = [slice(*ends) for ends in pairwise(len(values) * rank // workers for rank in range(workers + 1))]
+        with self.timer.span("transfer"):
+            self.meter.costs.traffic.include(reduce_scatter_(self.transport, values, spans, self._scratch))
+            self.meter.costs.traffic.include(all_gather_(self.transport, values, spans))
+
     def _average_blocks(
         self, blocks: BlockAllReduce, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable]
     ) -> None:
         gradients = [buffer.narrow(0, matrix.offset, matrix.numel) for matrix in matrices]
         with self.timer.span("transfer"):
-            self._costs.traffic.include(blocks.average_(dict(zip(self.index(parameters), gradients, strict=True))))
-        self._costs.gradient_bytes += sum(gradient.nbytes for gradient in gradients) * self.transport.size // self.size
+            self.meter.costs.traffic.include(blocks.average_(dict(zip(self.index(parameters), gradients, strict=True))))
+        self.meter.costs.gradient_bytes += (
+            sum(gradient.nbytes for gradient in gradients) * self.transport.size // self.size
+        )
 
     # -- entry points --------------------------------------------------------------------------------------------
 
@@ -281,28 +317,23 @@ class QuantizedAllReduce:
         Raises:
             PeerLost: If a peer did not answer in time.
         """
-        began = time.perf_counter()
-        with self.timer.span("blocked"):
+        with self.meter.blocking():
             self._background.wait()
-        self._costs.blocked_seconds += time.perf_counter() - began
 
     def end_step(self) -> None:
         """Emit a record of the traffic between workers since the last call. Traffic inside a host is not counted."""
         self.wait()
         self.step += 1
-        costs = self._costs
-        self._costs = _Costs()
-        if self.size == 1:
+        costs = self.meter.end_step()
+        if self.size == self._workers == 1:
             return
-        if self.timer.device is not None:
-            costs.use_device_times(self.timer.end_step())
-        record = costs.record(self.step, self.method, self.transport.size)
+        record = costs.record(self.step, self.method, self._workers)
         self.monitor.emit(record)
         if self.blocks is not None:
             self.blocks.end_step(record)
             self.monitor.report.end_step(partial(Method, "blocks", 32 * self.blocks.tau))
             return
-        self.monitor.report.end_step(partial(Method, "allreduce", self.bits))
+        self.monitor.report.end_step(partial(Method, "allreduce", self.bits, is_lossless=self.lossless))
         if self.step == 1 and self.transport.rank == 0 and costs.message_bytes >= costs.gradient_bytes > 0:
             logger.warning(
                 "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "
@@ -336,8 +367,7 @@ class QuantizedAllReduce:
                 # NCCL connects a group in its first call, which all ranks must make. Some may have nothing to send.
                 level.average_([torch.zeros(1, device=device)])
         self._devices.add(device)
-        if device.type == "cuda" and self._background.is_stream_ordered(device):
-            self.timer.device = device
+        self.meter.time_on(device, self.transport)
 
     def _make_partitions(
         self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device
@@ -355,74 +385,30 @@ class QuantizedAllReduce:
         sizes = [part.indices().nbytes + part.values().nbytes for part in parts]
         peers = [peer for peer in range(self.transport.size) if peer != self.transport.rank]
         sent = dict.fromkeys(peers, sizes[self.transport.rank])
-        self._costs.traffic.include(Traffic(sent, {peer: sizes[peer] for peer in peers}))
-        self._costs.sparse_bytes += sum(sent.values())
+        self.meter.costs.traffic.include(Traffic(sent, {peer: sizes[peer] for peer in peers}))
+        self.meter.costs.other_plain_bytes += sum(sent.values())
 
     @contextmanager
     def _blocking(self) -> Iterator[None]:
         self.wait()  # all ranks must send their messages in the same order
-        began = time.perf_counter()
-        with self.timer.span("blocked"):
+        with self.meter.blocking():
             yield
-        self._costs.blocked_seconds += time.perf_counter() - began
 
     def _encode(self, buffer: Tensor, layout: hadamard.MessageLayout, message: Tensor, sender: int) -> None:
-        began = time.perf_counter()
-        with phase("encode"), self.timer.span("encode"):
+        with self.meter.encoding():
             hadamard.encode(buffer, layout, message, sender)
-        self._costs.encode_seconds += time.perf_counter() - began
 
     def _decode_mean(self, messages: Tensor, layout: hadamard.MessageLayout, buffer: Tensor) -> None:
-        began = time.perf_counter()
-        with phase("decode"), self.timer.span("decode"):
+        with self.meter.decoding():
             hadamard.decode_mean(messages, layout, buffer)
-        self._costs.decode_seconds += time.perf_counter() - began
 
     def _send_and_receive(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]) -> None:
-        with phase("wait"), self.timer.span("transfer"):
-            self._costs.traffic.include(send_and_receive(self.transport, sends, receives))
-
-
-@dataclass
-class _Costs:
-    """The bytes and seconds of the current step."""
-
-    traffic: Traffic = field(default_factory=Traffic)
-    gradient_bytes: int = 0
-    message_bytes: int = 0
-    sparse_bytes: int = 0
-    encode_seconds: float = 0.0
-    decode_seconds: float = 0.0
-    blocked_seconds: float = 0.0
-
-    def use_device_times(self, seconds: Mapping[str, float]) -> None:
-        """Replace the host's times, which are those of launching kernels. Peer -1 stands for all peers."""
-        self.traffic.wait_seconds = {-1: seconds["transfer"]} if "transfer" in seconds else {}
-        self.encode_seconds = seconds.get("encode", 0.0)
-        self.decode_seconds = seconds.get("decode", 0.0)
-        self.blocked_seconds = seconds.get("exposed", seconds.get("blocked", 0.0))
-
-    def record(self, step: int, method: str, workers: int) -> RoundRecord:
-        self.traffic.waited_at_most(self.blocked_seconds)  # the rest overlapped with compute
-        return RoundRecord(
-            kind="gradient",
-            step=step,
-            round=-1,
-            bytes_sent=self.traffic.sent,
-            bytes_received=self.traffic.received,
-            allreduce_bytes=ring_all_reduce_bytes(self.gradient_bytes, workers) + self.sparse_bytes,
-            encode_seconds=self.encode_seconds,
-            wait_seconds=self.traffic.wait_seconds,
-            decode_seconds=self.decode_seconds,
-            compressor=method,
-            workers=workers,
-            overlapped_seconds=self.traffic.overlapped_seconds,
-        )
+        self.meter.send_and_receive(self.transport, sends, receives)
 
 
 def method_fingerprint(config: DecentConfig) -> dict[str, str]:
     """Return the options of a method that averages gradients, to compare between ranks."""
-    names = ("algorithm", "bits", "tau", "estimator", "seed", "warmup_steps", "bucket_mb")
+    names = ("algorithm", "bits", "lossless", "tau", "estimator", "seed", "warmup_steps", "bucket_mb")
     return {name: str(getattr(config, name)) for name in names}
 
 

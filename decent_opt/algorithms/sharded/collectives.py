@@ -1,0 +1,138 @@
+"""The collectives of one sharded model, for each process group that its framework uses.
+
+Meshes, shards, optimizer state and checkpoints stay as the script made them. A framework's adapter passes only its
+all-gathers (`all_gather.py`) and reduce-scatters (`reduce_scatter.py`) through here. Every weight has one owner, so
+nothing can diverge, and nothing needs to be saved. Collectives are issued in program order, never from a thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from decent_opt.algorithms.gradient_allreduce.meter import StepCosts
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
+from decent_opt.algorithms.sharded.all_gather import CachedAllGather
+from decent_opt.algorithms.sharded.group import ShardGroup, shard_group
+from decent_opt.algorithms.sharded.memory import MemoryPool, pools
+from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
+from decent_opt.communication import agreement
+from decent_opt.config import DecentConfig
+from decent_opt.monitoring.report import EARLY_STEPS, format_bytes
+
+
+class Collectives(NamedTuple):
+    """The two collectives over one process group."""
+
+    group: ShardGroup
+    weights: CachedAllGather
+    gradients: QuantizedReduceScatter
+
+
+class ShardedCollectives:
+    """Owns a model's cache and held gradients, which are freed with it.
+
+    Args:
+        allreduce: The all-reduce across the model's replicas, of which there may be only one. Both share its options,
+            its records and its report.
+        engine: The framework's name in the report.
+        reserved_bytes: As in `MemoryPool`.
+    """
+
+    def __init__(
+        self, config: DecentConfig, allreduce: QuantizedAllReduce, engine: str, reserved_bytes: int = 0
+    ) -> None:
+        self.config = config
+        self.allreduce = allreduce
+        self.memory = MemoryPool(config, reserved_bytes)
+        self._engine = engine
+        self._by_ranks: dict[ShardGroup, Collectives] = {}
+        self._by_process_group: dict[dist.ProcessGroup | None, Collectives | None] = {}
+        self._steps = 0
+
+    @property
+    def active(self) -> list[Collectives]:
+        """The collectives of the groups that span hosts."""
+        return list(self._by_ranks.values())
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether any gradient is incomplete."""
+        return any(collectives.gradients.is_holding for collectives in self.active)
+
+    def over(self, process_group: dist.ProcessGroup | None) -> Collectives | None:
+        """Return the collectives of a group, or None if it is inside one host. The first call is collective.
+
+        Raises:
+            ConfigError, Disagreement: On all its ranks, if their options are invalid or differ.
+        """
+        if process_group not in self._by_process_group:
+            group = shard_group(process_group, self.config)
+            self._by_process_group[process_group] = None if group is None else self.add(group)
+        return self._by_process_group[process_group]
+
+    def add(self, group: ShardGroup) -> Collectives:
+        """Return the collectives over these connections. The first call is collective."""
+        if group not in self._by_ranks:
+            with agreement(group.control) as fingerprint:
+                fingerprint.update(method_fingerprint(self.config), micro_batches=str(self.config.micro_batches))
+            self.memory.ranks_on_host = max(self.memory.ranks_on_host, len(group.local_ranks))
+            self.allreduce.include_shards(self._engine, group.network)
+            weights = CachedAllGather(group, self.memory, self.allreduce.meter)
+            gradients = QuantizedReduceScatter(group, self.memory, self.allreduce)
+            self._by_ranks[group] = Collectives(group, weights, gradients)
+        return self._by_ranks[group]
+
+    def check_collective_access(self) -> None:
+        """Raise unless all ranks are about to complete their gradients, because the script accesses them."""
+        for collectives in self.active:
+            if collectives.gradients.is_holding:
+                collectives.group.check_collective_access()
+
+    def send_held(self) -> Iterator[tuple[Any, Tensor]]:
+        """Run `QuantizedReduceScatter.send_held` for all groups."""
+        for collectives in self.active:
+            yield from collectives.gradients.send_held()
+
+    def end_step(self, device: torch.device) -> None:
+        """Record the traffic since the last call, unless the all-reduce has just done so, and report on memory."""
+        if self.allreduce.meter.costs != StepCosts():
+            self.allreduce.end_step()
+        self._steps += 1
+        if self._steps == 1:
+            self.allreduce.meter.time_on(device, self.active[0].group.gradients)
+            self._report_memory()
+        elif self._steps == EARLY_STEPS and device.type == "cuda" and self.memory.device != device:
+            self._advise_gpu_memory(device)
+
+    def clear(self) -> None:
+        """Release the memory after training. Ranks may do so at different times, and all-gathers keep working."""
+        for collectives in self.active:
+            collectives.weights.clear()
+            collectives.gradients.clear()
+        self.memory.clear()
+
+    def _report_memory(self) -> None:
+        place = "host" if self.memory.device.type == "cpu" else "GPU"
+        line = f"the weight cache and held gradients take {format_bytes(_used_bytes())} of {place} memory on this rank"
+        if any(pool.is_exhausted for pool in pools):
+            line += "; the rest exceeds the budget and crosses the network at every use, so raise cache_gb if you can"
+        self.allreduce.monitor.report.note(line)
+
+    def _advise_gpu_memory(self, device: torch.device) -> None:
+        # Only advice, and with a wide margin, because the peak so far does not bound longer sequences or evaluation.
+        free = torch.cuda.get_device_properties(device).total_memory - torch.cuda.max_memory_reserved(device)
+        if 2 * _used_bytes() < free:
+            report = self.allreduce.monitor.report
+            report.note(
+                f"advice: {format_bytes(free)} of GPU memory have stayed free; "
+                f"{report.usage.spell(cache_device='gpu')} moves the cache there and saves its copies over PCIe"
+            )
+
+
+def _used_bytes() -> int:
+    return sum(pool.nbytes for pool in pools)

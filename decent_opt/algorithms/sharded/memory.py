@@ -1,0 +1,112 @@
+"""Memory for the weight cache and the held gradients: pinned host memory by default, within a budget per rank."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from weakref import WeakSet
+
+import torch
+from torch import Tensor
+
+from decent_opt.config import DecentConfig
+
+_SHARE = 0.5  # of the available host memory. The rest is for data loaders, checkpoints and the page cache.
+_SLAB_BYTES = 2**28
+_ALIGNMENT = 256
+
+pools: WeakSet[MemoryPool] = WeakSet()  # The models of a process share its budget.
+
+
+class MemoryPool:
+    """Allocates the lasting buffers of one model.
+
+    Args:
+        reserved_bytes: Host memory that this rank's framework will allocate later, such as offloaded optimizer state.
+
+    Attributes:
+        ranks_on_host: The number of ranks that share the host's budget.
+        nbytes: The memory in use.
+        device: Where that memory is.
+        is_exhausted: Whether a buffer did not fit the budget.
+    """
+
+    def __init__(self, config: DecentConfig, reserved_bytes: int = 0) -> None:
+        self.config = config
+        self.reserved_bytes = reserved_bytes
+        self.ranks_on_host = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
+        self.nbytes = 0
+        self.device = torch.device("cpu")
+        self.is_exhausted = False
+        self._slab: Tensor | None = None  # the unused end of the latest pinned allocation
+        available_host_bytes()  # Measure it before the ranks of this host begin to fill their caches.
+        pools.add(self)
+
+    @torch.inference_mode(False)  # The first all-gather is often that of a validation pass.
+    def allocate(self, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor | None:
+        """Return an uninitialized buffer for values that are used on `device`, or None if it exceeds the budget."""
+        nbytes = numel * dtype.itemsize
+        if self.config.cache_device == "gpu":
+            self.device = device
+        if device.type in ("cpu", self.device.type):
+            return torch.empty(numel, dtype=dtype, device=device) if self._charge(nbytes) else None
+        if self._slab is None or len(self._slab) < nbytes:
+            # torch rounds pinned allocations up to a power of two, so buffers share slabs of such sizes.
+            slab_bytes = 1 << (max(nbytes, min(self.nbytes, _SLAB_BYTES)) - 1).bit_length()
+            if not self._charge(slab_bytes):
+                return None
+            self._slab = torch.empty(slab_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+        buffer = self._slab[:nbytes].view(dtype)
+        self._slab = self._slab[nbytes + -nbytes % _ALIGNMENT :]
+        return buffer
+
+    def clear(self) -> None:
+        """Return all memory to the budget. The caller drops its buffers."""
+        self.nbytes = 0
+        self.reserved_bytes = 0
+        self._slab = None
+
+    def _charge(self, nbytes: int) -> bool:
+        if sum(pool.nbytes for pool in pools if pool.device == self.device) + nbytes > self._budget():
+            self.is_exhausted = True
+            return False
+        self.nbytes += nbytes
+        return True
+
+    def _budget(self) -> float:
+        if self.config.cache_gb is not None:
+            return self.config.cache_gb * 1e9
+        if self.device.type != "cpu":
+            return float("inf")
+        return _SHARE * (available_host_bytes() / self.ranks_on_host - sum(pool.reserved_bytes for pool in pools))
+
+
+@cache
+def available_host_bytes(root: Path = Path("/")) -> int:
+    """Return the host memory that was available at the first call, within the limits of this process's cgroups."""
+    try:
+        available = 1024 * _counters(root / "proc/meminfo")["MemAvailable:"]
+    except (OSError, KeyError):  # not Linux
+        available = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
+    with suppress(OSError):
+        available = min([available, *_cgroup_headrooms(root)])
+    return available
+
+
+def _cgroup_headrooms(root: Path) -> Iterator[int]:
+    """Yield what each enclosing cgroup still allows. The page cache counts as free, because it can be reclaimed."""
+    for line in (root / "proc/self/cgroup").read_text("utf-8").splitlines():
+        _, controllers, name = line.split(":", 2)
+        limit_file, used = ("memory.limit_in_bytes", "total_rss") if controllers else ("memory.max", "anon")
+        path = Path(name.lstrip("/"))
+        for level in (path, *path.parents):
+            folder = root / "sys/fs/cgroup" / controllers / level
+            with suppress(OSError, KeyError, ValueError):  # another controller, or a limit of "max"
+                yield int((folder / limit_file).read_text("utf-8")) - _counters(folder / "memory.stat")[used]
+
+
+def _counters(file: Path) -> dict[str, int]:
+    return {name: int(value) for name, value, *_ in map(str.split, file.read_text("utf-8").splitlines())}

@@ -1,0 +1,24 @@
+"""The sharded collectives of ranks that are threads."""
+
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.algorithms.sharded.group import ShardGroup
+from decent_opt.communication import connect
+from decent_opt.config import DecentConfig
+from decent_opt.testing import run_ranks
+
+TWO_BY_TWO = [[0, 1], [2, 3]]
+LAYOUTS = [TWO_BY_TWO, [[0], [1], [2]], [[0, 3], [1, 4], [2, 5]], [[0, 1, 2], [3]], [[0], [1, 2, 3], [4, 5]]]
+
+
+def on_hosts(hosts, work, options=lambda rank: {}):
+    """Return `work(rank, collectives, sent)` of every rank, where `sent()` counts the bytes since its last call."""
+
+    def run(rank):
+        config = DecentConfig(algorithm="allreduce", **options(rank))
+        allreduce = QuantizedAllReduce.of_one_replica(config)
+        group = ShardGroup(hosts, connect(), connect(), connect())
+        collectives = ShardedCollectives(config, allreduce, "a test").add(group)
+        return work(rank, collectives, lambda: sum(allreduce.meter.end_step().traffic.sent.values()))
+
+    return run_ranks(run, sum(map(len, hosts)), backend="loopback")
