@@ -17,6 +17,7 @@ from typing import Any
 
 DDP = "torch.nn.parallel.DistributedDataParallel"
 _FULLY_SHARD = "torch.distributed.fsdp._fully_shard"
+_ZERO3 = "deepspeed.runtime.zero.partition_parameters"
 _TRANSFORMERS_ZERO = "transformers.integrations.deepspeed"
 _FSDP_FILES = "save_fsdp_model save_fsdp_optimizer load_fsdp_model load_fsdp_optimizer"
 
@@ -37,11 +38,11 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("torch.optim.Optimizer", "load_state_dict", "Resume with the method that saved the state."),
         ("torch.optim.optimizer", "register_optimizer_step_pre_hook", "A global hook finds each optimizer's model."),
         ("torch.optim.optimizer", "register_optimizer_step_post_hook", "A global hook starts local steps."),
-        ("torch.distributed.fsdp", "fully_shard", "Shard within hosts, and compress gradients across them."),
+        ("torch.distributed.fsdp", "fully_shard", "Attach the method, and form shard groups if it needs them."),
         (_FULLY_SHARD, "fully_shard", "Cover another import path."),
         ("torch.distributed._composable.fsdp", "fully_shard", "Cover another import path."),
         ("sys", "excepthook", "Add advice to out-of-memory errors, once the script has called fully_shard."),
-        ("deepspeed", "initialize", "Shard within hosts, and attach the method to the engine."),
+        ("deepspeed", "initialize", "Attach the method, and form shard groups if it needs them."),
         ("accelerate.state.PartialState", "_prepare_backend", "Connect the ranks on machines without a GPU."),
         ("accelerate.accelerator.Accelerator", "prepare", "Attach the method to models and optimizers."),
         ("accelerate.accelerator.Accelerator", "load_state", "Resume with the method that saved the checkpoint."),
@@ -66,7 +67,14 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("deepspeed.zero.Init", "_post_init_method", "Add advice to out-of-memory errors."),
     ],
     "When a sharded model needs them": [
-        (f"{_FULLY_SHARD}._fsdp_param_group", "foreach_reduce", "Locate the gradients for the quantized all-reduce."),
+        (f"{_FULLY_SHARD}._fsdp_param_group", "foreach_reduce", "Quantize the reduce-scatter and HSDP's all-reduce."),
+        (f"{_FULLY_SHARD}._fsdp_param_group", "foreach_all_gather", "Gather weights through the cache."),
+        ("torch.distributed.tensor.DTensor", "grad", "Complete held gradients before the script accesses them."),
+        (_ZERO3, "_dist_allgather_fn", "Defer an all-gather until its parameters are known."),
+        (f"{_ZERO3}.AllGatherHandle", "__init__", "Gather a parameter through the cache."),
+        (f"{_ZERO3}.AllGatherCoalescedHandle", "__init__", "Gather several parameters through the cache."),
+        ("deepspeed.zero.Init", "_allgather_params_coalesced", "Use the cache in blocking all-gathers."),
+        ("deepspeed.zero.Init", "_allgather_params_sequential", "Use the cache in blocking all-gathers."),
         ("deepspeed.zero.GatheredParameters", "__exit__", "Copy edits of a model without an optimizer to all hosts."),
     ],
     "For the duration of one call": [
@@ -76,6 +84,8 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("deepspeed", "initialize", "Shard the engines of Accelerate and the Trainer within hosts."),
         ("deepspeed.runtime.engine.DeepSpeedEngine", "_broadcast_model", "Broadcast only the parameters that differ."),
         ("deepspeed.runtime.zero.stage_1_and_2", "all_gather_dp_groups", "Gather parameters only after the round."),
+        ("deepspeed.runtime.utils", "all_gather_into_tensor_dp_groups", "Send the step's weights as differences."),
+        ("deepspeed.comm", "all_gather_into_tensor", "Combine the blocking all-gathers of ZeRO-3 parameters."),
         ("accelerate.accelerator", "fsdp2_prepare_model", "Take the weights from each host's first rank."),
         ("accelerate.utils.fsdp_utils", "fsdp2_load_full_state_dict", "Broadcast the weights only within hosts."),
         ("accelerate.accelerator", _FSDP_FILES, "Save and load FSDP2 checkpoints without a shared file system."),

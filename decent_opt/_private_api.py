@@ -85,6 +85,10 @@ def _foreach(operations: str) -> tuple[str, ...]:
     return tuple(f"_foreach_{operation}" for operation in operations.split())
 
 
+def _members(owner: str, names: str) -> tuple[str, ...]:
+    return tuple(f"{owner}.{name}" for name in names.split())
+
+
 # -- torch ---------------------------------------------------------------------------------------------------------
 
 PROCESS_GROUPS = PrivateApi(
@@ -183,6 +187,16 @@ FSDP_ALLREDUCE = PrivateApi(
         f"{_FULLY_SHARD}._fsdp_common": ("DDPMeshInfo().replicate_process_group",),
         f"{_FULLY_SHARD}._fsdp_param": ("FSDPParam().padded_sharded_param_size", "FSDPParam().sharded_size"),
         f"{_FULLY_SHARD}._fsdp_param_group": ("foreach_reduce",),
+        f"{_FULLY_SHARD}._fsdp_state": ("FSDPState._root_post_backward_final_callback",),
+    },
+)
+
+FSDP_COLLECTIVES = PrivateApi(
+    "FSDP2 across hosts",
+    {
+        "torch": ("Tensor._post_accumulate_grad_hooks",),
+        f"{_FULLY_SHARD}._fsdp_param": ("FSDPParam().padded_sharded_param_size",),
+        f"{_FULLY_SHARD}._fsdp_param_group": ("foreach_all_gather", "foreach_reduce"),
         f"{_FULLY_SHARD}._fsdp_state": ("FSDPState._root_post_backward_final_callback",),
     },
 )
@@ -288,6 +302,58 @@ DEEPSPEED = PrivateApi(
             "DeepSpeedEngine._broadcast_model",
             "DeepSpeedEngine._take_model_step",
             "DeepSpeedEngine._zero3_consolidated_16bit_state_dict",
+        ),
+    },
+)
+
+_STAGE3 = "DeepSpeedZeroOptimizer_Stage3"
+
+ZERO_ACROSS_HOSTS = PrivateApi(
+    "ZeRO across hosts",
+    {"deepspeed.runtime.engine": _members("DeepSpeedEngine()", "_config _reduce_non_expert_gradients")},
+)
+
+ZERO3_WEIGHTS = PrivateApi(
+    "the weight cache with ZeRO-3",
+    {
+        "deepspeed.runtime.zero.partition_parameters": (
+            "_dist_allgather_fn",
+            "AllGatherCoalescedHandle",
+            "AllGatherHandle",
+            "Init._allgather_params_coalesced",
+        ),
+    },
+)
+
+ZERO3_GRADIENTS = PrivateApi(
+    "quantized gradients with ZeRO-3",
+    {
+        "deepspeed.runtime.zero.stage3": (
+            *_members(_STAGE3, f"_{_STAGE3}__avg_scatter_grads _{_STAGE3}__reduce_and_partition_ipg_grads"),
+            *_members(_STAGE3, "_get_fp32_grad_state_partition get_fp32_grad_partitions"),
+            *_members(_STAGE3, "independent_gradient_partition_epilogue partition_grads"),
+            *_members(f"{_STAGE3}()", "ipg_buckets reduce_and_partition_stream reduce_scatter"),
+        ),
+    },
+)
+
+ZERO2_WEIGHTS = PrivateApi(
+    "weight differences with ZeRO-1 and ZeRO-2",
+    {
+        "deepspeed.runtime.bf16_optimizer": ("BF16_Optimizer().bf16_groups_flat",),
+        "deepspeed.runtime.utils": ("all_gather_into_tensor_dp_groups",),
+        "deepspeed.runtime.zero.stage_1_and_2": ("DeepSpeedZeroOptimizer().bit16_groups_flat",),
+    },
+)
+
+ZERO2_GRADIENTS = PrivateApi(
+    "quantized gradients with ZeRO-1 and ZeRO-2",
+    {
+        "deepspeed.runtime.zero.stage_1_and_2": (
+            *_members("DeepSpeedZeroOptimizer", "_link_all_hp_params allreduce_and_scatter copy_grads_in_partition"),
+            *_members("DeepSpeedZeroOptimizer", "independent_gradient_partition_epilogue reduce_ipg_grads"),
+            *_members("DeepSpeedZeroOptimizer()", "all_grad_tensors grad_start_offset ipg_buckets"),
+            *_members("DeepSpeedZeroOptimizer()", "param_to_partition_ids use_multi_rank_bucket_allreduce"),
         ),
     },
 )

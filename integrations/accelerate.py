@@ -98,7 +98,7 @@ def shard_within_hosts(config: Source = None) -> None:
     Args:
         config: The source of the options, of which `shard_group_size` matters here.
     """
-    prepare_for_sharding(lambda: DecentConfig.load(config))
+    prepare_for_sharding(lambda block: DecentConfig.load(config if block is None else block))
 
 
 def _only_pair(objects: tuple[Any, ...]) -> tuple[nn.Module, torch.optim.Optimizer]:

@@ -24,6 +24,7 @@ from decent_opt._private_api import DEEPSPEED
 from decent_opt.communication import connect, time_limit
 from decent_opt.communication.hosts import groups_of
 from decent_opt.config import DecentConfig, Source, resolve
+from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import island
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
@@ -36,6 +37,7 @@ from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_distributed
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import PlainCheckpoints
 from decent_opt.integrations._internal.deepspeed.private_api import check_engine, masters_of, settings_of
+from decent_opt.integrations._internal.deepspeed.sharded.engine import ShardedEngine
 from decent_opt.integrations._internal.deepspeed.sharding import check_same_slices, reshard
 from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks, shard_ranks
 from decent_opt.islands import VARIABLE, refuse_to_meet
@@ -132,7 +134,8 @@ def attach(engine: Any, config: Source = None) -> Any:
     """Attach decent-opt to an engine that was created elsewhere, such as by Accelerate or the Trainer. Collective.
 
     Args:
-        engine: A DeepSpeed engine before its first step. It must use ZeRO stage 0 or an `mpu` from `shard_groups`.
+        engine: A DeepSpeed engine before its first step. With `algorithm="allreduce"`, an ordinary ZeRO engine keeps
+            its sharding. The other methods need stage 0 or an `mpu` from `shard_groups`.
         config: The source of the options. Defaults to the block in the engine's DeepSpeed config. If there is no
             such block, the engine is left unchanged.
 
@@ -148,7 +151,9 @@ def attach(engine: Any, config: Source = None) -> Any:
     if config is None and not has_block(settings):
         return engine
     resolved = _resolved(settings[BLOCK]) if config is None else resolve(config, {})
-    present: AllReduceEngine | DecentEngine | BlockGradients | None = engine.__dict__.get("decent")
+    present: AllReduceEngine | DecentEngine | ShardedEngine | BlockGradients | None = engine.__dict__.get("decent")
+    if isinstance(present, ShardedEngine) and resolved != present.config and _ready(resolved).keeps_sharding:
+        present.configure(resolve_method(_ready(resolved)))
     if present is not None:
         if resolved != present.config:
             raise ConfigError(f"config must match the engine's existing options, {present.config!r}, got {resolved!r}.")
@@ -158,12 +163,17 @@ def attach(engine: Any, config: Source = None) -> Any:
         ready = _ready(resolved)
         fingerprint.update(_method(ready))
         fingerprint["gradient_accumulation_steps"] = str(engine.gradient_accumulation_steps())
-        check(settings, engine.module, engine.basic_optimizer, ready)
         shards = stage_of(settings) > 0
+    if shards and ready.keeps_sharding and not isinstance(engine.mpu, ShardGroups):
+        ShardedEngine(engine, ready)
+        return engine
+    with raise_on_all_ranks():
+        check(settings, engine.module, engine.basic_optimizer, ready)
         if shards and not isinstance(engine.mpu, ShardGroups):
             raise ConfigError(
                 f"The ZeRO stage must be 0 for attach() without shard groups, got stage {stage_of(settings)}. Build "
-                "the engine with decent_opt.integrations.deepspeed.initialize, which forms the shard groups first."
+                "the engine with decent_opt.integrations.deepspeed.initialize, which forms the shard groups first, "
+                'or set algorithm="allreduce" and no shard_group_size.'
             )
         if shards and group_size(ready) not in (None, engine.mpu.get_data_parallel_world_size()):
             size = engine.mpu.get_data_parallel_world_size()

@@ -13,6 +13,9 @@ same shard in the other replicas:
 * The other algorithms turn HSDP's all-reduce off. The optimizer steps and mixes this rank's shards, as plain tensors
   that share the DTensors' memory.
 
+A model that is sharded over all ranks has no replicas. It gets "allreduce", which then caches the other hosts' weights
+and quantizes the reduce-scatter (`algorithms/sharded`).
+
 With `meet="10.0.0.5:29700"` instead of a mesh, the ranks of this machine hold one replica, and other machines can join:
 see docs/elastic.md.
 """
@@ -32,10 +35,17 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import agreement, connect
-from decent_opt.config import Source, resolve
-from decent_opt.config.method import REQUESTED, EntryPoint, OptimizerTraits, ResolvedMethod, resolve_method
+from decent_opt.config import DecentConfig, Source, resolve
+from decent_opt.config.method import (
+    REQUESTED,
+    EntryPoint,
+    OptimizerTraits,
+    ResolvedMethod,
+    leaves_method_open,
+    resolve_method,
+)
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.fsdp.allreduce import quantize_all_reduce
+from decent_opt.integrations._internal.fsdp.allreduce import is_one_replica, quantize_all_reduce
 from decent_opt.integrations._internal.fsdp.full_model import WholeModel, free_gathered
 from decent_opt.integrations._internal.fsdp.groups import mesh_of, shard_groups
 from decent_opt.integrations._internal.fsdp.muon import orthogonalize_whole
@@ -122,7 +132,7 @@ def decentralize(
     free_gathered(model)
     with closing(connect()) as transport:
         with agreement(transport) as fingerprint:
-            method = _gradient_method(optimizer, config, options, choose_method)
+            method = _gradient_method(optimizer, config, options, choose_method, is_one_replica(model, mesh))
             fingerprint["algorithm"] = "pd or cpd" if method is None else method.name
             if method is not None:
                 _check_for_allreduce(model, optimizer, method.name)
@@ -183,7 +193,7 @@ def check_optimizer(optimizer: Any) -> None:
 
 
 def _gradient_method(
-    optimizer: Any, config: Source, options: dict[str, Any], choose_method: bool
+    optimizer: Any, config: Source, options: dict[str, Any], choose_method: bool, has_one_replica: bool
 ) -> ResolvedMethod | None:
     """Return the method if it replaces HSDP's all-reduce. Otherwise the optimizer steps shards, and chooses itself."""
     settings = resolve(config, {name: value for name, value in options.items() if name != "sinks"})
@@ -191,6 +201,9 @@ def _gradient_method(
         if callable(optimizer):
             return None  # a factory's optimizer class has defaults of its own, with which the options may be valid
         raise settings
+    if has_one_replica and leaves_method_open(settings):
+        settings = DecentConfig.load(settings, algorithm="allreduce")
+        return ResolvedMethod("allreduce", settings, "the model is sharded over all ranks")
     optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
     names = {type(one).__name__ for one in optimizers if not isinstance(one, torch.optim.Muon)}
     entry_point = EntryPoint.DECENTRALIZE if choose_method and names & _BY_MATRIX else EntryPoint.OTHER

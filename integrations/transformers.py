@@ -25,9 +25,10 @@ from decent_opt._private_api import TRANSFORMERS
 from decent_opt.config import Source
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
+from decent_opt.integrations._internal.hugging_face.layout import choose_sharding
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_on_resume
 from decent_opt.integrations._internal.hugging_face.saving import raising_if_not_saved
-from decent_opt.integrations._internal.hugging_face.sharding import engines_by_host
+from decent_opt.integrations._internal.hugging_face.sharding import engines_by_host, launcher_keeps_sharding
 from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerHooks
 from decent_opt.integrations._internal.hugging_face.trainer_method import choose_for_new_run, choose_for_training
 from decent_opt.integrations.accelerate import shard_within_hosts
@@ -95,8 +96,8 @@ class DecentTrainerMixin(_Base):
         # Keep all our state under one attribute, so that it cannot collide with the names of other Trainer subclasses.
         self.decent = TrainerHooks(self, decent_opt)
         given = next((item for item in (*args, *kwargs.values()) if isinstance(item, TrainingArguments)), None)
-        # TRL's constructors build an engine for their reference model.
-        with engines_by_host(getattr(given, "deepspeed_plugin", None), _source(decent_opt, given)):
+        plugin = None if _keeps_sharding(self, given) else getattr(given, "deepspeed_plugin", None)
+        with engines_by_host(plugin, _source(decent_opt, given)):  # TRL builds an engine for its reference model.
             super().__init__(*args, **kwargs)
         self.decent.config = _source(decent_opt, self.args)
         check_trainer(self)
@@ -134,8 +135,9 @@ class DecentTrainerMixin(_Base):
     # -- Overrides of Trainer methods ----------------------------------------------------------------------------
 
     def create_accelerator_and_postprocess(self) -> None:
-        """Create the Trainer's Accelerator, which under FSDP2 gets a mesh with one replica per host."""
+        """Create the Trainer's Accelerator, which under FSDP2 gets a mesh of shard groups if it needs them."""
         super().create_accelerator_and_postprocess()
+        choose_sharding(self.accelerator, _keeps_sharding(self, self.args))
         install_mesh(self.accelerator, _source(self.decent.config, self.args))
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
@@ -221,3 +223,9 @@ class DecentTrainer(DecentTrainerMixin, Trainer):
 def _source(argument: Source, args: TrainingArguments | None) -> Source:
     """Return the options given to the Trainer, or else those of its training arguments."""
     return argument if argument is not None else getattr(args, "decent_opt", None)
+
+
+def _keeps_sharding(trainer: DecentTrainerMixin, args: TrainingArguments | None) -> bool:
+    """Return whether the Trainer takes its method from the launcher, and that method needs no replicas."""
+    follows_launcher = trainer.decent_default_algorithm is not None and _source(trainer.decent.config, args) is None
+    return follows_launcher and launcher_keeps_sharding(getattr(args, "deepspeed_plugin", None))

@@ -44,7 +44,7 @@ def all_gather_object(item: object) -> list[object]:
 
 def group_size(config: DecentConfig) -> int | None:
     """Return the number of ranks in a shard group, or None if the groups are the detected hosts."""
-    return config.shard_group_size or (config.host_size if isinstance(config.host_size, int) else None)
+    return next((size for size in (config.shard_group_size, config.host_size) if isinstance(size, int)), None)
 
 
 def shard_ranks(size: int | None) -> list[list[int]]:

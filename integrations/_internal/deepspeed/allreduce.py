@@ -23,7 +23,7 @@ from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters
-from decent_opt.integrations._internal.deepspeed.extension import EngineExtension
+from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
 from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import before_zero_step
@@ -38,7 +38,7 @@ _STAGED_BUCKETS = 2
 _PIECE = 2**23
 
 
-class AllReduceEngine(EngineExtension):
+class AllReduceEngine(IdenticalReplicas):
     """Average a DeepSpeed engine's gradients with the quantized all-reduce.
 
     The instance is available as `engine.decent`. Construction is collective over all ranks.
@@ -74,18 +74,6 @@ class AllReduceEngine(EngineExtension):
                 engine.world_size,
             )
         self._install()
-
-    def consensus_(self) -> None:
-        """Do nothing, because the replicas are identical."""
-
-    @contextmanager
-    def averaged(self) -> Iterator[None]:
-        """Do nothing, because every replica equals the average."""
-        yield
-
-    def consensus_distance(self) -> float:
-        """Return 0.0, because the replicas are identical."""
-        return 0.0
 
     def close(self) -> None:
         """Release the process groups after the last step. Optional and collective."""

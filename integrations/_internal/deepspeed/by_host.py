@@ -40,16 +40,17 @@ from decent_opt.integrations._internal.memory_advice import add_memory_advice
 _ARGUMENTS = ("config", "config_params")
 _FLAGS = ("deepspeed_config", "deepscale_config")
 
-_options: Callable[[], DecentConfig] = DecentConfig
+_options: Callable[[], DecentConfig | None] = DecentConfig
 # For each world, the shard groups by their requested size.
 _groups: WeakKeyDictionary[Any, dict[int | None, ShardGroups]] = WeakKeyDictionary()
 
 
-def shard_by_host(options: Callable[[], DecentConfig]) -> None:
+def shard_by_host(options: Callable[[], DecentConfig | None]) -> None:
     """Make `zero.Init` shard within this rank's shard group unless it is given a group. Idempotent, not collective.
 
     Args:
-        options: returns the options, whose `shard_group_size` overrides the detection of hosts.
+        options: returns the options, whose `shard_group_size` overrides the detection of hosts, or None to leave
+            the sharding to DeepSpeed.
     """
     global _options
     _options = options
@@ -75,7 +76,7 @@ def initialize_by_host(
     DEEPSPEED.check()
     original = _original_initialize()
     given = dict(inspect.signature(original).bind(*args, **kwargs).arguments)
-    init_distributed(**{name: given[name] for name in ("distributed_port", "dist_init_required") if name in given})
+    init_distributed_for(given)
     with raise_on_all_ranks() as fingerprint:
         settings = without_cross_host_sharding(settings_in(given))
         given = _without_settings(given) | {"config": with_batch_per_rank(settings, dist.get_world_size())}
@@ -100,6 +101,16 @@ def initialize_by_host(
         elif not trains and groups is not None and config.sync_init:
             keep_equal(engine, config)
     return engine, optimizer, engine.training_dataloader, scheduler
+
+
+def init_distributed_for(given: dict[str, Any]) -> None:
+    """Call `init_distributed` as `deepspeed.initialize` would with these arguments."""
+    init_distributed(**{name: given[name] for name in ("distributed_port", "dist_init_required") if name in given})
+
+
+def is_shard_group(process_group: object) -> bool:
+    """Return whether this module has created a process group to hold one replica."""
+    return any(groups.intra_node is process_group for by_size in _groups.values() for groups in by_size.values())
 
 
 def settings_in(given: dict[str, Any]) -> dict[str, Any]:
@@ -132,9 +143,13 @@ def _patch_zero_init() -> None:
         call = inspect.signature(construct).bind(*args, **kwargs)
         given = call.arguments
         placed = any(given.get(name) for name in ("data_parallel_group", "sequence_data_parallel_group", "mpu"))
+        config = None
         if given.get("enabled", True) and not placed:
             DEEPSPEED.check()
-            groups = _shared_groups(_options())
+            init_distributed()
+            config = _options()
+        if config is not None:
+            groups = _shared_groups(config)
             given["self"].decent_groups = groups
             given["data_parallel_group"] = groups.intra_node
             for name in ("config_dict_or_path", "config"):

@@ -22,7 +22,8 @@ import torch
 import torch.distributed as dist
 
 from decent_opt.checkpoint.disk_full import say_not_saved
-from decent_opt.config.method import SavedMethod
+from decent_opt.config import DecentConfig
+from decent_opt.config.method import SavedMethod, options_to_save
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.replicas import average_of_all, is_first_here, load_mean, written_by
@@ -218,6 +219,15 @@ def load_part(part: Path) -> dict[str, Any]:
     saved: dict[str, Any] = torch.load(part, map_location="cpu", weights_only=True)
     add_missing_options(saved["carrier"]["groups"], json.loads(saved.get("options", "{}")))
     return saved
+
+
+def save_options(folder: Path, config: DecentConfig) -> None:
+    """Store the options of a method that averages gradients in a checkpoint, unless they are the default ones."""
+    if SavedMethod({"algorithm": "allreduce"}).matches(config):
+        (folder / OPTIONS_FILE).unlink(missing_ok=True)
+    else:
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / OPTIONS_FILE).write_text(json.dumps(options_to_save(config.given())), "utf-8")
 
 
 def saved_method_in(folder: Any, tag: Any) -> SavedMethod | None:

@@ -71,10 +71,21 @@ def check(settings: dict[str, Any], model: Any, optimizer: Any, config: DecentCo
 
 def check_settings(settings: dict[str, Any], model: Any, optimizer: Any, config: DecentConfig) -> None:
     """Raise `ConfigError` for the first problem that does not depend on the world size."""
+    if not config.has_rounds:
+        check_buffers(config)
     for problem in _problems(settings, model, optimizer, config):
         raise ConfigError(problem)
     if config.algorithm == "cpd":
         make_compressor(config.compressor)
+
+
+def check_buffers(config: DecentConfig) -> None:
+    """Raise `ConfigError` if a method that averages gradients is asked to synchronize buffers."""
+    if "buffers" in config.model_fields_set and config.buffers != "local":
+        raise ConfigError(
+            f'buffers must be "local" or unset with algorithm="{config.algorithm}", because DeepSpeed does not '
+            f"synchronize buffers, got {config.buffers!r}."
+        )
 
 
 def check_world(config: DecentConfig, world: int) -> None:
@@ -138,11 +149,6 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
 
 def _allreduce_problems(settings: dict[str, Any], optimizer: Any, config: DecentConfig) -> Iterator[str]:
     """Yield an error message for each setting that only the methods that average gradients do not support."""
-    if "buffers" in config.model_fields_set and config.buffers != "local":
-        yield (
-            f'buffers must be "local" or unset with algorithm="{config.algorithm}", because DeepSpeed does not '
-            f"synchronize buffers, got {config.buffers!r}."
-        )
     if not stage_of(settings):
         return
     if config.algorithm == "blocks":

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from torch.utils.data import DistributedSampler
 
 from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.estimate import Usage
 
@@ -32,9 +35,9 @@ class EngineExtension:
         return self.engine.deepspeed_io(*args, **kwargs)
 
     def _install(self) -> None:
-        """Become `engine.decent`, and give the engine the consensus methods and, with ZeRO, the data loader."""
+        """Become `engine.decent`, and give the engine the consensus methods and, with shard groups, the data loader."""
         engine = self.engine
-        if engine.zero_optimization():
+        if isinstance(engine.mpu, ShardGroups):
             give_each_rank_own_data(engine)
         for name in ("consensus_", "averaged", "consensus_distance"):
             setattr(engine, name, getattr(self, name))
@@ -50,6 +53,22 @@ class EngineExtension:
                     for name, value in record.scalars().items()
                 ]
             )
+
+
+class IdenticalReplicas(EngineExtension):
+    """The consensus methods of an engine that averages every gradient."""
+
+    def consensus_(self) -> None:
+        """Do nothing, because the replicas are identical."""
+
+    @contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Do nothing, because every replica equals the average."""
+        yield
+
+    def consensus_distance(self) -> float:
+        """Return 0.0, because the replicas are identical."""
+        return 0.0
 
 
 def give_each_rank_own_data(engine: Any) -> None:

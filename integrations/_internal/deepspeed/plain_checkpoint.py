@@ -7,7 +7,6 @@ Options other than the default ones, and the state of m/n blocks, are stored bes
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 from pathlib import Path
@@ -16,15 +15,15 @@ from typing import Any
 import torch.distributed as dist
 
 from decent_opt.checkpoint.disk_full import is_full, say_not_saved
-from decent_opt.config.method import SavedMethod, options_to_save, resolve_method
+from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
 from decent_opt.integrations._internal.deepspeed.checkpoint import (
-    OPTIONS_FILE,
     described,
     load_part,
     parts_in,
+    save_options,
     saved_method_in,
     tag_of,
     write_latest,
@@ -32,8 +31,6 @@ from decent_opt.integrations._internal.deepspeed.checkpoint import (
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing, written_by
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.state.initial_sync import differing
-
-_DEFAULT = SavedMethod({"algorithm": "allreduce"})
 
 
 class PlainCheckpoints:
@@ -126,14 +123,10 @@ class PlainCheckpoints:
 
     def _save_method(self, folder: Path, writes_options: bool) -> bool:
         """Write our own files into a checkpoint, and return False if the disk is full."""
-        config = self.decent.config
         try:
             save_blocks(self.decent.allreduce, folder)
-            if writes_options and _DEFAULT.matches(config):
-                (folder / OPTIONS_FILE).unlink(missing_ok=True)
-            elif writes_options:
-                folder.mkdir(parents=True, exist_ok=True)
-                (folder / OPTIONS_FILE).write_text(json.dumps(options_to_save(config.given())), "utf-8")
+            if writes_options:
+                save_options(folder, self.decent.config)
         except (OSError, RuntimeError) as error:
             if not is_full(error, folder):
                 raise

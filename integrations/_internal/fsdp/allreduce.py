@@ -3,6 +3,9 @@
 1. Find the ranks that hold this rank's shards in the other replicas, and verify that they hold the same slices.
 2. Compare checksums with them, and broadcast the first replica's values of the tensors that differ.
 3. Replace HSDP's all-reduce (`replicate_group.py`).
+4. If a replica is itself sharded across hosts, replace its collectives too (`collectives.py`).
+
+A model that is sharded over all ranks needs only the last step.
 """
 
 from __future__ import annotations
@@ -25,11 +28,13 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig, Source, resolve, short_repr
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.fsdp.collectives import compress_collectives
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.fsdp.groups import (
     fsdp_groups,
     fsdp_parameters,
     fsdp_states,
+    is_sharded_over_all_ranks,
     mesh_of,
     refuse_other_wrappers,
     replicate_dimension,
@@ -56,7 +61,8 @@ def quantize_all_reduce(
 ) -> QuantizedAllReduce:
     """Average an FSDP2 model's gradients across its replicas with the quantized all-reduce. Collective over all ranks.
 
-    The model then behaves as under HSDP, and works with any optimizer. A later call replaces an earlier one.
+    The model then behaves as under HSDP, and works with any optimizer. A later call replaces an earlier one. Where
+    shards are on several hosts, as in a model without replicas, their all-gathers and reduce-scatters are compressed.
 
     Args:
         model: A model after `fully_shard`, with its weights loaded or initialized.
@@ -80,7 +86,13 @@ def quantize_all_reduce(
             fingerprint.update(
                 method_fingerprint(settings) | {name: repr(getattr(settings, name)) for name in _COMPARED}
             )
-            _check_model(model, settings)
+            _check_model(model)
+            has_one_replica = settings.keeps_sharding and is_one_replica(model, mesh)
+            fingerprint["replicas"] = "one" if has_one_replica else "those of the mesh"
+        if has_one_replica:
+            return compress_as_sharded(model, settings, Monitor(sinks))
+        with agreement(world) as fingerprint:
+            _check_values(model, settings)
             mesh = mesh_of(model) if mesh is None else mesh
             replicas = mesh.get_group(replicate_dimension(model, mesh))
             groups = _replicated_groups(model, replicas)
@@ -97,8 +109,37 @@ def quantize_all_reduce(
     managed = {parameter.sharded_param: parameter for parameter in fsdp_parameters(groups)}
     allreduce.index(managed.get(parameter, parameter) for parameter in model.parameters())
     QuantizedReplicateGroup(allreduce).install(groups, fsdp_states(model))
+    if settings.keeps_sharding:
+        compress_collectives(model, settings, allreduce)
     _warn_of_unsharded(model)
     return allreduce
+
+
+def compress_as_sharded(model: nn.Module, config: DecentConfig, monitor: Monitor | None = None) -> QuantizedAllReduce:
+    """Compress FSDP2's collectives on any mesh, and change no values. Collective over the model's ranks."""
+    replicated: dict[tuple[int, ...], list[FSDPParamGroup]] = {}
+    for group in fsdp_groups(model):
+        replicas = getattr(group.mesh_info, "replicate_process_group", None)
+        if isinstance(replicas, dist.ProcessGroup) and replicas.size() > 1:
+            replicated.setdefault(tuple(dist.get_process_group_ranks(replicas)), []).append(group)
+    if replicated:
+        # Parts with other replicas, such as experts, keep HSDP's all-reduce.
+        groups = max(replicated.values(), key=len)
+        FSDP_ALLREDUCE.check(*fsdp_parameters(groups))
+        info: Any = groups[0].mesh_info
+        replicas = info.replicate_process_group
+        host_size = _replicas_per_host(config, dist.get_world_size() // replicas.size())
+        allreduce = QuantizedAllReduce.from_config(config, replicas, monitor, host_size)
+        QuantizedReplicateGroup(allreduce).install(groups, fsdp_states(model))
+    else:
+        allreduce = QuantizedAllReduce.of_one_replica(config, monitor)
+    compress_collectives(model, config, allreduce)
+    return allreduce
+
+
+def is_one_replica(model: nn.Module, mesh: DeviceMesh | None) -> bool:
+    """Return whether neither the model nor the mesh that the user has passed has a dimension across replicas."""
+    return (mesh is None or getattr(mesh, "ndim", 0) == 1) and is_sharded_over_all_ranks(model)
 
 
 def uses_own_all_reduce(model: nn.Module) -> bool:
@@ -127,7 +168,7 @@ def _settings(config: Source, options: dict[str, Any]) -> DecentConfig:
 
 def _replicas_per_host(settings: DecentConfig, replica_size: int) -> int | Literal["auto"]:
     """Convert `host_size`, which counts ranks. Replicas that share a host are averaged exactly inside it."""
-    if settings.shard_group_size not in (None, replica_size):
+    if settings.shard_group_size not in (None, "host", replica_size):
         raise ConfigError(
             f"shard_group_size must be {replica_size}, the number of ranks per replica in the mesh, got "
             f"{settings.shard_group_size}. Remove it, or change the mesh."
@@ -135,13 +176,16 @@ def _replicas_per_host(settings: DecentConfig, replica_size: int) -> int | Liter
     return max(1, settings.host_size // replica_size) if isinstance(settings.host_size, int) else "auto"
 
 
-def _check_model(model: nn.Module, settings: DecentConfig) -> None:
+def _check_model(model: nn.Module) -> None:
     refuse_other_wrappers(model)
     if not fsdp_groups(model):
         raise ConfigError(
             f"model must be sharded by FSDP2, got a plain {type(model).__name__}. "
             "Call torch.distributed.fsdp.fully_shard first."
         )
+
+
+def _check_values(model: nn.Module, settings: DecentConfig) -> None:
     on_meta = [name for name, tensor in _named_tensors(model).items() if tensor.is_meta]
     if on_meta and settings.sync_init:
         raise ConfigError(

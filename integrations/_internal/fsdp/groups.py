@@ -12,6 +12,7 @@ import logging
 import os
 from collections.abc import Iterable
 from functools import partial
+from itertools import compress
 from typing import Any
 
 import torch
@@ -27,6 +28,7 @@ from decent_opt.communication import ShardedHosts
 from decent_opt.config import short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.fsdp.private_api import (
+    DDPMeshInfo,
     FSDPMeshInfo,
     FSDPParam,
     FSDPParamGroup,
@@ -59,7 +61,8 @@ def mesh_of(model: nn.Module) -> DeviceMesh:
     if not meshes:
         raise ConfigError(
             "mesh must be given unless the model is sharded over a mesh with replicate and shard dimensions, got None. "
-            f"Use fully_shard(..., mesh={advised_mesh()})."
+            f"Use fully_shard(..., mesh={advised_mesh()}). `decent-opt run` builds that mesh if its --config names "
+            "this method."
         )
     return max(meshes, key=lambda mesh: mesh.ndim)  # tensor-parallel parameters have extra dimensions
 
@@ -125,6 +128,18 @@ def refuse_other_wrappers(model: nn.Module) -> None:
         raise ConfigError(
             "model must be sharded by FSDP2, got DistributedDataParallel. Use decent_opt.integrations.ddp."
         )
+
+
+def is_sharded_over_all_ranks(model: nn.Module) -> bool:
+    """Return whether FSDP2, possibly with tensor parallelism, spreads one copy of the model over the world."""
+    groups = fsdp_groups(model)
+    if any(isinstance(group.mesh_info, DDPMeshInfo) for group in groups):
+        return False
+    parameters: list[Any] = [parameter.sharded_param for parameter in fsdp_parameters(groups)]
+    covers_world = [p.device_mesh.size() == dist.get_world_size() for p in parameters]
+    # Experts alone may cover the world while the rest of the model has replicas. Tensor parallelism adds a dimension.
+    has_tensor_parallelism = any(p.device_mesh.ndim > 1 for p in compress(parameters, covers_world))
+    return bool(parameters) and (all(covers_world) or has_tensor_parallelism)
 
 
 def fsdp_states(model: nn.Module) -> list[FSDPState]:

@@ -76,11 +76,11 @@ class QuantizedReplicateGroup:
 
     @torch.compiler.disable
     def reduce_gradients(
-        self, reduce: Callable[..., Any], parameters: list[FSDPParam], *args: Any, **kwargs: Any
+        self, reduce: Callable[..., Any], fsdp_params: list[FSDPParam], *args: Any, **kwargs: Any
     ) -> Any:
         """Run FSDP2's reduction of these parameters' gradients, which calls `allreduce` unless they are accumulated."""
-        self._parameters = parameters
-        result = reduce(parameters, *args, **kwargs)
+        self._parameters = fsdp_params
+        result = reduce(fsdp_params, *args, **kwargs)
         error = self._error
         if error is not None:
             self._error = None

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import ddp
-from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD
+from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, keeps_sharding
 from decent_opt.optim import Decentralized
 from decent_opt.worker.allreduce import AllReduceWorker
 
@@ -42,7 +42,7 @@ def attach_allreduce(
     if accelerator.distributed_type == DistributedType.FSDP:
         from decent_opt.integrations import fsdp  # Other runs must not depend on the private classes of FSDP2.
 
-        mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
+        mesh = None if keeps_sharding(accelerator) else accelerator.torch_device_mesh[(REPLICATE, SHARD)]
         wrappers = fsdp.decentralize(model, optimizers, mesh=mesh, config=config)
     elif accelerator.num_processes > 1 and not is_ddp:
         raise ConfigError(

@@ -23,7 +23,13 @@ from decent_opt._private_api import FSDP
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config import Source
 from decent_opt.integrations._internal.distributed import all_gather_object, connected, mesh_of_shard_groups
-from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, is_sharded, shard_groups
+from decent_opt.integrations._internal.hugging_face.layout import (
+    REPLICATE,
+    SHARD,
+    is_sharded,
+    keeps_sharding,
+    shard_groups,
+)
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 
 logger = logging.getLogger(__name__)
@@ -31,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 def install_mesh(accelerator: Accelerator, source: Source) -> None:
     """Give an FSDP2 Accelerator a mesh of shard groups, unless it already has replicas. This is a collective call."""
-    if not (accelerator.is_fsdp2 and is_sharded(accelerator)):
+    if not (accelerator.is_fsdp2 and is_sharded(accelerator)) or keeps_sharding(accelerator):
         return
     FSDP.check()
     present = accelerator.torch_device_mesh

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 REPLICATE = "dp_replicate"
 SHARD = "dp_shard"
 
+_KEEPS = "_decent_keeps_sharding"  # An attribute of an accelerator.
+
 
 def load_options(source: Source, deepspeed_plugin: Any) -> DecentConfig:
     """Load the options from `source`. If it is None, use the block in DeepSpeed's config, or else DECENT_OPT_CONFIG."""
@@ -29,6 +31,18 @@ def is_sharded(accelerator: Accelerator) -> bool:
     plugin = accelerator.state.deepspeed_plugin
     uses_zero = plugin is not None and stage_of(plugin.deepspeed_config) > 0
     return bool(accelerator.num_processes > 1 and (uses_zero or accelerator.is_fsdp2))
+
+
+def choose_sharding(accelerator: Accelerator, keep: bool) -> None:
+    """Decide whether a model that the script shards over all ranks stays so. By default it gets shard groups."""
+    mesh = accelerator.torch_device_mesh
+    has_replicas = accelerator.is_fsdp2 and mesh is not None and REPLICATE in mesh.mesh_dim_names
+    vars(accelerator)[_KEEPS] = keep and is_sharded(accelerator) and not has_replicas
+
+
+def keeps_sharding(accelerator: Accelerator) -> bool:
+    """Return whether `choose_sharding` has left the model sharded over all ranks. It then has no shard groups."""
+    return bool(vars(accelerator).get(_KEEPS))
 
 
 def has_one_shard_group(accelerator: Accelerator, source: Source) -> bool:

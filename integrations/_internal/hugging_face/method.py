@@ -91,5 +91,6 @@ def agree_on_config(
 
 def spell_method(config: DecentConfig) -> str:
     """Return the options of a method that averages gradients, for messages."""
-    options = options_to_save(config.given()) | ({"bits": config.bits} if config.algorithm == ALLREDUCE else {})
+    is_quantized = config.algorithm == ALLREDUCE and not config.lossless
+    options = options_to_save(config.given()) | ({"bits": config.bits} if is_quantized else {})
     return " and ".join(f"{name}={json.dumps(value)}" for name, value in options.items())

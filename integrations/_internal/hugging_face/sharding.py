@@ -21,7 +21,11 @@ from decent_opt._patching import after_import, patch, replaced
 from decent_opt._private_api import ACCELERATE_DEEPSPEED, ACCELERATE_FSDP
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
-from decent_opt.integrations._internal.hugging_face.layout import is_sharded, load_options
+from decent_opt.integrations._internal.hugging_face.layout import (
+    is_sharded,
+    keeps_sharding,
+    load_options,
+)
 from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, allreduce_config
 
 if TYPE_CHECKING:
@@ -29,15 +33,16 @@ if TYPE_CHECKING:
 
 _TRANSFORMERS_DEEPSPEED = "transformers.integrations.deepspeed"
 
-_options: Callable[[], DecentConfig] = DecentConfig
+_options: Callable[[Source], DecentConfig | None] = DecentConfig.load
 _is_preparing = ContextVar("is_preparing", default=False)
 
 
-def prepare_for_sharding(options: Callable[[], DecentConfig]) -> None:
+def prepare_for_sharding(options: Callable[[Source], DecentConfig | None]) -> None:
     """Shard every model that transformers loads or Accelerate prepares within hosts. Idempotent, not collective.
 
     Args:
-        options: Returns the options. A block `decent_opt` in DeepSpeed's config takes precedence.
+        options: Returns the options, given the block `decent_opt` of DeepSpeed's config if there is one. If it returns
+            None, the model is sharded as the script asks.
     """
     global _options
     _options = options
@@ -54,6 +59,9 @@ def preparing_by_host(accelerator: Accelerator, source: Source, attach: bool = F
     Args:
         attach: If False, the caller attaches its method to a DeepSpeed engine before the first step.
     """
+    if keeps_sharding(accelerator):
+        yield
+        return
     if accelerator.is_fsdp2 and is_sharded(accelerator):
         from decent_opt.integrations._internal.hugging_face.fsdp_by_host import fsdp_by_host
 
@@ -67,6 +75,16 @@ def preparing_by_host(accelerator: Accelerator, source: Source, attach: bool = F
             yield
     finally:
         _is_preparing.reset(token)
+
+
+def is_preparing_by_host() -> bool:
+    """Return whether the caller runs inside `preparing_by_host`, and that context changes the sharding."""
+    return _is_preparing.get()
+
+
+def launcher_keeps_sharding(plugin: Any) -> bool:
+    """Return whether this process leaves a model's sharding alone, given Accelerate's DeepSpeed plugin or None."""
+    return _options_with({} if plugin is None else plugin.deepspeed_config) is None
 
 
 def engines_by_host(plugin: Any, source: Source, attach: bool = False) -> Any:
@@ -108,8 +126,8 @@ def _follow_deepspeed_config() -> None:
         load_on_every_host()
 
 
-def _options_with(settings: dict[str, Any]) -> DecentConfig:
-    return DecentConfig.load(settings[BLOCK]) if BLOCK in settings else _options()
+def _options_with(settings: dict[str, Any]) -> DecentConfig | None:
+    return _options(settings.get(BLOCK))
 
 
 def _patch_accelerator(module: Any) -> None:
@@ -126,6 +144,8 @@ def _patch_accelerator(module: Any) -> None:
                 return prepare(accelerator, *objects)
             plugin = accelerator.state.deepspeed_plugin
             options = _options_with({} if plugin is None else plugin.deepspeed_config)
+            if options is None:
+                return prepare(accelerator, *objects)
             options = allreduce_config(accelerator, options, default=ALLREDUCE) or options
             with preparing_by_host(accelerator, options, attach=True):
                 return prepare(accelerator, *objects)

@@ -55,14 +55,16 @@ class AllReduceHooks(TrainerHooks):
         return self.options
 
     def attach(self) -> None:
-        self.count_records(attach_deepspeed(self.trainer.accelerator, self.options).decent.monitor)
+        engine = attach_deepspeed(self.trainer.accelerator, self.options)
+        self._attached_to = (engine, None)
+        self.count_records(engine.decent.monitor)
         self.connected = True
 
     def begin(self) -> None:
         trainer: Any = self.trainer
         if not trainer.is_deepspeed_enabled:
             self._attach_to_model()
-        elif not hasattr(trainer.deepspeed, "decent"):  # transformers 4 creates the scheduler before the engine.
+        elif self._attached_to != (trainer.deepspeed, None):  # transformers 4 creates the scheduler before the engine.
             self.attach()
         if self.resumed_from is not None:
             if (saved := saved_method(self.resumed_from, trainer.args.ddp_timeout)) is not None:

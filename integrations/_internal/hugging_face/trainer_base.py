@@ -21,7 +21,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from decent_opt._patching import replaced
 from decent_opt.config import Source
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered
-from decent_opt.integrations._internal.hugging_face.layout import is_sharded
+from decent_opt.integrations._internal.hugging_face.layout import is_sharded, keeps_sharding
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations._internal.hugging_face.saving import written_where_asked
 from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host
@@ -104,9 +104,10 @@ class TrainerHooks:
 
     @contextmanager
     def sharding_by_host(self) -> Iterator[None]:
-        """Make the Trainer shard its model, and save and load FSDP2's files, within each host."""
+        """Make the Trainer shard its model, and save and load FSDP2's files, within each host if it has replicas."""
         accelerator = self.trainer.accelerator
-        files = files_on_every_host(transformers.trainer) if self.is_sharded and accelerator.is_fsdp2 else nullcontext()
+        has_replicas = self.is_sharded and accelerator.is_fsdp2 and not keeps_sharding(accelerator)
+        files = files_on_every_host(transformers.trainer) if has_replicas else nullcontext()
         with preparing_by_host(accelerator, self.source), files:
             yield
 

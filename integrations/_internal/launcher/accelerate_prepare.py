@@ -17,19 +17,27 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decent_opt._patching import replaced
+from decent_opt.algorithms.sharded.group import shard_group
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import accelerate
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import workers_of
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
-from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, is_sharded, load_options
+from decent_opt.integrations._internal.hugging_face.layout import (
+    choose_sharding,
+    has_one_shard_group,
+    is_sharded,
+    keeps_sharding,
+    load_options,
+)
 from decent_opt.integrations._internal.hugging_face.method import ALLREDUCE, allreduce_config
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
+from decent_opt.integrations._internal.hugging_face.sharding import launcher_keeps_sharding
 from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging, script
 from decent_opt.integrations._internal.launcher.loops import ddp_around, patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import tell_replaced
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
-from decent_opt.integrations._internal.launcher.sharded_scripts import tell_one_shard_group
+from decent_opt.integrations._internal.launcher.sharded_scripts import tell_one_host, tell_one_shard_group
 
 Pair = tuple[nn.Module, Optimizer]
 
@@ -61,6 +69,7 @@ def prepare_pairs(accelerator: Any, objects: tuple[Any, ...], pairs: list[Pair],
     unpaired = [item for item in others if isinstance(item, (nn.Module, Optimizer))]
     rest = [item for item in others if not isinstance(item, (nn.Module, Optimizer))]
     config = allreduce_config(accelerator, None, default=ALLREDUCE)
+    choose_sharding(accelerator, launcher_keeps_sharding(accelerator.state.deepspeed_plugin))
     with _reusing_wrappers(accelerator, dict(zip(map(id, objects), placements or (), strict=False))):
         ready = {id(item): accelerator.prepare(item) for item in unpaired}
         ready |= _attach(accelerator, pairs, rest, config)
@@ -100,14 +109,16 @@ def switching_to_local_steps(accelerator: Any) -> Iterator[None]:
 
 def announce(accelerator: Any, what: str, left_alone: list[str], source: Source, running: DecentConfig | None) -> None:
     """Report what a Trainer or a script trains with this accelerator, and how. This is a collective call."""
-    if has_one_shard_group(accelerator, source):
-        tell_one_shard_group(what, "FSDP2" if accelerator.is_fsdp2 else "ZeRO")
-        return
-    if is_sharded(accelerator):
-        what += ", sharded by FSDP2" if accelerator.is_fsdp2 else ", sharded by ZeRO"
     plugin = accelerator.state.deepspeed_plugin
     config = load_options(source, plugin)
-    tell_replaced(what, accelerator.num_processes, left_alone, config, running, load_options(None, plugin))
+    framework = "FSDP2" if accelerator.is_fsdp2 else "ZeRO"
+    if keeps_sharding(accelerator) and shard_group(None, config) is None:
+        tell_one_host(what, framework)
+    elif not keeps_sharding(accelerator) and has_one_shard_group(accelerator, source):
+        tell_one_shard_group(what, framework)
+    else:
+        what += f", sharded by {framework}" if is_sharded(accelerator) else ""
+        tell_replaced(what, accelerator.num_processes, left_alone, config, running, load_options(None, plugin))
 
 
 def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: DecentConfig | None) -> dict[int, Any]:

@@ -1,7 +1,8 @@
-"""Run an unmodified script that calls `deepspeed.initialize` with ZeRO inside each host and our exchange across hosts.
+"""Run an unmodified script that calls `deepspeed.initialize`.
 
-The engine gets its method when it is built. If the launcher's default chose that method, and the script then loads a
-checkpoint that a method with local steps has saved, the engine changes to the checkpoint's method.
+By default a ZeRO engine is built as the script asks, and only its collectives are replaced. Local steps and an explicit
+`shard_group_size` get one replica per shard group. If the launcher's default chose the method of an engine that has
+replicas, and the script loads a checkpoint that a method with local steps has saved, the engine changes to that method.
 """
 
 from __future__ import annotations
@@ -17,14 +18,25 @@ from decent_opt._patching import after_import, patch
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.method import RESUMED, resolve_method
 from decent_opt.integrations import deepspeed as integration
-from decent_opt.integrations._internal.deepspeed.by_host import initialize_by_host, settings_in, shard_by_host
+from decent_opt.integrations._internal.deepspeed.by_host import (
+    init_distributed_for,
+    initialize_by_host,
+    is_shard_group,
+    settings_in,
+    shard_by_host,
+)
 from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_in
+from decent_opt.integrations._internal.deepspeed.checks import stage_of
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import tell_replaced
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.integrations._internal.launcher.sharded_scripts import called_by_integration, tell_one_shard_group
+from decent_opt.integrations._internal.launcher.sharded_scripts import (
+    calling_integration,
+    tell_one_host,
+    tell_one_shard_group,
+)
 from decent_opt.monitoring.activity import record_active
 
 _options: Callable[[], DecentConfig] = DecentConfig
@@ -43,18 +55,28 @@ def patch_deepspeed(options: Callable[[], DecentConfig]) -> None:
 
 
 def _patch(deepspeed: Any) -> None:
-    shard_by_host(lambda: _options())
+    shard_by_host(lambda: None if _options().keeps_sharding else _options())
     original = deepspeed.initialize
 
     @wraps(original)
     def initialize(*args: Any, **kwargs: Any) -> Any:
-        if called_by_integration():
+        caller = calling_integration()
+        if caller == "decent_opt":
             return original(*args, **kwargs)
-        settings = settings_in(signature(original).bind(*args, **kwargs).arguments)
+        given = signature(original).bind(*args, **kwargs).arguments
+        settings = settings_in(given)
         if has_block(settings) and BLOCKS in settings:  # `has_block` reports misspelled blocks.
-            return integration.initialize(*args, **kwargs)
+            return (original if caller else integration.initialize)(*args, **kwargs)
         block = settings.get(BLOCK)
         config = _options() if block is None else launcher_options(block)
+        if config.keeps_sharding and stage_of(settings) and not _has_shard_groups(given):
+            record_active()
+            init_distributed_for(given)
+            result = original(*args, **kwargs)
+            _attach_as_sharded(result[0], config, block, announces=caller is None)
+            return result
+        if caller:
+            return original(*args, **kwargs)
         record_active()  # DeepSpeed steps some optimizers while it builds the engine.
         result = initialize_by_host(config, *args, attach=False, **kwargs)
         engine = result[0]
@@ -67,6 +89,26 @@ def _patch(deepspeed: Any) -> None:
         return result
 
     patch("deepspeed", initialize=initialize)
+
+
+def _has_shard_groups(given: dict[str, Any]) -> bool:
+    """Return whether other options, such as those of `shard_within_hosts`, have made `zero.Init` shard the model."""
+    parameters = given["model"].parameters() if given.get("model") is not None else ()
+    return any(is_shard_group(getattr(parameter, "ds_process_group", None)) for parameter in parameters)
+
+
+def _attach_as_sharded(engine: Any, config: DecentConfig, block: Source, announces: bool) -> None:
+    """Replace the collectives of an ordinary engine. The Trainer and Accelerate announce their engines themselves."""
+    integration.attach(engine, config)
+    engine.decent.requested = DecentConfig.load(block)
+    if not announces or engine.basic_optimizer is None:
+        return
+    name = type(engine.module).__name__
+    framework = f"ZeRO-{int(engine.zero_optimization_stage())}"
+    if getattr(engine.decent, "spans_hosts", True):
+        tell_replaced(f"{name}, sharded by {framework}", dist.get_world_size(), [], config, source=block)
+    else:
+        tell_one_host(name, framework)
 
 
 def _attach(engine: Any, config: DecentConfig, block: Source) -> None:

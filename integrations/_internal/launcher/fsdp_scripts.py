@@ -1,8 +1,7 @@
-"""Run an unmodified FSDP2 script with one replica per host and the quantized all-reduce across hosts.
+"""Run an unmodified FSDP2 script. Its collectives are replaced at the first forward pass, when it has its weights.
 
-`fully_shard` gets a mesh of hosts in place of a one-dimensional mesh of all ranks, which turns FSDP into HSDP. The
-all-reduce is replaced at the model's first forward pass, when its weights have been loaded or initialized. The script's
-optimizer, clipping, gradient accumulation and checkpoints see an ordinary HSDP model.
+By default the script's mesh is kept. With `shard_group_size` or another method, `fully_shard` gets a mesh of shard
+groups in place of a one-dimensional mesh of all ranks, and the script sees an ordinary HSDP model.
 """
 
 from __future__ import annotations
@@ -25,11 +24,16 @@ from decent_opt._private_api import LAUNCHER_FSDP
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.distributed import group_size, mesh_of_shard_groups, shard_ranks
+from decent_opt.integrations._internal.hugging_face.sharding import is_preparing_by_host
 from decent_opt.integrations._internal.launcher.messages import tell_if_state_is_unsaved, tell_replaced
-from decent_opt.integrations._internal.launcher.sharded_scripts import called_by_integration, tell_one_shard_group
+from decent_opt.integrations._internal.launcher.sharded_scripts import (
+    calling_integration,
+    tell_one_host,
+    tell_one_shard_group,
+)
 from decent_opt.integrations._internal.memory_advice import add_memory_advice
 from decent_opt.islands import VARIABLE
-from decent_opt.monitoring.activity import record_active
+from decent_opt.monitoring.activity import connected_optimizers, record_active
 
 _options: Callable[[], DecentConfig] = DecentConfig
 # For each world, the meshes of hosts by device type and requested shard group size. None stands for a single host.
@@ -52,7 +56,13 @@ def _patch(fsdp: Any) -> None:
 
     @wraps(original)
     def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **kwargs: Any) -> Any:
-        if called_by_integration() or VARIABLE in os.environ or kwargs.get("dp_mesh_dims") is not None:
+        caller = calling_integration()
+        if caller == "decent_opt" or is_preparing_by_host() or VARIABLE in os.environ:
+            return original(module, mesh=mesh, **kwargs)
+        has_mesh_dims = kwargs.get("dp_mesh_dims") is not None
+        if _options().keeps_sharding and (caller or has_mesh_dims or not _has_replicas(mesh)):
+            return shard(partial(_connect_as_sharded, announces=caller is None), module, mesh=mesh, **kwargs)
+        if caller or has_mesh_dims:
             return original(module, mesh=mesh, **kwargs)
         mesh = _default_mesh() if mesh is None else mesh
         if mesh.size() < dist.get_world_size():  # The script has arranged its replicas itself.
@@ -62,17 +72,27 @@ def _patch(fsdp: Any) -> None:
             ranks = kwargs.get("reshard_after_forward")
             if type(ranks) is int and ranks > 0 and mesh.size(1) % ranks:  # It must divide the number of shards.
                 kwargs["reshard_after_forward"] = True
-        result = original(module, mesh=mesh, **kwargs)
+        return shard(partial(_connect, mesh=mesh), module, mesh=mesh, **kwargs)
+
+    def shard(connect: Callable[..., None], module: Any, **kwargs: Any) -> Any:
+        result = original(module, **kwargs)
         state = original.state(module if isinstance(module, nn.Module) else module[0])
         LAUNCHER_FSDP.check(state)
         record_active()  # The script may step its optimizer, or end, before the first forward pass.
-        vars(state)["_lazy_init"] = partial(_before_forward, state, mesh)
+        vars(state)["_lazy_init"] = partial(_before_forward, state, connect)
         return result
 
     # The module under `_composable` is the function's former home.
     for name in ("fsdp", "fsdp._fully_shard", "_composable.fsdp"):
         if (home := f"torch.distributed.{name}") in sys.modules:
             patch(home, fully_shard=fully_shard)
+
+
+def _has_replicas(mesh: DeviceMesh | None) -> bool:
+    """Return whether this is a named HSDP mesh of all ranks, with more than one replica."""
+    if mesh is None or mesh.ndim == 1 or mesh.mesh_dim_names is None:
+        return False
+    return mesh.size(0) > 1 and mesh.size() == dist.get_world_size()
 
 
 def _default_mesh() -> DeviceMesh:
@@ -109,14 +129,33 @@ def _report_with_advice(
     report(kind, error, traceback)
 
 
-def _before_forward(state: Any, mesh: DeviceMesh) -> None:
+def _before_forward(state: Any, connect: Callable[..., None]) -> None:
     """Run FSDP2's lazy initialization, which makes the first module that is called the root of its model."""
     becomes_root = state._is_root is None
     type(state)._lazy_init(state)
     if becomes_root:
         trains = torch.is_grad_enabled()
         with torch.inference_mode(False), torch.no_grad():  # The first pass may be an evaluation.
-            _connect(state._modules[0], mesh, trains)
+            connect(state._modules[0], trains=trains)
+
+
+def _connect_as_sharded(model: nn.Module, announces: bool, **_: object) -> None:
+    """Replace the collectives on the script's mesh, unless an integration has. Collective over the model's ranks."""
+    from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
+    from decent_opt.integrations._internal.fsdp.collectives import has_compressed_collectives
+    from decent_opt.integrations._internal.fsdp.groups import fsdp_groups
+
+    if has_compressed_collectives(model):
+        return
+    config = _options()
+    allreduce = compress_as_sharded(model, config)
+    if not announces or connected_optimizers:
+        return
+    if allreduce.size > 1 or has_compressed_collectives(model):
+        ranks = max(group.mesh_info.mesh.size() for group in fsdp_groups(model))
+        tell_replaced(f"{type(model).__name__}, sharded by FSDP2", ranks, [], config)
+    else:
+        tell_one_host(type(model).__name__, "FSDP2")
 
 
 def _connect(model: nn.Module, mesh: DeviceMesh, trains: bool) -> None:

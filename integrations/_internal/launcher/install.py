@@ -16,7 +16,11 @@ from decent_opt.integrations._internal.launcher.ddp_scripts import patch_ddp
 from decent_opt.integrations._internal.launcher.deepspeed_scripts import patch_deepspeed
 from decent_opt.integrations._internal.launcher.fsdp_scripts import patch_fsdp
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps, patch_loops
-from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
+from decent_opt.integrations._internal.launcher.options import (
+    launcher_options,
+    options_for_shard_groups,
+    uses_allreduce,
+)
 from decent_opt.integrations._internal.launcher.process_group import patch_process_group
 from decent_opt.integrations._internal.launcher.trainers import patch_trainers
 
@@ -35,7 +39,7 @@ def _install() -> None:
     patch_process_group()
     patch_trainers()
     patch_accelerators()
-    prepare_for_sharding(launcher_options)
+    prepare_for_sharding(options_for_shard_groups)
     patch_ddp()
     patch_loops()
     patch_fsdp(launcher_options)

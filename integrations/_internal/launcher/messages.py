@@ -72,7 +72,9 @@ def tell_replaced(
 def describe_method(method: str, config: DecentConfig) -> str:
     """Return what the ranks do under these options, as the predicate of a sentence."""
     action = _ACTIONS[method].format(bits=config.bits)
-    names = sorted(config.model_fields_set - {"algorithm", "bits", "report"})
+    if config.lossless:
+        action = "average their gradients without quantization"
+    names = sorted(config.model_fields_set - {"algorithm", "bits", "lossless", "report"})
     options = ", ".join(f"{name}={getattr(config, name)}" for name in names)
     return f"{action}, with {options}" if options else action
 

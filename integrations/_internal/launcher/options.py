@@ -14,3 +14,9 @@ def launcher_options(source: Source = None) -> DecentConfig:
 def uses_allreduce() -> bool:
     """Return whether a new run averages gradients, as opposed to taking local steps."""
     return not launcher_options().has_rounds
+
+
+def options_for_shard_groups(source: Source = None) -> DecentConfig | None:
+    """Return `launcher_options` if they need one replica per shard group, and None if the script's sharding is kept."""
+    config = launcher_options(source)
+    return None if config.keeps_sharding else config

@@ -10,13 +10,23 @@ from decent_opt.monitoring.activity import record_active
 _INTEGRATIONS = ("accelerate", "decent_opt")
 
 
-def called_by_integration() -> bool:
-    """Return whether the calling function was itself called by Accelerate (and thus the Trainer) or by decent_opt.
+def calling_integration() -> str | None:
+    """Return "accelerate" (which includes the Trainer) or "decent_opt" if that package has called the calling function.
 
     Only the direct caller counts, because Accelerate's launchers may be further up the stack of any script.
     """
     module: str = sys._getframe(2).f_globals.get("__name__", "")
-    return module.partition(".")[0] in _INTEGRATIONS and not module.startswith("decent_opt.recipes")
+    package = module.partition(".")[0]
+    return package if package in _INTEGRATIONS and not module.startswith("decent_opt.recipes") else None
+
+
+def tell_one_host(model: str, framework: str) -> None:
+    """Report that no collective of a model leaves its host, so that there is nothing to compress."""
+    record_active()
+    print_rank0(
+        f"{model} trains with plain {framework}, because its shards are on one host. If their connection is slow, set "
+        "host_size to the number of ranks that have a fast one."
+    )
 
 
 def tell_one_shard_group(model: str, framework: str) -> None:

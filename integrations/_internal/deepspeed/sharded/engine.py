@@ -1,0 +1,185 @@
+"""An ordinary ZeRO engine whose all-gathers and reduce-scatters are compressed between hosts.
+
+Process groups, partitions, batch sizes and checkpoints are DeepSpeed's own. The other modules of this folder replace
+one collective each. `BF16_Optimizer` needs whole gradients on every rank, so it gets the quantized all-reduce.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from decent_opt.integrations._internal.deepspeed.repartition import load_host_checkpoints
+from torch import Tensor
+
+from decent_opt._private_api import ZERO_ACROSS_HOSTS
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.algorithms.sharded.group import shard_group
+from decent_opt.config import DecentConfig
+from decent_opt.config.method import ResolvedMethod, resolve_method
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.deepspeed.checkpoint import save_options, saved_method_in
+from decent_opt.integrations._internal.deepspeed.checks import check_buffers
+from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
+from decent_opt.integrations._internal.deepspeed.sharded.hooks import call_after, call_around
+from decent_opt.integrations._internal.deepspeed.sharded.stage2_gradients import Stage2Gradients
+from decent_opt.integrations._internal.deepspeed.sharded.stage2_weights import Stage2Weights
+from decent_opt.integrations._internal.deepspeed.sharded.stage3_gradients import Stage3Gradients
+from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import cache_weights
+
+logger = logging.getLogger(__name__)
+
+_MOMENT_BYTES = 8  # per parameter, which an offloaded Adam allocates in its first step
+
+
+class ShardedEngine(IdenticalReplicas):
+    """`engine.decent` for an engine in ZeRO stage 1, 2 or 3 that keeps its own sharding. Construction is collective.
+
+    Attributes:
+        requested: The user's options. The launcher sets them, because `config` includes its default.
+        spans_hosts: Whether there is anything to compress.
+
+    Raises:
+        ConfigError, Disagreement: On every rank, if an option is invalid or differs between ranks.
+    """
+
+    def __init__(self, engine: Any, config: DecentConfig) -> None:
+        ZERO_ACROSS_HOSTS.check(engine)
+        super().__init__(engine, config)
+        self.requested = config
+        stage = int(engine.zero_optimization_stage())
+        process_group = engine.seq_data_parallel_group
+        self.spans_hosts = shard_group(process_group, config) is not None
+        reduces_whole = stage == 1 and not hasattr(engine.optimizer, "reduce_gradients")
+        if reduces_whole and self.spans_hosts:
+            self.allreduce = QuantizedAllReduce.from_config(config, process_group, self.monitor)
+            call_around(engine, "_reduce_non_expert_gradients", self._average)
+        else:
+            self.allreduce = QuantizedAllReduce.of_one_replica(config, self.monitor)
+        self._sharded = ShardedCollectives(config, self.allreduce, f"ZeRO-{stage}", _offloaded_bytes(engine))
+        self._sharded.over(process_group)
+        _check_options(engine, config)
+        if self.spans_hosts:
+            self._replace_collectives(stage, reduces_whole)
+        if engine.basic_optimizer is not None:
+            load_host_checkpoints(engine)
+            call_around(engine, "save_checkpoint", self._save_checkpoint)
+            call_around(engine, "load_checkpoint", self._load_checkpoint)
+        self._install()
+
+    def configure(self, method: ResolvedMethod) -> None:
+        """Continue with the number of bits of a checkpoint or a Trainer."""
+        self.allreduce.resume_with(method)
+        self.config = method.config
+
+    def close(self) -> None:
+        """Print the run's summary, and release the cache. Optional."""
+        self.monitor.report.finish()
+        self._release()
+
+    def _replace_collectives(self, stage: int, reduces_whole: bool) -> None:
+        engine = self.engine
+        zero = engine.optimizer
+        if stage == 3:
+            cache_weights(engine.module.parameters(), self._sharded)
+        elif hasattr(zero, "real_dp_process_group"):  # DeepSpeed 0.18 shards nothing with some settings of stage 1.
+            Stage2Weights(zero, self._sharded)
+        call_after(engine, "destroy", self._release)
+        _warn_if_uncompressed("weights", _obstacles_for_weights(engine))
+        if engine.basic_optimizer is None:
+            return
+        obstacles = [] if reduces_whole else _obstacles_for_gradients(engine)
+        _warn_if_uncompressed("gradients", obstacles)
+        if not (reduces_whole or obstacles):
+            (Stage3Gradients if stage == 3 else Stage2Gradients)(engine, self._sharded)
+        call_after(zero, "step", self._end_step)
+
+    @torch.no_grad()
+    def _average(self, plain: Callable[..., None], gradients: list[Any], elements_per_buffer: int) -> None:
+        dense = [gradient for gradient in gradients if isinstance(gradient, Tensor)]
+        plain([gradient for gradient in gradients if not isinstance(gradient, Tensor)], elements_per_buffer)
+        self.allreduce.average_(dense)
+        factor = self.engine.sequence_parallel_size if self.engine.gradient_average else self.allreduce.size
+        if factor != 1:
+            for gradient in dense:
+                gradient.mul_(factor)
+
+    def _end_step(self) -> None:
+        self.allreduce.step = self.engine.global_steps
+        self._sharded.end_step(self.engine.device)
+
+    def _release(self) -> None:
+        self._sharded.clear()
+        self.monitor.sinks.clear()  # The parameters would keep the engine alive through them.
+
+    def _save_checkpoint(self, save: Callable[..., Any], save_dir: Any, tag: Any = None, *args: Any, **kw: Any) -> Any:
+        result = save(save_dir, tag, *args, **kw)
+        if self.engine.global_rank == 0:
+            name = f"global_step{self.engine.global_steps}" if tag is None else str(tag)
+            save_options(Path(save_dir, name), self.config)
+        return result
+
+    def _load_checkpoint(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        call = inspect.signature(type(self.engine).load_checkpoint).bind(self.engine, *args, **kwargs)
+        call.apply_defaults()
+        given = call.arguments
+        result = load(*args, **kwargs)
+        if given["load_optimizer_states"] and not given["load_module_only"]:
+            saved = saved_method_in(given["load_dir"], given["tag"])
+            if saved is not None and not saved.has_rounds:
+                self.configure(resolve_method(self.requested, saved=saved))
+        return result
+
+
+def _check_options(engine: Any, config: DecentConfig) -> None:
+    check_buffers(config)
+    steps = engine.gradient_accumulation_steps()
+    if engine.basic_optimizer is not None and config.micro_batches not in (None, 1, steps):
+        raise ConfigError(
+            f"micro_batches must be unset, 1 or DeepSpeed's gradient_accumulation_steps ({steps}), got "
+            f"{config.micro_batches}."
+        )
+
+
+def _offloaded_bytes(engine: Any) -> int:
+    if not engine.zero_cpu_offload():
+        return 0
+    numel = sum(getattr(p, "ds_numel", p.numel()) for p in engine.module.parameters() if p.requires_grad)
+    return int(_MOMENT_BYTES * numel // engine.dp_world_size)
+
+
+def _obstacles_for_weights(engine: Any) -> list[str]:
+    """Return the settings with which DeepSpeed gathers weights in a way of its own."""
+    zero = engine._config.zero_config
+    settings = {
+        "zero_quantized_weights": zero.zero_quantized_weights,
+        "zero_quantized_nontrainable_weights": zero.zero_quantized_nontrainable_weights,
+        "stage3_use_all_reduce_for_fetch_params": zero.use_all_reduce_for_fetch_params,
+        "DeepCompile": engine.is_deepcompile_enabled(),
+    }
+    return [name for name, is_set in settings.items() if is_set and zero.stage == 3]
+
+
+def _obstacles_for_gradients(engine: Any) -> list[str]:
+    """Return the settings with which DeepSpeed reduces gradients in a way of its own."""
+    zero = engine._config.zero_config
+    settings = {
+        "Muon": any(group.get("use_muon") for group in engine.basic_optimizer.param_groups),
+        "zero_quantized_gradients": zero.stage == 3 and zero.zero_quantized_gradients,
+        "contiguous_gradients=false": zero.stage < 3 and not engine.optimizer.contiguous_gradients,
+        "MiCS": getattr(zero, "mics_shard_size", -1) > 0,
+        "ZenFlow": engine.zenflow,
+        "DeepCompile": engine.is_deepcompile_enabled(),
+    }
+    return [name for name, is_set in settings.items() if is_set]
+
+
+def _warn_if_uncompressed(what: str, obstacles: list[str]) -> None:
+    if obstacles and dist.get_rank() == 0:
+        logger.warning("decent-opt does not compress the %s of an engine with %s.", what, " and ".join(obstacles))

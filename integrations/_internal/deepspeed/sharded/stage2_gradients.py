@@ -1,0 +1,125 @@
+"""The gradient reduction of ZeRO-1 and ZeRO-2.
+
+These stages partition the flattened model, so a bucket usually has a single owner. Sending bucket by bucket would use
+one link in one direction at a time. All buckets are therefore held, and sent together at the end of the boundary's
+backward pass, before DeepSpeed computes norms or checks for an overflow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from decent_opt._private_api import ZERO2_GRADIENTS
+from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.integrations._internal.deepspeed.sharded.hooks import call_after, call_around, call_before
+
+
+class Stage2Gradients:
+    """Replaces the reduction of one optimizer. Its `zero_grad` keeps accumulated partitions, and so the held parts."""
+
+    def __init__(self, engine: Any, sharded: ShardedCollectives) -> None:
+        ZERO2_GRADIENTS.check(engine.optimizer)
+        self._engine = engine
+        self._zero = zero = engine.optimizer
+        self._sharded = sharded
+        self._positions = {id(p): position for own in zero.params_in_partition for position, p in enumerate(own)}
+        # With offloading, DeepSpeed 0.18 cannot add a second gradient within a micro-batch.
+        self._holds = not zero.cpu_offload or hasattr(zero, "_offload_partition_only_param_ids")
+        # These settings only choose between collectives that give each rank the same partition.
+        zero.reduce_scatter = True
+        zero.use_multi_rank_bucket_allreduce = True
+        call_around(zero, "allreduce_and_scatter", self._reduce)
+        call_before(zero, "independent_gradient_partition_epilogue", self._end_backward)
+        call_before(zero, "step", self._complete)
+        if hasattr(zero, "finalize_gradient_accumulation_boundary"):
+            call_before(zero, "finalize_gradient_accumulation_boundary", self._complete)
+        call_after(zero, "_link_all_hp_params", self._watch_accessors)
+        self._watch_accessors()
+
+    def _reduce(self, plain: Callable[..., None], slices: Sequence[Any], dtype: torch.dtype, **options: Any) -> None:
+        """Sum the bucket's gradients, which are already divided, on their owners.
+
+        Args:
+            slices: (owners, values, optionally an accumulator). Ranks may merge them differently, so the layout is
+                derived from the bucket's parameters, whose gradients share their memory.
+        """
+        zero = self._zero
+        process_group = options["process_group"]
+        collectives = self._sharded.over(process_group)
+        if collectives is None:
+            plain(slices, dtype, **options)
+            return
+        bucket = zero.ipg_buckets[dtype]
+        gradients = []
+        for (group, index, number), values in zip(bucket.params, bucket.grads, strict=True):
+            if zero.real_dp_process_group[group] is process_group:  # Experts have their own.
+                shards = values.detach().view(-1).split(self._sizes(group, number, values.numel()))
+                accumulation_dtype = torch.promote_types(zero.gradient_accumulation_dtype, values.dtype)
+                gradients.append(Gradient((group, index), values.shape, shards, accumulation_dtype))
+        collectives.gradients.reduce_(gradients, 1.0, self._holds)
+        for _, values, *accumulators in slices:
+            if accumulators and accumulators[0] is not None:
+                accumulators[0].add_(values)
+
+    def _sizes(self, group: int, number: int, numel: int) -> list[int]:
+        """Return how many elements of a parameter each rank owns."""
+        zero = self._zero
+        sizes = [0] * dist.get_world_size(zero.real_dp_process_group[group])
+        for owner in sorted(zero.param_to_partition_ids[group][number], reverse=True):
+            start = int(zero.grad_start_offset[group][owner][number])
+            sizes[owner] = numel - start
+            numel = start
+        return sizes
+
+    def _end_backward(self) -> None:
+        if self._sharded.config.micro_batches == 1 or self._engine.is_gradient_accumulation_boundary():
+            self._zero.reduce_ipg_grads()  # the last bucket
+            self._complete()
+
+    def _watch_accessors(self) -> None:
+        """Cover `safe_get_full_grad` and `safe_set_full_grad`, whose methods DeepSpeed binds again after loading."""
+        for parameter in (parameter for group in self._zero.bit16_groups for parameter in group):
+            call_before(parameter, "get_full_hp_grad", self._on_access)
+            call_before(parameter, "set_full_hp_grad", self._on_access)
+
+    def _on_access(self) -> None:
+        self._sharded.check_collective_access()
+        self._complete()
+
+    @torch.no_grad()
+    def _complete(self) -> None:
+        """Add all held parts to DeepSpeed's gradient partitions."""
+        if not self._sharded.is_holding:
+            return
+        from deepspeed.accelerator import get_accelerator
+
+        get_accelerator().synchronize()  # Buckets are reduced on another stream, and offloaded asynchronously.
+        for (group, index), values in self._sharded.send_held():
+            self._accumulate(group, self._zero.bit16_groups[group][index], values)
+
+    def _accumulate(self, group: int, parameter: Any, values: Tensor) -> None:
+        """Add to this rank's part of a gradient, in whichever of its four places DeepSpeed keeps the sum."""
+        zero = self._zero
+        rank = dist.get_rank(zero.real_dp_process_group[group])
+        number = zero.get_param_id(parameter)
+        start = int(zero.grad_start_offset[group][rank][number])
+        span = slice(start, start + len(values))
+        compact_slice = getattr(zero, "_get_compact_grad_partition_slice", lambda *_: None)
+        if (compact := compact_slice(group, rank, number, len(values))) is not None:
+            compact.add_(values)
+        elif zero.cpu_offload:
+            whole = torch.zeros_like(parameter)
+            whole.view(-1)[span] = values
+            setattr(parameter, "grad_accum" if zero.use_grad_accum_attribute else "grad", whole)
+            zero.copy_grads_in_partition(parameter, group)
+            zero.clear_grad_attribute(parameter)
+        elif (earlier := zero.all_grad_tensors.get(group)) is not None:
+            earlier[self._positions[id(parameter)]].view(-1)[span].add_(values)
+        else:
+            zero.get_param_gradient_attribute(parameter).view(-1)[span].add_(values)

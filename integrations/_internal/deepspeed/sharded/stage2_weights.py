@@ -1,0 +1,53 @@
+"""The all-gather with which ZeRO-1 and ZeRO-2 end a step.
+
+Every rank has the whole model, so differences are decoded against the live weights. Only this rank's own partition is
+copied, just before the step. A rank on which the script has edited other partitions receives them raw.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from decent_opt._patching import replaced
+from decent_opt._private_api import ZERO2_WEIGHTS
+from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.integrations._internal.deepspeed.sharded.hooks import call_around
+
+
+class Stage2Weights:
+    """Replaces the all-gather of one ZeRO optimizer or `BF16_Optimizer`."""
+
+    def __init__(self, zero: Any, sharded: ShardedCollectives) -> None:
+        ZERO2_WEIGHTS.check(zero)
+        from deepspeed.runtime import utils
+
+        self._zero = zero
+        self._sharded = sharded
+        self._utils = utils
+        self._plain = utils.all_gather_into_tensor_dp_groups
+        self._remember()  # now, so that the copy gets its memory before the held gradients do
+        call_around(zero, "step", self._step)
+
+    def _step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._remember()
+        with replaced(self._utils, all_gather_into_tensor_dp_groups=self._all_gather):
+            return step(*args, **kwargs)
+
+    def _remember(self) -> None:
+        zero = self._zero
+        flats = zero.bit16_groups_flat if hasattr(zero, "bit16_groups_flat") else zero.bf16_groups_flat
+        for index, flat in enumerate(flats):
+            if (collectives := self._sharded.over(zero.real_dp_process_group[index])) is not None:
+                own = flat.detach().tensor_split(collectives.group.size)[collectives.group.rank]
+                collectives.weights.remember(own, [(index, len(own))])
+
+    def _all_gather(self, flats: Sequence[Tensor], partitions: Sequence[Any], groups: Sequence[Any]) -> None:
+        for index, flat in enumerate(flats):
+            if (collectives := self._sharded.over(groups[index])) is None:
+                self._plain([flat], [partitions[index]], [groups[index]])
+            else:
+                segments = [(index, len(flat) // collectives.group.size)]
+                collectives.weights.gather_(flat.data, segments, has_previous=True)

@@ -1,0 +1,151 @@
+"""ZeRO-3's all-gathers. The cache has an entry per parameter, because prefetching groups them differently over time.
+
+DeepSpeed has two paths. Forward and backward passes call `_dist_allgather_fn`, which does not know the parameters, and
+then construct a handle, which does. Persistent parameters and `GatheredParameters` use blocking methods of `zero.Init`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Sequence
+from functools import wraps
+from itertools import groupby
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decent_opt._patching import once, patch, replaced
+from decent_opt._private_api import ZERO3_WEIGHTS
+from decent_opt.algorithms.sharded.all_gather import CHUNK_BYTES
+from decent_opt.algorithms.sharded.batching import batched
+from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
+
+_COLLECTIVES = "decent_collectives"  # An attribute of each parameter, which can be gathered after its engine is gone.
+
+
+def cache_weights(parameters: Iterable[Any], sharded: ShardedCollectives) -> None:
+    """Gather these ZeRO-3 parameters through the cache from now on."""
+    ZERO3_WEIGHTS.check()
+    _patch_all_gathers()
+    for parameter in parameters:
+        setattr(parameter, _COLLECTIVES, sharded)
+
+
+class _DeferredGather:
+    """An all-gather that starts once its parameters are known, or else as a plain one when it is awaited."""
+
+    def __init__(self, plain: Callable[..., Any], input_tensor: Tensor, output_tensor: Tensor, group: Any = None):
+        self._plain = plain
+        self._arguments: tuple[Tensor, Tensor, Any] | None = (input_tensor, output_tensor, group)
+        self._work: Any = None  # of a plain all-gather, or an event after ours
+
+    def start(self, parameters: Sequence[Any]) -> None:
+        if self._arguments is None:
+            return
+        shard, output, group = self._arguments
+        self._arguments = None
+        collectives = _collectives_of(parameters, group)
+        if collectives is None or not shard.numel():
+            self._work = self._plain(shard, output, group)
+            return
+        # The secondary shards of hpZ are a multiple of the primary ones.
+        factor = shard.numel() // sum(p.ds_tensor.ds_numel for p in parameters)
+        _gather_(collectives, output, shard, [(p.ds_id, factor * p.ds_tensor.ds_numel) for p in parameters])
+        if not output.is_cpu:
+            self._work = torch.get_device_module(output.device).current_stream(output.device).record_event()
+
+    def wait(self) -> None:
+        self.start([])
+        if self._work is not None:
+            self._work.wait()
+
+
+class _RecordedGathers:
+    """Stands in for `all_gather_into_tensor` and for its handles, so that small parameters can share a round trip."""
+
+    def __init__(self) -> None:
+        self._calls: list[tuple[Tensor, Tensor]] = []
+
+    def __call__(self, output: Tensor, shard: Tensor, *_: Any, **__: Any) -> _RecordedGathers:
+        self._calls.append((output.detach(), shard.detach().view(-1)))
+        return self
+
+    def wait(self) -> None:
+        """Do nothing. DeepSpeed only takes views of the outputs before `run` fills them."""
+
+    def run(self, collectives: Collectives, parameters: Sequence[Any]) -> None:
+        """Run the recorded calls, one for each of the parameters."""
+        size = collectives.group.size
+        calls = [(p.ds_id, output, shard) for p, (output, shard) in zip(parameters, self._calls, strict=True)]
+        for _, alike in groupby(sorted(calls, key=lambda call: str(call[1].dtype)), key=lambda call: call[1].dtype):
+            for batch in batched(alike, lambda call: call[1].nbytes, CHUNK_BYTES):
+                keys, outputs, shards = zip(*batch, strict=True)
+                lengths = [len(shard) for shard in shards]
+                together = outputs[0] if len(batch) == 1 else outputs[0].new_empty(size * sum(lengths))
+                _gather_(collectives, together, torch.cat(shards), list(zip(keys, lengths, strict=True)))
+                for output, part in zip(outputs, together.view(size, sum(lengths)).split(lengths, dim=1), strict=True):
+                    output.view(part.shape).copy_(part)
+
+
+@torch.no_grad()
+def _gather_(collectives: Collectives, output: Tensor, shard: Tensor, segments: list[tuple[int, int]]) -> None:
+    output.view(collectives.group.size, shard.numel())[collectives.group.rank].copy_(shard.view(-1))
+    collectives.weights.gather_(output, segments)
+
+
+def _collectives_of(parameters: Sequence[Any], group: Any) -> Collectives | None:
+    """Return the collectives for these parameters, or None if DeepSpeed's own all-gather should run."""
+    if not parameters or any(hasattr(p.ds_tensor, "ds_quant_scale") for p in parameters):
+        return None
+    sharded: ShardedCollectives | None = getattr(parameters[0], _COLLECTIVES, None)
+    return None if sharded is None else sharded.over(group)
+
+
+@once
+def _patch_all_gathers() -> None:
+    from deepspeed.runtime.zero import partition_parameters as module
+
+    plain = module._dist_allgather_fn
+    patch(module.__name__, _dist_allgather_fn=lambda *args, **kwargs: _DeferredGather(plain, *args, **kwargs))
+    for handle in (module.AllGatherHandle, module.AllGatherCoalescedHandle):
+        patch(f"{module.__name__}.{handle.__name__}", __init__=_starting(handle.__init__))
+    for name in ("_allgather_params_coalesced", "_allgather_params_sequential"):
+        if hasattr(module.Init, name):  # DeepSpeed 0.18 lacks the second, and gathers single parameters uncached.
+            patch("deepspeed.zero.Init", **{name: _recording(getattr(module.Init, name))})
+
+
+def _starting(construct: Callable[..., None]) -> Callable[..., None]:
+    """Wrap the constructor of a handle, whose first arguments are the all-gather and one or several parameters."""
+    signature = inspect.signature(construct)
+
+    @wraps(construct)
+    def construct_and_start(*args: Any, **kwargs: Any) -> None:
+        construct(*args, **kwargs)
+        given = signature.bind(*args, **kwargs).arguments
+        _, gather, parameters, *_ = given.values()
+        if isinstance(gather, _DeferredGather):
+            parameters = [parameters] if isinstance(parameters, Tensor) else parameters
+            gather.start([] if given.get("quantization") else parameters)
+
+    return construct_and_start
+
+
+def _recording(gather: Callable[..., None]) -> Callable[..., None]:
+    """Wrap a blocking method of `zero.Init` that makes one all-gather per parameter."""
+    from deepspeed import comm
+    from deepspeed.accelerator import get_accelerator
+
+    @wraps(gather)
+    def gather_together(init: Any, param_list: Sequence[Any], *args: Any, **kwargs: Any) -> None:
+        collectives = _collectives_of(param_list, init.get_partition_dp_group(param_list[0])) if param_list else None
+        if collectives is None or not init.use_all_gather_into_tensor:
+            gather(init, param_list, *args, **kwargs)
+            return
+        recorded = _RecordedGathers()
+        with replaced(comm, all_gather_into_tensor=recorded):
+            gather(init, param_list, *args, **kwargs)
+        recorded.run(collectives, param_list)
+        get_accelerator().synchronize()  # as DeepSpeed does, because any stream may use the result
+
+    return gather_together

@@ -1,0 +1,298 @@
+"""Pass FSDP2's all-gathers and reduce-scatters through `algorithms/sharded` wherever their group spans hosts.
+
+We substitute the communication argument of `foreach_all_gather` and `foreach_reduce`. Unlike the public setters, these
+functions know the parameters in the buffer, and work with any mesh. Streams, divide factors, mixed precision and CPU
+offloading remain FSDP2's own code.
+
+Gradients are held only on request, because that makes `.grad` collective: under the option `micro_batches`, or after
+`set_requires_all_reduce(False)`. To complete them early, we repeat FSDP2's reduction with zero gradients.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.fsdp._fully_shard import _fsdp_param_group
+
+from decent_opt._patching import once, patch
+from decent_opt._private_api import FSDP_COLLECTIVES
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
+from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.fsdp.grad_access import GradientWatch
+from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters, fsdp_states
+from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSDPParam, FSDPParamGroup, FSDPState
+
+_ADAPTER = "decent_adapter"  # An attribute of each `FSDPParam`, so that the adapter lives as long as the model.
+_OFFLOADED_COPIES = 3  # of a parameter: its gradient and two moments
+_OBSERVED_STEPS = 3  # with the same number of micro-batches, before that number is advised
+
+Arguments = dict[str, Any]
+
+
+def compress_collectives(model: nn.Module, config: DecentConfig, allreduce: QuantizedAllReduce) -> bool:
+    """Replace a model's collectives, and return whether any of them spans hosts. Collective over its shard groups.
+
+    A later call replaces an earlier one.
+    """
+    groups = [group for group in fsdp_groups(model) if isinstance(group.mesh_info, FSDPMeshInfo)]
+    parameters = fsdp_parameters(groups)
+    offloaded = [p.sharded_size.numel() * p.sharded_param.itemsize for p in parameters if p.offload_to_cpu]
+    sharded = ShardedCollectives(config, allreduce, "FSDP2", _OFFLOADED_COPIES * sum(offloaded))
+    for group in groups:
+        info: Any = group.mesh_info
+        sharded.over(info.shard_process_group)
+    if sharded.active:
+        FSDP_COLLECTIVES.check(*parameters)
+        _patch_collectives()
+        _Adapter(sharded, groups, fsdp_states(model))
+    return bool(sharded.active)
+
+
+def has_compressed_collectives(model: nn.Module) -> bool:
+    """Return whether `compress_collectives` has replaced any of the model's collectives."""
+    return any(_ADAPTER in vars(parameter) for parameter in fsdp_parameters(fsdp_groups(model)))
+
+
+class _Incomplete(NamedTuple):
+    """The latest reduction of a parameter whose gradient is partly held, and its unsharded gradient's type."""
+
+    arguments: Arguments
+    shape: torch.Size
+    dtype: torch.dtype
+
+
+class _Communication:
+    """Stands in for one of FSDP2's `Comm` objects, which still allocates the buffers."""
+
+    def __init__(self, original: Any, run: Callable[..., None]) -> None:
+        self.allocate = original.allocate
+        self._run = run
+
+    def __call__(self, **arguments: Any) -> None:
+        self._run(**arguments)
+
+
+class _Adapter:
+    """Connects one model to its `ShardedCollectives`, and decides when gradients are held."""
+
+    def __init__(self, sharded: ShardedCollectives, groups: list[FSDPParamGroup], states: list[FSDPState]) -> None:
+        self._sharded = sharded
+        self._device = groups[0].device
+        self._incomplete: dict[FSDPParam, _Incomplete] = {}
+        self._watch = GradientWatch(self._on_access)
+        self._passes = 0  # backward passes since gradients were last complete
+        self._requests: set[bool] = set()  # whether each reduction of this pass was asked to hold
+        self._is_completing = False
+        self._advice = _AccumulationAdvice(sharded)
+        for group in groups:
+            for parameter in group.fsdp_params:
+                if (earlier := vars(parameter).get(_ADAPTER)) is not None:
+                    earlier.complete()
+                vars(parameter)[_ADAPTER] = self
+            if hasattr(group, "_reset_iter_state"):
+                vars(group)["_reset_iter_state"] = partial(self._reset, group)
+        for state in states:
+            callback = state._root_post_backward_final_callback
+            vars(state)["_root_post_backward_final_callback"] = partial(self._end_backward, callback)
+
+    def all_gather(self, original: Callable[..., Any], arguments: Arguments) -> Any:
+        """Run `foreach_all_gather`. The whole input is one segment, because extensions may pack anything into it."""
+        collectives = self._sharded.over(arguments["group"])
+        if collectives is not None and _is_torchs_own(arguments["all_gather_comm"]):
+            gather = partial(_all_gather, collectives, arguments["fsdp_params"][0])
+            arguments["all_gather_comm"] = _Communication(arguments["all_gather_comm"], gather)
+        return original(**arguments)
+
+    def reduce(self, original: Callable[..., Any], arguments: Arguments) -> Any:
+        """Run `foreach_reduce`."""
+        collectives = self._sharded.over(arguments["reduce_scatter_group"])
+        if collectives is None or not _is_torchs_own(arguments["reduce_scatter_comm"]):
+            return original(**arguments)
+        parameters = arguments["fsdp_params"]
+        earlier = [self._incomplete[p].arguments for p in parameters if p in self._incomplete]
+        if any(call["gradient_divide_factor"] != arguments["gradient_divide_factor"] for call in earlier):
+            self.complete()  # FSDP2 may divide after the collective, and would apply the new factor to the held part.
+        for parameter in parameters:
+            self._incomplete.pop(parameter, None)
+            self._watch.remove(parameter.sharded_param)
+
+        # HSDP keeps the result of such a reduction to itself until the next all-reduce, so nobody can access it.
+        is_hidden = arguments["all_reduce_group"] is not None and not arguments["all_reduce_grads"]
+        hold = self._is_asked_to_hold(arguments) and (is_hidden or not _has_hooks(arguments))
+        repeat = arguments | {"all_reduce_grads": True, "partial_reduce_output": None}
+        records = [_Incomplete(repeat, gradient.shape, gradient.dtype) for gradient in arguments["unsharded_grads"]]
+        scatter = partial(_reduce_scatter, collectives, parameters, arguments["gradient_divide_factor"], hold)
+        arguments["reduce_scatter_comm"] = _Communication(arguments["reduce_scatter_comm"], scatter)
+        result = original(**arguments)
+
+        for parameter, record in zip(parameters, records, strict=True):
+            if collectives.gradients.holds(parameter) and not is_hidden:
+                self._incomplete[parameter] = record
+                self._watch.add(parameter.sharded_param)
+        return result
+
+    def complete(self) -> None:
+        """Add all held parts to the gradients. Collective."""
+        calls: dict[int, dict[FSDPParam, _Incomplete]] = {}
+        for parameter, record in self._incomplete.items():
+            calls.setdefault(id(record.arguments), {})[parameter] = record
+        self._is_completing = True
+        for records in calls.values():
+            zeros = [torch.zeros(shape, dtype=dtype, device=self._device) for _, shape, dtype in records.values()]
+            arguments = next(iter(records.values())).arguments
+            arguments = arguments | {"fsdp_params": list(records), "unsharded_grads": zeros}
+            buffers = _fsdp_param_group.foreach_reduce(**arguments)
+            torch.get_device_module(self._device).synchronize(self._device)
+            del buffers  # FSDP2's streams have used them until now.
+        self._is_completing = False
+
+    def _is_asked_to_hold(self, arguments: Arguments) -> bool:
+        if self._is_completing:
+            return False
+        count = self._sharded.config.micro_batches
+        is_last = arguments["all_reduce_grads"] and (count is None or self._passes + 1 >= count)
+        self._requests.add(not is_last)
+        return not is_last and count != 1
+
+    @torch.compiler.disable
+    def _end_backward(self, callback: Callable[[], None]) -> None:
+        callback()
+        self._passes += 1
+        if self._requests == {False}:
+            self._end_step()
+        self._requests.clear()
+
+    @torch.compiler.disable
+    @torch.inference_mode(False)
+    def _on_access(self) -> None:
+        self._sharded.check_collective_access()
+        self._end_step()
+
+    def _end_step(self) -> None:
+        self.complete()  # The last backward pass may have skipped some parameters.
+        self._passes = 0
+        self._sharded.end_step(self._device)
+        self._advice.count_exchange()
+
+    def _reset(self, group: Any) -> None:
+        """Run `reset_iter_state`, which drops HSDP's partial sums and, in newer versions of torch, `.grad` too."""
+        for parameter in group.fsdp_params:
+            self._watch.remove(parameter.sharded_param)
+        type(group)._reset_iter_state(group)
+        for parameter in group.fsdp_params:
+            if parameter in self._incomplete and parameter.sharded_param.grad is not None:
+                self._watch.add(parameter.sharded_param)
+                continue
+            self._incomplete.pop(parameter, None)
+            for collectives in self._sharded.active:
+                collectives.gradients.drop([parameter])
+        self._passes = 0
+        self._requests.clear()
+
+
+class _AccumulationAdvice:
+    """Advises `micro_batches` if gradients regularly cross the network several times between changes of the weights."""
+
+    def __init__(self, sharded: ShardedCollectives) -> None:
+        self._sharded = sharded
+        self._is_done = sharded.config.micro_batches is not None
+        self._updates = 0
+        self._exchanges = 0
+        self._counts: deque[int] = deque(maxlen=_OBSERVED_STEPS)
+
+    def count_exchange(self) -> None:
+        updates = sum(collectives.weights.updates for collectives in self._sharded.active)
+        if updates != self._updates:
+            self._counts.append(self._exchanges)
+            self._updates = updates
+            self._exchanges = 0
+        self._exchanges += 1
+        count = max(self._counts, default=0)
+        if count > 1 and self._counts.count(count) == _OBSERVED_STEPS and not self._is_done:
+            self._is_done = True
+            report = self._sharded.allreduce.monitor.report
+            report.note(
+                f"advice: gradients cross the network {count} times per optimizer step; "
+                f"{report.usage.spell(micro_batches=count)} sends them once"
+            )
+
+
+def _all_gather(
+    collectives: Collectives, key: FSDPParam, output_tensor: Tensor, input_tensor: Tensor, **_: Any
+) -> None:
+    # The input is a view of the output, which makes this copy free.
+    output_tensor.view(collectives.group.size, len(input_tensor))[collectives.group.rank].copy_(input_tensor)
+    collectives.weights.gather_(output_tensor, [(key, len(input_tensor))])
+
+
+def _reduce_scatter(
+    collectives: Collectives,
+    parameters: list[FSDPParam],
+    divide_factor: float | None,
+    hold: bool,
+    output_tensor: Tensor,
+    input_tensor: Tensor,
+    op: Any,
+    **_: Any,
+) -> None:
+    """Reduce a buffer that has, for each rank in turn, the zero-padded shards of all parameters."""
+    size = collectives.group.size
+    by_rank = input_tensor.view(size, len(output_tensor))
+    shapes = [parameter.padded_sharded_param_size for parameter in parameters]
+    by_parameter = by_rank.split([shape.numel() for shape in shapes], dim=1)
+    gradients = []
+    for parameter, shape, shards in zip(parameters, shapes, by_parameter, strict=True):
+        dtype = torch.promote_types(parameter.sharded_param.dtype, input_tensor.dtype)
+        gradients.append(Gradient(parameter, (size * shape[0], *shape[1:]), shards.unbind(), dtype))
+    if op == dist.ReduceOp.SUM:
+        scale = 1.0
+    elif op == dist.ReduceOp.AVG or divide_factor is None:
+        scale = 1 / size
+    else:  # PREMUL_SUM
+        scale = 1 / divide_factor
+    collectives.gradients.reduce_(gradients, scale, hold)
+    output_tensor.copy_(by_rank[collectives.group.rank])
+
+
+def _is_torchs_own(communication: object) -> bool:
+    """Return False for a script's custom collective, which may compute something else."""
+    return type(communication).__module__.startswith("torch.")
+
+
+def _has_hooks(arguments: Arguments) -> bool:
+    """Return whether the script sees the result of this reduction at once."""
+    hooks = (parameter.sharded_param._post_accumulate_grad_hooks for parameter in arguments["fsdp_params"])
+    return arguments["all_reduce_hook"] is not None or any(hooks)
+
+
+@once
+def _patch_collectives() -> None:
+    patch(
+        _fsdp_param_group.__name__,
+        foreach_all_gather=_routed(_fsdp_param_group.foreach_all_gather, _Adapter.all_gather),
+        foreach_reduce=_routed(_fsdp_param_group.foreach_reduce, _Adapter.reduce),
+    )
+
+
+def _routed(original: Callable[..., Any], method: Callable[..., Any]) -> Callable[..., Any]:
+    """Pass a function's calls to their parameters' adapter, with arguments by name, because their order varies."""
+    signature = inspect.signature(original)
+    method = torch.compiler.disable(method)
+
+    @wraps(original)
+    def call(fsdp_params: list[FSDPParam], *args: Any, **kwargs: Any) -> Any:
+        adapter = getattr(fsdp_params[0], _ADAPTER, None) if fsdp_params else None
+        if adapter is None:
+            return original(fsdp_params, *args, **kwargs)
+        return method(adapter, original, signature.bind(fsdp_params, *args, **kwargs).arguments)
+
+    return call

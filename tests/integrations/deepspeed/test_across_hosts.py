@@ -1,0 +1,252 @@
+"""ZeRO engines that are sharded across hosts, compared with the same script without decent-opt."""
+
+import contextlib
+from importlib.metadata import version
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from decent_opt import ConfigError
+from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
+from decent_opt.integrations.deepspeed import attach
+from tests.integrations.deepspeed import small_deepspeed as small
+from tests.integrations.deepspeed.training import Model, train
+
+deepspeed = pytest.importorskip("deepspeed", reason="deepspeed is not installed")
+pytestmark = pytest.mark.timeout(300)
+long = pytest.mark.long
+recent = pytest.mark.skipif(version("deepspeed").startswith("0.18."), reason="needs a newer DeepSpeed")
+
+BF16 = {"bf16": {"enabled": True}}
+WIDE = BF16 | {"data_types": {"grad_accum_dtype": "fp32"}}
+OFFLOAD = {"offload_optimizer": {"device": "cpu"}}
+LOSSLESS = {"lossless": True}
+
+
+def build(stage, options, zero=None, trains=True, **settings):
+    """Return an engine with these options, or a plain one for None. Four ranks are two hosts, and three are three."""
+    small.ready()
+    sizes = {"reduce_bucket_size": 5000, "stage3_param_persistence_threshold": 400, "stage3_max_reuse_distance": 0}
+    settings = {
+        "gradient_accumulation_steps": 3,
+        **settings,
+        "zero_optimization": {"stage": stage, **sizes, **(zero or {})},
+    }
+    settings.update(
+        train_micro_batch_size_per_gpu=1, zero_allow_untested_optimizer=True, zero_force_ds_cpu_optimizer=False
+    )
+    model = Model()
+    groups = [{"params": [p for p in model.parameters() if p.requires_grad and p.dim() == dim]} for dim in (1, 2)]
+    optimizer = torch.optim.SGD(groups, lr=0.2) if trains else None
+    with mock.patch.object(deepspeed.get_accelerator(), "is_fp16_supported", return_value=True):
+        engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=settings)
+    if options is not None:
+        attach(engine, {"algorithm": "allreduce", "host_size": 2 if dist.get_world_size() == 4 else 1, **options})
+    return engine
+
+
+def masters(engine):
+    trained = (p for p in engine.module.parameters() if p.requires_grad)
+    return torch.cat([deepspeed.utils.safe_get_full_fp32_param(p).flatten() for p in trained])
+
+
+def compare(rank, script, stage, options, zero, settings, tolerance):
+    """Check the update and whatever the script returns, and return the bytes of each step."""
+    found = []
+    for chosen in (None, options):
+        engine = build(stage, chosen, zero, **settings)
+        start = masters(engine)
+        found.append([*(script(engine, rank) or ()), masters(engine) - start])
+    for expected, actual in zip(*found, strict=True):
+        assert (actual - expected).norm() <= tolerance * expected.norm()
+    return [sum(record.bytes_sent.values()) for record in engine.decent.monitor.records]
+
+
+def editing(engine, rank):
+    model = engine.module
+
+    def edit(*_):
+        getattr(model.head.weight, "ds_tensor", model.head.weight).data.mul_(1.02)
+        getattr(model.optional.weight, "ds_tensor", model.optional.weight).data.mul_(1.02)
+
+    train(engine, rank, range(1))
+    if rank == 2:
+        edit()
+    train(engine, rank, range(1, 2))
+    with deepspeed.zero.GatheredParameters(model.parameters(), modifier_rank=0):
+        if rank == 0:
+            model.load_state_dict(Model(seed=1).state_dict())
+    model.embedding.register_forward_hook(edit)
+    train(engine, rank, range(2, 4))
+    return [small.weights(engine)]
+
+
+def only_the_all_gather(rank, stage, zero):
+    with mock.patch.multiple(adapter, Stage2Gradients=mock.DEFAULT, Stage3Gradients=mock.DEFAULT):
+        return compare(rank, editing, stage, {}, zero, BF16 | {"gradient_accumulation_steps": 1}, tolerance=0)
+
+
+@pytest.mark.parametrize(
+    ("world", "stage", "zero"),
+    [
+        (4, 1, {}),
+        (4, 2, {}),
+        (4, 3, {"stage3_prefetch_bucket_size": 0}),  # An edit would race with gloo's asynchronous prefetch.
+        pytest.param(3, 2, OFFLOAD, marks=long),
+        pytest.param(3, 3, {"stage3_prefetch_bucket_size": 0, "offload_param": {"device": "cpu"}}, marks=long),
+    ],
+    ids=str,
+)
+def test_with_only_the_all_gather_training_is_bit_identical(deepspeed_ranks, world, stage, zero):
+    assert all(min(sent) > 0 for sent in deepspeed_ranks.run(only_the_all_gather, world, (stage, zero)))
+
+
+def windows(engine, rank):
+    """Take a full accumulation, a short one, one whose last pass skips a layer, a discarded one, and a full one."""
+    found = []
+    for window, length in enumerate([3, 1, 2, 1, 2]):
+        for micro in range(length):
+            is_last = micro == length - 1 and window != 3
+            engine.set_gradient_accumulation_boundary(is_last)
+            engine.backward(engine(rank, 10 * window + micro, optional=(window, micro) != (2, 1)))
+        if not is_last:
+            engine.optimizer.zero_grad()
+            continue
+        found.append(deepspeed.utils.safe_get_full_grad(engine.module.optional.weight))
+        engine.step()
+        found.append(torch.as_tensor(engine.get_global_grad_norm()))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("world", "stage", "zero", "settings"),
+    [
+        (4, 1, {}, {}),
+        (4, 2, {}, {}),
+        (4, 2, OFFLOAD, {}),
+        (4, 3, {}, {}),
+        pytest.param(4, 3, OFFLOAD, {}, marks=[long, recent]),
+        pytest.param(4, 1, OFFLOAD, {}, marks=long),
+        pytest.param(4, 1, {}, WIDE, marks=[long, recent]),
+        pytest.param(4, 1, OFFLOAD, WIDE, marks=[long, recent]),
+        pytest.param(4, 2, {}, WIDE, marks=[long, recent]),
+        pytest.param(4, 2, OFFLOAD, WIDE, marks=[long, recent]),
+        pytest.param(4, 2, {"reduce_scatter": False, "overlap_comm": True}, {}, marks=long),
+        pytest.param(4, 2, {"contiguous_gradients": False}, {}, marks=long),
+        pytest.param(4, 3, {"reduce_scatter": False}, {"gradient_predivide_factor": 2.0}, marks=long),
+        (3, 2, {"round_robin_gradients": True}, {}),
+        pytest.param(3, 3, {}, WIDE, marks=long),
+    ],
+    ids=str,
+)
+def test_held_gradients_are_neither_lost_nor_counted_twice(deepspeed_ranks, world, stage, zero, settings):
+    tolerance = 0.03 if "bf16" in settings else 1e-4  # rounding; a micro-batch of one host would be 0.3
+    deepspeed_ranks.run(
+        compare, world, (windows, stage, LOSSLESS, zero, settings | {"gradient_clipping": 0.3}, tolerance)
+    )
+
+
+def overflowing(engine, rank):
+    for micro in range(6):
+        engine.backward(engine(rank, micro, optional=micro != 2) * (1e9 if (micro, rank) == (0, 3) else 1))
+        engine.step()
+    assert engine.skipped_steps == 1
+
+
+@pytest.mark.parametrize(("stage", "zero"), [(2, {}), (3, {}), pytest.param(2, OFFLOAD, marks=long)], ids=str)
+def test_a_held_overflow_skips_one_step(deepspeed_ranks, stage, zero):
+    settings = {"fp16": {"enabled": True, "initial_scale_power": 8}}
+    deepspeed_ranks.run(compare, 4, (overflowing, stage, {}, zero, settings, 0.1))  # the quantizer's error
+
+
+def accessing(engine, rank):
+    found = []
+    for micro in range(3):
+        engine.backward(engine(rank, micro))
+        found.append(deepspeed.utils.safe_get_full_grad(engine.module.hidden.weight))
+        engine.step()
+    return found
+
+
+def unmanaged(engine, rank):
+    for micro in range(4):
+        engine.backward(engine(rank, micro))
+        if micro % 2:
+            engine.step()
+
+
+@recent
+@pytest.mark.parametrize(
+    ("script", "stage", "zero", "settings"),
+    [
+        (accessing, 3, {}, {}),
+        pytest.param(accessing, 2, {}, WIDE, marks=long),
+        pytest.param(unmanaged, 2, {}, {"managed_gradient_accumulation": False}, marks=long),
+        pytest.param(unmanaged, 2, OFFLOAD, {"managed_gradient_accumulation": False}, marks=long),
+        pytest.param(unmanaged, 3, OFFLOAD, {"managed_gradient_accumulation": False}, marks=long),
+    ],
+)
+def test_gradients_are_completed_without_a_boundary(deepspeed_ranks, script, stage, zero, settings):
+    deepspeed_ranks.run(compare, 4, (script, stage, LOSSLESS, zero, settings, 0.01))
+
+
+def bytes_of_a_step(rank, stage):
+    sent = []
+    for options, micro_batches in (({}, 1), ({}, 3), ({"micro_batches": 1}, 3)):
+        engine = build(stage, options, gradient_accumulation_steps=micro_batches)
+        for group in engine.optimizer.param_groups:
+            group["lr"] = 0.0  # so that only gradients are sent
+        train(engine, rank, range(2))
+        sent.append(sum(engine.decent.monitor.records[-1].bytes_sent.values()))
+    assert sent[0] == sent[1] == sent[2] / 3 > 0
+    with pytest.raises(ConfigError, match=r"micro_batches must be unset, 1 or .* \(3\), got 2"):
+        build(stage, {"micro_batches": 2})
+
+
+@pytest.mark.parametrize("stage", [2, 3])
+def test_gradients_cross_once_per_step(deepspeed_ranks, stage):
+    deepspeed_ranks.run(bytes_of_a_step, 2, (stage,))
+
+
+@torch.no_grad()
+def reference_model(rank):
+    expected = build(3, None, trains=False, **BF16)(rank, 0)
+    engine = build(3, {}, trains=False, **BF16)
+    sent = []
+    for context in (contextlib.nullcontext(), deepspeed.zero.GatheredParameters(engine.module.parameters())):
+        with context:
+            assert torch.equal(engine(rank, 0), expected)
+        costs = engine.decent.allreduce.meter.end_step()
+        assert costs.other_plain_bytes > 0
+        sent.append(sum(costs.traffic.sent.values()))
+    assert sent[0] > 0 == sent[1]
+
+
+def test_a_reference_model_crosses_once(deepspeed_ranks):
+    deepspeed_ranks.run(reference_model, 2)
+
+
+def resumed(rank, stage, folder):
+    engine = build(stage, {"bits": 2}, **BF16)
+    train(engine, rank, range(1))
+    engine.save_checkpoint(folder / "ours")
+    saved = masters(engine)
+    train(engine, rank, range(1, 2))
+    expected = masters(engine)
+
+    plain = build(stage, None, **BF16)
+    plain.load_checkpoint(folder / "ours")
+    assert torch.equal(masters(plain), saved)
+    plain.save_checkpoint(folder / "plain")
+    for name, options in (("ours", {}), ("plain", {"bits": 2})):
+        engine = build(stage, options, **BF16)
+        engine.load_checkpoint(folder / name)
+        train(engine, rank, range(1, 2))
+        assert torch.equal(masters(engine), expected)
+
+
+@pytest.mark.parametrize("stage", [pytest.param(1, marks=long), 2, pytest.param(3, marks=long)])
+def test_checkpoints_move_both_ways_and_resume_bit_exactly_on_three_hosts(deepspeed_ranks, tmp_path, stage):
+    deepspeed_ranks.run(resumed, 3, (stage, tmp_path))

@@ -1,0 +1,276 @@
+"""FSDP2 models that are sharded across hosts, compared with the same script without decent-opt."""
+
+import contextlib
+import gc
+import io
+import os
+import weakref
+from functools import cache
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import Shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+from decent_opt import DecentError, decentralize
+from decent_opt.algorithms.sharded.memory import pools
+from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.fsdp import collectives
+from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
+from decent_opt.testing import RankPool
+
+BF16 = {"mp_policy": MixedPrecisionPolicy(torch.bfloat16)}
+
+
+@pytest.fixture(scope="module")
+def own_ranks():
+    """Ranks remember their hosts, so these tests do not share a pool with others."""
+    with RankPool(timeout=150) as pool:
+        yield pool
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.body = nn.Sequential(nn.Linear(48, 96), nn.Tanh(), nn.Linear(96, 72))
+        self.frozen = nn.Linear(72, 72).requires_grad_(False)
+        self.optional = nn.Linear(72, 72)
+        self.extra = nn.Parameter(torch.zeros(72))  # Optional too, but in a unit that is always used.
+        self.head = nn.Linear(72, 5)
+
+    def forward(self, x, optional, edit):
+        hidden = self.body(x)
+        if edit:
+            self.frozen.weight.data.mul_(1.01)
+        hidden = self.frozen(hidden)
+        return self.head(self.optional(hidden) + self.extra if optional else hidden)
+
+
+@cache
+def mesh_of(world, shape):
+    return init_device_mesh("cpu", shape, mesh_dim_names=("outer", "inner")[-len(shape) :])
+
+
+def build(layout="1-D", **options):
+    model = Model()
+    shape = {"(1, N)": (1, 4), "HSDP": (2, 2), "tensor parallel": (2, 2)}.get(layout, (dist.get_world_size(),))
+    mesh = mesh_of(dist.group.WORLD, shape)
+    model.data_rank = dist.get_rank()
+    if layout == "tensor parallel":
+        parallelize_module(model.body, mesh["inner"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
+        mesh = mesh["outer"]
+        model.data_rank //= 2
+    if layout == "columns":
+        options["shard_placement_fn"] = lambda parameter: Shard(parameter.dim() - 1)
+    for module in (model.body, model.frozen, model.optional, model):
+        fully_shard(module, mesh=mesh, **options)
+    return model
+
+
+def compress(model, **options):
+    return compress_as_sharded(model, DecentConfig(**{"algorithm": "allreduce", "host_size": 2, **options}))
+
+
+def loss_of(model, micro, optional=True, edit=False):
+    x = torch.randn(16, 48, generator=torch.Generator().manual_seed(100 * micro + model.data_rank))
+    return (model(x, optional, edit).float() - x[:, :5]).square().mean()
+
+
+def local(tensors):
+    return torch.cat([tensor.detach().to_local().flatten() for tensor in tensors if tensor is not None])
+
+
+def editing_script(model):
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+    start = {name: value.clone() for name, value in model.state_dict().items()}
+    losses = []
+    for step in range(5):
+        if step == 1 and dist.get_rank() == 2:
+            model.frozen.weight.data.to_local()[0, 0] += 1
+        if step == 3:
+            model.load_state_dict(start)
+        losses.append(loss_of(model, step, edit=step % 2 == 0))
+        losses[-1].backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return torch.cat([torch.stack(losses).detach(), local(model.parameters())])
+
+
+def only_the_all_gather(rank, host_size, options):
+    model = build(**options)
+    allreduce = compress(model, host_size=host_size)
+
+    def plain(*_, output_tensor, input_tensor, **arguments):
+        dist.reduce_scatter_tensor(output_tensor, input_tensor, **arguments)
+
+    with mock.patch.object(collectives, "_reduce_scatter", plain):
+        assert torch.equal(editing_script(model), editing_script(build(**options)))
+    assert allreduce.monitor.bytes_sent > 0
+
+
+@pytest.mark.parametrize(
+    ("world", "host_size", "options"), [(4, 2, BF16), (4, 1, {"reshard_after_forward": 2}), (3, 1, BF16)], ids=str
+)
+def test_with_only_the_all_gather_training_is_bit_identical(own_ranks, world, host_size, options):
+    own_ranks.run(only_the_all_gather, world, (host_size, options))
+
+
+def windows(model, marks):
+    """Return the gradients of a full accumulation, a short one, two after discarded ones, and one with unused parts."""
+    found = []
+    for window, (length, ending) in enumerate(
+        [(3, "read"), (2, "read"), (2, "zero"), (3, "read"), (1, "assign"), (4, "read"), (3, "unused")]
+    ):
+        for micro in range(length):
+            if marks:
+                model.set_requires_all_reduce(micro == 2)
+            loss_of(model, 10 * window + micro, optional=(ending, micro) != ("unused", 2)).backward()
+        if ending == "assign":
+            for parameter in model.parameters():
+                parameter.grad = None
+        elif ending != "zero":
+            found.append(local(parameter.grad for parameter in model.parameters()))
+        model.zero_grad(set_to_none=ending != "zero")
+    return torch.stack(found)
+
+
+def held_gradients(rank, layout, options, marks):
+    model = build(layout, **options)
+    host_size = 1 if layout == "HSDP" or dist.get_world_size() == 3 else 2
+    allreduce = compress(model, lossless=True, host_size=host_size, micro_batches=None if marks else 3)
+    torch.testing.assert_close(windows(model, marks), windows(build(layout, **options), marks), atol=1e-6, rtol=1e-5)
+    return len(allreduce.monitor.records)
+
+
+@pytest.mark.parametrize(
+    ("world", "layout", "options", "marks"),
+    [
+        (4, "1-D", {}, False),
+        (4, "1-D", {"offload_policy": CPUOffloadPolicy(pin_memory=False)}, True),
+        (4, "(1, N)", {}, False),
+        (4, "columns", {}, False),
+        (4, "tensor parallel", {}, False),
+        (4, "HSDP", {}, False),
+        (3, "1-D", {}, True),
+    ],
+    ids=str,
+)
+def test_held_gradients_are_neither_lost_nor_counted_twice(own_ranks, world, layout, options, marks):
+    exchanges = own_ranks.run(held_gradients, world, (layout, options, marks))
+    assert layout == "HSDP" or exchanges == [8] * world  # for 18 micro-batches
+
+
+def hsdp_with_marks(rank):
+    found = []
+    for compresses in (True, False):
+        model = build("HSDP")
+        if compresses:
+            optimizer = decentralize(model, torch.optim.SGD(model.parameters()), config="lossless", host_size=1)
+        for micro in range(3):
+            model.set_requires_all_reduce(micro == 2)
+            loss_of(model, micro).backward()
+        found.append(local(parameter.grad for parameter in model.parameters()))
+    torch.testing.assert_close(*found)
+    assert len(optimizer.monitor.records) == 1
+
+
+def test_hsdp_across_hosts_sends_only_with_its_all_reduce(own_ranks):
+    own_ranks.run(hsdp_with_marks, 4)
+
+
+def scaled_steps(model):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    scaler = torch.amp.GradScaler("cpu", init_scale=256.0)
+    start = local(model.parameters())
+    for step in range(2):
+        for micro in range(2):
+            model.set_gradient_divide_factor(4.0 + 12 * step * micro)
+            factor = 1e9 if (step, micro, dist.get_rank()) == (0, 0, 3) else 1.0
+            scaler.scale(factor * loss_of(model, micro)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    assert scaler.get_scale() == 128
+    return local(model.parameters()) - start
+
+
+def overflow(rank):
+    plain, model = (build(mp_policy=MixedPrecisionPolicy(torch.float16)) for _ in range(2))
+    compress(model, micro_batches=2)
+    expected = scaled_steps(plain)
+    assert 0.001 < (scaled_steps(model) - expected).norm() / expected.norm() < 0.1  # the quantizer's error
+
+
+def test_a_held_overflow_skips_one_step_and_divide_factors_may_change(own_ranks):
+    own_ranks.run(overflow, 4)
+
+
+def decentralized(rank):
+    model = build(**BF16)
+    with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 3)), contextlib.redirect_stderr(io.StringIO()) as output:
+        optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=3e-3))
+        losses = []
+        for _ in range(6):
+            for micro in range(2):
+                loss = loss_of(model, micro)
+                loss.backward()
+            losses.append(loss.item())
+            optimizer.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+        optimizer.close()
+    assert losses[-1] < 0.8 * losses[0]
+    assert optimizer.consensus_distance() == 0
+    return output.getvalue()
+
+
+def test_decentralize_accepts_a_model_sharded_over_unequal_hosts_and_reports(own_ranks):
+    printed, *others = own_ranks.run(decentralized, 4)
+    assert "because the model is sharded over all ranks" in printed
+    assert "of host memory on this rank" in printed
+    assert printed.count("micro_batches=2 sends them once") == 1
+    assert "where plain FSDP2 sends" in printed
+    assert not any("decent-opt" in text for text in others)
+
+
+def deleted_while_holding(rank):
+    before = set(pools)
+    model = build()
+    compress(model, micro_batches=2)
+    loss_of(model, 0).backward()
+    (pool,) = map(weakref.ref, set(pools) - before)
+    assert pool().nbytes > 0
+    del model
+    gc.collect()
+    assert pool() is None
+
+
+def test_the_cache_is_freed_with_its_model(own_ranks):
+    own_ranks.run(deleted_while_holding, 4)
+
+
+def access_on_one_rank(rank, micro_batches, other_rank_continues):
+    model = build()
+    compress(model, host_size=1, micro_batches=micro_batches, timeout=100.0 if other_rank_continues else 8.0)
+    model.set_requires_all_reduce(False)
+    loss_of(model, 0).backward()
+    try:
+        if rank == 0:
+            assert model.head.weight.grad is not None
+        if other_rank_continues:
+            loss_of(model, 1).backward()
+    except DecentError as error:
+        return "micro_batches=1" in str(error)
+    return None
+
+
+def test_an_access_on_one_rank_names_the_option_that_allows_it(own_ranks):
+    assert own_ranks.run(access_on_one_rank, 2, (1, True)) == [None, None]
+    assert own_ranks.run(access_on_one_rank, 2, (None, True)) == [True, True]
+    assert own_ranks.run(access_on_one_rank, 2, (None, False)) == [True, None]
