@@ -15,7 +15,7 @@ from torch import Tensor
 
 from decent_opt.compression import lossless_reference as reference
 from decent_opt.errors import DecentError
-from decent_opt.native import cpu, lossless_cpu
+from decent_opt.native import cpu, gpu, lossless_cpu, lossless_gpu
 
 HEADER_BYTES = 16
 
@@ -48,7 +48,6 @@ def encode(new: Tensor, old: Tensor | None) -> Tensor:
     return torch.cat([_header(result_checksum, result_checksum), data])
 
 
-@torch.inference_mode()  # allows writing to tensors that were created in either mode
 def decode_(message: Tensor, base: Tensor) -> None:
     """Turn `base` into the encoded tensor in place, without incrementing its version counter.
 
@@ -65,12 +64,13 @@ def decode_(message: Tensor, base: Tensor) -> None:
         raise DamagedMessage(f"A message of weights must have {HEADER_BYTES} to {longest} bytes, got {len(message)}.")
 
     body_checksum = implementation.checksum(body)
-    if len(body) == len(data):
-        data.copy_(body)
-        result_checksum = body_checksum
-    else:
-        implementation.decode_(body, data, base.dtype in _HALF)
-        result_checksum = implementation.checksum(data)
+    with torch.inference_mode(data.is_inference()):  # an inference tensor can be written only in that mode
+        if len(body) == len(data):
+            data.copy_(body)
+            result_checksum = body_checksum
+        else:
+            implementation.decode_(body, data, base.dtype in _HALF)
+            result_checksum = implementation.checksum(data)
 
     # Both are compared at the end, so that the host waits for a GPU only once.
     matches = _header(body_checksum, result_checksum) == message[:HEADER_BYTES]
@@ -82,6 +82,11 @@ def decode_(message: Tensor, base: Tensor) -> None:
             f"The decoded weights ({_describe(base)}) do not match the sender's checksum, "
             "so the message was encoded against other weights or its header is damaged."
         )
+
+
+def has_kernels(device: torch.device) -> bool:
+    """Return whether the Triton kernels are usable on `device`. The first call compiles and tests them."""
+    return gpu.usable(device, _self_test)
 
 
 class _Implementation(Protocol):
@@ -97,7 +102,23 @@ class _Implementation(Protocol):
 def _implementation(device: torch.device) -> _Implementation:
     if device.type == "cpu" and cpu.available():
         return lossless_cpu
-    return reference
+    return lossless_gpu if has_kernels(device) else reference
+
+
+def _self_test(device: torch.device) -> bool:
+    """Compare the Triton kernels with the torch code on the CPU, using no peer and no global random state."""
+    # Blocks with few changes, none, many and too many to code; the last one is incomplete.
+    weights, noise = gpu.random(2, 5 * reference.BLOCK_BYTES // 2, torch.device("cpu")).view(2, 5, -1)
+    updates = noise * noise.new_tensor([1e-4, 0, 1e-2, 1e4, 1e-3])[:, None]
+    old = weights.bfloat16().flatten()[:-9].view(torch.uint8)
+    new = (weights + updates).bfloat16().flatten()[:-9].view(torch.uint8)
+    for is_half in (True, False):
+        base = old.to(device, copy=True)
+        body = lossless_gpu.encode(new.to(device), base, is_half)
+        lossless_gpu.decode_(body, base, is_half)
+        if not torch.equal(body.cpu(), reference.encode(new, old, is_half)) or not torch.equal(base.cpu(), new):
+            return False
+    return all(int(lossless_gpu.checksum(base[start:])) == int(reference.checksum(new[start:])) for start in (0, 1))
 
 
 def _header(body_checksum: Tensor, result_checksum: Tensor) -> Tensor:

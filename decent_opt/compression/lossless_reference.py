@@ -30,7 +30,6 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
-from torch.nn.utils.rnn import pad_sequence
 
 BLOCK_BYTES = 8192
 RICE = 1664  # k grows when the changes fall to 41 %, 20 %, 10 %, ... of a block
@@ -72,8 +71,8 @@ def encode(new: Tensor, old: Tensor, is_half: bool) -> Tensor:
             blocks = [code if len(code) < len(raw) else raw for raw, code in zip(blocks, codes, strict=True)]
         parts += blocks
     bitmap = (_rows(torch.cat(flags), 8) * (1 << torch.arange(8, device=new.device))).sum(1).to(torch.uint8)
-    sizes = new.new_tensor([byte for part in parts for byte in len(part).to_bytes(2, "little")])
-    return torch.cat([bitmap, *parts, sizes])
+    sizes = torch.tensor([len(part) for part in parts], dtype=torch.int16, device="cpu").to(new.device)
+    return torch.cat([bitmap, *parts, sizes.view(torch.uint8)])
 
 
 def decode_(body: Tensor, base: Tensor, is_half: bool) -> None:
@@ -97,7 +96,9 @@ def decode_(body: Tensor, base: Tensor, is_half: bool) -> None:
             codes.append(part)
             targets.append(block.view(torch.int16))
     for first in range(0, len(codes), _BATCH):
-        differences = _decode_blocks(pad_sequence(codes[first : first + _BATCH], batch_first=True))
+        batch = codes[first : first + _BATCH]
+        longest = max(map(len, batch))
+        differences = _decode_blocks(torch.cat([_rows(code, longest) for code in batch]))
         for target, difference in zip(targets[first : first + _BATCH], differences, strict=True):
             target.add_(difference[: len(target)])
 

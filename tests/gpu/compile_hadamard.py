@@ -12,6 +12,8 @@ import re
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -44,7 +46,7 @@ def launch_all(dtype: torch.dtype, bits: int) -> None:
         hadamard_gpu.mean_in_order_(buffer, buffer.expand(number, -1), number)
 
 
-def compile_all(architecture: int, dtype: torch.dtype, bits: int) -> list[Any]:
+def compile_all(architecture: int, launch: Callable[[], None]) -> list[Any]:
     variants = {}
     run = JITFunction.run
 
@@ -54,7 +56,7 @@ def compile_all(architecture: int, dtype: torch.dtype, bits: int) -> list[Any]:
 
     triton.runtime.driver.set_active(Driver(architecture))
     with mock.patch.object(JITFunction, "run", compile_only):
-        launch_all(dtype, bits)
+        launch()
     return list(variants.values())
 
 
@@ -79,5 +81,5 @@ def describe(compiled: Any) -> dict[str, Any]:
 if __name__ == "__main__":
     for case in sys.argv[1:]:
         architecture, dtype, bits = case.split(":")
-        for variant in compile_all(int(architecture), getattr(torch, dtype), int(bits)):
+        for variant in compile_all(int(architecture), partial(launch_all, getattr(torch, dtype), int(bits))):
             print(json.dumps({"case": case, **describe(variant)}), flush=True)

@@ -388,7 +388,7 @@ def fake_triton(run: bool = True) -> Iterator[None]:
     gpu.usable.cache_clear()
     with ExitStack() as patches:
         patches.enter_context(mock.patch.object(torch.cuda, "device", return_value=nullcontext()))
-        for module in ("triton_kernels", "hadamard_triton"):
+        for module in ("triton_kernels", "hadamard_triton", "lossless_triton"):
             patches.enter_context(mock.patch.object(native, module, _Launches(module, run), create=True))
         if not run:
             patches.enter_context(mock.patch.object(gpu, "usable", return_value=True))
