@@ -66,10 +66,11 @@ def compare(rank, script, stage, options, zero, settings, tolerance):
 
 def editing(engine, rank):
     model = engine.module
+    edited = model.head.weight, model.optional.weight
 
     def edit(*_):
-        getattr(model.head.weight, "ds_tensor", model.head.weight).data.mul_(1.02)
-        getattr(model.optional.weight, "ds_tensor", model.optional.weight).data.mul_(1.02)
+        for weight in edited:
+            getattr(weight, "ds_tensor", weight).data.mul_(1.02)
 
     train(engine, rank, range(1))
     if rank == 2:
@@ -114,7 +115,8 @@ def windows(engine, rank):
         if not is_last:
             engine.optimizer.zero_grad()
             continue
-        found.append(deepspeed.utils.safe_get_full_grad(engine.module.optional.weight))
+        if not engine.zero_round_robin_gradients():  # with which DeepSpeed's accessor fails
+            found.append(deepspeed.utils.safe_get_full_grad(engine.module.optional.weight))
         engine.step()
         found.append(torch.as_tensor(engine.get_global_grad_norm()))
     return found
