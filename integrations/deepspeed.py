@@ -34,7 +34,7 @@ from decent_opt.integrations._internal.deepspeed.checks import check, check_worl
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences
-from decent_opt.integrations._internal.deepspeed.init import ShardGroups, init_distributed
+from decent_opt.integrations._internal.deepspeed.init import ShardGroups, has_global_shard_groups, init_distributed
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import PlainCheckpoints
 from decent_opt.integrations._internal.deepspeed.private_api import check_engine, masters_of, settings_of
 from decent_opt.integrations._internal.deepspeed.sharded.engine import ShardedEngine
@@ -152,7 +152,7 @@ def attach(engine: Any, config: Source = None) -> Any:
         return engine
     resolved = _resolved(settings[BLOCK]) if config is None else resolve(config, {})
     present: AllReduceEngine | DecentEngine | ShardedEngine | BlockGradients | None = engine.__dict__.get("decent")
-    if isinstance(present, ShardedEngine) and resolved != present.config and _ready(resolved).keeps_sharding:
+    if isinstance(present, ShardedEngine) and resolved != present.config and present.can_adopt(_ready(resolved)):
         present.configure(resolve_method(_ready(resolved)))
     if present is not None:
         if resolved != present.config:
@@ -164,7 +164,7 @@ def attach(engine: Any, config: Source = None) -> Any:
         fingerprint.update(_method(ready))
         fingerprint["gradient_accumulation_steps"] = str(engine.gradient_accumulation_steps())
         shards = stage_of(settings) > 0
-    if shards and ready.keeps_sharding and not isinstance(engine.mpu, ShardGroups):
+    if shards and ready.keeps_sharding and not (isinstance(engine.mpu, ShardGroups) or has_global_shard_groups()):
         ShardedEngine(engine, ready)
         return engine
     with raise_on_all_ranks():

@@ -201,7 +201,7 @@ def _gradient_method(
         if callable(optimizer):
             return None  # a factory's optimizer class has defaults of its own, with which the options may be valid
         raise settings
-    if has_one_replica and leaves_method_open(settings):
+    if has_one_replica and leaves_method_open(settings) and not callable(optimizer):
         settings = DecentConfig.load(settings, algorithm="allreduce")
         return ResolvedMethod("allreduce", settings, "the model is sharded over all ranks")
     optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]

@@ -43,7 +43,7 @@ class CachedAllGather:
     """The all-gather over one group, and its cache. All work is ordered on the current stream.
 
     Attributes:
-        updates: The number of times that this rank has sent changed weights.
+        sent_bytes: The size of all messages that this rank has sent.
     """
 
     def __init__(self, group: ShardGroup, memory: MemoryPool, meter: Meter) -> None:
@@ -51,7 +51,7 @@ class CachedAllGather:
         self._memory = memory
         self._meter = meter
         self._cache: dict[tuple[_Piece, int], Tensor] = {}
-        self.updates = 0
+        self.sent_bytes = 0
 
     @torch.no_grad()
     def gather_(self, output: Tensor, segments: Segments, has_previous: bool = False) -> None:
@@ -102,6 +102,7 @@ class CachedAllGather:
 
         # 3.
         messages = self._encode(own, pieces, stale) if stale else {}
+        self.sent_bytes += sum(map(len, messages.values()))
         sizes = group.exchange_sizes({peer: len(message) for peer, message in messages.items()}, senders)
         received = {owner: own.new_empty(size, dtype=torch.uint8) for owner, size in sizes.items()}
         with self._meter.blocking():
@@ -112,7 +113,6 @@ class CachedAllGather:
 
     def _encode(self, own: Tensor, pieces: list[_Piece], stale: dict[int, int]) -> dict[int, Tensor]:
         """Return a message for each counterpart, given the checksum of its outdated copy."""
-        self.updates += 1
         with self._meter.encoding():
             previous = torch.empty_like(own)
             self._load(pieces, self._group.rank, previous)

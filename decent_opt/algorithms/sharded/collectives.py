@@ -22,6 +22,7 @@ from decent_opt.algorithms.sharded.memory import MemoryPool, pools
 from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.communication import agreement
 from decent_opt.config import DecentConfig
+from decent_opt.monitoring.estimate import Usage
 from decent_opt.monitoring.report import EARLY_STEPS, format_bytes
 
 
@@ -53,6 +54,7 @@ class ShardedCollectives:
         self._by_ranks: dict[ShardGroup, Collectives] = {}
         self._by_process_group: dict[dist.ProcessGroup | None, Collectives | None] = {}
         self._steps = 0
+        self._first_step_bytes = (0, 0)  # which fill the cache
 
     @property
     def active(self) -> list[Collectives]:
@@ -105,9 +107,12 @@ class ShardedCollectives:
         self._steps += 1
         if self._steps == 1:
             self.allreduce.meter.time_on(device, self.active[0].group.gradients)
+            self._first_step_bytes = self._sent_bytes()
             self._report_memory()
-        elif self._steps == EARLY_STEPS and device.type == "cuda" and self.memory.device != device:
-            self._advise_gpu_memory(device)
+        elif self._steps == EARLY_STEPS:
+            self._advise_replicas()
+            if device.type == "cuda" and self.memory.device.type == "cpu":
+                self._advise_gpu_memory(device)
 
     def clear(self) -> None:
         """Release the memory after training. Ranks may do so at different times, and all-gathers keep working."""
@@ -118,10 +123,26 @@ class ShardedCollectives:
 
     def _report_memory(self) -> None:
         place = "host" if self.memory.device.type == "cpu" else "GPU"
-        line = f"the weight cache and held gradients take {format_bytes(_used_bytes())} of {place} memory on this rank"
-        if any(pool.is_exhausted for pool in pools):
-            line += "; the rest exceeds the budget and crosses the network at every use, so raise cache_gb if you can"
-        self.allreduce.monitor.report.note(line)
+        self.allreduce.monitor.report.note(
+            f"the weight cache and held gradients take {format_bytes(_used_bytes())} of {place} memory on this rank"
+        )
+
+    def _sent_bytes(self) -> tuple[int, int]:
+        """Return this rank's bytes of weights, and its bytes in all."""
+        return sum(collectives.weights.sent_bytes for collectives in self.active), self.allreduce.monitor.bytes_sent
+
+    def _advise_replicas(self) -> None:
+        # Replicas send no weights but twice the gradients. Above this threshold, they would save a third.
+        weights, total = (now - first for now, first in zip(self._sent_bytes(), self._first_step_bytes, strict=True))
+        if weights > 2 * (total - weights) > 0:
+            report = self.allreduce.monitor.report
+            how = (
+                report.usage.spell(shard_group_size="host") if report.usage is Usage.LAUNCHER else "a replica per host"
+            )
+            report.note(
+                f"advice: weights are {weights / total:.0%} of the traffic; gather them in bfloat16 if they are in "
+                f"float32, or if the model fits one host, use {how}, which sends none"
+            )
 
     def _advise_gpu_memory(self, device: torch.device) -> None:
         # Only advice, and with a wide margin, because the peak so far does not bound longer sequences or evaluation.

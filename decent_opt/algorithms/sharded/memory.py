@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from weakref import WeakSet
 
 import torch
 from torch import Tensor
 
+from decent_opt.communication.hosts import host_name
 from decent_opt.config import DecentConfig
+
+logger = logging.getLogger(__name__)
 
 _SHARE = 0.5  # of the available host memory. The rest is for data loaders, checkpoints and the page cache.
 _SLAB_BYTES = 2**28
@@ -42,7 +45,9 @@ class MemoryPool:
         self.device = torch.device("cpu")
         self.is_exhausted = False
         self._slab: Tensor | None = None  # the unused end of the latest pinned allocation
-        available_host_bytes()  # Measure it before the ranks of this host begin to fill their caches.
+        # What earlier models have cached counts as available, because all pools are charged against the budget.
+        cached = sum(pool.nbytes for pool in pools if pool.device.type == "cpu")
+        self._available = available_host_bytes() + cached * self.ranks_on_host
         pools.add(self)
 
     @torch.inference_mode(False)  # The first all-gather is often that of a validation pass.
@@ -71,6 +76,13 @@ class MemoryPool:
 
     def _charge(self, nbytes: int) -> bool:
         if sum(pool.nbytes for pool in pools if pool.device == self.device) + nbytes > self._budget():
+            if not self.is_exhausted and os.environ.get("LOCAL_RANK", "0") == "0":
+                logger.warning(
+                    "The weight cache and held gradients exceed their budget of %.3g GB per rank on %s, so the rest "
+                    "crosses the network at every use. Raise cache_gb if there is more memory.",
+                    max(0.0, self._budget() / 1e9),
+                    host_name(),
+                )
             self.is_exhausted = True
             return False
         self.nbytes += nbytes
@@ -81,12 +93,12 @@ class MemoryPool:
             return self.config.cache_gb * 1e9
         if self.device.type != "cpu":
             return float("inf")
-        return _SHARE * (available_host_bytes() / self.ranks_on_host - sum(pool.reserved_bytes for pool in pools))
+        available = min(pool._available for pool in pools)  # A later model may have taken memory for itself.
+        return _SHARE * (available / self.ranks_on_host - sum(pool.reserved_bytes for pool in pools))
 
 
-@cache
 def available_host_bytes(root: Path = Path("/")) -> int:
-    """Return the host memory that was available at the first call, within the limits of this process's cgroups."""
+    """Return the host memory that is available now, within the limits of this process's cgroups."""
     try:
         available = 1024 * _counters(root / "proc/meminfo")["MemAvailable:"]
     except (OSError, KeyError):  # not Linux

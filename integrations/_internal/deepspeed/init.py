@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import torch.distributed as dist
@@ -30,6 +31,11 @@ def init_distributed(*args: Any, **kwargs: Any) -> None:
         return
     with without_compiling("deepspeed_shm_comm"):
         deepspeed.init_distributed(*args, **kwargs)
+
+
+def has_global_shard_groups() -> bool:
+    """Return whether an engine was built with `ShardGroups`. DeepSpeed then uses them for all later engines too."""
+    return isinstance(getattr(sys.modules.get("deepspeed.utils.groups"), "mpu", None), ShardGroups)
 
 
 class ShardGroups:

@@ -11,9 +11,10 @@ Gradients are held only on request, because that makes `.grad` collective: under
 from __future__ import annotations
 
 import inspect
+import logging
 from collections import deque
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from typing import Any, NamedTuple
 
 import torch
@@ -31,6 +32,8 @@ from decent_opt.integrations._internal.fsdp.grad_access import GradientWatch
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters, fsdp_states
 from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSDPParam, FSDPParamGroup, FSDPState
 
+logger = logging.getLogger(__name__)
+
 _ADAPTER = "decent_adapter"  # An attribute of each `FSDPParam`, so that the adapter lives as long as the model.
 _OFFLOADED_COPIES = 3  # of a parameter: its gradient and two moments
 _OBSERVED_STEPS = 3  # with the same number of micro-batches, before that number is advised
@@ -45,7 +48,8 @@ def compress_collectives(model: nn.Module, config: DecentConfig, allreduce: Quan
     """
     groups = [group for group in fsdp_groups(model) if isinstance(group.mesh_info, FSDPMeshInfo)]
     parameters = fsdp_parameters(groups)
-    offloaded = [p.sharded_size.numel() * p.sharded_param.itemsize for p in parameters if p.offload_to_cpu]
+    trained = [parameter for parameter in parameters if parameter.sharded_param.requires_grad]
+    offloaded = [p.sharded_size.numel() * p.sharded_param.itemsize for p in trained if p.offload_to_cpu]
     sharded = ShardedCollectives(config, allreduce, "FSDP2", _OFFLOADED_COPIES * sum(offloaded))
     for group in groups:
         info: Any = group.mesh_info
@@ -97,6 +101,7 @@ class _Adapter:
             for parameter in group.fsdp_params:
                 if (earlier := vars(parameter).get(_ADAPTER)) is not None:
                     earlier.complete()
+                    earlier._sharded.clear()
                 vars(parameter)[_ADAPTER] = self
             if hasattr(group, "_reset_iter_state"):
                 vars(group)["_reset_iter_state"] = partial(self._reset, group)
@@ -107,7 +112,7 @@ class _Adapter:
     def all_gather(self, original: Callable[..., Any], arguments: Arguments) -> Any:
         """Run `foreach_all_gather`. The whole input is one segment, because extensions may pack anything into it."""
         collectives = self._sharded.over(arguments["group"])
-        if collectives is not None and _is_torchs_own(arguments["all_gather_comm"]):
+        if collectives is not None and _is_torchs_own(arguments["all_gather_comm"].__class__):
             gather = partial(_all_gather, collectives, arguments["fsdp_params"][0])
             arguments["all_gather_comm"] = _Communication(arguments["all_gather_comm"], gather)
         return original(**arguments)
@@ -115,7 +120,7 @@ class _Adapter:
     def reduce(self, original: Callable[..., Any], arguments: Arguments) -> Any:
         """Run `foreach_reduce`."""
         collectives = self._sharded.over(arguments["reduce_scatter_group"])
-        if collectives is None or not _is_torchs_own(arguments["reduce_scatter_comm"]):
+        if collectives is None or not _is_torchs_own(arguments["reduce_scatter_comm"].__class__):
             return original(**arguments)
         parameters = arguments["fsdp_params"]
         earlier = [self._incomplete[p].arguments for p in parameters if p in self._incomplete]
@@ -205,15 +210,15 @@ class _AccumulationAdvice:
     def __init__(self, sharded: ShardedCollectives) -> None:
         self._sharded = sharded
         self._is_done = sharded.config.micro_batches is not None
-        self._updates = 0
+        self._weight_bytes = 0
         self._exchanges = 0
         self._counts: deque[int] = deque(maxlen=_OBSERVED_STEPS)
 
     def count_exchange(self) -> None:
-        updates = sum(collectives.weights.updates for collectives in self._sharded.active)
-        if updates != self._updates:
+        weight_bytes = sum(collectives.weights.sent_bytes for collectives in self._sharded.active)
+        if weight_bytes != self._weight_bytes:
             self._counts.append(self._exchanges)
-            self._updates = updates
+            self._weight_bytes = weight_bytes
             self._exchanges = 0
         self._exchanges += 1
         count = max(self._counts, default=0)
@@ -263,9 +268,13 @@ def _reduce_scatter(
     output_tensor.copy_(by_rank[collectives.group.rank])
 
 
-def _is_torchs_own(communication: object) -> bool:
+@cache  # to warn only once
+def _is_torchs_own(communication: type) -> bool:
     """Return False for a script's custom collective, which may compute something else."""
-    return type(communication).__module__.startswith("torch.")
+    is_own = communication.__module__.startswith("torch.")
+    if not is_own and dist.get_rank() == 0:
+        logger.warning("decent-opt does not compress the custom collective %s.", communication.__name__)
+    return is_own
 
 
 def _has_hooks(arguments: Arguments) -> bool:

@@ -62,7 +62,7 @@ def mesh_of(model: nn.Module) -> DeviceMesh:
         raise ConfigError(
             "mesh must be given unless the model is sharded over a mesh with replicate and shard dimensions, got None. "
             f"Use fully_shard(..., mesh={advised_mesh()}). `decent-opt run` builds that mesh if its --config names "
-            "this method."
+            "a method with local steps, such as onebit."
         )
     return max(meshes, key=lambda mesh: mesh.ndim)  # tensor-parallel parameters have extra dimensions
 

@@ -49,7 +49,7 @@ def has_one_shard_group(accelerator: Accelerator, source: Source) -> bool:
     """Return whether the model is sharded over all ranks, so that there are no replicas. This is a collective call."""
     if not is_sharded(accelerator):
         return False
-    if accelerator.is_fsdp2:
+    if accelerator.is_fsdp2 and not keeps_sharding(accelerator):
         return bool(accelerator.parallelism_config.dp_replicate_size == 1)
     return len(shard_groups(accelerator, source)) == 1
 

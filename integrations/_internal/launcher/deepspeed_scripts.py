@@ -28,10 +28,11 @@ from decent_opt.integrations._internal.deepspeed.by_host import (
 from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_in
 from decent_opt.integrations._internal.deepspeed.checks import stage_of
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
+from decent_opt.integrations._internal.deepspeed.init import has_global_shard_groups
 from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
 from decent_opt.integrations._internal.launcher.messages import tell_replaced
-from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.options import launcher_options, options_for_shard_groups
 from decent_opt.integrations._internal.launcher.sharded_scripts import (
     calling_integration,
     tell_one_host,
@@ -55,7 +56,7 @@ def patch_deepspeed(options: Callable[[], DecentConfig]) -> None:
 
 
 def _patch(deepspeed: Any) -> None:
-    shard_by_host(lambda: None if _options().keeps_sharding else _options())
+    shard_by_host(lambda: options_for_shard_groups(_options()))
     original = deepspeed.initialize
 
     @wraps(original)
@@ -92,7 +93,9 @@ def _patch(deepspeed: Any) -> None:
 
 
 def _has_shard_groups(given: dict[str, Any]) -> bool:
-    """Return whether other options, such as those of `shard_within_hosts`, have made `zero.Init` shard the model."""
+    """Return whether other options, such as those of `shard_within_hosts`, have already decided on shard groups."""
+    if has_global_shard_groups():
+        return True
     parameters = given["model"].parameters() if given.get("model") is not None else ()
     return any(is_shard_group(getattr(parameter, "ds_process_group", None)) for parameter in parameters)
 

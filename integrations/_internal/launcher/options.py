@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.method import EntryPoint, resolve_method
+from decent_opt.integrations._internal.deepspeed.init import has_global_shard_groups
 
 
 def launcher_options(source: Source = None) -> DecentConfig:
@@ -19,4 +20,4 @@ def uses_allreduce() -> bool:
 def options_for_shard_groups(source: Source = None) -> DecentConfig | None:
     """Return `launcher_options` if they need one replica per shard group, and None if the script's sharding is kept."""
     config = launcher_options(source)
-    return None if config.keeps_sharding else config
+    return None if config.keeps_sharding and not has_global_shard_groups() else config

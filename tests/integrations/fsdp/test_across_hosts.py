@@ -246,6 +246,9 @@ def deleted_while_holding(rank):
     loss_of(model, 0).backward()
     (pool,) = map(weakref.ref, set(pools) - before)
     assert pool().nbytes > 0
+    compress(model, micro_batches=2)
+    assert pool().nbytes == 0  # It was replaced.
+    loss_of(model, 1).backward()
     del model
     gc.collect()
     assert pool() is None

@@ -33,6 +33,7 @@ pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(300)
 long = pytest.mark.long
 CLIP = 0.05
+BY_HOST = '{"shard_group_size": "host"}'
 
 
 def configured(options: str) -> Any:
@@ -68,8 +69,8 @@ def fsdp_script(rank: int, steps: range, load: Path | None = None, save: Path | 
     return model
 
 
-def with_and_without_the_launcher(rank: int, folder: Path) -> dict[str, Any]:
-    with two_hosts(rank) as broadcasts:
+def with_and_without_the_launcher(rank: int, folder: Path, options: str) -> dict[str, Any]:
+    with two_hosts(rank) as broadcasts, configured(options):
         patch_fsdp(launcher_options)
         with mock.patch.object(fsdp, "fully_shard", fsdp.fully_shard.__wrapped__):
             plain = fsdp_script(rank, range(2), mesh=init_device_mesh("cpu", (4,)))
@@ -85,9 +86,10 @@ def with_and_without_the_launcher(rank: int, folder: Path) -> dict[str, Any]:
     }
 
 
-def test_an_fsdp_script_is_sharded_by_host_and_quantized(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
-    found = deepspeed_ranks.run(with_and_without_the_launcher, 4, (tmp_path,))
-    assert [len(own["shard"]) for own in found] == [38, 37, 38, 37]
+@pytest.mark.parametrize(("options", "rows"), [("{}", [19, 19, 19, 18]), (BY_HOST, [38, 37, 38, 37])])
+def test_an_fsdp_script_is_quantized(deepspeed_ranks: RankPool, tmp_path: Path, options: str, rows: list[int]) -> None:
+    found = deepspeed_ranks.run(with_and_without_the_launcher, 4, (tmp_path, options))
+    assert [len(own["shard"]) for own in found] == rows
     plain = found[0]["plain"]
     ours = found[0]["ours"]
     assert all(torch.equal(own[name], ours) for own in found for name in ("ours", "resumed"))
@@ -100,6 +102,10 @@ def other_methods(rank: int) -> None:
     with two_hosts(rank):
         patch_fsdp(launcher_options)
         model = fsdp.fully_shard(Model())
+        with pytest.raises(ConfigError, match="builds that mesh if its --config names"):
+            decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), period=8)
+        with configured("pd"):
+            model = fsdp.fully_shard(Model())
         optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), period=8)
         model(rank, 0).backward()
         optimizer.step()
@@ -153,7 +159,12 @@ def save_and_resume(rank: int, stage: int, options: str, folder: Path) -> dict[s
         patch_deepspeed(launcher_options)
         with configured(options):
             engine = deepspeed_script(rank, stage, range(3), save=folder)
-        resumed = deepspeed_script(rank, stage, range(1, 3), load=folder)
+        needs_replicas = stage > 0 and options != "{}"
+        if needs_replicas:
+            with pytest.raises(ConfigError, match="shard_group_size=2"):
+                deepspeed_script(rank, stage, range(0), load=folder)
+        with configured(BY_HOST if needs_replicas else "{}"):
+            resumed = deepspeed_script(rank, stage, range(1, 3), load=folder)
     return {
         "weights": small.weights(engine),
         "resumed": small.weights(resumed),
@@ -174,5 +185,19 @@ def test_a_deepspeed_script_resumes_with_the_saved_method(
     deepspeed_ranks: RankPool, tmp_path: Path, stage: int, options: str, algorithm: str
 ) -> None:
     found = deepspeed_ranks.run(save_and_resume, 4, (stage, options, tmp_path))
-    assert [own["layout"] for own in found] == [(2 if stage else 4, 40, algorithm)] * 4
+    assert [own["layout"] for own in found] == [(2 if options == "onebit" else 4, 40, algorithm)] * 4
     assert all(torch.equal(own[name], found[0]["weights"]) for own in found for name in ("weights", "resumed"))
+
+
+def second_engine(rank: int) -> Tensor:
+    with two_hosts(rank):
+        patch_deepspeed(launcher_options)
+        with configured(BY_HOST):
+            deepspeed_script(rank, 2, range(0))
+        with mock.patch.object(small, "ready"):  # which would reset DeepSpeed's global groups
+            return small.weights(deepspeed_script(rank, 2, range(1)))
+
+
+def test_an_engine_that_inherits_shard_groups_is_synchronized(deepspeed_ranks: RankPool) -> None:
+    first, *others = deepspeed_ranks.run(second_engine, 4)
+    assert all(torch.equal(other, first) for other in others)

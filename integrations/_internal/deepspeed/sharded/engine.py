@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from decent_opt.integrations._internal.deepspeed.repartition import load_host_checkpoints
 from torch import Tensor
 
 from decent_opt._private_api import ZERO_ACROSS_HOSTS
@@ -27,6 +26,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.checkpoint import save_options, saved_method_in
 from decent_opt.integrations._internal.deepspeed.checks import check_buffers
 from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
+from decent_opt.integrations._internal.deepspeed.repartition import load_host_checkpoints
 from decent_opt.integrations._internal.deepspeed.sharded.hooks import call_after, call_around
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_gradients import Stage2Gradients
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_weights import Stage2Weights
@@ -55,10 +55,12 @@ class ShardedEngine(IdenticalReplicas):
         self.requested = config
         stage = int(engine.zero_optimization_stage())
         process_group = engine.seq_data_parallel_group
-        self.spans_hosts = shard_group(process_group, config) is not None
+        group = shard_group(process_group, config)
+        self.spans_hosts = group is not None
         reduces_whole = stage == 1 and not hasattr(engine.optimizer, "reduce_gradients")
-        if reduces_whole and self.spans_hosts:
-            self.allreduce = QuantizedAllReduce.from_config(config, process_group, self.monitor)
+        if reduces_whole and group is not None:
+            host_size = len(group.hosts[0]) if isinstance(config.host_size, int) else None  # of this group's ranks
+            self.allreduce = QuantizedAllReduce.from_config(config, process_group, self.monitor, host_size)
             call_around(engine, "_reduce_non_expert_gradients", self._average)
         else:
             self.allreduce = QuantizedAllReduce.of_one_replica(config, self.monitor)
@@ -72,6 +74,11 @@ class ShardedEngine(IdenticalReplicas):
             call_around(engine, "save_checkpoint", self._save_checkpoint)
             call_around(engine, "load_checkpoint", self._load_checkpoint)
         self._install()
+
+    def can_adopt(self, config: DecentConfig) -> bool:
+        """Return whether other options differ only in the quantization, which can change between steps."""
+        fixed = type(config).model_fields.keys() - {"bits", "lossless"}
+        return all(getattr(config, name) == getattr(self.config, name) for name in fixed)
 
     def configure(self, method: ResolvedMethod) -> None:
         """Continue with the number of bits of a checkpoint or a Trainer."""
@@ -174,6 +181,7 @@ def _obstacles_for_gradients(engine: Any) -> list[str]:
         "zero_quantized_gradients": zero.stage == 3 and zero.zero_quantized_gradients,
         "contiguous_gradients=false": zero.stage < 3 and not engine.optimizer.contiguous_gradients,
         "MiCS": getattr(zero, "mics_shard_size", -1) > 0,
+        "Reflow": "Reflow" in type(engine.optimizer).__name__,
         "ZenFlow": engine.zenflow,
         "DeepCompile": engine.is_deepcompile_enabled(),
     }
