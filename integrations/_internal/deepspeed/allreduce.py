@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import wraps
 from typing import Any
 
 import torch
@@ -28,6 +29,8 @@ from decent_opt.integrations._internal.deepspeed.gradient_shards import Gradient
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import before_zero_step
 from decent_opt.integrations._internal.distributed import all_gather_object, connected
+from decent_opt.integrations._internal.divergence import DivergenceCheck
+from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
 from decent_opt.state.initial_sync import broadcast_differing_
 
 logger = logging.getLogger(__name__)
@@ -65,6 +68,7 @@ class AllReduceEngine(IdenticalReplicas):
         if self.allreduce.size > 1 and masters.shares:
             self._shards = gradient_shards(engine)
             before_zero_step(engine, self._average_shards)
+            self._check_after_steps()
         elif self.allreduce.size > 1:
             engine.buffered_allreduce_fallback = self._average_gradients
         elif engine.world_size > 1 and engine.global_rank == 0:
@@ -98,6 +102,25 @@ class AllReduceEngine(IdenticalReplicas):
             for tensors in (self.master_weights(), local | dict(module.named_buffers())):
                 if any(all_gather_object(bool(broadcast_differing_(transport, tensors, self._bucket_bytes)))):
                     self.masters.refresh()
+
+    def _check_after_steps(self) -> None:
+        """Compare the replicas after ZeRO's step, when the model's named parameters reflect the master weights."""
+        check = DivergenceCheck(self.allreduce, self._shared_parameters, [self.engine.mpu.intra_node])
+        step = self.engine.optimizer.step
+
+        @wraps(step)
+        def step_and_check(*args: Any, **kwargs: Any) -> Any:
+            result = step(*args, **kwargs)
+            check.after_exchange()
+            return result
+
+        self.engine.optimizer.step = step_and_check
+
+    def _shared_parameters(self) -> dict[str, Tensor]:
+        module = self.engine.module
+        ddp_ignored_tensors(module)  # marks those that the model lists only by name
+        local = local_parameters(self.engine)
+        return {name: local[name] for name, parameter in module.named_parameters() if not is_ddp_ignored(parameter)}
 
     @torch.no_grad()
     def _average_gradients(self, *args: Any, **kwargs: Any) -> None:

@@ -2,7 +2,7 @@
 
 1. Find the ranks that hold this rank's shards in the other replicas, and verify that they hold the same slices.
 2. Compare checksums with them, and broadcast the first replica's values of the tensors that differ.
-3. Replace HSDP's all-reduce (`replicate_group.py`).
+3. Replace HSDP's all-reduce (`replicate_group.py`), and keep comparing checksums during training.
 4. If a replica is itself sharded across hosts, replace its collectives too (`collectives.py`).
 
 A model that is sharded over all ranks needs only the last step.
@@ -28,6 +28,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig, Source, resolve, short_repr
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.divergence import DivergenceCheck
 from decent_opt.integrations._internal.fsdp.collectives import compress_collectives
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.fsdp.groups import (
@@ -63,6 +64,7 @@ def quantize_all_reduce(
 
     The model then behaves as under HSDP, and works with any optimizer. A later call replaces an earlier one. Where
     shards are on several hosts, as in a model without replicas, their all-gathers and reduce-scatters are compressed.
+    If the replicas' parameters diverge, a later backward pass raises `Disagreement` on every rank.
 
     Args:
         model: A model after `fully_shard`, with its weights loaded or initialized.
@@ -108,7 +110,8 @@ def quantize_all_reduce(
     allreduce = QuantizedAllReduce.from_config(settings, replicas, Monitor(sinks), host_size)
     managed = {parameter.sharded_param: parameter for parameter in fsdp_parameters(groups)}
     allreduce.index(managed.get(parameter, parameter) for parameter in model.parameters())
-    QuantizedReplicateGroup(allreduce).install(groups, fsdp_states(model))
+    check = _divergence_check(model, groups, replicas, allreduce) if allreduce.size > 1 else None
+    QuantizedReplicateGroup(allreduce, check).install(groups, fsdp_states(model))
     if settings.keeps_sharding:
         compress_collectives(model, settings, allreduce)
     _warn_of_unsharded(model)
@@ -211,6 +214,22 @@ def _replicated_groups(model: nn.Module, replicas: dist.ProcessGroup) -> list[FS
                 )
         groups.append(group)
     return groups
+
+
+def _divergence_check(
+    model: nn.Module, groups: list[FSDPParamGroup], replicas: dist.ProcessGroup, allreduce: QuantizedAllReduce
+) -> DivergenceCheck:
+    """Create the check of the replicated parameters that FSDP2 manages, including frozen ones."""
+    # FSDP2's own objects have the shards even while the model is gathered, or after a load has replaced its tensors.
+    managed: dict[Tensor, Any] = {parameter.sharded_param: parameter for parameter in fsdp_parameters(groups)}
+    named = {name: managed[tensor] for name, tensor in _named_tensors(model).items() if tensor in managed}
+    meshes = dict.fromkeys(parameter.sharded_param.device_mesh for parameter in named.values())
+    dimensions = dict.fromkeys(group for mesh in meshes for group in mesh.get_all_groups())
+    return DivergenceCheck(
+        allreduce,
+        lambda: {name: parameter.sharded_param.to_local() for name, parameter in named.items()},
+        [group for group in dimensions if group is not replicas],
+    )
 
 
 def _named_tensors(model: nn.Module) -> dict[str, Tensor]:

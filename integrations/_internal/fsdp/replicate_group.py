@@ -24,6 +24,7 @@ from decent_opt._patching import once, patch
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.errors import DecentError
+from decent_opt.integrations._internal.divergence import DivergenceCheck
 from decent_opt.integrations._internal.fsdp.private_api import (
     FSDPMeshInfo,
     FSDPParam,
@@ -37,8 +38,9 @@ from decent_opt.state.ddp_ignored import is_ddp_ignored
 class QuantizedReplicateGroup:
     """Implements the two methods that FSDP2 calls on its replicate group, `size` and `allreduce`."""
 
-    def __init__(self, allreduce: QuantizedAllReduce) -> None:
+    def __init__(self, allreduce: QuantizedAllReduce, check: DivergenceCheck | None = None) -> None:
         self._allreduce = allreduce
+        self._check = check
         self._parameters: list[FSDPParam] = []  # those whose gradients are in the buffer that FSDP2 is reducing
         self._error: Exception | None = None
         self._has_averaged = False
@@ -89,12 +91,14 @@ class QuantizedReplicateGroup:
 
     @torch.compiler.disable
     def _end_backward(self, state: FSDPState) -> None:
-        """Run FSDP2's callback at the end of a backward pass, and record the traffic of that pass."""
+        """Run FSDP2's callback at the end of a backward pass, record its traffic, and compare the replicas."""
         with self._allreduce.timer.span("exposed"):  # the callback waits for the stream of the all-reduce
             type(state)._root_post_backward_final_callback(state)
         if self._has_averaged:
             self._has_averaged = False
             self._allreduce.end_step()
+            if self._check is not None:
+                self._check.after_exchange()
 
 
 @once
