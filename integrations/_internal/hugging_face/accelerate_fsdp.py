@@ -61,7 +61,8 @@ def decentralize_shards(
     mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
     options = DecentConfig.load(config)
     # The mesh already defines the layout, so drop the options that describe the same one.
-    layout = {name for name in ("shard_group_size", "host_size") if getattr(options, name) in ("auto", mesh.size(1))}
+    same = ("auto", "host", mesh.size(1))
+    layout = {name for name in ("shard_group_size", "host_size") if getattr(options, name) in same}
     others = DecentConfig(**{name: getattr(options, name) for name in options.model_fields_set - layout})
     base: torch.optim.Optimizer = optimizer.optimizer
     inner = decentralize(model, base, mesh=mesh, choose_method=False, config=others)
