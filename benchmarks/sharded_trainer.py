@@ -34,6 +34,7 @@ RESULTS = jsonl.RESULTS / "sharded_trainer.jsonl"
 SCRIPT = Path(__file__).with_name("sharded_trainer_script.py")
 SHARDINGS = {"zero3": "ZeRO-3", "fsdp2": "FSDP2", "hsdp": "HSDP"}
 PLAIN = "plain"
+BY_HOST = '{"shard_group_size": "host"}'  # The model is in float32, whose weights the default would send raw.
 HOSTS = 2
 RANKS_PER_HOST = 2
 LAYERS = 2
@@ -114,7 +115,7 @@ def table(rows: Sequence[jsonl.Row]) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shardings", nargs="+", choices=SHARDINGS, default=list(SHARDINGS))
-    parser.add_argument("--methods", nargs="+", default=["allreduce"], help="values of --config")
+    parser.add_argument("--methods", nargs="+", default=[BY_HOST], help="values of --config")
     parser.add_argument("--links", nargs="+", type=int, choices=LINKS, default=[100, 1000], help="Mbit/s")
     parser.add_argument("--width", type=int, default=384, help="the model's hidden size")
     parser.add_argument("--tokens", type=int, default=64, help="tokens per rank and step")

@@ -34,7 +34,7 @@ ZERO3 = {
 SHARDINGS: dict[str, dict[str, Any]] = {
     "zero3": {"deepspeed": ZERO3},
     "fsdp2": {"fsdp": True, "fsdp_config": {"version": 2}},
-    # Sharding inside each host without compression, which separates the two sources of the launcher's speedup.
+    # Sharding inside each host without compression, which separates the two gains of one replica per host.
     "hsdp": {
         "fsdp": True,
         "fsdp_config": {"version": 2},

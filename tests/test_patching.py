@@ -93,6 +93,9 @@ def changed_since(before: dict[object, dict[str, object]]) -> set[tuple[object, 
 
 def apply_all() -> None:
     from decent_opt.integrations._internal.deepspeed.equal_start import _patch_gathered_parameters
+    from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import _patch_all_gathers
+    from decent_opt.integrations._internal.fsdp.collectives import _patch_collectives
+    from decent_opt.integrations._internal.fsdp.grad_access import _patch_grad
     from decent_opt.integrations._internal.fsdp.replicate_group import _patch_foreach_reduce
     from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
     from decent_opt.integrations._internal.launcher.install import apply_patches
@@ -103,6 +106,9 @@ def apply_all() -> None:
     load_on_every_host()
     _patch_gathered_parameters()
     _patch_foreach_reduce()
+    _patch_collectives()
+    _patch_grad()
+    _patch_all_gathers()
 
 
 def apply_and_revert() -> None:

@@ -17,5 +17,6 @@ def add_memory_advice(error: torch.OutOfMemoryError, shards: int, world: int | N
         error.args = (
             f"{error}\ndecent-opt shards the model over {shards} of the {world} ranks, so each rank holds "
             f"{world // shards} times as much of it as without decent-opt. If it does not fit, set shard_group_size "
-            f"to a larger number of ranks, such as {larger}, or offload to the CPU.",
+            f"to a larger number of ranks, such as {larger}, or offload to the CPU. The default of `decent-opt run` "
+            "needs no more GPU memory for the model than the plain script.",
         )

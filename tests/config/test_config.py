@@ -102,6 +102,10 @@ BAD_VALUES: list[tuple[str, Any, str]] = [  # field, value, the value as it is s
     ("timeout", np.float32("inf"), "inf"),
     ("algorithm", "choco", "'choco'"),
     ("algorithm", None, "None"),
+    ("lossless", 1, "1"),
+    ("micro_batches", 0, "0"),
+    ("cache_device", "disk", "'disk'"),
+    ("cache_gb", -1, "-1"),
     ("bits", 8, "8"),
     ("bits", 4.0, "4.0"),
     ("tau", 1.5, "1.5"),
@@ -634,7 +638,7 @@ def test_the_command_checks_a_file(tmp_path: Path) -> None:
     result = runner.invoke(app, ["check", str(path), "--size", "4"])
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout) == DecentConfig(period=4, topology="hypercube").model_dump(
-        exclude={"bits", "tau", "estimator"}
+        exclude={"bits", "tau", "estimator", "lossless", "micro_batches", "cache_device", "cache_gb"}
     )
     result = runner.invoke(app, ["check", str(path), "--size", "6"])
     assert result.exit_code == 2 and result.stderr.startswith("decent-opt: topology hypercube must ")

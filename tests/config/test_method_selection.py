@@ -243,7 +243,7 @@ def select_in_framework(options: Options, column: str) -> str:
         config = deepspeed._ready(deepspeed._resolved(options))
     else:
         optimizer = OPTIMIZERS[column.removeprefix("FSDP2,")]([torch.ones(4)])
-        method = fsdp._gradient_method(optimizer, None, options, choose_method=True)
+        method = fsdp._gradient_method(optimizer, None, options, choose_method=True, has_one_replica=False)
         return "local" if method is None else method.name
     return "local" if config.has_rounds else config.algorithm
 

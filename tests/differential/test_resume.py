@@ -7,6 +7,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+import torch
 
 from tests.helpers.differential import Launch, assert_resumed_exactly, assert_same_training, launch, with_and_without
 
@@ -73,3 +74,17 @@ def test_a_checkpoint_loads_before_any_model_is_wrapped(tmp_path: Path) -> None:
     assert_same_training(ours[0], plain[0], scenario, TOLERANCE)
     assert_resumed_exactly(plain[1], plain[0], scenario)
     assert_resumed_exactly(ours[1], ours[0], scenario)
+
+
+@pytest.mark.long
+def test_checkpoints_move_both_ways_on_three_hosts(tmp_path: Path) -> None:
+    scenarios = [name for name in ("fsdp2", "zero3") if name in SCENARIOS]
+    hosts = (1, 1, 1)
+    lossless = ["--config", "lossless"]
+    (ours,), (plain,) = with_and_without("resume.py", tmp_path, ["train", *scenarios], options=lossless, hosts=hosts)
+    without_us = launch("resume.py", tmp_path / "ours", ["resume", *scenarios], None, hosts)
+    with_us = launch("resume.py", tmp_path / "plain", ["resume", *scenarios], lossless, hosts)
+    for scenario in scenarios:
+        for run in (ours, without_us, with_us):  # Only the order of the sums differs.
+            weights, expected = (one.results[scenario][0]["weights"] for one in (run, plain))
+            torch.testing.assert_close(weights, expected, atol=1e-5, rtol=0)

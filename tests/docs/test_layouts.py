@@ -62,7 +62,10 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
         "integrations/fsdp/test_experts.py::test_globally_sharded_parameters_are_left_to_fsdp2",
     ),
     "FSDP2 with CPU offloading": (FSDP_QUANTIZED, FSDP_REFUSALS),
-    "FSDP2 with one replica": (None, "integrations/fsdp/test_layouts.py::test_missing_replicas_error_suggests_mesh"),
+    "FSDP2 with one replica": (
+        "integrations/fsdp/test_across_hosts.py::test_decentralize_accepts_a_model_sharded",
+        "integrations/fsdp/test_layouts.py::test_missing_replicas_error_suggests_mesh",
+    ),
     "FSDP1": (None, FSDP_REFUSALS),
     "[DeepSpeed]": (DEEPSPEED_QUANTIZED, "integrations/deepspeed/test_gossip.py::test_four_ranks_match_reference"),
     "ZeRO with CPU offloading": (

@@ -55,7 +55,7 @@ def write_qwen(folder: Path) -> Path:
 
 
 def train_on_two_hosts(folder: Path, venv: Path, command: list[str]) -> None:
-    """Run a command for both hosts over loopback, and check that each host holds one replica."""
+    """Run a command for both hosts over loopback, and check that the model stays sharded over all ranks."""
     python_path = os.pathsep.join([str(Path(__file__).with_name("without_gpus")), str(ROOT)])
     variables = [f"PATH={venv / 'bin'}{os.pathsep}{os.environ['PATH']}", f"PYTHONPATH={python_path}"]
     variables += [f"SHARD_RECORDS={folder}", "GLOO_SOCKET_IFNAME=lo", "USE_HF=1"]
@@ -71,7 +71,7 @@ def train_on_two_hosts(folder: Path, venv: Path, command: list[str]) -> None:
         print(*hosts.map(start, range(2)))
     for rank in range(4):
         sizes = json.loads((folder / f"rank{rank}.json").read_text("utf-8"))
-        assert sizes["local"] == sizes["whole"] // 2
+        assert sizes["local"] == sizes["whole"] // 4
 
 
 def check_fine_tuned(base: Path, output: Path) -> None:
@@ -86,7 +86,8 @@ def check_fine_tuned(base: Path, output: Path) -> None:
     history = json.loads((output / "trainer_state.json").read_text("utf-8"))["log_history"]
     losses = [entry["loss"] for entry in history if "loss" in entry]
     assert losses[-1] < losses[0] - 0.2
-    assert 3.3 < last_log(output, "decent/compression_ratio") < 4  # bf16 against 4 bits and the scales
+    # A ring sends at least 24 bits per parameter. We send 2.5 of gradients, and fewer than the 8 of raw weights.
+    assert last_log(output, "decent/compression_ratio") > 24 / (2.5 + 8)
 
 
 def test_llama_factory(tmp_path: Path) -> None:

@@ -99,7 +99,7 @@ BAD: list[tuple[object, str]] = [
     ({"topology": "rings"}, "topology must be a known name, got 'rings'"),
     ({"topology": "torus:3x3"}, "topology torus must have "),
     ({"algorithm": "cpd", "compressor": "sing"}, "compressor must be one of argmax, identity, "),
-    ({"shard_group_size": True}, "shard_group_size must be None or an integer from 1"),
+    ({"shard_group_size": True}, 'shard_group_size must be None, "host" or an integer from 1'),
     ({1: 2}, "unknown option 1"),
 ]
 BAD_STAGES: list[tuple[object, str]] = [

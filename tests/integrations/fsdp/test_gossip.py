@@ -517,7 +517,7 @@ def test_unsupported_setup_raises_on_every_rank(ranks: RankPool, case: str) -> N
 
 # The start of each row of the FSDP2 table in docs/support.md -> the case that triggers it.
 ROWS: dict[str, str] = {
-    "`decentralize` with one replica": "no mesh",
+    "local steps: one replica": "no mesh",
     "a mesh that is unnamed": "names",
     "FSDP1": "fsdp1",
     "a `DistributedDataParallel` model": "ddp",

@@ -143,7 +143,9 @@ def refused(rank: int, case: str) -> str:
         mesh = init_device_mesh("cpu", (2, 4), mesh_dim_names=("replicate", "shard"))
         fully_shard(model, mesh=init_device_mesh("cpu", (8,)))
     with mock.patch.dict(os.environ, LOCAL_WORLD_SIZE="4"), pytest.raises(ConfigError) as error:
-        decentralize(model, torch.optim.SGD(model.parameters(), lr=0.1), mesh=mesh if case != "no mesh" else None)
+        decentralize(
+            model, torch.optim.SGD(model.parameters(), lr=0.1), mesh=mesh if case != "no mesh" else None, period=2
+        )
     return str(error.value)
 
 

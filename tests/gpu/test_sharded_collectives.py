@@ -1,0 +1,35 @@
+"""The sharded collectives on the fake CUDA device: where their memory is, and that no operation mixes devices."""
+
+import pytest
+import torch
+
+from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.native import gpu
+from tests.algorithms.sharded.connected import TWO_BY_TWO, on_hosts
+from tests.gpu import fake
+from tests.gpu.fake import fake_cuda, to_cuda
+
+pytestmark = pytest.mark.skipif(torch.cuda.is_available(), reason="needs the fake device")
+
+
+def two_steps(rank, collectives, sent):
+    expected = torch.rand(4, 3001, generator=torch.Generator().manual_seed(0)).bfloat16()
+    with fake.Mode():
+        for hold in (True, False):
+            expected[:, 0] += 1
+            output = to_cuda(expected * (torch.arange(4) == rank)[:, None])
+            collectives.weights.gather_(output.view(-1), [("a", 1), ("b", 3000)])
+            assert torch.equal(output.cpu(), expected)
+            shards = to_cuda(torch.ones(4, 1024)).unbind()
+            collectives.gradients.reduce_([Gradient(0, (128, 32), shards, torch.bfloat16)], 1.0, hold)
+        # Two ranks of this host in the last micro-batch, and two of the other in both.
+        assert shards[rank].cpu().mean().item() == pytest.approx(6, rel=0.02)
+        buffers = [*collectives.weights._cache.values(), *collectives.gradients._buffers.values()]
+        return {buffer.device.type for buffer in buffers}
+
+
+@pytest.mark.parametrize(("cache_device", "expected"), [(None, "cpu"), ("gpu", "cuda")])
+def test_lasting_buffers_are_in_host_memory_by_default(monkeypatch, cache_device, expected):
+    monkeypatch.setattr(gpu, "usable", lambda *_: False)  # The kernels have their own tests.
+    with fake_cuda():
+        assert on_hosts(TWO_BY_TWO, two_steps, lambda rank: {"cache_device": cache_device}) == [{expected}] * 4
