@@ -75,7 +75,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         (f"{_ZERO3}.AllGatherCoalescedHandle", "__init__", "Gather several parameters through the cache."),
         ("deepspeed.zero.Init", "_allgather_params_coalesced", "Use the cache in blocking all-gathers."),
         ("deepspeed.zero.Init", "_allgather_params_sequential", "Use the cache in blocking all-gathers."),
-        ("deepspeed.zero.GatheredParameters", "__exit__", "Copy edits of a model without an optimizer to all hosts."),
+        ("deepspeed.zero.GatheredParameters", "__enter__ __exit__", "Copy rank 0's edits to all shard groups."),
     ],
     "For the duration of one call": [
         ("torch.distributed", "get_rank", "Let each shard group's first rank load and gather ZeRO-3 weights."),

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import os
 from contextlib import nullcontext
-from typing import Any
+from typing import Any, Literal
 
 import torch.distributed as dist
 
@@ -34,6 +34,7 @@ from decent_opt.integrations._internal.deepspeed.checks import check, check_worl
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences
+from decent_opt.integrations._internal.deepspeed.gathered_edits import share_edits
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups, has_global_shard_groups, init_distributed
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import PlainCheckpoints
 from decent_opt.integrations._internal.deepspeed.private_api import check_engine, masters_of, settings_of
@@ -203,11 +204,11 @@ def _attach_blocks(engine: Any, settings: dict[str, Any]) -> Any:
     return engine
 
 
-def shard_groups(size: int | None = None) -> ShardGroups:
+def shard_groups(size: int | Literal["host"] | None = None) -> ShardGroups:
     """Create groups of `size` consecutive ranks that each hold one replica. Collective over all ranks.
 
-    If `size` is None, the ranks of each host form a group. `initialize` calls this function by itself. Call it earlier
-    to build a model under `deepspeed.zero.Init` without sending it between hosts:
+    If `size` is None or "host", the ranks of each host form a group. `initialize` calls this function by itself. Call
+    it earlier to build a model under `deepspeed.zero.Init` without sending it between hosts:
 
         groups = shard_groups(8)
         with deepspeed.zero.Init(data_parallel_group=groups.intra_node, config_dict_or_path=config):
@@ -220,7 +221,9 @@ def shard_groups(size: int | None = None) -> ShardGroups:
     init_distributed()
     with raise_on_all_ranks():
         check_world(DecentConfig(shard_group_size=size), dist.get_world_size())
-    return ShardGroups(groups_of(shard_ranks(size), time_limit()))
+    groups = ShardGroups(groups_of(shard_ranks(None if size == "host" else size), time_limit()))
+    share_edits(groups.intra_node, groups.inter_node)
+    return groups
 
 
 def _method(config: DecentConfig) -> dict[str, str]:

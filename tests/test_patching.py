@@ -92,7 +92,7 @@ def changed_since(before: dict[object, dict[str, object]]) -> set[tuple[object, 
 
 
 def apply_all() -> None:
-    from decent_opt.integrations._internal.deepspeed.equal_start import _patch_gathered_parameters
+    from decent_opt.integrations._internal.deepspeed.gathered_edits import _patch_gathered_parameters
     from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import _patch_all_gathers
     from decent_opt.integrations._internal.fsdp.collectives import _patch_collectives
     from decent_opt.integrations._internal.fsdp.grad_access import _patch_grad

@@ -23,8 +23,9 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
-from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters
+from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters, local_part
 from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
+from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
 from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import before_zero_step
@@ -60,6 +61,7 @@ class AllReduceEngine(IdenticalReplicas):
         masters.clean()
         if config.sync_init:
             self._equalize_replicas()
+        share_engine_edits(engine, identical=self._shared_parameters().values())
         if masters.shares:
             self.allreduce = QuantizedAllReduce.from_config(config, engine.mpu.inter_node, self.monitor, host_size=1)
         else:
@@ -105,7 +107,7 @@ class AllReduceEngine(IdenticalReplicas):
 
     def _check_after_steps(self) -> None:
         """Compare the replicas after ZeRO's step, when the model's named parameters reflect the master weights."""
-        check = DivergenceCheck(self.allreduce, self._shared_parameters, [self.engine.mpu.intra_node])
+        check = DivergenceCheck(self.allreduce, self._shared_shards, [self.engine.mpu.intra_node])
         step = self.engine.optimizer.step
 
         @wraps(step)
@@ -119,8 +121,10 @@ class AllReduceEngine(IdenticalReplicas):
     def _shared_parameters(self) -> dict[str, Tensor]:
         module = self.engine.module
         ddp_ignored_tensors(module)  # marks those that the model lists only by name
-        local = local_parameters(self.engine)
-        return {name: local[name] for name, parameter in module.named_parameters() if not is_ddp_ignored(parameter)}
+        return {name: parameter for name, parameter in module.named_parameters() if not is_ddp_ignored(parameter)}
+
+    def _shared_shards(self) -> dict[str, Tensor]:
+        return {name: local_part(parameter) for name, parameter in self._shared_parameters().items()}
 
     @torch.no_grad()
     def _average_gradients(self, *args: Any, **kwargs: Any) -> None:

@@ -23,8 +23,9 @@ from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import deepspeed as integration
 from decent_opt.integrations._internal.deepspeed.checks import check, has_optimizer, stage_of
-from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences, keep_equal
+from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences, equalize
 from decent_opt.integrations._internal.deepspeed.extension import give_each_rank_own_data
+from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
 from decent_opt.integrations._internal.deepspeed.global_settings import (
     count_batches_globally,
     with_batch_per_rank,
@@ -99,7 +100,8 @@ def initialize_by_host(
         if trains and attach:
             integration.attach(engine, config)
         elif not trains and groups is not None and config.sync_init:
-            keep_equal(engine, config)
+            equalize(engine, config)
+            share_engine_edits(engine, identical=engine.module.parameters())
     return engine, optimizer, engine.training_dataloader, scheduler
 
 

@@ -22,8 +22,9 @@ import torch.distributed as dist
 from decent_opt.buckets.collectives import average_
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
-from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters
+from decent_opt.integrations._internal.deepspeed.equal_start import local_part, untrained_parameters
 from decent_opt.integrations._internal.deepspeed.extension import EngineExtension
+from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
 from decent_opt.integrations._internal.deepspeed.master_optimizer import MasterWeightOptimizer
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import (
@@ -80,9 +81,12 @@ class DecentEngine(EngineExtension):
             self.monitor,
             dict(engine.module.named_buffers()),
         )
+        untrained = untrained_parameters(engine) if masters.shares else {}
+        share_engine_edits(engine, identical=untrained.values() if config.sync_init else ())
         if config.sync_init and not self.rounds.alone:
-            if masters.shares:  # DeepSpeed has synchronized the frozen parameters only within a shard group
-                broadcast_differing_(transport, local_parameters(engine, frozen_only=True), self.rounds.bucket_bytes)
+            if masters.shares:  # DeepSpeed has synchronized these parameters only within a shard group
+                shards = {name: local_part(parameter) for name, parameter in untrained.items()}
+                broadcast_differing_(transport, shards, self.rounds.bucket_bytes)
             masters.refresh()
         self._step = engine.step
         engine.step = self.step

@@ -14,6 +14,7 @@ from torch import nn
 
 from decent_opt._patching import replaced
 from decent_opt.errors import ConfigError, Disagreement
+from decent_opt.integrations._internal.deepspeed.gathered_edits import local_edits
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.integrations._internal.deepspeed.private_api import partition_again
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
@@ -63,9 +64,10 @@ def answering_rank(rank: int) -> Iterator[None]:
     """Make `get_rank()` of torch.distributed and of DeepSpeed return `rank` if it is called without a group.
 
     DeepSpeed and transformers reserve some work for global rank 0 that the first rank of each shard group has to do.
+    Its edits of gathered parameters therefore stay within the group.
     """
     get_rank = dist.get_rank
-    with replaced(dist, get_rank=lambda group=None: rank if group is None else get_rank(group)):
+    with local_edits(), replaced(dist, get_rank=lambda group=None: rank if group is None else get_rank(group)):
         yield
 
 
