@@ -42,9 +42,8 @@ def command(method: Method, job: Job) -> str:
 def _config_flag(method: Method) -> str:
     """Return the shortest `--config` that selects a method, followed by a space; nothing for the default."""
     if method.quantized:  # the launcher's default, which detects hosts itself
-        changed = {} if method.options["bits"] == 4 else {"bits": method.options["bits"]}
-        changed |= {"shard_group_size": "host"} if method.sharded else {}
-        return f"--config '{json.dumps(changed)}' " if changed else ""
+        needed = {name: method.options[name] for name in ("bits", "shard_group_size") if name in method.options}
+        return "" if needed == {"bits": 4} else f"--config '{json.dumps(needed)}' "
     options = method.options | ({"host_size": "auto"} if method.mixes == "hosts" else {})
     if options.keys() == {"algorithm"}:
         return f"--config {options['algorithm']} "

@@ -237,6 +237,7 @@ def quantized(job: Job, mixes: Mixes) -> Iterator[Method]:
     """Yield the quantized all-reduce at each number of bits. Like DDP, it overlaps only with the backward pass."""
     _, workers, held = _of(job, mixes)
     buckets = memory.ddp_buckets(job) if mixes == "ranks" else 0  # `methods` adds them for hosts
+    layout = {"hosts": {"host_size": "auto"}, "shards": {"shard_group_size": "host"}}.get(mixes, {})
     for bits in QUANTIZED_BITS:
         share = (bits + SCALE_BITS) / 32
         exchange = Exchange(
@@ -252,7 +253,7 @@ def quantized(job: Job, mixes: Mixes) -> Iterator[Method]:
             exchange,
             buckets + memory.quantized(held, share),
             quantized_key(bits),
-            {"algorithm": "allreduce", "bits": bits} | ({"host_size": "auto"} if mixes == "hosts" else {}),
+            {"algorithm": "allreduce", "bits": bits} | layout,
             mixes=mixes,
         )
 

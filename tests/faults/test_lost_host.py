@@ -25,15 +25,18 @@ def train(rank, folder, phase, stalls):
             time.sleep(2 * TIMEOUT if stalls else 0)
             os.kill(os.getpid(), signal.SIGKILL)
 
+    def failing_step():
+        fail_before("forward")
+        loss = model(torch.ones(64)).sum()
+        fail_before("backward")
+        loss.backward()
+
     model(torch.ones(64)).sum().backward()
     optimizer.step()
     torch.distributed.barrier()
     began = time.monotonic()
     with pytest.raises(PeerLost, match=f"rank {rank}: rank [0-3] did not answer"):
-        fail_before("forward")
-        loss = model(torch.ones(64)).sum()
-        fail_before("backward")
-        loss.backward()
+        failing_step()
     (folder / str(rank)).write_text(str(time.monotonic() - began))
 
 

@@ -12,7 +12,8 @@ from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.reduce_scatter import Gradient
 from decent_opt.integrations._internal.deepspeed.sharded.hooks import call_around, call_before
 
-_PRIVATE = "_DeepSpeedZeroOptimizer_Stage3"  # the prefix of name-mangled methods
+_REDUCE_SCATTER = "_DeepSpeedZeroOptimizer_Stage3__avg_scatter_grads"
+_REDUCE_BUCKET = "_DeepSpeedZeroOptimizer_Stage3__reduce_and_partition_ipg_grads"
 
 
 class Stage3Gradients:
@@ -28,7 +29,7 @@ class Stage3Gradients:
         self._sharded = sharded
         self._parameters = {p.ds_id: p for group in zero.fp16_groups for p in group}
         zero.reduce_scatter = True  # The alternative, an all-reduce, gives each rank the same shard.
-        call_around(zero, f"{_PRIVATE}__avg_scatter_grads", self._reduce)
+        call_around(zero, _REDUCE_SCATTER, self._reduce)
         call_before(zero, "independent_gradient_partition_epilogue", self._end_backward)
         call_before(zero, "_get_fp32_grad_state_partition", self._on_access)
         call_before(zero, "get_fp32_grad_partitions", self._on_access)
@@ -75,7 +76,7 @@ class Stage3Gradients:
 
         zero = self._zero
         for dtype in sorted(zero.ipg_buckets, key=str):  # first, or their parameters would be sent twice
-            getattr(zero, f"{_PRIVATE}__reduce_and_partition_ipg_grads")(dtype)
+            getattr(zero, _REDUCE_BUCKET)(dtype)
         with get_accelerator().stream(zero.reduce_and_partition_stream):
             for key, values in self._sharded.send_held():
                 zero.partition_grads([self._parameters[key]], [values])
