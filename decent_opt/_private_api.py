@@ -300,6 +300,7 @@ DEEPSPEED = PrivateApi(
         "deepspeed.runtime.config_utils": ("dict_raise_error_on_duplicate_keys",),
         "deepspeed.runtime.engine": (
             "DeepSpeedEngine._broadcast_model",
+            "DeepSpeedEngine._copy_recovery_script",
             "DeepSpeedEngine._take_model_step",
             "DeepSpeedEngine._zero3_consolidated_16bit_state_dict",
         ),
@@ -360,6 +361,19 @@ ZERO2_GRADIENTS = PrivateApi(
 
 DEEPSPEED_RESHARDING = PrivateApi(
     "sharding a ZeRO-3 model again", {"deepspeed.runtime.zero.partition_parameters": ("Init._zero_init_param",)}
+)
+
+ZERO_CHECKPOINTS = PrivateApi(
+    "checkpoints of ZeRO across hosts",
+    {
+        "deepspeed.runtime.engine": (
+            "DeepSpeedEngine._copy_recovery_script",
+            "DeepSpeedEngine._get_all_ckpt_names",
+            "DeepSpeedEngine._get_all_zero_checkpoint_names",
+            "DeepSpeedEngine._get_zero_ckpt_name",
+            "DeepSpeedEngine._zero3_consolidated_16bit_state_dict",
+        ),
+    },
 )
 
 DEEPSPEED_REPARTITIONING = PrivateApi(

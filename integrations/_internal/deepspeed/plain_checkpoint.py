@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -59,29 +60,12 @@ class PlainCheckpoints:
         """
         engine = self.decent.engine
         rank = engine.global_rank
-        folder = Path(save_dir)
-        tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
-        sharing = ranks_sharing(folder)
+        sharing = ranks_sharing(Path(save_dir))
         # In stage 0 DeepSpeed sees all ranks and selects the writers itself.
         rivals = dist.get_process_group_ranks(engine.mpu.inter_node) if self.decent.masters.shares else [rank]
         writes = rank == min(set(rivals) & set(sharing))
-        # An asynchronous writer finishes during a later step, and DeepSpeed updates `latest` then.
-        deferred = save_latest and engine.checkpoint_engine.is_decoupled()
-        with written_by(engine, writes, folder) as disk_full_errors:
-            self._save(os.fspath(folder), tag, client_state or {}, deferred, exclude_frozen_parameters)
-        with raise_on_all_ranks():
-            has_room = not disk_full_errors and self._save_method(folder / tag, writes_options=rank == min(sharing))
-        saved = all(all_gather_object(has_room))
-        with raise_on_all_ranks():  # no rank may return before `latest` is written
-            if not saved and rank == min(sharing):
-                shutil.rmtree(folder / tag, ignore_errors=True)
-                say_not_saved(folder / tag)
-            elif rank == min(sharing) and engine.save_non_zero_checkpoint:
-                for stale in parts_in(folder, tag):  # of another method's checkpoint, which was just overwritten
-                    stale.unlink()
-                if save_latest and not deferred:
-                    write_latest(folder, tag, rank)
-        return saved
+        arguments = (save_dir, tag, client_state, save_latest, exclude_frozen_parameters)
+        return save_on_all_or_none(engine, self._save, sharing, *arguments, writes=writes)
 
     def load_checkpoint(
         self,
@@ -121,18 +105,6 @@ class PlainCheckpoints:
             self._load_method(load_dir, str(tag))
         return result
 
-    def _save_method(self, folder: Path, writes_options: bool) -> bool:
-        """Write our own files into a checkpoint, and return False if the disk is full."""
-        try:
-            save_blocks(self.decent.allreduce, folder)
-            if writes_options:
-                save_options(folder, self.decent.config)
-        except (OSError, RuntimeError) as error:
-            if not is_full(error, folder):
-                raise
-            return False
-        return True
-
     def _load_method(self, folder: Any, tag: str) -> None:
         """Continue with the checkpoint's options, unless the user's select another method, and with its state."""
         saved = saved_method_in(folder, tag)
@@ -152,6 +124,62 @@ class PlainCheckpoints:
                 f"The checkpoint in {os.fspath(load_dir)!r} must be the same on all hosts, got different weights. "
                 "Copy one host's checkpoint to the others."
             )
+
+
+def save_on_all_or_none(
+    engine: Any,
+    save: Callable[..., Any],
+    sharing: tuple[int, ...],
+    save_dir: Any,
+    tag: Any = None,
+    client_state: Any = None,
+    save_latest: bool = True,
+    exclude_frozen_parameters: bool = False,
+    *,
+    writes: bool = True,
+) -> bool:
+    """Write DeepSpeed's files, then ours, then `latest` on each disk. Return False if any disk is full. Collective.
+
+    Args:
+        save: DeepSpeed's `save_checkpoint`, whose arguments start with `save_dir`.
+        sharing: the result of `ranks_sharing`.
+        writes: whether this rank writes the files that DeepSpeed assigns to it.
+    """
+    rank = engine.global_rank
+    is_first = rank == min(sharing)
+    folder = Path(save_dir)
+    tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
+    # An asynchronous writer finishes during a later step, and DeepSpeed updates `latest` then.
+    deferred = save_latest and engine.checkpoint_engine.is_decoupled()
+    with written_by(engine, writes, folder) as disk_full_errors:
+        save(os.fspath(save_dir), tag, client_state or {}, deferred, exclude_frozen_parameters)
+    with raise_on_all_ranks():
+        has_room = not disk_full_errors and _save_method(engine, folder / tag, writes_options=is_first)
+    saved = all(all_gather_object(has_room))
+    with raise_on_all_ranks():  # no rank may return before `latest` is written
+        if is_first and not saved:
+            if folder / tag != folder:  # with an empty tag, the folder may hold the script's other files
+                shutil.rmtree(folder / tag, ignore_errors=True)
+            say_not_saved(folder / tag)
+        elif is_first and (engine.zero_optimization() or engine.save_non_zero_checkpoint):
+            for stale in parts_in(folder, tag):  # of another method's checkpoint, which was just overwritten
+                stale.unlink()
+            if save_latest and not deferred:
+                write_latest(folder, tag, rank)
+    return saved
+
+
+def _save_method(engine: Any, folder: Path, writes_options: bool) -> bool:
+    """Write our own files into a checkpoint, and return False if the disk is full."""
+    try:
+        save_blocks(engine.decent.allreduce, folder)
+        if writes_options:
+            save_options(folder, engine.decent.config)
+    except (OSError, RuntimeError) as error:
+        if not is_full(error, folder):
+            raise
+        return False
+    return True
 
 
 def _check_single_replica(folder: Path, tag: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -95,9 +96,8 @@ def written_by(engine: Any, writes: bool, folder: Path) -> Iterator[list[Excepti
     """
     writer = engine.checkpoint_engine
     disk_full_errors: list[Exception] = []
-    write = writer.save
 
-    def save(*args: Any, **kwargs: Any) -> Any:
+    def guarded(write: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         try:
             return write(*args, **kwargs) if writes and not disk_full_errors else None
         except Exception as error:
@@ -105,7 +105,10 @@ def written_by(engine: Any, writes: bool, folder: Path) -> Iterator[list[Excepti
                 raise
             disk_full_errors.append(error)
 
-    with replaced(writer, save=save):
+    with (
+        replaced(writer, save=partial(guarded, writer.save)),
+        replaced(engine, _copy_recovery_script=partial(guarded, engine._copy_recovery_script)),
+    ):
         yield disk_full_errors
 
 

@@ -1,15 +1,13 @@
 """An ordinary ZeRO engine whose all-gathers and reduce-scatters are compressed between hosts.
 
-Process groups, partitions, batch sizes and checkpoints are DeepSpeed's own. The other modules of this folder replace
+Process groups, partitions, batch sizes and checkpoints are DeepSpeed's own. Most modules of this folder replace
 one collective each. `BF16_Optimizer` needs whole gradients on every rank, so it gets the quantized all-reduce.
 """
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -21,12 +19,11 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.group import shard_group
 from decent_opt.config import DecentConfig
-from decent_opt.config.method import ResolvedMethod, resolve_method
+from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.checkpoint import save_options, saved_method_in
 from decent_opt.integrations._internal.deepspeed.checks import check_buffers
 from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
-from decent_opt.integrations._internal.deepspeed.repartition import load_host_checkpoints
+from decent_opt.integrations._internal.deepspeed.sharded.checkpoint import wrap_checkpoints
 from decent_opt.integrations._internal.deepspeed.sharded.hooks import call_after, call_around
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_gradients import Stage2Gradients
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_weights import Stage2Weights
@@ -70,9 +67,7 @@ class ShardedEngine(IdenticalReplicas):
         if self.spans_hosts:
             self._replace_collectives(stage, reduces_whole)
         if engine.basic_optimizer is not None:
-            load_host_checkpoints(engine)
-            call_around(engine, "save_checkpoint", self._save_checkpoint)
-            call_around(engine, "load_checkpoint", self._load_checkpoint)
+            wrap_checkpoints(engine)
         self._install()
 
     def can_adopt(self, config: DecentConfig) -> bool:
@@ -124,24 +119,6 @@ class ShardedEngine(IdenticalReplicas):
     def _release(self) -> None:
         self._sharded.clear()
         self.monitor.sinks.clear()  # The parameters would keep the engine alive through them.
-
-    def _save_checkpoint(self, save: Callable[..., Any], save_dir: Any, tag: Any = None, *args: Any, **kw: Any) -> Any:
-        result = save(save_dir, tag, *args, **kw)
-        if self.engine.global_rank == 0:
-            name = f"global_step{self.engine.global_steps}" if tag is None else str(tag)
-            save_options(Path(save_dir, name), self.config)
-        return result
-
-    def _load_checkpoint(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        call = inspect.signature(type(self.engine).load_checkpoint).bind(self.engine, *args, **kwargs)
-        call.apply_defaults()
-        given = call.arguments
-        result = load(*args, **kwargs)
-        if given["load_optimizer_states"] and not given["load_module_only"]:
-            saved = saved_method_in(given["load_dir"], given["tag"])
-            if saved is not None and not saved.has_rounds:
-                self.configure(resolve_method(self.requested, saved=saved))
-        return result
 
 
 def _check_options(engine: Any, config: DecentConfig) -> None:
