@@ -19,7 +19,6 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
 from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host
-from decent_opt.integrations._internal.hugging_face.layout import keeps_sharding
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
 from decent_opt.integrations._internal.hugging_face.run_file import (
@@ -86,7 +85,7 @@ class _RunState:
         self._metrics = report_allreduce(accelerator, worker.allreduce.monitor)
         self._number = len(workers_of(accelerator))
         if self._number == 0:
-            if accelerator.is_fsdp2 and not keeps_sharding(accelerator):
+            if accelerator.is_fsdp2:
                 accelerator.save_state = _with_files_on_every_host(accelerator.save_state)
                 accelerator.load_state = _with_files_on_every_host(accelerator.load_state)
             agree_before_loading(accelerator)

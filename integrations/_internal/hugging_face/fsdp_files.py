@@ -1,7 +1,8 @@
 """Save and load Accelerate's FSDP2 checkpoint files without sending them between hosts.
 
 Accelerate writes a full state dict on global rank 0, and broadcasts it from there to resume. Here every folder gets a
-complete copy, gathered within a shard group, and every rank reads its own slices. The files keep Accelerate's format.
+complete copy, and every rank reads its own slices. A sharded state dict is complete in every folder if each host has a
+replica, and is otherwise spread over the folders (`fsdp_reader.py`). The files keep Accelerate's format.
 """
 
 from __future__ import annotations
@@ -33,13 +34,14 @@ from torch.optim import Optimizer
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import FSDP_FILES
-from decent_opt.checkpoint.unpickling import RestrictedReader
+from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
-from decent_opt.integrations._internal.distributed import all_gather_object
+from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import shard_like
-from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD
+from decent_opt.integrations._internal.hugging_face.fsdp_reader import CrossHostReader
+from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, keeps_sharding
 
 
 def files_on_every_host(module: ModuleType) -> AbstractContextManager[None]:
@@ -85,7 +87,7 @@ def _save_model(
         _save_full(state, _file(folder, FSDP_MODEL_NAME, index))
     else:
         save = partial(fsdp_utils.save_fsdp_model, plugin, accelerator, model, folder, index, adapter_only)
-        _save_shards(save, accelerator, Path(folder))
+        _save_shards(save, accelerator, Path(folder, f"{FSDP_MODEL_NAME}_{index}"))
 
 
 def _save_optimizer(
@@ -95,7 +97,7 @@ def _save_optimizer(
         _save_full(get_optimizer_state_dict(model, unwrap_optimizer(optimizer)), _file(folder, OPTIMIZER_NAME, index))
     else:
         save = partial(fsdp_utils.save_fsdp_optimizer, plugin, accelerator, optimizer, model, folder, index)
-        _save_shards(save, accelerator, Path(folder))
+        _save_shards(save, accelerator, Path(folder, f"{OPTIMIZER_NAME}_{index}"))
 
 
 def _load_model(
@@ -104,7 +106,7 @@ def _load_model(
     free_gathered(model)
     full = _read(accelerator, _file(folder, FSDP_MODEL_NAME, index))
     if full is None or not _is_full(plugin):
-        with replaced(dcp, FileSystemReader=RestrictedReader):
+        with replaced(dcp, FileSystemReader=CrossHostReader):
             return fsdp_utils.load_fsdp_model(plugin, accelerator, model, folder, index, adapter_only)
     options = _model_options(model, adapter_only)
     return set_model_state_dict(model, _sharded(full, get_model_state_dict(model, options=options)), options=options)
@@ -123,7 +125,7 @@ def _load_optimizer(
     if full == {}:  # See `write_empty_optimizer`.
         return
     if full is None or not _is_full(plugin):
-        with replaced(dcp, FileSystemReader=RestrictedReader):
+        with replaced(dcp, FileSystemReader=CrossHostReader):
             fsdp_utils.load_fsdp_optimizer(plugin, accelerator, optimizer, model, folder, index, adapter_only)
         return
     base = unwrap_optimizer(optimizer)
@@ -138,8 +140,16 @@ def _save_full(state: Any, file: Path) -> None:
 
 
 def _save_shards(save: Callable[[], None], accelerator: Accelerator, folder: Path) -> None:
-    """Run a save with torch.distributed.checkpoint once per folder, by the first shard group that sees it."""
+    """Save with torch.distributed.checkpoint on the first replica that sees each folder, or else on all ranks."""
     sharing = set(ranks_sharing(folder))
+    with raise_on_all_ranks():
+        # Files of an earlier save that another disk now receives would not be overwritten here, and would be loaded.
+        if len(sharing) < dist.get_world_size() and dist.get_rank() == min(sharing):
+            for stale in [folder / METADATA, *folder.glob("*.distcp")]:
+                stale.unlink(missing_ok=True)
+    if keeps_sharding(accelerator):
+        save()
+        return
     mesh = accelerator.torch_device_mesh
     group = mesh.get_group(SHARD)
     groups_see_one_folder = all(all_gather_object(sharing >= set(dist.get_process_group_ranks(group))))

@@ -20,6 +20,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt._patching import replaced
 from decent_opt.config import Source
+from decent_opt.integrations._internal.deepspeed.sharding import answering_rank
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered
 from decent_opt.integrations._internal.hugging_face.layout import is_sharded, keeps_sharding
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
@@ -104,10 +105,10 @@ class TrainerHooks:
 
     @contextmanager
     def sharding_by_host(self) -> Iterator[None]:
-        """Make the Trainer shard its model, and save and load FSDP2's files, within each host if it has replicas."""
+        """Make the Trainer shard its model within hosts if it has replicas, and keep FSDP2's files on every host."""
         accelerator = self.trainer.accelerator
-        has_replicas = self.is_sharded and accelerator.is_fsdp2 and not keeps_sharding(accelerator)
-        files = files_on_every_host(transformers.trainer) if has_replicas else nullcontext()
+        uses_fsdp = self.is_sharded and accelerator.is_fsdp2
+        files = files_on_every_host(transformers.trainer) if uses_fsdp else nullcontext()
         with preparing_by_host(accelerator, self.source), files:
             yield
 
@@ -162,6 +163,7 @@ class TrainerHooks:
         """Honor `save_on_each_node` inside the context, by writing the model wherever `args.should_save` is set."""
         accelerator = self.trainer.accelerator
         args = self.trainer.args
+        engine: Any = self.trainer.deepspeed
 
         def gather(model: nn.Module) -> Any:
             return gathered(get_model_state_dict(model), args.should_save)
@@ -171,6 +173,9 @@ class TrainerHooks:
                 stack.enter_context(written_where_asked(accelerator.unwrap_model(self.model, keep_torch_compile=False)))
                 if accelerator.is_fsdp2:  # Accelerate gathers the model for global rank 0 only.
                     stack.enter_context(replaced(accelerator, get_state_dict=gather))
+                elif engine is not None and keeps_sharding(accelerator) and args.should_save:  # So does ZeRO-3.
+                    consolidate = answering_rank(0)(engine._zero3_consolidated_16bit_state_dict)
+                    stack.enter_context(replaced(engine, _zero3_consolidated_16bit_state_dict=consolidate))
             yield
 
     def make_folder(self, folder: Path) -> list[Path]:
