@@ -80,7 +80,11 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
     "For the duration of one call": [
         ("torch.distributed", "get_rank", "Let each shard group's first rank load and gather ZeRO-3 weights."),
         ("torch.distributed.checkpoint", "save", "Write one FSDP2 checkpoint per file system."),
-        ("torch.distributed.checkpoint", "FileSystemReader", "Restrict what a checkpoint's metadata may unpickle."),
+        (
+            "torch.distributed.checkpoint",
+            "FileSystemReader",
+            "Restrict unpickling, and fetch metadata from other hosts.",
+        ),
         ("deepspeed", "initialize", "Shard the engines of Accelerate and the Trainer within hosts."),
         ("deepspeed.runtime.engine.DeepSpeedEngine", "_broadcast_model", "Broadcast only the parameters that differ."),
         ("deepspeed.runtime.zero.stage_1_and_2", "all_gather_dp_groups", "Gather parameters only after the round."),
