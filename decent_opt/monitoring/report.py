@@ -257,7 +257,7 @@ class RunReport:
 
     def _start(self, method: Method) -> None:
         reason = self.reason or method.reason
-        title = TITLES[method.algorithm] + ","
+        title = "lossless all-reduce," if method.is_lossless else TITLES[method.algorithm] + ","
         if self._network.prints:
             self._lead_or_follow()
             if _process.is_introduced:
@@ -279,9 +279,10 @@ class RunReport:
         if method.is_lossless:
             size = "gradients are not quantized"
         elif self.engine is not None:
-            size = f"{method.bits}-bit gradients"
+            size = f"gradients take {method.bits} bits"
         if self.engine is not None:
-            size += ", and lossless differences of the weights"
+            workers = "shards"
+            size += ", and weights are sent losslessly when they change"
         self.note(f"{title} chosen because {reason}; {workers} on {hosts}; {size}")
         if self.engine is None and self.sharding_options:
             self.note(f"ignoring {' and '.join(self.sharding_options)}, because the model is not sharded across hosts")

@@ -113,7 +113,10 @@ class Decentralized(ConnectedOptimizer):
         if allreduce is not None and allreduce.blocks is not None:
             options |= allreduce.blocks.config.given()
         elif allreduce is not None:
-            options |= {"lossless": True} if allreduce.lossless else {"bits": allreduce.bits}
+            # Default values are left out, because they would override those of a checkpoint.
+            in_force = DecentConfig(bits=allreduce.bits, lossless=allreduce.lossless)
+            options.setdefault("algorithm", "allreduce")
+            options |= in_force.model_dump(include={"bits", "lossless"}, exclude_defaults=True)
         resolved = self._resolve(config, options)
         self.__setstate__({"base": base, "_config": resolved, "_model": model, "_at_start": None})
         self.monitor = Monitor(sinks)

@@ -123,9 +123,11 @@ class ShardedCollectives:
 
     def _report_memory(self) -> None:
         place = "host" if self.memory.device.type == "cpu" else "GPU"
-        self.allreduce.monitor.report.note(
-            f"the weight cache and held gradients take {format_bytes(_used_bytes())} of {place} memory on this rank"
-        )
+        own = self.memory.nbytes
+        line = f"the weight cache and held gradients take {format_bytes(own)} of {place} memory on this rank"
+        if _used_bytes() > own:
+            line += f", and those of other models {format_bytes(_used_bytes() - own)}"
+        self.allreduce.monitor.report.note(line)
 
     def _sent_bytes(self) -> tuple[int, int]:
         """Return this rank's bytes of weights, and its bytes in all."""

@@ -78,8 +78,8 @@ class MemoryPool:
         if sum(pool.nbytes for pool in pools if pool.device == self.device) + nbytes > self._budget():
             if not self.is_exhausted and os.environ.get("LOCAL_RANK", "0") == "0":
                 logger.warning(
-                    "The weight cache and held gradients exceed their budget of %.3g GB per rank on %s, so the rest "
-                    "crosses the network at every use. Raise cache_gb if there is more memory.",
+                    "decent-opt's weight cache and held gradients exceed their budget of %.3g GB per rank on %s, so "
+                    "the rest crosses the network at every use. Raise cache_gb if there is more memory.",
                     max(0.0, self._budget() / 1e9),
                     host_name(),
                 )

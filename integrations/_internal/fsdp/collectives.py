@@ -150,6 +150,8 @@ class _Adapter:
         calls: dict[int, dict[FSDPParam, _Incomplete]] = {}
         for parameter, record in self._incomplete.items():
             calls.setdefault(id(record.arguments), {})[parameter] = record
+        costs = self._sharded.allreduce.meter.costs
+        plain_bytes = costs.other_plain_bytes
         self._is_completing = True
         for records in calls.values():
             zeros = [torch.zeros(shape, dtype=dtype, device=self._device) for _, shape, dtype in records.values()]
@@ -158,6 +160,7 @@ class _Adapter:
             buffers = _fsdp_param_group.foreach_reduce(**arguments)
             torch.get_device_module(self._device).synchronize(self._device)
             del buffers  # FSDP2's streams have used them until now.
+        costs.other_plain_bytes = plain_bytes  # The plain job does not repeat these reductions.
         self._is_completing = False
 
     def _is_asked_to_hold(self, arguments: Arguments) -> bool:

@@ -61,8 +61,8 @@ def mesh_of(model: nn.Module) -> DeviceMesh:
     if not meshes:
         raise ConfigError(
             "mesh must be given unless the model is sharded over a mesh with replicate and shard dimensions, got None. "
-            f"Use fully_shard(..., mesh={advised_mesh()}). `decent-opt run` builds that mesh if its --config names "
-            "a method with local steps, such as onebit."
+            f"Use fully_shard(..., mesh={advised_mesh()}). Only algorithm='allreduce' without shard_group_size works "
+            "without replicas. `decent-opt run` builds that mesh if its --config names other options."
         )
     return max(meshes, key=lambda mesh: mesh.ndim)  # tensor-parallel parameters have extra dimensions
 

@@ -17,7 +17,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully
 from torch.distributed.tensor import Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-from decent_opt import DecentError, decentralize
+from decent_opt import DecentError, checkpoint, decentralize
 from decent_opt.algorithms.sharded.memory import pools
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.fsdp import collectives
@@ -237,6 +237,45 @@ def test_decentralize_accepts_a_model_sharded_over_unequal_hosts_and_reports(own
     assert printed.count("micro_batches=2 sends them once") == 1
     assert "where plain FSDP2 sends" in printed
     assert not any("decent-opt" in text for text in others)
+
+
+def resumed(rank, folder, options):
+    found = []
+    for resumes in (False, True):
+        model = build(**BF16)
+        optimizer = decentralize(
+            model, torch.optim.AdamW(model.parameters()), host_size=1, **({} if resumes else options)
+        )
+        if resumes:
+            checkpoint.load(folder, model, optimizer)
+        for step in range(resumes, 3):
+            loss_of(model, step).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if step == 0:
+                checkpoint.save(folder, model, optimizer)
+        found.append(local(model.parameters()))
+    assert torch.equal(*found)
+
+
+@pytest.mark.parametrize("options", [{"bits": 2}, {"lossless": True}], ids=str)
+def test_three_hosts_resume_bit_exactly_with_the_saved_options(own_ranks, tmp_path, options):
+    own_ranks.run(resumed, 3, (tmp_path / "saved", options))
+
+
+def advised(rank):
+    model = build()
+    with contextlib.redirect_stderr(io.StringIO()) as output:
+        optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.01), host_size=1)
+        for step in range(50):
+            loss_of(model, step).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return output.getvalue()
+
+
+def test_the_report_advises_replicas_for_float32_weights(own_ranks):
+    assert "if the model fits one host, use a replica per host" in own_ranks.run(advised, 2)[0]
 
 
 def deleted_while_holding(rank):
