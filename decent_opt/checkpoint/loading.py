@@ -40,6 +40,7 @@ METHOD_OPTIONS = (
     "bits",
     "compressor",
     "estimator",
+    "lossless",
     "message_dtype",
     "order",
     "outer_rate",

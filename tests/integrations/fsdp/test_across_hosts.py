@@ -247,13 +247,13 @@ def resumed(rank, folder, options):
             model, torch.optim.AdamW(model.parameters()), host_size=1, **({} if resumes else options)
         )
         if resumes:
-            checkpoint.load(folder, model, optimizer)
+            checkpoint.load(folder, model=model, optimizer=optimizer)
         for step in range(resumes, 3):
             loss_of(model, step).backward()
             optimizer.step()
             optimizer.zero_grad()
             if step == 0:
-                checkpoint.save(folder, model, optimizer)
+                checkpoint.save(folder, model=model, optimizer=optimizer)
         found.append(local(model.parameters()))
     assert torch.equal(*found)
 
