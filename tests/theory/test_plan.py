@@ -193,7 +193,11 @@ def quantized_row(job: Job, link: Link) -> Row:
 
 @pytest.mark.parametrize(("gbit", "bits"), [(1, 2), (100, 4)])
 def test_fewer_bits_are_chosen_only_where_they_save_time(gbit: float, bits: int) -> None:
-    assert quantized_row(LARGE, cluster(gbit)).method.options == {"algorithm": "allreduce", "bits": bits}
+    assert quantized_row(LARGE, cluster(gbit)).method.options == {
+        "algorithm": "allreduce",
+        "bits": bits,
+        "shard_group_size": "host",
+    }
 
 
 @pytest.mark.parametrize("bits", [2, 3, 4])

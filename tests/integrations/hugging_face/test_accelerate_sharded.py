@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 import torch
-from accelerate import Accelerator, FullyShardedDataParallelPlugin
-from accelerate.utils import DeepSpeedPlugin, DummyOptim
+from accelerate.utils import DummyOptim
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from decent_opt.integrations.accelerate import averaged, prepare, shard_within_hosts
 from decent_opt.testing import RankPool
+from tests.integrations.hugging_face.accelerate_sharded_runs import accelerator_of
 from tests.integrations.hugging_face.sharded_trainer import (
     ALLREDUCE,
     ONE_BIT,
@@ -26,20 +26,6 @@ from tests.integrations.hugging_face.small_trainer import NEW
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = [pytest.mark.timeout(300), pytest.mark.skipif(not NEW, reason="loading by host needs transformers 5")]
-
-
-def accelerator_of(kind: str) -> Accelerator:
-    if kind == "fsdp":
-        plugin = FullyShardedDataParallelPlugin(fsdp_version=2, state_dict_type="FULL_STATE_DICT")
-        return Accelerator(fsdp_plugin=plugin)
-    settings = {
-        "train_batch_size": 8,
-        "train_micro_batch_size_per_gpu": 2,
-        "gradient_accumulation_steps": 1,
-        "zero_optimization": {"stage": 3},
-        "optimizer": {"type": "AdamW", "params": {"lr": 0.01, "torch_adam": True}},
-    }
-    return Accelerator(deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=settings, zero3_init_flag=True))
 
 
 def train_and_resume(rank: int, root: Path, kind: str, options: dict[str, Any]) -> dict[str, Any]:

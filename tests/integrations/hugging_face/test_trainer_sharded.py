@@ -37,6 +37,7 @@ from tests.integrations.hugging_face.sharded_trainer import (
     whole_weights,
 )
 from tests.integrations.hugging_face.small_trainer import NEW
+from tests.integrations.hugging_face.trainer_sharded_runs import are_equal
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = [pytest.mark.timeout(200), pytest.mark.skipif(not NEW, reason="ZeRO and FSDP2 need transformers 5")]
@@ -48,10 +49,6 @@ DEEPSPEEDS_SCHEDULER = {"type": "WarmupLR", "params": {"warmup_min_lr": 0.005, "
 WRAPPERS = r"base_model\.model\.|\.base_layer|\._checkpoint_wrapped_module"  # In the names of parameters.
 OFFLOAD = {"offload_optimizer": {"device": "cpu"}}
 OWN_OFFLOADED_OPTIMIZER = {"zero_force_ds_cpu_optimizer": False}
-
-
-def are_equal(one: dict[str, Tensor], other: dict[str, Tensor]) -> bool:
-    return one.keys() == other.keys() and all(torch.equal(one[name], other[name]) for name in one)
 
 
 @contextmanager
