@@ -339,3 +339,9 @@ def test_a_host_without_its_zero_checkpoint_is_named(deepspeed_ranks: RankPool, 
     deepspeed_ranks.run(trained, 4, (tmp_path, setup))
     shutil.rmtree(tmp_path / "b")
     deepspeed_ranks.run(resume_on_a_new_host, 4, (tmp_path, setup))
+
+
+@pytest.mark.parametrize(("kind", "method"), [("fsdp", "1-bit"), ("fsdp", "allreduce"), ("zero3", "allreduce")])
+@pytest.mark.long
+def test_host_as_shard_group_size(deepspeed_ranks, tmp_path, kind, method):
+    check(deepspeed_ranks, tmp_path, Setup(kind, METHODS[method] | {"shard_group_size": "host"}))
