@@ -26,6 +26,7 @@ _SAMPLES = 4  # exchanges that an estimate of the bandwidth needs
 _SHARING_STEP = 12
 _STEADY_STEPS = 40  # overlapped steps that advice on sending less needs
 _RESOLVED = 2  # an exchange must take this many times the latency to reveal the bandwidth
+_SLOWEST_LOOPBACK = 1e-8  # seconds per byte. Inside one host, longer waits are for a CPU core, not for bandwidth.
 _PAUSE_RATIO = 10  # a step that computes this many times longer than usual contains a pause, such as an evaluation
 _MIN_PAUSE_SECONDS = 1.0
 _PATIENCE = 8  # steps after which a model reports by itself if the one that reported for it has not stepped
@@ -234,9 +235,9 @@ class RunReport:
         return own if self._fastest_peer is None else min(own, self._fastest_peer)
 
     def _seconds_per_byte(self) -> float | None:
-        """Return the inverse bandwidth, or None if the exchanges are too short to separate it from the latency."""
+        """Return the inverse bandwidth, or None if the exchanges are too short to separate it from other delays."""
         upper_bound = self._upper_bound()
-        if upper_bound is None:
+        if upper_bound is None or (self._network.hosts == 1 and upper_bound > _SLOWEST_LOOPBACK):
             return None
         latency_per_byte = self._network.latency / self._exchange_bytes
         return upper_bound - latency_per_byte if upper_bound >= _RESOLVED * latency_per_byte else None

@@ -120,6 +120,14 @@ def test_slow_peer_is_not_mistaken_for_slow_network(capsys: pytest.CaptureFixtur
     assert told.startswith("advice: the network is fast enough for plain DDP")
 
 
+def test_waits_for_a_busy_core_are_not_mistaken_for_bandwidth(capsys) -> None:
+    run = Simulated(network=replace(NETWORK, hosts=1, latency=0.001))
+    run.train(50, compute=0.03, wait=0.02)
+    _, summary, told = lines(capsys)
+    assert "estimated speed" not in summary
+    assert told.startswith("advice: the network is fast enough for plain DDP")
+
+
 @pytest.mark.parametrize(
     ("hosts", "compute", "wait", "advises_ddp"),
     [(2, 0.1, 0.1, False), (2, 0.02, 0.001, False), (2, 1.0, 0.001, True), (1, 0.02, 0.001, True)],
