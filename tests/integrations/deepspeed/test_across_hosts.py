@@ -10,7 +10,7 @@ import torch
 from decent_opt import ConfigError
 from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
 from tests.integrations.deepspeed import small_deepspeed as small
-from tests.integrations.deepspeed.across_hosts_runs import BF16, build, deepspeed, masters
+from tests.integrations.deepspeed.sharded_engines import BF16, build, deepspeed, masters
 from tests.integrations.deepspeed.training import Model, train
 
 pytestmark = pytest.mark.timeout(300)

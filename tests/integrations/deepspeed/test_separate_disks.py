@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 from decent_opt.errors import ConfigError, Disagreement
-from tests.integrations.deepspeed.across_hosts_runs import BF16, build, masters
+from tests.integrations.deepspeed.sharded_engines import BF16, build, masters
 from tests.integrations.deepspeed.training import train
 
 pytestmark = pytest.mark.timeout(300)

@@ -159,3 +159,7 @@ def saved_loss(root: Path, folder: Path) -> float:
 
 def logged(history: list[dict[str, float]], name: str) -> list[float]:
     return [entry[name] for entry in history if name in entry]
+
+
+def are_equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
+    return one.keys() == other.keys() and all(torch.equal(one[name], other[name]) for name in one)

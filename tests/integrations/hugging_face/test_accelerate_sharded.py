@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM
 
 from decent_opt.integrations.accelerate import averaged, prepare, shard_within_hosts
 from decent_opt.testing import RankPool
-from tests.integrations.hugging_face.accelerate_sharded_runs import accelerator_of
+from tests.integrations.hugging_face.sharded_accelerators import accelerator_of
 from tests.integrations.hugging_face.sharded_trainer import (
     ALLREDUCE,
     ONE_BIT,

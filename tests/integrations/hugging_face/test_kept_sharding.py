@@ -17,9 +17,9 @@ from decent_opt._patching import revert_patches
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from tests.helpers.combinations import quick
 from tests.integrations.hugging_face import sharded_trainer as small
-from tests.integrations.hugging_face.accelerate_sharded_runs import accelerator_of
+from tests.integrations.hugging_face.sharded_accelerators import accelerator_of
+from tests.integrations.hugging_face.sharded_trainer import are_equal
 from tests.integrations.hugging_face.small_trainer import NEW
-from tests.integrations.hugging_face.trainer_sharded_runs import are_equal
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.skipif(not NEW, reason="ZeRO and FSDP2 need transformers 5")]
 KINDS = ("zero2", "zero3", "fsdp", "fsdp_shards")

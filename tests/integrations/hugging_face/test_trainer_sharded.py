@@ -28,6 +28,7 @@ from tests.integrations.hugging_face.sharded_trainer import (
     ONE_BIT,
     Setup,
     WeightsAtStart,
+    are_equal,
     as_on_gpus,
     logged,
     save_base,
@@ -37,7 +38,6 @@ from tests.integrations.hugging_face.sharded_trainer import (
     whole_weights,
 )
 from tests.integrations.hugging_face.small_trainer import NEW
-from tests.integrations.hugging_face.trainer_sharded_runs import are_equal
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = [pytest.mark.timeout(200), pytest.mark.skipif(not NEW, reason="ZeRO and FSDP2 need transformers 5")]

@@ -1,4 +1,4 @@
-"""Sharded training runs that several test modules share."""
+"""Small ZeRO engines that are sharded over emulated hosts, with and without decent-opt."""
 
 from unittest import mock
 

@@ -1,4 +1,4 @@
-"""Sharded training runs that several test modules share."""
+"""Accelerators that shard their models with FSDP2 or ZeRO-3."""
 
 from __future__ import annotations
 
