@@ -9,6 +9,7 @@ from itertools import accumulate, pairwise
 
 import torch
 
+from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.tiles import Matrix, bands_of, tiles_of
 
@@ -49,17 +50,8 @@ def partition(
 
 def chunks(matrices: Sequence[Matrix], limit: int) -> Iterator[list[Matrix]]:
     """Cut the matrices into bands, and yield groups of at most `limit` elements, or of one band that is larger."""
-    chunk: list[Matrix] = []
-    numel = 0
-    for band in (band for matrix in sorted(matrices) for band in bands_of(matrix)):
-        if chunk and numel + band.numel > limit:
-            yield chunk
-            chunk = []
-            numel = 0
-        chunk.append(band)
-        numel += band.numel
-    if chunk:
-        yield chunk
+    bands = (band for matrix in sorted(matrices) for band in bands_of(matrix))
+    return batched(bands, lambda band: band.numel, limit)
 
 
 def _even_cuts(positions: Sequence[int], parts: int) -> list[int]:

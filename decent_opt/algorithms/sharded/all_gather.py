@@ -18,8 +18,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.algorithms.gradient_allreduce.meter import Meter
-from decent_opt.algorithms.sharded.batching import batched
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.memory import MemoryPool
 from decent_opt.communication.transport import global_rank, send_and_receive

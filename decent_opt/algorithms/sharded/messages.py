@@ -14,7 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.sharded.batching import batched
+from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.compression import hadamard
 from decent_opt.compression.base import wide
 from decent_opt.compression.hadamard_reference import encoded_bytes

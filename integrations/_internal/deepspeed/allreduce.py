@@ -27,8 +27,8 @@ from decent_opt.integrations._internal.deepspeed.equal_start import local_parame
 from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
 from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
 from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
+from decent_opt.integrations._internal.deepspeed.hooks import call_before
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
-from decent_opt.integrations._internal.deepspeed.private_api import before_zero_step
 from decent_opt.integrations._internal.distributed import all_gather_object, connected
 from decent_opt.integrations._internal.divergence import DivergenceCheck
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
@@ -69,7 +69,7 @@ class AllReduceEngine(IdenticalReplicas):
             self.allreduce.index(engine.module.parameters())
         if self.allreduce.size > 1 and masters.shares:
             self._shards = gradient_shards(engine)
-            before_zero_step(engine, self._average_shards)
+            call_before(engine.optimizer, "step", self._average_shards)  # Scripts may bypass the engine's step.
             self._check_after_steps()
         elif self.allreduce.size > 1:
             engine.buffered_allreduce_fallback = self._average_gradients

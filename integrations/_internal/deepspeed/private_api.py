@@ -7,7 +7,6 @@ and of its optimizer are checked with `look_for` when the engine has been built.
 from __future__ import annotations
 
 import base64
-import functools
 import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -139,18 +138,6 @@ def before_update(engine: Any, function: Callable[[], None]) -> None:
         return update(*args, **kwargs)
 
     engine._take_model_step = prepared
-
-
-def before_zero_step(engine: Any, function: Callable[[], None]) -> None:
-    """Call `function` before each step of the ZeRO optimizer, whether the engine or the script takes it."""
-    step = engine.optimizer.step
-
-    @functools.wraps(step)
-    def prepared(*args: Any, **kwargs: Any) -> Any:
-        function()
-        return step(*args, **kwargs)
-
-    engine.optimizer.step = prepared
 
 
 def scale_first(engine: Any, wanted: Callable[[], bool]) -> None:

@@ -23,8 +23,8 @@ from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.checks import check_buffers
 from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
+from decent_opt.integrations._internal.deepspeed.hooks import call_after, call_around
 from decent_opt.integrations._internal.deepspeed.sharded.checkpoint import wrap_checkpoints
-from decent_opt.integrations._internal.deepspeed.sharded.hooks import call_after, call_around
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_gradients import Stage2Gradients
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_weights import Stage2Weights
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_gradients import Stage3Gradients

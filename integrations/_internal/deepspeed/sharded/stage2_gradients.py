@@ -17,7 +17,7 @@ from torch import Tensor
 from decent_opt._private_api import ZERO2_GRADIENTS
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.reduce_scatter import Gradient
-from decent_opt.integrations._internal.deepspeed.sharded.hooks import call_after, call_around, call_before
+from decent_opt.integrations._internal.deepspeed.hooks import call_after, call_around, call_before
 
 
 class Stage2Gradients:
