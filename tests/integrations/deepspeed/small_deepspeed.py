@@ -115,6 +115,7 @@ def ready() -> None:
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
     serialize_gathers()
     comm.cdb = groups._WORLD_GROUP = groups.mpu = None
+    groups._ZERO_PARAM_INTRA_PARALLEL_GROUP = None
     Init.param_id = 0
     (modules,) = DeepSpeedZeRoOffload._register_deepspeed_module.__defaults__
     modules[0] = 0

@@ -54,7 +54,8 @@ class Model(nn.Module):
         torch.manual_seed(seed)
         for index, shape in enumerate([(7, 5), (3,), (4, 4), (1,), (29,), (2, 9), (11,), (1,)]):
             self.register_parameter(f"p{index}", nn.Parameter(torch.randn(shape)))
-        self.tied = self.p0
+        self.head = nn.Module()  # DeepSpeed 0.18 cannot load a parameter that is tied within one module.
+        self.head.tied = self.p0
         self.frozen = nn.Parameter(torch.randn(3, 3), requires_grad=False)
         self.register_buffer("buffer", torch.randn(3))
 

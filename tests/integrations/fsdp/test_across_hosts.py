@@ -22,6 +22,7 @@ from decent_opt.algorithms.sharded.memory import pools
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.fsdp import collectives
 from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
+from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 
 BF16 = {"mp_policy": MixedPrecisionPolicy(torch.bfloat16)}
@@ -211,9 +212,16 @@ def test_a_held_overflow_skips_one_step_and_divide_factors_may_change(own_ranks)
     own_ranks.run(overflow, 4)
 
 
+@contextlib.contextmanager
+def own_report():
+    """Capture the report. An unfinished run of an earlier test would otherwise report for this one."""
+    with mock.patch.object(report, "_process", report._Process()), contextlib.redirect_stderr(io.StringIO()) as output:
+        yield output
+
+
 def decentralized(rank):
     model = build(**BF16)
-    with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 3)), contextlib.redirect_stderr(io.StringIO()) as output:
+    with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 3)), own_report() as output:
         optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=3e-3))
         losses = []
         for _ in range(6):
@@ -265,7 +273,7 @@ def test_three_hosts_resume_bit_exactly_with_the_saved_options(own_ranks, tmp_pa
 
 def advised(rank):
     model = build()
-    with contextlib.redirect_stderr(io.StringIO()) as output:
+    with own_report() as output:
         optimizer = decentralize(model, torch.optim.SGD(model.parameters(), lr=0.01), host_size=1)
         for step in range(50):
             loss_of(model, step).backward()
