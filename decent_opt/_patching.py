@@ -89,6 +89,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("deepspeed.runtime.engine.DeepSpeedEngine", "_broadcast_model", "Broadcast only the parameters that differ."),
         ("deepspeed.runtime.zero.stage_1_and_2", "all_gather_dp_groups", "Gather parameters only after the round."),
         ("deepspeed.runtime.utils", "all_gather_into_tensor_dp_groups", "Send the step's weights as differences."),
+        ("deepspeed.comm", "get_rank", "List tied weights in every host's copy of a checkpoint."),
         ("deepspeed.comm", "all_gather_into_tensor", "Combine the blocking all-gathers of ZeRO-3 parameters."),
         ("accelerate.accelerator", "fsdp2_prepare_model", "Take the weights from each host's first rank."),
         ("accelerate.utils.fsdp_utils", "fsdp2_load_full_state_dict", "Broadcast the weights only within hosts."),

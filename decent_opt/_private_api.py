@@ -301,6 +301,7 @@ DEEPSPEED = PrivateApi(
         "deepspeed.runtime.engine": (
             "DeepSpeedEngine._broadcast_model",
             "DeepSpeedEngine._copy_recovery_script",
+            "DeepSpeedEngine._get_shared_params",
             "DeepSpeedEngine._take_model_step",
             "DeepSpeedEngine._zero3_consolidated_16bit_state_dict",
         ),
@@ -368,6 +369,7 @@ ZERO_CHECKPOINTS = PrivateApi(
     {
         "deepspeed.runtime.engine": (
             "DeepSpeedEngine._copy_recovery_script",
+            "DeepSpeedEngine._get_shared_params",
             "DeepSpeedEngine._get_all_ckpt_names",
             "DeepSpeedEngine._get_all_zero_checkpoint_names",
             "DeepSpeedEngine._get_zero_ckpt_name",

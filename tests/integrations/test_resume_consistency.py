@@ -130,7 +130,7 @@ def with_deepspeed(rank: int, base: str) -> tuple[list[Any], list[str]]:
         engine = SimpleNamespace(
             save_checkpoint=save, load_checkpoint=load, save_16bit_model=None, global_steps=3, global_rank=rank,
             world_size=2, zero_optimization_stage=lambda: 0, checkpoint_engine=SimpleNamespace(save=torch.save),
-            _copy_recovery_script=lambda folder: None,
+            _copy_recovery_script=lambda folder: None, _get_shared_params=dict,
         )  # fmt: skip
         rounds = SimpleNamespace(
             flush_state=lambda: None,

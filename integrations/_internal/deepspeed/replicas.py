@@ -108,8 +108,17 @@ def written_by(engine: Any, writes: bool, folder: Path) -> Iterator[list[Excepti
     with (
         replaced(writer, save=partial(guarded, writer.save)),
         replaced(engine, _copy_recovery_script=partial(guarded, engine._copy_recovery_script)),
+        replaced(engine, _get_shared_params=partial(_tied_parameters, engine._get_shared_params)),
     ):
         yield disk_full_errors
+
+
+def _tied_parameters(find: Callable[[], dict[str, str]]) -> dict[str, str]:
+    """DeepSpeed lists them only on rank 0, so `zero_to_fp32.py` would drop them from the other hosts' copies."""
+    from deepspeed import comm
+
+    with replaced(comm, get_rank=lambda: 0):
+        return find()
 
 
 def _replica_tensors(decent: DecentEngine) -> list[Tensor]:

@@ -23,6 +23,7 @@ from decent_opt._private_api import PrivateApi
 from decent_opt.integrations._internal.deepspeed import repartition
 from decent_opt.integrations._internal.deepspeed.by_host import initialize_by_host
 from decent_opt.integrations._internal.deepspeed.repartition import load_host_checkpoints
+from decent_opt.integrations._internal.deepspeed.replicas import written_by
 from decent_opt.integrations.deepspeed import shard_groups
 from decent_opt.testing import RankPool
 from tests.integrations.deepspeed import small_deepspeed as small
@@ -137,7 +138,10 @@ def compare_with_deepspeed(rank: int, case: Case, root: Path) -> None:
     (folder / "latest").write_text("global_step3")
     saving = {"client_state": {"own": torch.arange(3)}, "exclude_frozen_parameters": case.exclude_frozen}
     host = deepspeed.initialize(**arguments(case), mpu=shard_groups(case.shards))[0]
-    train(host).save_checkpoint(folder, **saving)
+    with written_by(host, True, folder):
+        train(host).save_checkpoint(folder, **saving)
+    saved = torch.load(min(folder.rglob("*model_states.pt")), weights_only=False)
+    assert saved["shared_params"] == {"head.tied": "p0"}  # on every host
     train(ordinary(case, wrapped=False)).save_checkpoint(root / "all", **saving)
 
     expected = ordinary(case, seed=1, wrapped=False)

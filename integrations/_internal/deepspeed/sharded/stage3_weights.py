@@ -13,11 +13,11 @@ from itertools import groupby
 from typing import Any
 
 import torch
-from decent_opt.algorithms.gradient_allreduce.batching import batched
 from torch import Tensor
 
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import ZERO3_WEIGHTS
+from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.algorithms.sharded.all_gather import CHUNK_BYTES
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 
