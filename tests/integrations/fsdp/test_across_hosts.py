@@ -202,7 +202,7 @@ def scaled_steps(model):
 
 
 def overflow(rank):
-    plain, model = (build(mp_policy=MixedPrecisionPolicy(torch.float16)) for _ in range(2))
+    plain, model = (build(mp_policy=MixedPrecisionPolicy(torch.float16, torch.float16)) for _ in range(2))
     compress(model, micro_batches=2)
     expected = scaled_steps(plain)
     assert 0.001 < (scaled_steps(model) - expected).norm() / expected.norm() < 0.1  # the quantizer's error
