@@ -22,6 +22,7 @@ from decent_opt.native import cpu, gpu, hadamard_cpu, hadamard_gpu
 BITS = tuple(reference.LEVELS)
 _ALIGNMENT = 16  # bytes; lets a GPU use vector loads in every tile
 _BATCH = 16  # tiles that the torch code processes at once, which bounds its scratch memory
+_GPU_BATCH = 128  # a batch takes hundreds of launches, whatever its size
 
 
 class MessageLayout:
@@ -167,9 +168,10 @@ def _batches(buffer: Tensor, layout: MessageLayout) -> Iterator[tuple[Tile, list
     by_shape = defaultdict(list)
     for tile, start in zip(layout.tiles, layout.starts, strict=False):
         by_shape[tile.rows, tile.columns, tile.quantized].append((tile, start))
+    count = _BATCH if buffer.is_cpu else _GPU_BATCH
     for alike in by_shape.values():
-        for first in range(0, len(alike), _BATCH):
-            batch = alike[first : first + _BATCH]
+        for first in range(0, len(alike), count):
+            batch = alike[first : first + count]
             regions = [
                 buffer[tile.offset :].as_strided((tile.rows, tile.columns), (tile.stride, 1)) for tile, _ in batch
             ]

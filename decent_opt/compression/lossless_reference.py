@@ -27,6 +27,8 @@ Decoders stay within bounds for any body, but do not report damage. The checksum
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
@@ -35,7 +37,8 @@ BLOCK_BYTES = 8192
 RICE = 1664  # k grows when the changes fall to 41 %, 20 %, 10 %, ... of a block
 
 _BATCH = 64  # blocks that are processed at once, which bounds the scratch memory
-_BATCH_BYTES = _BATCH * BLOCK_BYTES
+_GPU_BATCH = 512  # a batch takes the same number of launches and host synchronizations, whatever its size
+_GPU_CHECKSUM_BATCH = 4096  # a checksum needs much less scratch memory per block
 # The constants of SplitMix64, as int64.
 _GOLDEN = 0x9E3779B97F4A7C15 - 2**64
 _FIRST_FACTOR = 0xBF58476D1CE4E5B9 - 2**64
@@ -48,8 +51,9 @@ def checksum(data: Tensor) -> Tensor:
     The 64-bit words are counted from 1, and the last one is padded with zeros.
     """
     total = data.new_full((), len(data), dtype=torch.int64)
-    for start in range(0, len(data), _BATCH_BYTES):
-        x = _rows(data[start : start + _BATCH_BYTES], 8).view(torch.int64).flatten()
+    batch_bytes = BLOCK_BYTES * (_BATCH if data.is_cpu else _GPU_CHECKSUM_BATCH)
+    for start in range(0, len(data), batch_bytes):
+        x = _rows(data[start : start + batch_bytes], 8).view(torch.int64).flatten()
         x += torch.arange(start // 8 + 1, start // 8 + 1 + len(x), device=x.device) * _GOLDEN
         x = _xorshift(x, 30) * _FIRST_FACTOR
         x = _xorshift(x, 27) * _SECOND_FACTOR
@@ -61,7 +65,8 @@ def encode(new: Tensor, old: Tensor, is_half: bool) -> Tensor:
     """Return the body that turns `old` into `new`, which must not be empty."""
     flags = []
     parts = []
-    for new_batch, old_batch in zip(new.split(_BATCH_BYTES), old.split(_BATCH_BYTES), strict=True):
+    batch_bytes = BLOCK_BYTES * (_BATCH if new.is_cpu else _GPU_BATCH)
+    for new_batch, old_batch in zip(new.split(batch_bytes), old.split(batch_bytes), strict=True):
         differences = _rows(new_batch, BLOCK_BYTES).view(torch.int16) - _rows(old_batch, BLOCK_BYTES).view(torch.int16)
         flags.append(differences.any(1))
         changed = flags[-1].nonzero().flatten()
@@ -86,21 +91,26 @@ def decode_(body: Tensor, base: Tensor, is_half: bool) -> None:
     sizes = _uint16(body[stop:].view(len(changed), 2)).tolist()
     if sum(sizes) != stop - start or not sizes:
         return
-    codes = []
-    targets = []
-    for index, part in zip(changed, body[start:stop].split(sizes), strict=True):
-        block = _block(base, index)
-        if len(part) == len(block):
-            block.copy_(part)
-        elif is_half and 2 < len(part) < len(block):
-            codes.append(part)
-            targets.append(block.view(torch.int16))
-    for first in range(0, len(codes), _BATCH):
-        batch = codes[first : first + _BATCH]
-        longest = max(map(len, batch))
-        differences = _decode_blocks(torch.cat([_rows(code, longest) for code in batch]))
-        for target, difference in zip(targets[first : first + _BATCH], differences, strict=True):
-            target.add_(difference[: len(target)])
+    parts = body[start:stop].split(sizes)
+    count = _BATCH if base.is_cpu else _GPU_BATCH
+    for first in range(0, len(changed), count):
+        batch = slice(first, first + count)
+        _apply_([_block(base, index) for index in changed[batch]], parts[batch], is_half)
+
+
+def _apply_(blocks: Sequence[Tensor], parts: Sequence[Tensor], is_half: bool) -> None:
+    """Apply a raw or coded part to each block, without launching a kernel per block."""
+    pairs = list(zip(blocks, parts, strict=True))
+    raw = [(block, part) for block, part in pairs if len(part) == len(block)]
+    coded = [(block, part) for block, part in pairs if is_half and 2 < len(part) < len(block)]
+    if raw:
+        torch._foreach_copy_([block for block, _ in raw], [part for _, part in raw])
+    if coded:
+        zeros = parts[0].new_zeros(max(len(code) for _, code in coded))
+        padded = torch.cat([piece for _, code in coded for piece in (code, zeros[len(code) :])])
+        differences = _decode_blocks(padded.view(len(coded), -1))
+        targets = [block.view(torch.int16) for block, _ in coded]
+        torch._foreach_add_(targets, [row[: len(target)] for row, target in zip(differences, targets, strict=True)])
 
 
 def _encode_blocks(differences: Tensor) -> tuple[Tensor, ...]:

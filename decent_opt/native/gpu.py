@@ -31,6 +31,12 @@ STRETCH = 8 * BLOCK  # total elements that one Triton program processes
 AROUND = 2048  # the block of `correct_`, over which the rule for zeros averages; the same as in `mix.c`
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 
+_FALLBACK = (
+    "The Triton kernels are not used on %s. The torch operations that replace them need far more launches, which can "
+    "add seconds to each step of a large model. %s"
+)
+_REQUIREMENTS = "Triton needs a C compiler and Python.h (on Debian and Ubuntu, `apt install gcc python3-dev`)."
+
 P = ParamSpec("P")
 T = TypeVar("T")
 Operand = Sequence[Tensor]  # one tensor for each piece, or an empty list if the operand is absent
@@ -63,18 +69,24 @@ def usable(device: torch.device, alike: Callable[[torch.device], bool]) -> bool:
     Args:
         alike: compares the kernels with torch. It runs once per process and device.
     """
-    if device.type != "cuda" or find_spec("triton") is None:
+    if device.type != "cuda":
+        return False
+    if find_spec("triton") is None:
+        _warn_of_missing_triton(device)
         return False
     try:
         if alike(device):
             return True
-        reason = "their results differ from torch's on this device"
+        reason = "Their results differ from torch's on this device."
     except Exception as error:  # Triton, its compiler and the driver raise many exception types
-        reason = f"{type(error).__name__}: {error}"
-    logger.warning(
-        "The Triton kernels are not used on %s, so torch launches more and smaller kernels: %s", device, reason
-    )
+        reason = f"{_REQUIREMENTS} It failed with {type(error).__name__}: {error}"
+    logger.warning(_FALLBACK, device, reason)
     return False
+
+
+@cache
+def _warn_of_missing_triton(device: torch.device) -> None:
+    logger.warning(_FALLBACK, device, f"Run `pip install triton`. {_REQUIREMENTS}")
 
 
 def on(device: torch.device) -> AbstractContextManager[object]:

@@ -31,6 +31,7 @@ def asked_anew() -> Iterator[None]:
         (lambda _: True, True, ""),
         (lambda _: False, False, "results differ"),
         (fails, False, "RuntimeError: no compiler"),
+        (fails, False, "gcc python3-dev"),
     ],
 )
 def test_kernels_are_tried_once(
@@ -50,9 +51,13 @@ def test_no_kernel_check_without_triton_or_gpu(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(gpu, "find_spec", lambda name: None)
-    assert not gpu.usable(CUDA, fails)
+    gpu._warn_of_missing_triton.cache_clear()
     assert not gpu.usable(torch.device("cpu"), fails)
     assert not caplog.messages
+    assert not gpu.usable(CUDA, fails)
+    assert not gpu.usable(CUDA, lambda _: True)
+    (warning,) = caplog.messages
+    assert "pip install triton" in warning and "seconds to each step" in warning
 
 
 def test_streams_do_not_share_tables() -> None:
