@@ -130,7 +130,7 @@ def decentralize(
         decentral.register_step_pre_hook(_refuse_scaling)
         return decentral
     free_gathered(model)
-    with closing(connect()) as transport:
+    with closing(connect(cpu_only=True)) as transport:
         with agreement(transport) as fingerprint:
             method = _gradient_method(optimizer, config, options, choose_method, is_one_replica(model, mesh))
             fingerprint["algorithm"] = "pd or cpd" if method is None else method.name

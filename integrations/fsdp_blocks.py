@@ -77,7 +77,7 @@ class ShardedBlocks:
     ) -> None:
         self.monitor, self.warmup_steps = Monitor(sinks), warmup_steps
         free_gathered(model)
-        world = connect()
+        world = connect(cpu_only=True)
         try:
             with agreement(world) as fingerprint:
                 groups = shard_groups(model, mesh)

@@ -142,7 +142,7 @@ def collect_together(
         exact: Whether to save each worker's own state. If False, the workers' average is saved without any
             worker-specific entries.
     """
-    with _saving_ranks(given.optimizer, process_group) as transport:
+    with _saving_ranks(given.optimizer, process_group, cpu_only=exact) as transport:
         with agreement(transport):
             path, rank, ranks = given.part(folder, process_group)
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -184,12 +184,12 @@ def averaged_state(optimizer: Decentralized, kept: bool) -> dict[str, Any]:
     return state
 
 
-def to_all(process_group: dist.ProcessGroup | None) -> Transport:
+def to_all(process_group: dist.ProcessGroup | None, *, cpu_only: bool = False) -> Transport:
     """Connect to all ranks that save or load a checkpoint.
 
     The transport uses the timeout of the program's own process group, because writing can take a long time.
     """
-    return connect(process_group, time_limit(process_group) if dist.is_initialized() else None)
+    return connect(process_group, time_limit(process_group) if dist.is_initialized() else None, cpu_only=cpu_only)
 
 
 def _non_tensors(given: SaveRequest, rest: dict[str, Any], about: PartMetadata, ranks: int) -> dict[str, Tensor]:
@@ -249,13 +249,13 @@ def _averaged_parameters(optimizer: torch.optim.Optimizer | None) -> AbstractCon
 
 @contextmanager
 def _saving_ranks(
-    optimizer: torch.optim.Optimizer | None, process_group: dist.ProcessGroup | None
+    optimizer: torch.optim.Optimizer | None, process_group: dist.ProcessGroup | None, cpu_only: bool
 ) -> Iterator[Transport]:
     """Yield a transport to all ranks that save, or to the surviving ranks after a peer loss."""
     if isinstance(optimizer, Decentralized) and optimizer.place_among_survivors is not None:
         yield optimizer.rounds.transport
         return
-    transport = to_all(process_group)
+    transport = to_all(process_group, cpu_only=cpu_only)
     try:
         yield transport
     finally:

@@ -78,7 +78,7 @@ def load(
     path, bare_model = Path(folder), None if model is None else bare(model)
     asked = {"model": bare_model, "optimizer": optimizer, "hook": hook}
     keys = [name for name, given in asked.items() if given is not None]
-    transport = to_all(process_group)
+    transport = to_all(process_group, cpu_only=True)
     try:
         transport.gather("has written what it writes")
         found = find(path, transport)

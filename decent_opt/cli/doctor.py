@@ -17,7 +17,13 @@ import torch
 import torch.distributed as dist
 
 from decent_opt.communication import connect
-from decent_opt.communication.network_interface import VARIABLE, interface_towards, own_address
+from decent_opt.communication.network_interface import (
+    NCCL_VARIABLE,
+    VARIABLE,
+    interface_towards,
+    nccl_interfaces,
+    own_address,
+)
 from decent_opt.native import build
 from decent_opt.testing import run_ranks
 
@@ -130,6 +136,8 @@ def messages() -> list[Finding]:
         # Gloo also accepts a comma-separated list.
         if unknown := [name for name in named.split(",") if name not in there]:
             problem = f"{VARIABLE} must name interfaces of this host ({', '.join(there)}), got {unknown[0]!r}."
+    elif selected := nccl_interfaces():
+        interface = f"{' or '.join(selected)}, selected by {NCCL_VARIABLE}"
     elif not (address := own_address()).is_loopback:
         interface = f"the one with {address}, which the host name resolves to"
     else:

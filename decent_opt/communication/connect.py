@@ -28,13 +28,17 @@ def check_group(process_group: object) -> None:
         raise ConfigError(f"process_group must be None or a torch.distributed process group, got {process_group!r}")
 
 
-def connect(process_group: dist.ProcessGroup | None = None, timeout: object = None) -> Transport:
+def connect(
+    process_group: dist.ProcessGroup | None = None, timeout: object = None, *, cpu_only: bool = False
+) -> Transport:
     """Return the transport of this worker. This is a collective operation if torch.distributed is initialized.
 
     The first available of these is used: the current thread's loopback, torch.distributed, and a world of one rank.
 
     A timeout that is not a positive number is replaced by the default of 300 s. The validation of the options rejects
     it afterward, when the error can reach all ranks.
+
+    Pass `cpu_only` if the transport carries only objects and CPU tensors, which saves an NCCL communicator.
 
     Raises:
         ConfigError: If the launcher started several processes, but torch.distributed is not initialized. Each process
@@ -46,7 +50,7 @@ def connect(process_group: dist.ProcessGroup | None = None, timeout: object = No
     if transport is not None:
         return transport.of_its_own(seconds)
     if dist.is_available() and dist.is_initialized():
-        return DistributedTransport(process_group, seconds)
+        return DistributedTransport(process_group, seconds, cpu_only=cpu_only)
     launched = os.environ.get("WORLD_SIZE", "1")
     if launched not in ("", "1"):
         raise ConfigError(

@@ -7,6 +7,7 @@ the calls that the program makes on its own groups from interleaving with our me
 from __future__ import annotations
 
 import logging
+import re
 import threading
 import time
 import uuid
@@ -30,6 +31,7 @@ from decent_opt.errors import ConfigError, DecentError, PeerLost
 
 logger = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
+_ALLOCATION_FAILURE = re.compile(r"^.*(out of memory|Failed to CUDA .*alloc|/dev/shm).*$", re.MULTILINE)
 
 
 def time_limit(process_group: dist.ProcessGroup | None = None) -> float | None:
@@ -61,6 +63,7 @@ class DistributedTransport:
         timeout: Seconds after which waiting for a peer raises `PeerLost`. Construction waits at least `PATIENCE`.
         warn_after: Seconds after which a wait logs a warning that names the peer.
         members: The global ranks that take part, in order, if they are a subset of `process_group`.
+        cpu_only: Whether it carries only objects and CPU tensors, which saves an NCCL communicator.
 
     Attributes:
         progress: The worker's completed steps and rounds, which ranks can read after a failed wait for it.
@@ -84,6 +87,8 @@ class DistributedTransport:
         timeout: float = 300.0,
         warn_after: float = 30.0,
         members: Sequence[int] | None = None,
+        *,
+        cpu_only: bool = False,
     ) -> None:
         PROCESS_GROUPS.check()
         if not dist.is_initialized():
@@ -97,7 +102,8 @@ class DistributedTransport:
         self.progress, self._board, self._group, self.message_thread = (0, 0), None, None, MessageThread()
         self.rank = self.in_world.index(dist.get_rank())
         with self._warn_when_slow(lambda: "the other ranks"):
-            self._group = self._guarded(partial(new_group, process_group, timeout, self.in_world), None, -1)
+            create = partial(new_group, process_group, timeout, self.in_world, cpu_only=cpu_only)
+            self._group = self._guarded(create, None, -1)
         self.size = dist.get_world_size(self.group)
         store = dist.PrefixStore(f"decent_opt {self.group.group_name}", dist.distributed_c10d._get_default_store())
         self._board = StatusBoard(store, self.rank)
@@ -205,6 +211,11 @@ class DistributedTransport:
             self._failed = True
             if self._group is not None:
                 broken.add(self._group)
+            if "NCCL" in str(error) and (cause := _ALLOCATION_FAILURE.search(str(error))):
+                raise DecentError(
+                    f"rank {self.in_world[self.rank]}: NCCL could not allocate its buffers; leave more GPU memory "
+                    f"free, or enlarge /dev/shm if this names it: {cause[0]}"
+                ) from error
             first_line = str(error).strip().partition("\n")[0]
             who = f"rank {self.in_world[peer]} did not answer" if peer is not None else "a collective failed"
             when = f" in round {round}" if round >= 0 else ""

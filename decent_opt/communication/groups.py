@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import json
 import logging
 import weakref
 from collections.abc import Iterator, Sequence
@@ -28,7 +29,7 @@ from typing import Any, cast
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as torch_groups
 
-from decent_opt.communication.network_interface import told_to_gloo
+from decent_opt.communication.network_interface import note_peers, rendezvous_address, told_to_gloo
 from decent_opt.communication.transport import Transport
 from decent_opt.errors import PeerLost
 
@@ -37,6 +38,10 @@ logger = logging.getLogger(__name__)
 GROUP_DESCRIPTION = "decent_opt"
 
 PATIENCE = 300.0  # seconds to wait for a late member, which may still be loading its data
+# NCCL allocates 12 MiB per channel for every peer of a send or receive, and occupies one SM per channel while it waits.
+# Its default on NVSwitch is 32 channels, or 2.8 GB for seven peers. The variable NCCL_MAX_CTAS overrides this limit.
+NCCL_CHANNELS = 4
+_NCCL_BACKENDS = ("nccl", "nccl2", "nccl-lazy", "nccl-legacy")
 # Groups in which a call has failed.
 broken: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
 # Groups whose owner was dropped. Weak references, so that the groups of a world that was destroyed are not kept.
@@ -45,7 +50,11 @@ _MANY = 4  # collect garbage when more than this many groups were added since th
 
 
 def new_group(
-    process_group: dist.ProcessGroup | None, timeout: float, members: Sequence[int] | None = None
+    process_group: dist.ProcessGroup | None,
+    timeout: float,
+    members: Sequence[int] | None = None,
+    *,
+    cpu_only: bool = False,
 ) -> dist.ProcessGroup:
     """Create a group with the same ranks, in the same order, as another. This is collective over those ranks.
 
@@ -56,20 +65,27 @@ def new_group(
         timeout: Seconds to wait for a member, here and in the group's calls until `set_time_limit`. It is raised to at
             least `PATIENCE`.
         members: The global ranks to use instead of all ranks of `process_group`.
+        cpu_only: Whether the group carries only objects and CPU tensors, and needs no NCCL communicator. From torch
+            2.15, one is connected even if it is never used, which takes time and GPU memory outside torch's cache.
 
     Raises:
         PeerLost: If a member does not arrive in time.
     """
     members = dist.get_process_group_ranks(process_group) if members is None else list(members)
     place, patience = members.index(dist.get_rank()), max(timeout, PATIENCE)
-    name, store = _meet(members, place, patience)
+    store = torch_groups._get_default_store()
+    address = rendezvous_address()
+    name, notes = _meet(store, members, place, patience, {"address": address, "cpu_only": cpu_only})
+    note_peers(note["address"] for note in notes if note["address"] != address)
+    # Ranks with different options may arrive from different callers. They must still connect, to report the mismatch.
+    backends = _backends(process_group, all(note["cpu_only"] for note in notes))
+    limit = timedelta(seconds=patience)
+    arguments: dict[str, Any] = {"timeout": limit, "group_desc": GROUP_DESCRIPTION}
+    if torch_groups.BackendConfig(backends).get_device_backend_map().get("cuda") in _NCCL_BACKENDS:
+        arguments |= _nccl_arguments(process_group, limit)
     make: Any = torch_groups._new_process_group_helper
     with _unbound(), told_to_gloo():
-        limit = timedelta(seconds=patience)
-        backends = _backends(process_group)
-        group, _ = make(
-            len(members), place, members, backends, store, name, timeout=limit, group_desc=GROUP_DESCRIPTION
-        )
+        group, _ = make(len(members), place, members, backends, store, name, **arguments)
     torch_groups._world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(members)}
     return group
 
@@ -88,16 +104,17 @@ def end_group(group: dist.ProcessGroup, at_once: bool) -> None:
         (torch_groups._abort_process_group if at_once else dist.destroy_process_group)(group)
 
 
-def _meet(members: Sequence[int], place: int, patience: float) -> tuple[str, dist.Store]:
-    """Wait for all members, and return a group name that they have not used before and the default store."""
-    store = torch_groups._get_default_store()
+def _meet(
+    store: dist.Store, members: Sequence[int], place: int, patience: float, note: object
+) -> tuple[str, list[Any]]:
+    """Wait for all members, and return a group name that they have not used before and each member's note."""
     digest = hashlib.sha256(repr(members).encode()).hexdigest()[:16]
     # The store counts arrivals. All n members leave together, so every n-th arrival starts a new rendezvous, whose
     # number is the same on all of them regardless of what each did before.
     visit = dist.PrefixStore(f"decent_opt {digest}", store).add("visits", 1) - 1
     name = f"decent_opt {digest} {visit // len(members)}"
     here = dist.PrefixStore(name, store)
-    here.set(f"rank {place}", "")
+    here.set(f"rank {place}", json.dumps(note))
     if visit % len(members) == len(members) - 1:
         here.set("all", "")
     try:
@@ -110,16 +127,30 @@ def _meet(members: Sequence[int], place: int, patience: float) -> tuple[str, dis
             rank=missing[0] if len(missing) == 1 else None,
             round=-1,
         ) from error
-    return name, store
+    return name, [json.loads(text) for text in here.multi_get([f"rank {place}" for place in range(len(members))])]
 
 
-def _backends(process_group: dist.ProcessGroup | None) -> dist.Backend:
-    """Return the backends of a group, plus gloo if it has none for the CPU."""
+def _backends(process_group: dist.ProcessGroup | None, cpu_only: bool) -> dist.Backend:
+    """Return the backends of a group, plus gloo if it has none for the CPU, or only the one for the CPU."""
     backend = dist.get_backend(process_group)
     by_device = torch_groups.BackendConfig(dist.Backend(backend)).get_device_backend_map()
+    if cpu_only:
+        return dist.Backend(by_device.get("cpu", "gloo"))
     if "cpu" in by_device:
         return dist.Backend(backend)
     return dist.Backend(",".join(["cpu:gloo", *(f"{device}:{name}" for device, name in by_device.items())]))
+
+
+def _nccl_arguments(process_group: dist.ProcessGroup | None, limit: timedelta) -> dict[str, Any]:
+    """Return the arguments that limit the memory of a new NCCL communicator and select its device."""
+    options: Any = dist.ProcessGroupNCCL.Options()
+    options.config.max_ctas = NCCL_CHANNELS
+    options._timeout = limit  # torch warns if it differs from the group's
+    # NCCL2 connects at once, and would guess the device from the rank. Earlier backends connect at the first use on
+    # that tensor's device, and naming one would make them connect communicators that are never used.
+    parent: Any = process_group or dist.group.WORLD
+    device = parent.bound_device_id if hasattr(dist, "ProcessGroupNCCL2") else None
+    return {"backend_options": options, "device_id": device}
 
 
 @contextmanager

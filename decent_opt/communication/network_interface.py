@@ -1,15 +1,23 @@
 """Find the network interface for gloo, and the address at which other machines can reach this one.
 
 NCCL searches for the interface that leads to the other machines. Gloo uses the address that this machine's host name
-resolves to. On many clusters that is a loopback address, which other machines cannot reach.
+resolves to. On many clusters that is a loopback address, which other machines cannot reach. If a job spans several
+machines, our groups therefore use the first of:
+
+1. the interfaces in GLOO_SOCKET_IFNAME;
+2. an interface that NCCL_SOCKET_IFNAME selects;
+3. gloo's default, unless that is a loopback address;
+4. the route to the rendezvous host or, on that host itself, to a peer.
 """
 
 from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator
-from contextlib import contextmanager
+import struct
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any, cast
@@ -19,13 +27,22 @@ import torch.distributed as dist
 from decent_opt.communication.transport import Transport
 
 VARIABLE = "GLOO_SOCKET_IFNAME"
+NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 ROUTES = Path("/proc/net/route")  # Linux only; elsewhere gloo keeps its default
+
+# From Linux's sockios.h and if.h.
+_SIOCGIFFLAGS = 0x8913
+_SIOCGIFADDR = 0x8915
+_IFF_LOOPBACK = 0x8
+_IFF_RUNNING = 0x40
+
+_peers: set[str] = set()  # Addresses of other machines. They outlast the store, which survivors may have lost.
 
 
 @contextmanager
 def told_to_gloo() -> Iterator[None]:
     """Make gloo groups created inside the context use an interface that reaches the other machines, if any."""
-    name = missing_interface(first_machine()) if _many_machines() else None
+    name = missing_interface(_other_machine()) if _many_machines() else None
     if name is None:
         yield
         return
@@ -45,6 +62,19 @@ def first_machine() -> str:
     return str(getattr(store, "host", os.environ.get("MASTER_ADDR", "localhost")))
 
 
+def rendezvous_address() -> str:
+    """Return the local address that reaches the rendezvous host, or the loopback address if IPv4 does not."""
+    try:
+        return address_towards(first_machine())
+    except OSError:
+        return "127.0.0.1"
+
+
+def note_peers(addresses: Iterable[str]) -> None:
+    """Record the `rendezvous_address` of other machines for `told_to_gloo`."""
+    _peers.update(address for address in addresses if not IPv4Address(address).is_loopback)
+
+
 def reachable_address(transport: Transport) -> str:
     """Return the address at which the transport's other ranks can reach this one. Collective."""
     own = address_towards(first_machine())
@@ -62,9 +92,28 @@ def address_towards(other: str) -> str:
 
 def missing_interface(other: str) -> str | None:
     """Return the interface that leads to another machine, or None if gloo needs no help to find it."""
-    if VARIABLE in os.environ or not own_address().is_loopback:
+    if VARIABLE in os.environ:
         return None
-    return interface_towards(other)
+    if selected := nccl_interfaces():
+        routed = interface_towards(other)
+        return routed if routed in selected else selected[0]
+    return interface_towards(other) if own_address().is_loopback else None
+
+
+def nccl_interfaces() -> list[str]:
+    """Return the interfaces that NCCL_SOCKET_IFNAME selects: by prefix, exactly after "=", or all others after "^"."""
+    value = os.environ.get(NCCL_VARIABLE)
+    if not value:
+        return []
+    excludes = value.startswith("^")
+    value = value.removeprefix("^")
+    is_exact = value.startswith("=")
+    entries = tuple(entry.partition(":")[0] for entry in value.removeprefix("=").split(",") if entry)  # without ports
+    return [
+        name
+        for name in _running_interfaces()
+        if (name in entries if is_exact else name.startswith(entries)) != excludes
+    ]
 
 
 def own_address() -> IPv4Address:
@@ -90,6 +139,29 @@ def interface_towards(other: str) -> str | None:
     return found[max(fitting, key=lambda network: network.prefixlen)] if fitting else None
 
 
+def _running_interfaces() -> list[str]:
+    """Return the connected interfaces that have an IPv4 address, except the loopback, in the kernel's order."""
+    if sys.platform != "linux":
+        return []
+    from fcntl import ioctl
+
+    names = []
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        for _, name in socket.if_nameindex():
+            request = struct.pack("40s", os.fsencode(name))
+            with suppress(OSError):
+                ioctl(probe, _SIOCGIFADDR, request)  # fails if there is no address
+                (flags,) = struct.unpack_from("H", ioctl(probe, _SIOCGIFFLAGS, request), 16)
+                if flags & _IFF_RUNNING and not flags & _IFF_LOOPBACK:
+                    names.append(name)
+    return names
+
+
+def _other_machine() -> str:
+    """Return the rendezvous host, or a peer if its name leads to this machine's loopback."""
+    return min(_peers) if _peers and IPv4Address(rendezvous_address()).is_loopback else first_machine()
+
+
 def _network(destination: str, mask: str) -> IPv4Network:
     """Parse a destination and a mask from the routing table, which lists them as little-endian hexadecimal."""
     address, bits = (int.from_bytes(bytes.fromhex(text), "little") for text in (destination, mask))
@@ -97,7 +169,9 @@ def _network(destination: str, mask: str) -> IPv4Network:
 
 
 def _many_machines() -> bool:
-    """Return whether the job may span several machines, according to its launcher."""
+    """Return whether the job may span several machines, according to its peers or its launcher."""
+    if _peers:
+        return True
     if first_machine() in ("localhost", "127.0.0.1", "::1"):
         return False
     return os.environ.get("LOCAL_WORLD_SIZE", "") != os.environ.get("WORLD_SIZE", "all")

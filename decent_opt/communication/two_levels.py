@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from numbers import Integral, Real
 
 import torch.distributed as dist
@@ -41,7 +42,7 @@ def connect_two_levels(
     check_group(process_group)
     if timeout is None and dist.is_initialized() and dist.get_rank(process_group) >= 0:
         timeout = time_limit(process_group)
-    everyone = connect(process_group, timeout)
+    everyone = connect(process_group, timeout, cpu_only=True)
     try:
         with agreement(everyone) as fingerprint:
             fingerprint.update(options())
@@ -55,14 +56,14 @@ def connect_two_levels(
 
     hosts = find_hosts(everyone, host_size)
     if len(hosts) in (1, everyone.size):
-        return everyone, None
+        return _with_all_backends(everyone, process_group), None
     if len({len(ranks) for ranks in hosts}) > 1:
         if everyone.rank == 0:
             logger.warning(
                 "The hosts have different numbers of ranks, %s, so every rank sends its own messages across hosts.",
                 [len(ranks) for ranks in hosts],
             )
-        return everyone, None
+        return _with_all_backends(everyone, process_group), None
 
     def connect_to(ranks: Sequence[int]) -> Transport:
         members = [everyone.in_world[rank] for rank in ranks]
@@ -73,6 +74,14 @@ def connect_two_levels(
     transports = connect_to([ranks[local_rank] for ranks in hosts]), connect_to(own_host)
     everyone.close()
     return transports
+
+
+def _with_all_backends(everyone: DistributedTransport, process_group: dist.ProcessGroup | None) -> Transport:
+    """Replace a transport for CPU tensors if the group has another backend for its accelerators."""
+    if dist.get_backend_config(everyone.group) == dist.get_backend_config(process_group):
+        return everyone
+    with closing(everyone):
+        return DistributedTransport(process_group, everyone.timeout)
 
 
 def _checked_host_size(host_size: object, ranks: int) -> str:

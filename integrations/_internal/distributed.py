@@ -15,9 +15,10 @@ from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 
 
-def connected(process_group: dist.ProcessGroup | None = None) -> closing[Transport]:
-    """Connect the ranks of a process group for the duration of a `with` block. Collective."""
-    return closing(connect(process_group, time_limit()))  # a rank may be busy for up to the framework's timeout
+def connected(process_group: dist.ProcessGroup | None = None, *, cpu_only: bool = False) -> closing[Transport]:
+    """Connect the ranks of a process group for the duration of a `with` block, like `connect`. Collective."""
+    # A rank may be busy for up to the framework's timeout.
+    return closing(connect(process_group, time_limit(), cpu_only=cpu_only))
 
 
 @contextmanager
@@ -32,13 +33,13 @@ def raise_on_all_ranks() -> Iterator[dict[str, str]]:
     if not dist.is_initialized():
         yield {}
         return
-    with connected() as transport, agreement(transport) as fingerprint:
+    with connected(cpu_only=True) as transport, agreement(transport) as fingerprint:
         yield fingerprint
 
 
 def all_gather_object(item: object) -> list[object]:
     """All-gather one object from every rank. Collective."""
-    with connected() as transport:
+    with connected(cpu_only=True) as transport:
         return transport.gather(item)
 
 
@@ -54,7 +55,7 @@ def shard_ranks(size: int | None) -> list[list[int]]:
         ConfigError, Disagreement: on every rank, if the ranks cannot be divided into such groups.
     """
     world = dist.get_world_size()
-    with connected() as transport:
+    with connected(cpu_only=True) as transport:
         with agreement(transport) as fingerprint:
             fingerprint["shard_group_size"] = str(size)
             if size is not None and world % size:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -12,9 +14,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt import PeerLost
-from decent_opt.communication import DistributedTransport, groups
+from decent_opt import PeerLost, checkpoint
+from decent_opt.algorithms.sharded.group import shard_group
+from decent_opt.communication import DistributedTransport, groups, network_interface
+from decent_opt.communication.two_levels import connect_two_levels
+from decent_opt.config import DecentConfig
+from decent_opt.errors import DecentError
 from decent_opt.integrations._internal.ddp.block_routes import ThroughServer
+from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks, shard_ranks
 from decent_opt.testing import RankPool
 from tests.gpu.backends import CUDA, accelerator, start
 from tests.gpu.fake import Cuda, to_cuda
@@ -150,3 +157,100 @@ def test_close_does_not_wait_for_lost_peer(own_ranks: RankPool, tmp_path: Any) -
     """NCCL's regular end needs all ranks."""
     found = own_ranks.run(in_world, 2, (2, "far", str(tmp_path / "store"), after_a_loss))
     assert found == [["1 0", "0 1"], ["1 0", "1 0"]]
+
+
+def communicators(rank: int, folder: str) -> dict[str, int]:
+    """Count the groups with the accelerator's backend that each operation creates."""
+
+    def agree() -> None:
+        with raise_on_all_ranks():
+            all_gather_object(shard_ranks(1))
+
+    model = torch.nn.Linear(2, 2)
+    operations: dict[str, Callable[[], object]] = {
+        "objects": agree,
+        "save": lambda: checkpoint.save(folder, model=model),
+        "load": lambda: checkpoint.load(folder, model=model),
+        "all-reduce": lambda: connect_two_levels(None, 1, 60)[0].close(),
+        "shards": lambda: shard_group(None, DecentConfig(host_size=1)),
+        "different callers": lambda: DistributedTransport(cpu_only=rank == 0).close(),
+    }
+    counts = {}
+    create = dist.distributed_c10d._new_process_group_helper
+    for name, operation in operations.items():
+        with mock.patch.object(dist.distributed_c10d, "_new_process_group_helper", wraps=create) as spy:
+            operation()
+        counts[name] = sum("far" in call.args[3] for call in spy.call_args_list)
+    return counts
+
+
+def test_only_groups_for_device_tensors_get_a_communicator(own_ranks: RankPool, tmp_path: Any) -> None:
+    found = own_ranks.run(in_world, 2, (2, "far", str(tmp_path / "store"), communicators, str(tmp_path / "saved")))
+    assert found == [{"objects": 0, "save": 0, "load": 0, "all-reduce": 1, "shards": 2, "different callers": 1}] * 2
+
+
+def known_peers(rank: int) -> set[str]:
+    with (
+        mock.patch.object(network_interface, "address_towards", return_value=["127.0.0.1", "10.1.0.5"][rank]),
+        mock.patch.object(network_interface, "_peers", set()) as peers,
+    ):
+        mean_of(DistributedTransport(), rank)
+    return peers
+
+
+def test_members_learn_the_addresses_of_other_machines(own_ranks: RankPool, tmp_path: Any) -> None:
+    assert own_ranks.run(in_world, 2, (2, "gloo", str(tmp_path / "store"), known_peers)) == [{"10.1.0.5"}, set()]
+
+
+@pytest.fixture
+def world_of_one(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield dist.group.WORLD
+    dist.destroy_process_group()
+
+
+@pytest.mark.parametrize("is_eager", [False, True])
+def test_nccl_gets_few_channels_and_the_scripts_device(
+    world_of_one: Any, monkeypatch: pytest.MonkeyPatch, is_eager: bool
+) -> None:
+    if not dist.is_nccl_available():
+        nccl = SimpleNamespace(Options=lambda: SimpleNamespace(config=SimpleNamespace()))
+        monkeypatch.setattr(dist, "ProcessGroupNCCL", nccl, raising=False)
+    monkeypatch.setattr(dist, "ProcessGroupNCCL2", object(), raising=False)
+    if not is_eager:
+        monkeypatch.delattr(dist, "ProcessGroupNCCL2")
+    device = torch.device("cuda", 3)
+    world_of_one.bound_device_id = device
+    with (
+        mock.patch.object(dist, "get_backend", return_value="nccl"),
+        mock.patch.object(dist.distributed_c10d, "_new_process_group_helper", autospec=True) as create,
+    ):
+        create.return_value = object(), None
+        groups.new_group(None, 400)
+        groups.new_group(None, 400, cpu_only=True)
+    world_of_one.bound_device_id = None
+    for_tensors, for_objects = create.call_args_list
+    options = for_tensors.kwargs["backend_options"]
+    assert for_tensors.args[3] == "cpu:gloo,cuda:nccl"
+    assert options.config.max_ctas == 4 and options._timeout == for_tensors.kwargs["timeout"]
+    assert for_tensors.kwargs["device_id"] == (device if is_eager else None)
+    assert for_objects.args[3] == "gloo" and not {"backend_options", "device_id"} & for_objects.kwargs.keys()
+
+
+@pytest.mark.parametrize(
+    "cause",
+    [
+        "Cuda failure 2 'out of memory'",
+        "Failed to CUDA calloc 10485760 bytes",
+        "Error while creating shared memory segment /dev/shm/nccl-x",
+    ],
+)
+def test_a_failed_nccl_allocation_is_not_blamed_on_a_peer(world_of_one: Any, cause: str) -> None:
+    error = dist.DistBackendError(f"NCCL error in: ProcessGroupNCCL.cpp, unhandled error\nLast error:\n{cause}")
+    with (
+        closing(DistributedTransport()) as transport,
+        mock.patch.object(dist, "all_reduce", side_effect=error),
+        pytest.raises(DecentError, match=f"NCCL could not allocate its buffers.*: {cause}$"),
+    ):
+        transport.average_([torch.zeros(1)])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
+import struct
+import sys
 from ipaddress import IPv4Address
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +16,7 @@ import torch.distributed as dist
 
 from decent_opt.cli import doctor
 from decent_opt.communication import network_interface
+from decent_opt.integrations._internal.launcher import environment, start
 
 # Two interfaces of a cluster's host: eth0 leads everywhere, ib0 to 10.1.0.0/16.
 ROUTES = """Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT
@@ -30,7 +33,14 @@ def _host(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(network_interface, "ROUTES", tmp_path / "route")
     monkeypatch.setattr(network_interface, "own_address", lambda: IPv4Address("127.0.1.1"))
     monkeypatch.setattr(socket, "gethostbyname", lambda name: ADDRESSES.get(name, name))
-    for name in ("MASTER_ADDR", "WORLD_SIZE", "LOCAL_WORLD_SIZE", network_interface.VARIABLE):
+    monkeypatch.setattr(network_interface, "_peers", set())
+    for name in (
+        network_interface.NCCL_VARIABLE,
+        "MASTER_ADDR",
+        "WORLD_SIZE",
+        "LOCAL_WORLD_SIZE",
+        network_interface.VARIABLE,
+    ):
         monkeypatch.delenv(name, raising=False)
 
 
@@ -104,3 +114,64 @@ def test_doctor_names_path_and_interface(monkeypatch: pytest.MonkeyPatch) -> Non
     problem = str(doctor.messages()[1].problem)
     assert problem.startswith("GLOO_SOCKET_IFNAME must name interfaces of this host (")
     assert problem.endswith("), got 'eth77'.")
+
+
+@pytest.mark.parametrize(
+    ("value", "name"),
+    [
+        ("ib", "ib0"),
+        ("eth1", "eth10"),
+        ("=eth1", "eth1"),
+        ("wg,ib0:1", "ib0"),
+        ("^docker,eth", "ib0"),
+        ("^=docker0,eth0,eth1", "eth10"),
+        ("^lo", "eth0"),  # the route decides between several
+        ("=eth", None),
+        ("", None),
+    ],
+)
+def test_gloo_follows_nccl(monkeypatch: pytest.MonkeyPatch, value: str, name: str | None) -> None:
+    monkeypatch.setattr(network_interface, "_running_interfaces", lambda: ["docker0", "eth0", "eth10", "eth1", "ib0"])
+    monkeypatch.setattr(network_interface, "own_address", lambda: IPv4Address("192.168.0.5"))
+    monkeypatch.setattr(doctor, "own_address", network_interface.own_address)
+    monkeypatch.setenv("MASTER_ADDR", "login")
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", value)
+    assert told() == name
+    assert (name or "192.168.0.5") in doctor.messages()[1].value
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "wg0")
+    assert network_interface.missing_interface("login") is None
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="NCCL runs only on Linux")
+def test_unusable_interfaces_are_not_selected(monkeypatch: pytest.MonkeyPatch) -> None:
+    flags = {"lo": 73, "unplugged": 4099, "bridged": 4163, "eth0": 4163}  # as ifconfig prints them
+
+    def ioctl(probe: object, operation: int, request: bytes) -> bytes:
+        name = request.rstrip(b"\0").decode()
+        if name == "bridged" and operation == 0x8915:
+            raise OSError("Cannot assign requested address")
+        return struct.pack("16sH22x", request, flags[name])
+
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "^docker")
+    monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(flags)))
+    with mock.patch("fcntl.ioctl", ioctl):
+        assert network_interface.nccl_interfaces() == ["eth0"]
+
+
+@pytest.mark.parametrize("master", ["localhost", "127.0.1.1"])
+def test_the_first_machine_routes_towards_a_peer(monkeypatch: pytest.MonkeyPatch, master: str) -> None:
+    monkeypatch.setenv("MASTER_ADDR", master)
+    monkeypatch.setattr(network_interface, "address_towards", lambda other: "127.0.0.1")
+    network_interface.note_peers(["127.0.0.1", "10.1.0.5"])
+    assert told() == "ib0"
+
+
+@pytest.mark.parametrize(("own", "name"), [({}, "ib0"), ({"GLOO_SOCKET_IFNAME": "ib1"}, "ib1")])
+def test_the_interface_reaches_the_hosts_of_deepspeeds_launcher(own: dict[str, str], name: str) -> None:
+    local = {"GLOO_SOCKET_IFNAME": "ib0", start.MARKER: os.devnull}
+    with mock.patch.dict(os.environ, local), mock.patch.object(os, "execvp"):
+        start.run_command(None, [sys.executable])
+        forwarded = {key: value for key, value in os.environ.items() if key.startswith(("NCCL", "PYTHON"))}
+    with mock.patch.dict(os.environ, forwarded | own, clear=True), mock.patch.object(environment, "apply_patches"):
+        environment.activate()
+        assert os.environ["GLOO_SOCKET_IFNAME"] == name

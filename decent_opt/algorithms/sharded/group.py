@@ -168,7 +168,7 @@ def shard_group(process_group: dist.ProcessGroup | None, config: DecentConfig) -
 
 def _connect(process_group: dist.ProcessGroup | None, host_size: int | str | None, timeout: float) -> ShardGroup | None:
     connect = partial(DistributedTransport, process_group, timeout)
-    control = connect()
+    control = connect(cpu_only=True)
     with agreement(control) as fingerprint:
         fingerprint["host_size"] = str(host_size or "auto")
     if isinstance(host_size, int):  # It counts the ranks of the world, of which this group may have only some.

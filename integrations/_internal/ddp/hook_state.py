@@ -91,7 +91,7 @@ class GradientHookState:
     @contextmanager
     def _agreed(self) -> Iterator[dict[str, str]]:
         """Yield a fingerprint that is compared across all workers when the block ends. This is a collective."""
-        transport = DistributedTransport(self.group)
+        transport = DistributedTransport(self.group, cpu_only=True)
         self.rank = transport.rank
         self.size = transport.size
         try:

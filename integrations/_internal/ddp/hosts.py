@@ -55,7 +55,7 @@ def choose_hosts(model: nn.Module, optimizer: Optimizer, size: int | str | None)
     """
     if size in (None, 1) or not dist.is_initialized():
         return None, {}
-    with closing(to_all(None)) as world:
+    with closing(to_all(None, cpu_only=True)) as world:
         # A rank that did not set the option answers this from its worker's configuration handshake.
         with agreement(world) as fingerprint:
             fingerprint["host_size"] = repr(size)

@@ -84,7 +84,7 @@ def _needs_inspection(engine: Any, resumes: bool, module_only: bool) -> bool:
 def _shards_to_convert(engine: Any, load_dir: Any, tag: Any, resumes: bool) -> int | None:
     """Return the saved number of shards, or None if the checkpoint is left to DeepSpeed. Collective."""
     shards = None
-    with connected() as transport:
+    with connected(cpu_only=True) as transport:
         with agreement(transport):
             if (tag := tag_of(load_dir, tag)) is not None:
                 shards = saved_files.saved_shards(engine, Path(load_dir, tag))

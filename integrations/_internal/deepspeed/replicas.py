@@ -78,7 +78,7 @@ def ranks_sharing(folder: Path) -> tuple[int, ...]:
     """Create `folder` and return the ranks whose files this rank sees in it. Collective."""
     with raise_on_all_ranks():
         folder.mkdir(parents=True, exist_ok=True)
-    with connected() as transport:
+    with connected(cpu_only=True) as transport:
         sharing_ranks = who_sees(folder, transport.rank, transport)
         transport.gather("has looked")
     stop_marking(folder, transport.rank)

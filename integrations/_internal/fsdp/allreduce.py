@@ -82,7 +82,7 @@ def quantize_all_reduce(
     """
     model = getattr(model, "_orig_mod", model)
     free_gathered(model)
-    with closing(connect()) as world:
+    with closing(connect(cpu_only=True)) as world:
         with agreement(world) as fingerprint:
             settings = _settings(config, options)
             fingerprint.update(

@@ -16,7 +16,11 @@ from decent_opt.state.ddp_ignored import is_ddp_ignored
 def check_same_slices(model: nn.Module, replicas: dist.ProcessGroup, world: Transport) -> None:
     """Raise `Disagreement` on every rank of `world` unless the ranks of `replicas` hold the same slices. Collective."""
     # The outer agreement passes a mismatch on to the ranks that hold the other shards.
-    with closing(connect(replicas, time_limit(replicas))) as transport, agreement(world), agreement(transport) as found:
+    with (
+        closing(connect(replicas, time_limit(replicas), cpu_only=True)) as transport,
+        agreement(world),
+        agreement(transport) as found,
+    ):
         found.update({f"slice of {name}": position for name, position in shard_positions(model).items()})
 
 

@@ -92,7 +92,7 @@ def _prepare_model(prepare: Callable[..., nn.Module], accelerator: Any, model: n
     is_prepared = isinstance(getattr(model, "_orig_mod", model), FSDPModule)
     if is_prepared or not accelerator.state.fsdp_plugin.cpu_ram_efficient_loading:
         return prepare(accelerator, model)
-    with connected() as transport:
+    with connected(cpu_only=True) as transport:
         all_hosts = find_hosts(transport)
     rank = dist.get_rank()
     is_first = any(ranks[0] == rank for ranks in all_hosts)

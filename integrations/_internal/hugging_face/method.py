@@ -70,7 +70,7 @@ def agree_on_config(
     Raises:
         ConfigError, Disagreement: On every rank, if the options of any rank are invalid or the methods differ.
     """
-    with closing(connect(None, timeout)) as transport, agreement(transport) as fingerprint:
+    with closing(connect(None, timeout, cpu_only=True)) as transport, agreement(transport) as fingerprint:
         config = allreduce_config(accelerator, source, optimizer, default, saved)
         fingerprint["algorithm"] = "one with local steps" if config is None else repr(config.algorithm)
     resumes_local_steps = saved is not None and saved.has_rounds

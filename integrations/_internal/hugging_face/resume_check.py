@@ -51,7 +51,7 @@ def agree_on_resume(trainer: Trainer, asked: Any, is_sharded: bool = False) -> A
         run_dir = Path(trainer.args.output_dir or ".")
     elif asked:
         run_dir = Path(asked).parent
-    transport = connect(None, trainer.args.ddp_timeout)
+    transport = connect(None, trainer.args.ddp_timeout, cpu_only=True)
     try:
         found = Path(asked) if isinstance(asked, (str, os.PathLike)) and asked else None
         all_resume = all(transport.gather(run_dir is not None))
@@ -148,7 +148,7 @@ def _is_complete(checkpoint: Path) -> bool:
 
 
 def _check_same_on_all_ranks(name: str, found: Callable[[], str], timeout: float | None = None) -> None:
-    transport = connect(None, timeout)
+    transport = connect(None, timeout, cpu_only=True)
     try:
         with agreement(transport) as fingerprint:
             fingerprint[name] = found()

@@ -58,7 +58,7 @@ def saved_method(folder: str, timeout: float | None, model: int = 0) -> SavedMet
     """Return the method that a checkpoint was saved with, or None for a plain one. This is a collective call."""
     # Checkpoints of earlier releases have no run file, but per-rank parts. A new machine may have neither.
     has_parts = Path(folder, PARTS).is_dir() or any(Path(folder).glob("*/decent_rank_*.pt"))
-    with closing(connect(None, timeout)) as transport:
+    with closing(connect(None, timeout, cpu_only=True)) as transport:
         with agreement(transport):
             content = _read(folder)
         found = cast("list[tuple[dict[str, Any] | None, bool]]", transport.gather((content, has_parts)))
@@ -76,7 +76,7 @@ def saved_without_token_average(folder: str, timeout: float | None) -> bool:
     if saved is None or not saved.has_rounds:
         return False
     content = _read(folder) or {}  # Earlier releases always turned it off, and did not record that.
-    with closing(connect(None, timeout)) as transport:
+    with closing(connect(None, timeout, cpu_only=True)) as transport:
         return not any(transport.gather(content.get("averages_tokens")))
 
 

@@ -111,7 +111,7 @@ class AllReduceHooks(TrainerHooks):
         if not (self.is_sharded or trainer.is_deepspeed_enabled or has_blocks):
             yield  # Nothing here may be collective, because single ranks save just-in-time checkpoints.
             return
-        with closing(connect(None, args.ddp_timeout)) as transport:
+        with closing(connect(None, args.ddp_timeout, cpu_only=True)) as transport:
             self._saving = Saving(lambda: [transport], wait=lambda: None)  # The transport's timeout is long enough.
             with self._saving.checkpoint(folder, partial(shutil.rmtree, ignore_errors=True)):
                 yield

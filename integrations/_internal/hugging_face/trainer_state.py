@@ -136,7 +136,7 @@ class LocalStepsHooks(TrainerHooks):
         self.count_records(attach_deepspeed(self.trainer.accelerator, self.config).decent.monitor)
         self.connected = True
         if self.is_sharded and self._all_ranks is None:
-            self._all_ranks = connect(None, self.trainer.args.ddp_timeout)
+            self._all_ranks = connect(None, self.trainer.args.ddp_timeout, cpu_only=True)
 
     # -- Training lifecycle --------------------------------------------------------------------------------------
 

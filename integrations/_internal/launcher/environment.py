@@ -11,6 +11,7 @@ import json
 import os
 from pathlib import Path
 
+from decent_opt.communication import network_interface
 from decent_opt.compression import make_compressor, names
 from decent_opt.config import VARIABLE, DecentConfig
 from decent_opt.config.resolved import tell_if_unheard
@@ -20,6 +21,7 @@ from decent_opt.integrations._internal.launcher.slurm import enter_variables
 from decent_opt.topology.factory import check_names
 
 OPTIONS = "PYTHON_DECENT_OPT_OPTIONS"  # In base64, because launchers paste values into shell commands.
+INTERFACE = f"PYTHON_DECENT_OPT_{network_interface.VARIABLE}"
 _LONGEST_OPTIONS = 64_000  # Characters. Linux limits a variable to 128 KiB, which large mixing matrices exceed.
 
 
@@ -47,6 +49,12 @@ def export_options(source: str | None) -> None:
     os.environ[OPTIONS] = base64.b64encode(text.encode()).decode()
 
 
+def export_interface() -> None:
+    """Pass gloo's network interface on to other hosts, as DeepSpeed does for NCCL's."""
+    if name := os.environ.get(network_interface.VARIABLE):
+        os.environ[INTERFACE] = name
+
+
 def export_bootstrap() -> None:
     """Put the folder of our sitecustomize first on the PYTHONPATH of child processes."""
     entries = os.environ["PYTHONPATH"].split(os.pathsep) if os.environ.get("PYTHONPATH") else []
@@ -59,5 +67,7 @@ def activate() -> None:
         text = base64.b64decode(os.environ[OPTIONS]).decode()
         tell_if_unheard(text)
         os.environ[VARIABLE] = text
+    if INTERFACE in os.environ:
+        os.environ.setdefault(network_interface.VARIABLE, os.environ[INTERFACE])  # A host's own setting wins.
     enter_variables()
     apply_patches()

@@ -12,7 +12,12 @@ from typing import NoReturn
 
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher import supervisor
-from decent_opt.integrations._internal.launcher.environment import activate, export_bootstrap, export_options
+from decent_opt.integrations._internal.launcher.environment import (
+    activate,
+    export_bootstrap,
+    export_interface,
+    export_options,
+)
 from decent_opt.monitoring.activity import MARKER, create_marker
 
 
@@ -29,6 +34,7 @@ def run_command(config: str | None, command: Sequence[str]) -> NoReturn:
         raise ConfigError(
             f"COMMAND must start with a program on PATH, an executable file or a Python script, got {command[0]!r}."
         )
+    export_interface()
     export_bootstrap()
     if MARKER not in os.environ:  # Otherwise an enclosing launcher reports at the end.
         command = [sys.executable, "-S", supervisor.__file__, create_marker(), *command]
