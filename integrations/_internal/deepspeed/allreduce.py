@@ -86,9 +86,9 @@ class AllReduceEngine(IdenticalReplicas):
         self.allreduce.close()
 
     @contextmanager
-    def counterparts(self) -> Iterator[Transport]:
+    def counterparts(self, *, cpu_only: bool = False) -> Iterator[Transport]:
         """Connect to the ranks that hold the same tensors as this one, which are all ranks in stage 0. Collective."""
-        with connected(self.engine.mpu.inter_node if self.masters.shares else None) as transport:
+        with connected(self.engine.mpu.inter_node if self.masters.shares else None, cpu_only=cpu_only) as transport:
             yield transport
 
     def master_weights(self) -> dict[str, Tensor]:
@@ -147,6 +147,7 @@ class AllReduceEngine(IdenticalReplicas):
         for batch in _batches(_pieces(slices), _STAGED_BUCKETS * self._bucket_bytes):
             self._average_slices(batch)
         self._shards.refresh_norms(slices)
+        self._shards.order_before_step()
         self.allreduce.end_step()
 
     def _average_slices(self, slices: list[GradientSlice]) -> None:

@@ -11,6 +11,8 @@ from torch import Tensor
 
 from decent_opt.integrations._internal.deepspeed.master_weights import look_for
 
+_NORM_PIECE = 2**20  # elements that are converted to float64 at a time
+
 
 class GradientSlice(NamedTuple):
     """This rank's part of one parameter's gradient.
@@ -35,6 +37,7 @@ class GradientShards:
 
     def __init__(self, engine: Any) -> None:
         self.zero = engine.optimizer
+        self.device = engine.device
         self.offloaded = bool(engine.zero_cpu_offload())
         self.rank = dist.get_rank(engine.mpu.intra_node)
         offload_needs = ("grad_position", "norm_for_param_grads") if self.offloaded else ()
@@ -55,10 +58,13 @@ class GradientShards:
             return
         overflow = False
         for part in slices:
-            norm = torch.linalg.vector_norm(part.values, dtype=torch.float32)
+            norm = _norm(part.values)
             self.zero.norm_for_param_grads[self.zero.get_param_id(part.parameter)] = norm
             overflow |= not norm.isfinite()
         self._set_overflow(overflow)
+
+    def order_before_step(self) -> None:
+        """Make the step wait for the work on the current stream. In stages 1 and 2, it runs on that stream itself."""
 
     def _find(self) -> Iterator[GradientSlice]:
         for group, in_partition in enumerate(self.zero.params_in_partition):
@@ -84,7 +90,13 @@ class GradientShards:
 class Stage3GradientShards(GradientShards):
     """The gradient shards of ZeRO stage 3, which cuts each parameter into equal, padded partitions."""
 
-    needs = ("inf_or_nan_tracker", "get_param_id")
+    needs = ("inf_or_nan_tracker", "get_param_id", "reduce_and_partition_stream")
+
+    def order_before_step(self) -> None:
+        # The overflow check reads the gradients on this stream. If it saw them before they are averaged, one replica
+        # would skip the step while the others apply its infinities.
+        if (stream := self.zero.reduce_and_partition_stream) is not None:
+            stream.wait_stream(torch.get_device_module(self.device).current_stream(self.device))
 
     def _find(self) -> Iterator[GradientSlice]:
         # The step would otherwise zero the mean gradient of parameters that only other shard groups have used.
@@ -109,3 +121,9 @@ class Stage3GradientShards(GradientShards):
 def gradient_shards(engine: Any) -> GradientShards:
     """Return the gradient shards of an engine in ZeRO stage 1, 2 or 3."""
     return Stage3GradientShards(engine) if engine.zero_optimization_stage() == 3 else GradientShards(engine)
+
+
+def _norm(values: Tensor) -> Tensor:
+    """Return the norm in float64, like DeepSpeed. On a CPU, a long float32 sum loses its small terms."""
+    norms = [torch.linalg.vector_norm(piece, dtype=torch.float64) for piece in values.split(_NORM_PIECE)]
+    return torch.stack(norms).square().sum().sqrt()

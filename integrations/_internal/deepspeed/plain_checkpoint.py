@@ -117,7 +117,7 @@ class PlainCheckpoints:
     def _check_identical(self, load_dir: Any) -> None:
         """Raise on every rank if hosts have loaded different weights, which no later step would reconcile."""
         self.decent.masters.clean()
-        with self.decent.counterparts() as transport:
+        with self.decent.counterparts(cpu_only=True) as transport:
             names = differing(transport, self.decent.master_weights())
         if any(all_gather_object(bool(names))):
             raise Disagreement(
