@@ -20,7 +20,9 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt import buckets
 from decent_opt.algorithms import onebit
 from decent_opt.algorithms.gradient_allreduce import intra_node
+from decent_opt.cli import doctor_sharded
 from decent_opt.communication import connect
+from decent_opt.communication.hosts import find_hosts
 from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor, names, philox
 from decent_opt.compression.fused import Fused
 from decent_opt.compression.tiles import matrix_of, tiles_of
@@ -44,6 +46,10 @@ class CheckFailed(Exception):
     """A check has run and found a wrong result."""
 
 
+class CheckSkipped(Exception):
+    """A check cannot run in this job. All ranks raise it together."""
+
+
 def all_checks() -> Iterator[tuple[str, Check]]:
     """Yield the checks with their names, in the same order on every rank."""
     for name, self_test in _self_tests():
@@ -53,6 +59,8 @@ def all_checks() -> Iterator[tuple[str, Check]]:
     # These come last, because NCCL ends the process if a collective fails.
     for algorithm in ("allreduce", "onebit"):
         yield f"training: {algorithm}", partial(_check_training, algorithm)
+    yield "sharding: FSDP2", partial(_check_sharding, "torch", doctor_sharded.train_fsdp)
+    yield "sharding: ZeRO-3", partial(_check_sharding, "deepspeed", doctor_sharded.train_zero3)
 
 
 # -- kernels -------------------------------------------------------------------------------------------------------
@@ -85,8 +93,6 @@ def _has_kernels(compressor: Fused, device: torch.device) -> bool:
 
 
 def _check_kernels(self_test: Callable[[torch.device], bool], device: torch.device) -> str:
-    if find_spec("triton") is None:
-        raise CheckFailed("Triton is not installed, so training uses slower torch operations")
     if not self_test(device):
         raise CheckFailed("not usable, so training uses slower torch operations")
     return "match the reference"
@@ -197,8 +203,8 @@ def _train(rank: int, algorithm: str, device: torch.device) -> str:
     with torch.no_grad():
         loss = float(student(_batch(0, STEPS).to(device)))
     spread = float((own - final).norm() / (final - initial).norm())
-    with closing(connect(timeout=TIMEOUT)) as transport:
-        digests = transport.gather(hashlib.sha256(final.numpy().tobytes()).hexdigest())
+    with closing(connect(timeout=TIMEOUT, cpu_only=True)) as transport:
+        digests = transport.gather(_digest(final))
 
     start, expected = _reference_losses(len(digests))
     losses = f"loss {start:.3f} to {loss:.3f} (uncompressed on the CPU: {expected:.3f})"
@@ -215,6 +221,10 @@ def _train(rank: int, algorithm: str, device: torch.device) -> str:
     return f"{losses}; {apart}"
 
 
+def _digest(values: Tensor) -> str:
+    return hashlib.sha256(values.numpy().tobytes()).hexdigest()
+
+
 def _reference_losses(workers: int) -> tuple[float, float]:
     """Return the loss before and after training with the workers' exact mean gradient."""
     student = _Student(torch.device("cpu"))
@@ -226,3 +236,42 @@ def _reference_losses(workers: int) -> tuple[float, float]:
         nn.utils.clip_grad_norm_(student.parameters(), 1.0)
         optimizer.step()
     return start, student(_batch(0, STEPS)).item()
+
+
+# -- sharding ------------------------------------------------------------------------------------------------------
+
+
+def _check_sharding(
+    package: str, train: Callable[[torch.device, DecentConfig | None], doctor_sharded.Run], device: torch.device
+) -> str:
+    """Train a model that is sharded over all ranks with and without decent-opt, and compare the runs. Collective."""
+    if not dist.is_initialized() or (device.type == "cuda" and dist.get_backend() == "gloo"):
+        raise CheckSkipped("needs torchrun with two or more ranks, NCCL, and a GPU for each rank")
+    with closing(connect(timeout=TIMEOUT, cpu_only=True)) as transport:
+        if not all(transport.gather(find_spec(package) is not None)):
+            raise CheckSkipped(f"needs {package} on every host")
+        options = {"timeout": TIMEOUT, "report": False, "micro_batches": doctor_sharded.MICRO_BATCHES}
+        hosts = len(find_hosts(transport))
+        layout = f"{hosts} hosts"
+        if hosts == 1:  # Nothing is compressed inside a host.
+            hosts = next(count for count in range(2, transport.size + 1) if transport.size % count == 0)
+            options["host_size"] = transport.size // hosts
+            layout = f"{hosts} emulated hosts"
+        plain = train(device, None)
+        run = train(device, DecentConfig.load({"algorithm": "allreduce", **options}))
+        digests = transport.gather(_digest(run.weights))
+        has_sent = any(transport.gather(run.bytes_sent))
+
+    if not has_sent:
+        raise CheckFailed("the collectives were not replaced, so nothing was compressed")
+    # A shard's owner never reads it from a cache, so a stale or damaged copy makes the ranks differ.
+    if len(set(digests)) > 1 or not torch.equal(run.weights[0], plain.weights[0]):
+        raise CheckFailed("the gathered weights should be bit-identical to their owners' in every pass, but differ")
+    error = float((run.weights[-1] - plain.weights[-1]).norm() / (plain.weights[-1] - plain.weights[0]).norm())
+    found = (
+        f"{layout}; loss {run.losses[0]:.3f} to {run.losses[-1]:.3f} (plain: {plain.losses[-1]:.3f}); "
+        f"weights differ from the plain run's by {error:.0%} of the distance moved"
+    )
+    if not error <= 0.1:  # Correct runs on CPUs differ by about one percent.
+        raise CheckFailed(found)
+    return found

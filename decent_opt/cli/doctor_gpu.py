@@ -34,6 +34,7 @@ from decent_opt.testing import RankFailed
 
 _PACKAGES = ("triton", "transformers", "accelerate", "deepspeed", "horovod")
 _PATIENCE = 300.0  # seconds that a rank waits for the others' results, which may first run into their own timeouts
+_STATUS = {True: "ok", False: "FAILED", None: "skip"}
 _PRIVATE = {
     "<path>": r"(?<![\w/])/[^\s'\",]+",
     "<address>": r"\b\d{1,3}(\.\d{1,3}){3}\b|(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}\b",
@@ -63,16 +64,17 @@ def report(device: torch.device) -> bool:
     """Run all checks on a device, print their results, and return whether all have passed. Collective."""
     start = time.monotonic()
     results = []
-    with closing(connect(timeout=_PATIENCE)) as transport:
+    with closing(connect(timeout=_PATIENCE, cpu_only=True)) as transport:
         hosts = set(map(str, transport.gather(socket.gethostname())))
         devices = list(map(str, transport.gather(_describe(device))))
         _print(transport, _header(devices, len(find_hosts(transport))))
         for name, check in doctor_checks.all_checks():
             check_start = time.monotonic()
             passed, found = _of_all_ranks(transport, _attempt(check, device))
-            results.append(passed)
-            status = "ok" if passed else "FAILED"
-            found = found if passed else _redact(found, hosts)
+            if passed is not None:
+                results.append(passed)
+            status = _STATUS[passed]
+            found = _redact(found, hosts) if passed is False else found
             _print(transport, f"{status:<7}{name:<39}{time.monotonic() - check_start:5.1f} s  {found}")
         _print(transport, f"\n{sum(results)} of {len(results)} checks passed in {time.monotonic() - start:.0f} s.")
     return all(results)
@@ -111,14 +113,16 @@ def _describe(device: torch.device) -> str:
     return f"{found.name}, {found.total_memory / 2**30:.0f} GiB, compute capability {found.major}.{found.minor}"
 
 
-def _attempt(check: doctor_checks.Check, device: torch.device) -> tuple[bool, str]:
-    """Run a check, and return whether it has passed and what it has found."""
+def _attempt(check: doctor_checks.Check, device: torch.device) -> tuple[bool | None, str]:
+    """Run a check, and return whether it has passed (None if it was skipped) and what it has found."""
     # A kernel that fails its self-test is replaced by torch operations, and only the log says so and why.
     warnings = BufferingHandler(capacity=sys.maxsize)
     warnings.setLevel(logging.WARNING)
     gpu.logger.addHandler(warnings)
     try:
         passed, found = True, check(device)
+    except doctor_checks.CheckSkipped as reason:
+        return None, str(reason)
     except doctor_checks.CheckFailed as failure:
         passed, found = False, str(failure)
     except Exception as error:  # The remaining checks still run.
@@ -138,15 +142,15 @@ def _cause(error: Exception) -> str:
     return " ".join(dict.fromkeys(lines))
 
 
-def _of_all_ranks(transport: Transport, result: tuple[bool, str]) -> tuple[bool, str]:
+def _of_all_ranks(transport: Transport, result: tuple[bool | None, str]) -> tuple[bool | None, str]:
     """Return rank 0's result if a check has passed on all ranks, and otherwise the failures with their ranks."""
     try:
-        results = cast("list[tuple[bool, str]]", transport.gather(result))
+        results = cast("list[tuple[bool | None, str]]", transport.gather(result))
     except DecentError as error:
         return False, f"{result[1]}; no result from the other ranks: {error}"
     failures: dict[str, list[str]] = {}
     for rank, (passed, found) in enumerate(results):
-        if not passed:
+        if passed is False:
             failures.setdefault(found, []).append(str(rank))
     if not failures or len(results) == 1:
         return results[0]

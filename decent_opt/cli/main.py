@@ -58,7 +58,8 @@ def doctor(
     gpu: Annotated[
         bool,
         typer.Option(
-            "--gpu", help="Instead, test the kernels and both methods on one GPU, or under torchrun on all of them."
+            "--gpu",
+            help="Instead, test the kernels and both methods on one GPU. Under torchrun, also test FSDP2 and ZeRO-3.",
         ),
     ] = False,
 ) -> None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import io
+import os
 import re
 import socket
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stdout
+from importlib.util import find_spec
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -16,13 +18,14 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from decent_opt.cli import app, doctor_checks, doctor_gpu
+from decent_opt.cli import app, doctor_checks, doctor_gpu, doctor_sharded
 from decent_opt.compression import hadamard
 from decent_opt.native import gpu, hadamard_gpu
 from decent_opt.testing import RankPool
 from tests.gpu.fake import Mode, fake_triton
 from tests.gpu.fake_training import path as path
 from tests.helpers.sources import sources
+from tests.integrations.deepspeed.small_deepspeed import ready
 
 pytest.importorskip("triton", reason="there is none for this machine")
 pytestmark = [
@@ -41,7 +44,7 @@ def selected(pattern: str) -> Any:
 
 def results_in(output: str) -> dict[str, tuple[str, str]]:
     """Map the name of each check in a report to its status and its finding."""
-    rows = re.findall(r"^(ok|FAILED) +(.*?) +\d+\.\d s  (.*)$", output, re.MULTILINE)
+    rows = re.findall(r"^(ok|FAILED|skip) +(.*?) +\d+\.\d s  (.*)$", output, re.MULTILINE)
     return {name: (status, found) for status, name, found in rows}
 
 
@@ -187,7 +190,7 @@ def test_ranks_train_under_ddp_and_all_learn_of_one_ranks_failure(ranks: RankPoo
     assert results["training: allreduce"][0] == results["training: onebit"][0] == "ok", output
 
 
-def train_with_a_deviating_replica(rank: int) -> tuple[bool, str]:
+def train_with_a_deviating_replica(rank: int) -> tuple[bool | None, str]:
     step = torch.optim.AdamW.step
 
     def deviate(self: torch.optim.AdamW, *args: Any) -> None:
@@ -201,3 +204,74 @@ def train_with_a_deviating_replica(rank: int) -> tuple[bool, str]:
 def test_replicas_that_differ_fail_the_check(ranks: RankPool) -> None:
     for passed, found in ranks.run(train_with_a_deviating_replica, 2):
         assert not passed and found.startswith("the replicas should be bit-identical at the end, but differ")
+
+
+@on_fake_device
+def test_sharding_is_skipped_in_one_process(doctor: Any) -> None:
+    with without_kernels():
+        code, output = doctor("throughput: allreduce|sharding")
+    status, found = results_in(output)["sharding: FSDP2"]
+    assert code == 0 and "1 of 1 checks passed" in output
+    assert status == "skip" and found.startswith("needs torchrun")
+
+
+def check_sharding(rank: int, engine: str, nodes: str) -> tuple[bool | None, str]:
+    if engine == "ZeRO-3":
+        ready()
+    with mock.patch.dict(os.environ, GROUP_RANK=nodes[rank]):
+        return doctor_gpu._attempt(dict(doctor_checks.all_checks())[f"sharding: {engine}"], torch.device("cpu"))
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("engine", ["FSDP2", "ZeRO-3"])
+@pytest.mark.parametrize(
+    ("nodes", "layout"),
+    [
+        ("00", "2 emulated hosts"),
+        pytest.param("001", "2 hosts", marks=pytest.mark.long),
+        pytest.param("0000", "2 emulated hosts", marks=pytest.mark.long),
+    ],
+)
+def test_sharding_matches_the_plain_run(deepspeed_ranks: RankPool, engine: str, nodes: str, layout: str) -> None:
+    if engine == "ZeRO-3" and find_spec("deepspeed") is None:
+        pytest.skip("needs DeepSpeed")
+    for passed, found in deepspeed_ranks.run(check_sharding, len(nodes), (engine, nodes)):
+        assert passed and found.startswith(f"{layout}; loss "), found
+
+
+def check_sharding_with_a_fault(rank: int, fault: str) -> tuple[bool | None, str]:
+    quantize = doctor_sharded.quantize_all_reduce
+
+    def damage(layer: Any, inputs: Any) -> None:
+        if rank == 1 and len(layer.seen) == 2:
+            layer.weight.data[0, 0] += 0.01
+
+    def quantize_badly(model: Any, config: Any) -> Any:
+        if fault == "weights":
+            model.layers[1].register_forward_pre_hook(damage)
+        elif fault == "gradients":
+            model.register_forward_hook(lambda module, inputs, loss: loss / 2)
+        elif fault == "inactive":
+            return None
+        return quantize(model, config=config)
+
+    with mock.patch.multiple(doctor_sharded, STEPS=3, quantize_all_reduce=quantize_badly):
+        return check_sharding(rank, "FSDP2", "00")
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [("weights", "should be bit-identical"), ("gradients", "of the distance moved"), ("inactive", "were not replaced")],
+)
+def test_faulty_sharding_fails_the_check(ranks: RankPool, fault: str, message: str) -> None:
+    for passed, found in ranks.run(check_sharding_with_a_fault, 2, (fault,)):
+        assert passed is False and message in found
+
+
+def check_with_deepspeed_on_rank_0(rank: int) -> tuple[bool | None, str]:
+    with mock.patch.object(doctor_checks, "find_spec", return_value=None if rank else object()):
+        return doctor_gpu._attempt(dict(doctor_checks.all_checks())["sharding: ZeRO-3"], torch.device("cpu"))
+
+
+def test_all_ranks_skip_zero_sharding_if_one_lacks_deepspeed(ranks: RankPool) -> None:
+    assert ranks.run(check_with_deepspeed_on_rank_0, 2) == [(None, "needs deepspeed on every host")] * 2
