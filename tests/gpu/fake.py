@@ -9,15 +9,15 @@ with fake_cuda():
 * What makes the host wait for the device is noted, with the line of the package that asked for it.
 * A copy on a stream of its own is made as late as its event or its stream is waited for. Who reads its target before,
   or overwrites its source, gets wrong values.
+* Only `checked()` of `checking.py` detects races and use after free. Copies are then made at once.
 """
 
 from __future__ import annotations
 
 import importlib
+import re
 import threading
-import traceback
-from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -36,107 +36,18 @@ from decent_opt.algorithms.onebit import first_moment
 from decent_opt.buckets.compressed_allreduce import CompressedAllReduce
 from decent_opt.buckets.host_copy import copies, uploads
 from decent_opt.native import gpu
+from tests.gpu.races import HOST
+from tests.gpu.streams import Event, Stream, current_stream, default_stream, here, on_stream, stop, synchronize
+from tests.gpu.streams import Log as Log
+from tests.gpu.triton_accesses import accesses_of
 
 DEVICE = torch.device("cuda", 0)
 STOPS = {"_local_scalar_dense", "equal", "nonzero", "masked_select", "is_nonzero", "unique_dim", "_unique2"}
 VIEWS = {"view", "detach", "slice", "split", "select", "as_strided", "alias", "unbind", "t", "split_with_sizes"}
 VIEWS |= {"reshape", "_unsafe_view", "unsqueeze", "expand", "permute", "squeeze", "transpose", "view_as_real"}
-_here = threading.local()
+_SHAPE_ONLY = re.compile("new_.*|.*_like|_unsafe_view")  # operators that do not read their arguments
 _plain_to, _plain_empty = Tensor.to, torch.empty
 _overloads: list[OpOverload] = []
-
-
-class Log:
-    """What one thread did with the device: what made it wait, and the number of kernels."""
-
-    def __init__(self) -> None:
-        self.stops: Counter[str] = Counter()
-        self.kernels = 0
-
-    @classmethod
-    def begin(cls) -> Log:
-        _here.log = log = cls()
-        return log
-
-    @classmethod
-    def current(cls) -> Log:
-        """The log that this thread began last, or else an empty one."""
-        return getattr(_here, "log", None) or cls()
-
-
-def _stop(what: str) -> None:
-    if (log := getattr(_here, "log", None)) is not None:
-        frames = [f for f in traceback.extract_stack(limit=60) if "/decent_opt/" in f.filename]
-        place = f"{frames[-1].filename.rpartition('/decent_opt/')[2]}:{frames[-1].lineno}" if frames else "a test"
-        log.stops[f"{what} at {place}"] += 1
-
-
-class Stream:
-    """Copies that are still to be made. All else is done at once."""
-
-    def __init__(self, device: object = None, priority: int = 0) -> None:
-        self._copies: deque[Callable[[], None]] = deque()
-        self._lock = threading.RLock()
-        self.given = self.done = 0
-        self.priority = priority
-
-    def put(self, copy: Callable[[], None]) -> None:
-        with self._lock:
-            self._copies.append(copy)
-            self.given += 1
-
-    def run(self, until: int) -> None:
-        """Make the first so many of all copies."""
-        with self._lock:
-            while self.done < until:
-                self._copies.popleft()()
-                self.done += 1
-
-    def wait_stream(self, other: Stream) -> None:
-        other.run(other.given)
-
-    def wait_event(self, event: Event) -> None:
-        event.stream.run(event.copies)
-
-    def record_event(self, event: Event | None = None) -> Event:
-        event = event or Event(blocking=True)
-        event.stream, event.copies = self, self.given
-        return event
-
-
-class Event:
-    stream: Stream
-    copies: int
-
-    def __init__(self, blocking: bool = False, enable_timing: bool = False) -> None:
-        self.blocking = blocking
-
-    def query(self) -> bool:
-        return self.stream.done >= self.copies
-
-    def elapsed_time(self, end: Event) -> float:
-        """Every span takes one millisecond."""
-        assert self.query() and end.query()
-        return 1.0
-
-    def synchronize(self) -> None:
-        assert self.blocking  # else the thread that waits takes a core of its own
-        if self.stream.done < self.copies:
-            _stop("synchronize")
-        self.stream.run(self.copies)
-
-
-def _current_stream(main: Stream, device: object = None) -> Stream:
-    return getattr(_here, "stream", None) or main
-
-
-@contextmanager
-def _on(stream: Stream) -> Iterator[None]:
-    before, _here.stream = getattr(_here, "stream", None), stream
-    try:
-        yield
-    finally:
-        _here.stream = before
 
 
 class Cuda(Tensor):
@@ -170,15 +81,14 @@ class Cuda(Tensor):
         return self.inner.data_ptr()
 
     def record_stream(self, stream: Stream) -> None:
-        """Memory is not used again here before Python gives it back."""
+        if here.checker is not None:
+            here.checker.record_stream(self.inner, stream.id)
 
     def cpu(self) -> Tensor:
-        _stop("cpu")
-        return self.inner.detach().clone()
+        return _transfer("cpu", torch.empty_like(self.inner), self)
 
     def tolist(self) -> Any:
-        _stop("tolist")
-        return self.inner.tolist()
+        return _transfer("tolist", torch.empty_like(self.inner), self).tolist()
 
     def numpy(self, *_: object, **__: object) -> Any:
         raise TypeError("can't convert cuda:0 device type tensor to numpy")
@@ -186,8 +96,9 @@ class Cuda(Tensor):
     def to(self, *args: Any, **kwargs: Any) -> Tensor:
         device, dtype, copy = _wanted(*args, **kwargs)
         if device is not None and device.type == "cpu":
-            _stop("to the host")
-            return _plain_to(self.inner.detach(), dtype or self.dtype, copy=True)
+            target = torch.empty_like(self.inner, dtype=dtype)
+            non_blocking = bool(kwargs.get("non_blocking"))
+            return _transfer("to the host", _pin(target) if non_blocking else target, self, non_blocking)
         return torch._C.TensorBase.to(self, dtype or self.dtype, copy=copy)
 
     @classmethod
@@ -213,44 +124,143 @@ def _to(self: Tensor, *args: Any, **kwargs: Any) -> Tensor:
     device, dtype, _ = _wanted(*args, **kwargs)
     if device is None or device.type != "cuda":
         return _plain_to(self, *args, **kwargs)
-    if not kwargs.get("non_blocking"):
-        _stop("to the device")
-    return Cuda(_plain_to(self.detach(), dtype or self.dtype, copy=True))
+    target = _allocated(torch.empty_like(self, dtype=dtype))
+    return _transfer("to the device", target, self, bool(kwargs.get("non_blocking")))
+
+
+def inner(value: Any) -> Any:
+    """Return the plain tensor behind one on the device, and any other value as it is."""
+    return value.inner if isinstance(value, Cuda) else value
+
+
+def device_access(name: str, reads: Sequence[Tensor] = (), writes: Sequence[Tensor] = ()) -> None:
+    """Report that the current stream accesses these tensors."""
+    if (checker := here.checker) is not None:
+        ranges = checker.ranges_of(map(inner, reads)), checker.ranges_of(map(inner, writes))
+        checker.access(name, current_stream().id, *ranges)
+
+
+def host_access(name: str, reads: Sequence[Tensor] = (), writes: Sequence[Tensor] = ()) -> None:
+    """Report that the host accesses these tensors. Only pinned memory can race with the device."""
+    if (checker := here.checker) is not None and any(map(_is_pinned, (*reads, *writes))):
+        ranges = checker.ranges_of(filter(_is_pinned, reads)), checker.ranges_of(filter(_is_pinned, writes))
+        checker.access(name, HOST, *ranges)
+
+
+def _allocated(tensor: Tensor) -> Cuda:
+    if here.checker is not None:
+        here.checker.allocate(tensor, current_stream().id)
+    return Cuda(tensor)
+
+
+def _pin(tensor: Tensor) -> Tensor:
+    vars(tensor.untyped_storage())["is_fake_pinned"] = True
+    if here.checker is not None:
+        here.checker.allocate(tensor, HOST)
+    return tensor
+
+
+def _is_pinned(tensor: Tensor) -> bool:
+    return tensor.layout == torch.strided and "is_fake_pinned" in vars(tensor.untyped_storage())
+
+
+def _empty(*args: Any, pin_memory: bool = False, **kwargs: Any) -> Tensor:
+    tensor = _plain_empty(*args, **kwargs)
+    return _pin(tensor) if pin_memory else tensor
+
+
+def _transfer(name: str, target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
+    """Copy between the host and the device, on the current stream."""
+
+    def copy() -> None:
+        with torch._C._DisableTorchDispatch(), torch.no_grad():  # `Mode` would see an access by the host
+            inner(target).copy_(inner(source))
+
+    if isinstance(target, Cuda):
+        Log.current().bytes_to_device += target.nbytes
+    else:
+        Log.current().bytes_to_host += target.nbytes
+    device_access(name, [source], [target])
+    if not non_blocking or not (isinstance(target, Cuda) or _is_pinned(target)):  # pageable downloads always block
+        stop(name)
+    elif here.stream is not None and here.checker is None and (_is_pinned(source) or _is_pinned(target)):
+        here.stream.put(copy)
+        return target
+    _finish_copies()
+    copy()
+    return target
+
+
+def _finish_copies() -> None:
+    """Make the current stream's late copies, because its next operation may depend on them."""
+    if here.stream is not None:
+        here.stream.run(here.stream.given)
+
+
+def _tensors(value: Any) -> list[Tensor]:
+    return [leaf for leaf in tree_flatten(value)[0] if isinstance(leaf, Tensor)]
+
+
+def _operands(func: Any, args: Any, kwargs: dict[str, Any]) -> tuple[list[Tensor], list[Tensor]]:
+    """Return the arguments whose memory an operator reads, and those whose memory it writes."""
+    reads: list[Tensor] = []
+    writes: list[Tensor] = []
+    if torch.Tag.inplace_view in func.tags or _SHAPE_ONLY.fullmatch(func._schema.name.split("::")[1]):
+        return reads, writes
+    for place, argument in enumerate(func._schema.arguments):
+        value = args[place] if place < len(args) else kwargs.get(argument.name)
+        if argument.alias_info is None:
+            reads += _tensors(value)
+        elif argument.alias_info.is_write:
+            writes += _tensors(value)
+    return reads, writes
+
+
+def _check(func: Any, args: Any, kwargs: dict[str, Any], outputs: list[Tensor]) -> None:
+    """Report an operator's accesses, and the memory that it has allocated on the device."""
+    reads, writes = _operands(func, args, kwargs)
+    host_access(str(func), reads)  # scalars and indices
+    if reads or writes:
+        device_access(str(func), [tensor for tensor in reads if isinstance(tensor, Cuda)], writes)
+    given = [inner(tensor).untyped_storage() for tensor in _tensors((args, kwargs))]
+    for output in outputs:
+        if not any(output.untyped_storage() is storage for storage in given):
+            _allocated(output)
 
 
 def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """One operation on tensors of the device, or one that makes some."""
     name, kwargs = func._schema.name.split("::")[1], dict(kwargs)
-    tensors = [value for value in tree_flatten((args, kwargs))[0] if isinstance(value, Tensor)]
+    tensors = _tensors((args, kwargs))
     ours = [tensor for tensor in tensors if isinstance(tensor, Cuda)]
     device = kwargs.get("device")
     makes_ours = bool(ours) if device is None else torch.device(device).type == "cuda"
     if device is not None:
         kwargs["device"] = torch.device("cpu")
     kwargs.pop("pin_memory", None)
-    if name in STOPS and ours:
-        _stop(name)
     if name == "copy_":
         target, source = args[:2]
-        makes_ours = isinstance(target, Cuda)
         if isinstance(target, Cuda) != isinstance(source, Cuda):
-            stream = getattr(_here, "stream", None)
-            if not (len(args) > 2 and args[2]) and not kwargs.get("non_blocking"):
-                _stop("copy_")
-            elif stream is not None:
-                to, of = (t.inner if isinstance(t, Cuda) else t for t in (target, source))
-                stream.put(lambda: to.copy_(of))
-                return target
+            non_blocking = bool(args[2] if len(args) > 2 else kwargs.get("non_blocking"))
+            if isinstance(target, Cuda) and (here.stream is None or not non_blocking):
+                Log.current().kernels += 1
+            return _transfer(name, target, source, non_blocking)
     elif name == "_to_copy" and ours and not makes_ours:
-        _stop("to the host")
+        return _transfer("to the host", torch.empty_like(args[0].inner, dtype=kwargs.get("dtype")), args[0])
     elif ours and any(not isinstance(t, Cuda) and t.dim() > 0 for t in tensors):
         if name not in ("index", "index_put", "index_put_"):
             raise RuntimeError(f"{func}: expected all tensors to be on the same device, found cuda:0 and cpu")
-        _stop("an index of the CPU")
-    if (log := getattr(_here, "log", None)) is not None and makes_ours and name not in VIEWS:
-        log.kernels += 1
-    inner_args, inner_kwargs = tree_map(lambda t: t.inner if isinstance(t, Cuda) else t, (args, kwargs))
+        stop("an index of the CPU")
+    if name not in VIEWS:
+        _finish_copies()
+        if here.log is not None and makes_ours:
+            here.log.kernels += 1
+    inner_args, inner_kwargs = tree_map(inner, (args, kwargs))
     result = func(*inner_args, **inner_kwargs)
+    if here.checker is not None:
+        _check(func, args, kwargs, _tensors(result) if makes_ours else [])
+    if name in STOPS and ours:
+        stop(name)
     return _wrapped(func, args, kwargs, result, makes_ours)
 
 
@@ -285,11 +295,13 @@ class Mode(TorchDispatchMode):
         device = kwargs.get("device")
         if (device is not None and torch.device(device).type == "cuda") or any(t is Cuda for t in types):
             return _run(func, args, kwargs)
+        if here.checker is not None:
+            host_access(str(func), *_operands(func, args, kwargs))
         return func(*args, **kwargs)
 
 
 def catch_up() -> None:
-    """Time passes: the copies that were under way are made."""
+    """Time passes: the copies that were under way are made. For the checker, time orders nothing."""
     for stream in (copies(DEVICE), uploads(DEVICE)):
         stream.run(stream.given)  # type: ignore[attr-defined]
 
@@ -319,7 +331,7 @@ def _init_and_keep(overload: OpOverload, *args: Any, init: Any = OpOverload.__in
 def fake_cuda() -> Iterator[None]:
     """Around a whole test: other threads see the device as well, but make tensors on it only inside `Mode()`."""
     torch._C._ensureCUDADeviceGuardSet()  # one that does nothing, as torch's own fake tensors have
-    main = Stream()
+    default_stream.cache_clear()
     with (
         # A mode saves and restores global flags, which interleaved threads leave set, so that torch.compile would skip
         # its work in later tests. This inactive outermost mode restores them last.
@@ -329,18 +341,20 @@ def fake_cuda() -> Iterator[None]:
         mock.patch.object(torch.cuda, "_lazy_init"),
         mock.patch.object(torch.cuda, "Stream", Stream),
         mock.patch.object(torch.cuda, "Event", Event),
-        mock.patch.object(torch.cuda, "stream", _on),
-        mock.patch.object(torch.cuda, "current_stream", partial(_current_stream, main)),
+        mock.patch.object(torch.cuda, "stream", on_stream),
+        mock.patch.object(torch.cuda, "current_stream", current_stream),
+        mock.patch.object(torch.cuda, "default_stream", return_value=default_stream()),
         mock.patch.object(torch.cuda, "is_current_stream_capturing", return_value=False),
-        mock.patch.object(torch.cuda, "synchronize"),
+        mock.patch.object(torch.cuda, "synchronize", synchronize),
         mock.patch.object(Tensor, "to", _to),
-        mock.patch.object(Tensor, "pin_memory", Tensor.clone),
+        mock.patch.object(Tensor, "pin_memory", lambda tensor: _pin(tensor.clone())),
+        mock.patch.object(Tensor, "is_pinned", _is_pinned),
         mock.patch.object(CompressedAllReduce, "exchange", _exchange),
         mock.patch.object(clip_grad, "_group_tensors_by_device_and_dtype", _grouped),
         mock.patch.object(first_moment, "_PLAIN", (Tensor, Cuda)),
         # Its numbers are those of the CPU, which a GPU's are not.
         mock.patch.object(torch, "Generator", lambda device="cpu", make=torch.Generator: make()),
-        mock.patch.object(torch, "empty", lambda *a, pin_memory=False, **k: _plain_empty(*a, **k)),
+        mock.patch.object(torch, "empty", _empty),
     ):
         copies.cache_clear()
         uploads.cache_clear()
@@ -350,7 +364,7 @@ def fake_cuda() -> Iterator[None]:
 
 
 def to_cuda(tensor: Tensor) -> Cuda:
-    return Cuda(tensor.detach().clone())
+    return _allocated(tensor.detach().clone())
 
 
 def module_to_cuda(module: torch.nn.Module) -> None:
@@ -367,30 +381,43 @@ def module_to_cuda(module: torch.nn.Module) -> None:
 class _Launches:
     """Triton's kernels: counted, and run in its interpreter, which is slow and for one thread at a time."""
 
+    _lock = threading.Lock()
+
     def __init__(self, module: str, run: bool) -> None:
-        self._kernels, self._lock = importlib.import_module(f"decent_opt.native.{module}"), threading.Lock()
+        self._kernels = importlib.import_module(f"decent_opt.native.{module}")
         self._run = run
 
     def __getattr__(self, name: str) -> Any:
         def launch(grid: Any, *args: Any, **kwargs: Any) -> None:
-            if (log := getattr(_here, "log", None)) is not None:
-                log.kernels += 1
-            if self._run:
-                with self._lock:
-                    getattr(self._kernels, name)[grid](*[a.inner if isinstance(a, Cuda) else a for a in args], **kwargs)
+            Log.current().kernels += 1
+            _finish_copies()
+            if not self._run:
+                device_access(name, _tensors(args))  # Only a run shows what it writes.
+                return
+            run = partial(getattr(self._kernels, name)[grid], *map(inner, args), **kwargs)
+            with self._lock:
+                if (checker := here.checker) is None:
+                    run()
+                else:
+                    ranges = [checker.ranges_at(name, runs) for runs in accesses_of(run)]
+                    checker.access(name, current_stream().id, *ranges)
 
         return type("Kernel", (), {"__getitem__": lambda _, grid: partial(launch, grid)})()
 
 
 @contextmanager
-def fake_triton(run: bool = True) -> Iterator[None]:
-    """Inside `fake_cuda`: the device takes Triton's kernels, and runs them if it is to. Else they fail there."""
+def fake_triton(run: bool = True, self_test: bool = True) -> Iterator[None]:
+    """Inside `fake_cuda`: the device takes Triton's kernels, and runs them if it is to. Else they fail there.
+
+    Args:
+        self_test: Whether kernels that run are first compared with torch, which is slow.
+    """
     gpu.usable.cache_clear()
     with ExitStack() as patches:
         patches.enter_context(mock.patch.object(torch.cuda, "device", return_value=nullcontext()))
         for module in ("triton_kernels", "hadamard_triton", "lossless_triton"):
             patches.enter_context(mock.patch.object(native, module, _Launches(module, run), create=True))
-        if not run:
-            patches.enter_context(mock.patch.object(gpu, "usable", return_value=True))
+        if not (run and self_test):
+            patches.enter_context(mock.patch.object(gpu, "usable", lambda device, _: not run or device.type == "cuda"))
         yield
     gpu.usable.cache_clear()
