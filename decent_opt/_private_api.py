@@ -195,9 +195,12 @@ FSDP_COLLECTIVES = PrivateApi(
     "FSDP2 across hosts",
     {
         "torch": ("Tensor._post_accumulate_grad_hooks",),
-        f"{_FULLY_SHARD}._fsdp_param": ("FSDPParam().padded_sharded_param_size",),
+        f"{_FULLY_SHARD}._fsdp_param": (
+            "FSDPParam._sharded_local_tensor",
+            *_members("FSDPParam()", "_sharded_param_data padded_sharded_param_size sharded_state"),
+        ),
         f"{_FULLY_SHARD}._fsdp_param_group": ("foreach_all_gather", "foreach_reduce"),
-        f"{_FULLY_SHARD}._fsdp_state": ("FSDPState._root_post_backward_final_callback",),
+        f"{_FULLY_SHARD}._fsdp_state": _members("FSDPState", "_pre_backward _root_post_backward_final_callback"),
     },
 )
 

@@ -64,13 +64,8 @@ def decode_(message: Tensor, base: Tensor) -> None:
         raise DamagedMessage(f"A message of weights must have {HEADER_BYTES} to {longest} bytes, got {len(message)}.")
 
     body_checksum = implementation.checksum(body)
-    with torch.inference_mode(data.is_inference()):  # an inference tensor can be written only in that mode
-        if len(body) == len(data):
-            data.copy_(body)
-            result_checksum = body_checksum
-        else:
-            implementation.decode_(body, data, base.dtype in _HALF)
-            result_checksum = implementation.checksum(data)
+    decode_body_(body, base)
+    result_checksum = body_checksum if len(body) == len(data) else implementation.checksum(data)
 
     # Both are compared at the end, so that the host waits for a GPU only once.
     matches = _header(body_checksum, result_checksum) == message[:HEADER_BYTES]
@@ -82,6 +77,38 @@ def decode_(message: Tensor, base: Tensor) -> None:
             f"The decoded weights ({_describe(base)}) do not match the sender's checksum, "
             "so the message was encoded against other weights or its header is damaged."
         )
+
+
+def body_bytes(new: Tensor, old: Tensor) -> Tensor:
+    """Return the size of the body for two nonempty tensors, as an int64 scalar on their device.
+
+    With the Triton kernels, neither this nor `encode_body` and `decode_body_` wait for the device.
+    """
+    implementation = _implementation(new.device)
+    arguments = _bytes("new", new), _bytes("old", old), new.dtype in _HALF
+    if implementation is lossless_gpu:
+        return lossless_gpu.body_bytes(*arguments).clamp_(max=new.nbytes)
+    return new.new_full((), min(len(implementation.encode(*arguments)), new.nbytes), dtype=torch.int64)
+
+
+def encode_body(new: Tensor, old: Tensor, body: Tensor) -> None:
+    """Fill a body whose size `body_bytes` has given. If the tensors have changed since, it decodes to wrong values."""
+    implementation = _implementation(new.device)
+    data = _bytes("new", new)
+    if len(body) < len(data):
+        encode = lossless_gpu.encode_padded if implementation is lossless_gpu else implementation.encode
+        data = encode(data, _bytes("old", old), new.dtype in _HALF)[: len(body)]
+    body[: len(data)].copy_(data)
+
+
+def decode_body_(body: Tensor, base: Tensor) -> None:
+    """Apply a body to `base` in place. Any body is safe, but the caller must verify the result."""
+    data = _bytes("base", base)
+    with torch.inference_mode(data.is_inference()):  # an inference tensor can be written only in that mode
+        if len(body) == len(data):
+            data.copy_(body)
+        else:
+            _implementation(base.device).decode_(body, data, base.dtype in _HALF)
 
 
 def has_kernels(device: torch.device) -> bool:

@@ -61,7 +61,7 @@ GENERAL_OPTIONS = frozenset(
     {"bucket_mb", "buffers", "exact_checkpoints", "host_size", "report", "shard_group_size", "sync_init", "timeout"}
 )
 # The options of a model that is sharded across hosts.
-SHARDING_OPTIONS = frozenset({"cache_device", "cache_gb", "micro_batches"})
+SHARDING_OPTIONS = frozenset({"cache_device", "cache_gb", "micro_batches", "strict_cache"})
 # The methods that average gradients at every step, and all options that each accepts.
 GRADIENT_METHODS = {
     "allreduce": GENERAL_OPTIONS | SHARDING_OPTIONS | {"algorithm", "bits", "lossless"},
@@ -101,6 +101,7 @@ ALLOWED = {
     "micro_batches": f"None or an integer {_COUNT.format(1)}",
     "cache_device": 'None, "cpu" or "gpu"',
     "cache_gb": "None or a number from 0 to 10**6",
+    "strict_cache": "True or False",
     "tau": "None or a number > 0 and <= 1",
     "estimator": 'None, "error_feedback", "unbiased" or "control_variate"',
     "compressor": 'a name ("sign", "topk:share=0.01", ...) or a Compressor (for algorithm="cpd")',
@@ -272,6 +273,9 @@ class DecentConfig(BaseModel):
     Gradients then cross the network only in the last one, or when the script accesses them. None follows the framework,
     which does not know the number in a plain FSDP2 loop. 1 sends them in every pass, also with DeepSpeed.
     """
+
+    strict_cache: bool = False
+    """Compare a sharded model's weights with their cache at every all-gather, not once per forward pass."""
 
     cache_device: Literal["cpu", "gpu"] | None = None
     """Where a model that is sharded across hosts keeps its weight cache and held gradients. None means "cpu"."""

@@ -24,7 +24,7 @@ def two_steps(rank, collectives, sent):
             collectives.gradients.reduce_([Gradient(0, (128, 32), shards, torch.bfloat16)], 1.0, hold)
         # Two ranks of this host in the last micro-batch, and two of the other in both.
         assert shards[rank].cpu().mean().item() == pytest.approx(6, rel=0.02)
-        buffers = [*collectives.weights._cache.values(), *collectives.gradients._buffers.values()]
+        buffers = [*collectives.weights._cache._buffers.values(), *collectives.gradients._buffers.values()]
         return {buffer.device.type for buffer in buffers}
 
 

@@ -100,11 +100,17 @@ class Meter:
             yield
         self.costs.blocked_seconds += time.perf_counter() - began
 
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Time a transfer on the device. Its `Traffic` has the host's time."""
+        with phase("wait"), self.timer.span("transfer"):
+            yield
+
     def send_and_receive(
         self, transport: Transport, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]
     ) -> None:
         """Exchange messages, and count them."""
-        with phase("wait"), self.timer.span("transfer"):
+        with self.waiting():
             self.costs.traffic.include(send_and_receive(transport, sends, receives))
 
     def end_step(self) -> StepCosts:

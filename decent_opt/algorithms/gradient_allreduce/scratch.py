@@ -23,7 +23,8 @@ class Scratch:
         key = like.device, gpu.current_stream(like.device)
         if key not in self._buffers or len(self._buffers[key]) < nbytes:
             self._buffers.pop(key, None)  # free it before allocating the larger one
-            self._buffers[key] = like.new_empty(nbytes, dtype=torch.uint8)
+            with torch.inference_mode(False):  # Training may reuse what an evaluation has allocated.
+                self._buffers[key] = like.new_empty(nbytes, dtype=torch.uint8)
         return self._buffers[key][:nbytes]
 
     def clear(self) -> None:

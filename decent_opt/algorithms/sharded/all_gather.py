@@ -8,92 +8,130 @@
 Only the content decides, because writes to `.data` bypass version counters and hooks. An owner that does not have its
 counterpart's copy sends the raw shard. The cache is therefore no state on which ranks must agree: any rank may lack or
 drop any part of it at any time, and that costs only bandwidth. What is not cached counts as zero.
+
+Step 2 makes an all-gather *strict*: it is always right, but waits for the device and for the other hosts.
+`fast_path.py` takes that step once for all all-gathers of a pass.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Sequence
-from typing import NamedTuple
-
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.algorithms.gradient_allreduce.meter import Meter
-from decent_opt.algorithms.sharded.group import ShardGroup
+from decent_opt.algorithms.sharded.cache import Piece, Segments, WeightCache, chunks, pieces_of, split
+from decent_opt.algorithms.sharded.fast_path import FastPath, Sources
+from decent_opt.algorithms.sharded.group import Operation, ShardGroup
 from decent_opt.algorithms.sharded.memory import MemoryPool
+from decent_opt.algorithms.sharded.planned_updates import PlannedUpdates, to_integers
 from decent_opt.communication.transport import global_rank, send_and_receive
 from decent_opt.compression import lossless
-from decent_opt.errors import PeerLost
+from decent_opt.errors import Disagreement, PeerLost
 
-CHUNK_BYTES = 2**25  # of one rank's shard. The staging memory is about one chunk per host.
-
-Segments = Sequence[tuple[Hashable, int]]
-"""The consecutive parts of a shard: a key for the cache, which need not agree between ranks, and a length."""
-
-
-class _Piece(NamedTuple):
-    key: Hashable
-    start: int
-    numel: int
-    dtype: torch.dtype
+_STAGING_BYTES = 2**27  # of one exchange inside the host
 
 
 class CachedAllGather:
-    """The all-gather over one group, and its cache. All work is ordered on the current stream.
-
-    Attributes:
-        sent_bytes: The size of all messages that this rank has sent.
-    """
+    """The all-gather over one group, and its cache. All work is ordered on the current stream."""
 
     def __init__(self, group: ShardGroup, memory: MemoryPool, meter: Meter) -> None:
         self._group = group
-        self._memory = memory
         self._meter = meter
-        self._cache: dict[tuple[_Piece, int], Tensor] = {}
-        self.sent_bytes = 0
+        self._cache = WeightCache(memory, group.rank)
+        self._planned = PlannedUpdates(group, self._cache, meter)
+        self._strict_bytes = 0
+        self.fast_path = FastPath(group, self._cache, self._planned)
+
+    @property
+    def sent_bytes(self) -> int:
+        """The size of all messages that this rank has sent."""
+        return self._strict_bytes + self._planned.sent_bytes
 
     @torch.no_grad()
-    def gather_(self, output: Tensor, segments: Segments, has_previous: bool = False) -> None:
+    def gather_(self, output: Tensor, segments: Segments, sources: Sources | None = None) -> None:
         """Fill a flat buffer, which contains this rank's shard in its place, with all other shards. Collective.
 
         Args:
-            has_previous: Whether the buffer holds the other ranks' previous shards, which then need no cache. Pass
-                this rank's previous shard to `remember` before it changes.
+            sources: Where the fast path can read the segments ahead of time. Without them, the all-gather is strict.
         """
         group = self._group
-        group.use_device(output.device)
-        shards = output.view(group.size, output.numel() // group.size)
-        for pieces, chunk in _chunks(shards, segments):
-            if not has_previous:
-                for owner in group.represented:
-                    self._load(pieces, owner, chunk[owner])
-            changed = self._update_(chunk, pieces)
-            if not has_previous:
-                for owner in changed:
-                    self._store(pieces, owner, chunk[owner])
+        shards = self._begin(output)
+        all_pieces = pieces_of(segments, output.dtype)
+        follows_plan = self.fast_path.prepare(all_pieces, sources or {}, output.device)
+        for pieces, chunk in chunks(shards, all_pieces):
+            for owner in group.represented:
+                self._cache.load(pieces, owner, chunk[owner])
+            changed = self._update_(chunk, pieces, follows_plan)
+            for owner in group.owners:
+                if owner in changed or not self._cache.has(pieces, [owner]):
+                    self._cache.store(pieces, owner, chunk[owner])
+        if follows_plan:
+            self.fast_path.watch(all_pieces)
         self._gather_inside_host_(shards)
-        self._meter.costs.other_plain_bytes += shards[1:].nbytes // len(group.local_ranks)
 
     @torch.no_grad()
     def remember(self, shard: Tensor, segments: Segments) -> None:
-        """Keep this rank's shard as the base of its next difference."""
-        for pieces, chunk in _chunks(shard, segments):
-            self._store(pieces, self._group.rank, chunk)
+        """Keep this rank's shard as the base of its difference in `refresh_`."""
+        self._cache.use_current_stream(shard.device)
+        self._cache.store(pieces_of(segments, shard.dtype), self._group.rank, shard)
+
+    @torch.no_grad()
+    def refresh_(self, output: Tensor, segments: Segments) -> None:
+        """Like `gather_`, for a buffer that holds the other ranks' previous shards, which then need no cache."""
+        shards = self._begin(output)
+        all_pieces = pieces_of(segments, output.dtype)
+        self._plan_refresh(shards, all_pieces)
+        for pieces, chunk in chunks(shards, all_pieces):
+            self._update_(chunk, pieces, follows_plan=True)
+        self._gather_inside_host_(shards)
+        if not self._planned.verify():
+            raise Disagreement("The hosts have different weights after an all-gather, so a message arrived damaged.")
 
     def clear(self) -> None:
         """Drop the cache. This is not collective."""
         self._cache.clear()
+        self.fast_path.clear()
 
-    def _update_(self, shards: Tensor, pieces: list[_Piece]) -> list[int]:
+    def _begin(self, output: Tensor) -> Tensor:
+        """Return the buffer with a row per rank."""
+        group = self._group
+        group.use_device(output.device)
+        self._cache.use_current_stream(output.device)
+        shards = output.view(group.size, output.numel() // group.size)
+        self._meter.costs.other_plain_bytes += shards[1:].nbytes // len(group.local_ranks)
+        return shards
+
+    def _plan_refresh(self, shards: Tensor, pieces: list[Piece]) -> None:
+        """Plan the pieces whose previous values are the same on all hosts."""
+        group = self._group
+        planned = self._planned
+        bases = []
+        sizes = []
+        for piece, values in split(shards, pieces):
+            own = values[group.rank]
+            previous = self._cache.checksums.get(piece, own.new_zeros((), dtype=torch.int64))
+            copies = ((2 * owner + 1) * lossless.checksum(values[owner]) for owner in group.represented)
+            bases.append(sum(copies, (2 * group.rank + 1) * previous))
+            sizes.append(planned.measure(piece, own) * (lossless.checksum(own) != previous))
+        numbers = to_integers([*sizes, *bases])
+        group.sum_by_host(Operation.CHECK, [], len(pieces))  # Tables of different lengths would abort the process.
+        by_host = planned.agree(pieces, numbers[: len(pieces)], numbers[len(pieces) :])
+        planned.plan = {piece: sizes for piece, sizes in planned.plan.items() if len(set(by_host[piece])) == 1}
+
+    def _update_(self, shards: Tensor, pieces: list[Piece], follows_plan: bool) -> list[int]:
         """Bring the represented shards up to date, and return the owners of all shards that were sent or received."""
+        is_planned = follows_plan and all(piece in self._planned.plan for piece in pieces)
+        changed = self._planned.update_(shards, pieces) if is_planned else self._update_strictly_(shards, pieces)
+        self._planned.mark_sent(pieces)
+        return changed
+
+    def _update_strictly_(self, shards: Tensor, pieces: list[Piece]) -> list[int]:
         group = self._group
         own = shards[group.rank]
 
         # 2.
-        owners = [group.rank, *group.represented]
-        on_device = torch.stack([lossless.checksum(shards[owner]) for owner in owners])
-        checksums = dict(zip(owners, on_device.tolist(), strict=True))
+        values = to_integers(lossless.checksum(shards[owner]) for owner in group.owners)
+        checksums = dict(zip(group.owners, values, strict=True))
         theirs = group.exchange_checksums(own.nbytes, checksums)
         senders = [owner for owner in group.represented if theirs[owner][0] != checksums[owner]]
         stale = {peer: theirs[peer][1] for peer in group.counterparts if theirs[peer][1] != checksums[group.rank]}
@@ -102,7 +140,7 @@ class CachedAllGather:
 
         # 3.
         messages = self._encode(own, pieces, stale) if stale else {}
-        self.sent_bytes += sum(map(len, messages.values()))
+        self._strict_bytes += sum(map(len, messages.values()))
         sizes = group.exchange_sizes({peer: len(message) for peer, message in messages.items()}, senders)
         received = {owner: own.new_empty(size, dtype=torch.uint8) for owner, size in sizes.items()}
         with self._meter.blocking():
@@ -111,11 +149,10 @@ class CachedAllGather:
             self._decode_(message, shards[owner], owner)
         return [*senders, group.rank] if stale else senders
 
-    def _encode(self, own: Tensor, pieces: list[_Piece], stale: dict[int, int]) -> dict[int, Tensor]:
+    def _encode(self, own: Tensor, pieces: list[Piece], stale: dict[int, int]) -> dict[int, Tensor]:
         """Return a message for each counterpart, given the checksum of its outdated copy."""
         with self._meter.encoding():
-            previous = torch.empty_like(own)
-            self._load(pieces, self._group.rank, previous)
+            previous = self._cache.load(pieces, self._group.rank, torch.empty_like(own))
             base = int(lossless.checksum(previous))
             messages = {copy: lossless.encode(own, previous if copy == base else None) for copy in set(stale.values())}
         return {peer: messages[copy] for peer, copy in stale.items()}
@@ -129,37 +166,17 @@ class CachedAllGather:
             raise PeerLost(f"The weights from rank {sender} arrived damaged. {error}", rank=owner, round=-1) from error
 
     def _gather_inside_host_(self, shards: Tensor) -> None:
+        """Run step 4 through the staging memory. Outputs that NCCL has seen would pile up, as `Scratch` explains."""
         group = self._group
-        for host in range(len(group.hosts)):
-            for turn in group.turns(host):
-                sends = dict.fromkeys(group.local_peers, shards[turn[group.rank]]) if group.rank in turn else {}
-                receives = {peer: shards[owner] for peer, owner in turn.items() if peer != group.rank}
+        if not group.local_peers:
+            return
+        turns = [turn for host in range(len(group.hosts)) for turn in group.turns(host)]
+        for part in shards.split(_STAGING_BYTES // (len(group.local_ranks) * shards.itemsize), dim=1):
+            for turn in turns:
+                receives = dict(zip(turn, group.staging(part, [part.shape[1]] * len(turn)), strict=True))
+                sends = {}
+                if group.rank in turn:
+                    sends = dict.fromkeys(group.local_peers, receives.pop(group.rank).copy_(part[turn[group.rank]]))
                 send_and_receive(group.weights, sends, receives)
-
-    def _load(self, pieces: list[_Piece], owner: int, shard: Tensor) -> None:
-        for piece, values in zip(pieces, shard.split([piece.numel for piece in pieces]), strict=True):
-            if (cached := self._cache.get((piece, owner))) is None:
-                values.zero_()
-            else:
-                values.copy_(cached, non_blocking=True)
-
-    def _store(self, pieces: list[_Piece], owner: int, shard: Tensor) -> None:
-        for piece, values in zip(pieces, shard.split([piece.numel for piece in pieces]), strict=True):
-            cached = self._cache.get((piece, owner))
-            if cached is None:
-                cached = self._memory.allocate(piece.numel, piece.dtype, shard.device)
-            if cached is not None:
-                self._cache[piece, owner] = cached.copy_(values, non_blocking=True)
-
-
-def _chunks(shards: Tensor, segments: Segments) -> Iterator[tuple[list[_Piece], Tensor]]:
-    """Cut the last dimension into chunks. A segment has the same pieces whatever other segments accompany it."""
-    limit = CHUNK_BYTES // shards.itemsize
-    pieces = (
-        _Piece(key, start, min(limit, numel - start), shards.dtype)
-        for key, numel in segments
-        for start in range(0, numel, limit)
-    )
-    batches = list(batched(pieces, lambda piece: piece.numel, limit))
-    sizes = [sum(piece.numel for piece in batch) for batch in batches]
-    return zip(batches, shards.split(sizes, dim=-1), strict=True)
+                if receives:
+                    torch._foreach_copy_([part[turn[peer]] for peer in receives], list(receives.values()))

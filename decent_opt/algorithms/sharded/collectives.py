@@ -2,7 +2,7 @@
 
 Meshes, shards, optimizer state and checkpoints stay as the script made them. A framework's adapter passes only its
 all-gathers (`all_gather.py`) and reduce-scatters (`reduce_scatter.py`) through here. Every weight has one owner, so
-nothing can diverge, and nothing needs to be saved. Collectives are issued in program order, never from a thread.
+nothing can diverge, and nothing needs to be saved. NCCL is called in program order, never from a thread.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from torch import Tensor
 from decent_opt.algorithms.gradient_allreduce.meter import StepCosts
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.algorithms.sharded.all_gather import CachedAllGather
+from decent_opt.algorithms.sharded.fast_path import FastPath
 from decent_opt.algorithms.sharded.group import ShardGroup, shard_group
 from decent_opt.algorithms.sharded.memory import MemoryPool, pools
 from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
@@ -54,6 +55,7 @@ class ShardedCollectives:
         self._by_ranks: dict[ShardGroup, Collectives] = {}
         self._by_process_group: dict[dist.ProcessGroup | None, Collectives | None] = {}
         self._steps = 0
+        self._has_noted_edits = False
         self._first_step_bytes = (0, 0)  # which fill the cache
 
     @property
@@ -82,12 +84,40 @@ class ShardedCollectives:
         if group not in self._by_ranks:
             with agreement(group.control) as fingerprint:
                 fingerprint.update(method_fingerprint(self.config), micro_batches=str(self.config.micro_batches))
+                fingerprint.update(strict_cache=str(self.config.strict_cache))
             self.memory.ranks_on_host = max(self.memory.ranks_on_host, len(group.local_ranks))
             self.allreduce.include_shards(self._engine, group.network)
             weights = CachedAllGather(group, self.memory, self.allreduce.meter)
             gradients = QuantizedReduceScatter(group, self.memory, self.allreduce)
             self._by_ranks[group] = Collectives(group, weights, gradients)
         return self._by_ranks[group]
+
+    def begin_forward(self, is_training: bool) -> None:
+        """Begin a forward pass of the whole model. All-gathers outside its passes are strict."""
+        for fast_path in self._fast_paths():
+            fast_path.begin_forward(is_training)
+
+    def begin_backward(self) -> None:
+        """Begin a backward pass."""
+        for fast_path in self._fast_paths():
+            fast_path.begin_backward()
+
+    def leave_pass(self) -> None:
+        """End a pass that may have failed, without communicating."""
+        for fast_path in self._fast_paths():
+            fast_path.leave_pass()
+
+    def end_pass(self, is_backward: bool) -> None:
+        """Run `FastPath.end_pass` for all groups."""
+        self.leave_pass()
+        for fast_path in self._fast_paths():
+            fast_path.end_pass(is_backward)
+            if fast_path.has_edits and not self._has_noted_edits:
+                self._has_noted_edits = True
+                self.allreduce.monitor.report.note(
+                    "the weights change during forward or backward passes, so every all-gather compares them, which "
+                    "waits for the GPU and for the other hosts"
+                )
 
     def check_collective_access(self) -> None:
         """Raise unless all ranks are about to complete their gradients, because the script accesses them."""
@@ -105,6 +135,8 @@ class ShardedCollectives:
         if self.allreduce.meter.costs != StepCosts():
             self.allreduce.end_step()
         self._steps += 1
+        for fast_path in self._fast_paths():
+            fast_path.steps = self._steps
         if self._steps == 1:
             self.allreduce.meter.time_on(device, self.active[0].group.gradients)
             self._first_step_bytes = self._sent_bytes()
@@ -120,6 +152,9 @@ class ShardedCollectives:
             collectives.weights.clear()
             collectives.gradients.clear()
         self.memory.clear()
+
+    def _fast_paths(self) -> list[FastPath]:
+        return [] if self.config.strict_cache else [collectives.weights.fast_path for collectives in self.active]
 
     def _report_memory(self) -> None:
         place = "host" if self.memory.device.type == "cpu" else "GPU"

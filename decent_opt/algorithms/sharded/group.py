@@ -7,17 +7,19 @@ therefore crosses the network once per host. Counterparts have the same local ra
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from enum import IntEnum
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
+from decent_opt.algorithms.sharded.outbox import Outbox
 from decent_opt.communication import Transport, agreement, time_limit
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.communication.hosts import consecutive_ranks, find_hosts, ranks_by_name
@@ -33,15 +35,22 @@ _ACCESS_RULE = (
     "Gradients must be accessed on all ranks or on none between micro-batches, because their sum is completed on "
     "access. Set micro_batches=1 to send them in every micro-batch instead."
 )
+_ORDER_RULE = "Run the same modules in the same order on all ranks."
 _WARN_SECONDS = 30.0
+_HEADER_VALUES = 3
+_ALIGNMENT = 16  # bytes
 
 # For each world, the groups by their ranks and options. All models share them, and they last as long as the world.
 _groups: WeakKeyDictionary[Any, dict[object, ShardGroup | None]] = WeakKeyDictionary()
 
 
-class _Operation(IntEnum):
+class Operation(IntEnum):
+    """What a header begins. All headers have one size, so that ranks that are out of step can tell."""
+
     ALL_GATHER = 1
     GRADIENT_ACCESS = 2
+    CHECK = 3
+    VERIFICATION = 4
 
 
 class ShardGroup:
@@ -51,15 +60,24 @@ class ShardGroup:
         hosts: The transports' ranks on each host.
         control: Carries a few integers per collective on the CPU, where they cannot queue behind gradients.
         weights, gradients: Carry the two collectives, which frameworks run on different streams.
+        connect_on_cpu: Returns another transport like `control`.
 
     Attributes:
         host: The index of this rank's host.
         local_peers: The other ranks of this host.
         counterparts: This rank's counterparts on the other hosts.
         represented: The ranks of other hosts whose counterpart this rank is. With equal hosts they are `counterparts`.
+        owners: This rank and those that it represents.
     """
 
-    def __init__(self, hosts: list[list[int]], control: Transport, weights: Transport, gradients: Transport) -> None:
+    def __init__(
+        self,
+        hosts: list[list[int]],
+        control: Transport,
+        weights: Transport,
+        gradients: Transport,
+        connect_on_cpu: Callable[[], Transport],
+    ) -> None:
         self.hosts = hosts
         self.control = control
         self.weights = weights
@@ -73,9 +91,17 @@ class ShardGroup:
         self.counterparts = [self.counterpart_on(host) for host in others]
         self.represented = [turn[self.rank] for host in others for turn in self.turns(host) if self.rank in turn]
         self.network = replace(survey(control, None), workers=len(hosts), hosts=len(hosts))
-        self.scratch = Scratch()
-        self._neighbors = sorted({*self.local_peers, *self.counterparts, *self.represented})
+        self.owners = [self.rank, *self.represented]
+        self._connect_on_cpu = connect_on_cpu
+        self._scratch = Scratch()
+        self._remote_peers = sorted({*self.counterparts, *self.represented})
+        self._neighbors = [*self.local_peers, *self._remote_peers]
         self._devices: set[torch.device] = set()
+
+    @cached_property
+    def outbox(self) -> Outbox:
+        """The connections for messages in the background. The first use is collective."""
+        return Outbox(self._connect_on_cpu(), self._connect_on_cpu())
 
     def counterpart_on(self, host: int) -> int:
         """Return this rank's counterpart on a host. On its own host, that is the rank itself."""
@@ -95,6 +121,32 @@ class ShardGroup:
             for transport in (self.weights, self.gradients):
                 transport.average_([torch.zeros(1, device=device)])
 
+    def staging(self, like: Tensor, sizes: Sequence[int]) -> list[Tensor]:
+        """Return aligned buffers of these lengths, which are valid until the next call on this stream."""
+        padded = [size + -size % _ALIGNMENT for size in sizes]
+        memory = self._scratch.take(like, max(1, sum(padded)) * like.itemsize).view(like.dtype)
+        return [part[:size] for part, size in zip(memory[: sum(padded)].split(padded), sizes, strict=True)]
+
+    def sum_by_host(self, operation: Operation, values: Sequence[int], count: int) -> list[list[int]]:
+        """Return each host's wrapping sums of a few integers, in one round trip between hosts.
+
+        Args:
+            count: The number of pieces or updates, which must be the same on all ranks.
+        """
+        own = _wrapping_sum([values])
+        total = _wrapping_sum([own, *self._begin(operation, count, dict.fromkeys(self.local_peers, own)).values()])
+        remote = self._begin(operation, count, dict.fromkeys(self._remote_peers, total))
+        return [total, *(remote[peer] for peer in self.counterparts)]
+
+    def share(self, flags: Sequence[int], sizes: Sequence[int]) -> tuple[list[list[int]], dict[int, list[int]]]:
+        """Return each host's wrapping sums of the flags, and the sizes of each represented rank, in one round trip."""
+        local = self._exchange(dict.fromkeys(self.local_peers, flags), self.local_peers, len(flags))
+        total = _wrapping_sum([flags, *local.values()])
+        table = [*total, *sizes]
+        remote = self._exchange(dict.fromkeys(self._remote_peers, table), self._remote_peers, len(table))
+        sums = [total, *(remote[peer][: len(flags)] for peer in self.counterparts)]
+        return sums, {owner: remote[owner][len(flags) :] for owner in self.represented}
+
     def exchange_checksums(self, nbytes: int, checksums: Mapping[int, int]) -> dict[int, list[int]]:
         """Begin an all-gather of `nbytes` per rank.
 
@@ -105,7 +157,7 @@ class ShardGroup:
             For each neighbor, the checksums of its own shard and of its copy of this rank's.
         """
         values = {peer: (checksums[self.rank], checksums.get(peer, 0)) for peer in self._neighbors}
-        return self._begin(_Operation.ALL_GATHER, nbytes, values)
+        return self._begin(Operation.ALL_GATHER, nbytes, values)
 
     def exchange_sizes(self, sizes: Mapping[int, int], senders: Sequence[int]) -> dict[int, int]:
         """Announce the size of a message to each of some peers, and return the sizes that `senders` announce."""
@@ -124,32 +176,44 @@ class ShardGroup:
             control.wait_up_to(control.timeout / 2)
         try:
             with alarm(_WARN_SECONDS, partial(logger.warning, _ACCESS_RULE)):
-                self._begin(_Operation.GRADIENT_ACCESS, 0, dict.fromkeys(self._neighbors, (0, 0)))
+                self._begin(Operation.GRADIENT_ACCESS, 0, dict.fromkeys(self._neighbors, ()))
         except PeerLost as error:
             raise PeerLost(f"{_ACCESS_RULE} {error}", rank=error.rank, round=error.round) from error
         if isinstance(control, DistributedTransport):
             control.wait_up_to(control.timeout * 2)
 
-    def _begin(self, operation: _Operation, nbytes: int, values: Mapping[int, Sequence[int]]) -> dict[int, list[int]]:
-        """Swap two integers with each neighbor, and verify that it begins the same operation."""
-        headers = {peer: [operation.value, nbytes, *pair] for peer, pair in values.items()}
-        received = self._exchange(headers, self._neighbors, 4)
-        for peer, (their_operation, their_bytes, *_) in received.items():
+    def _begin(self, operation: Operation, size: int, values: Mapping[int, Sequence[int]]) -> dict[int, list[int]]:
+        """Swap a few integers with each of these peers, and verify that it begins the same operation."""
+        headers = {
+            peer: [operation.value, size, *own, *[0] * (_HEADER_VALUES - len(own))] for peer, own in values.items()
+        }
+        received = self._exchange(headers, list(values), 2 + _HEADER_VALUES)
+        for peer, (their_operation, their_size, *_) in received.items():
+            if (their_operation, their_size) == (operation, size):
+                continue
             ranks = f"ranks {global_rank(self.control, self.rank)} and {global_rank(self.control, peer)}"
-            if their_operation != operation:
+            if Operation.GRADIENT_ACCESS in (operation, their_operation):
                 raise Disagreement(f"{_ACCESS_RULE} Only one of {ranks} has accessed them.")
-            if their_bytes != nbytes:
+            if operation == their_operation == Operation.ALL_GATHER:
                 raise Disagreement(
-                    f"All ranks must gather the same parameters, got shards of {nbytes} and {their_bytes} bytes on "
-                    f"{ranks}. Run the same modules in the same order on all ranks."
+                    f"All ranks must gather the same parameters, got shards of {size} and {their_size} bytes on "
+                    f"{ranks}. {_ORDER_RULE}"
                 )
-        return {peer: header[2:] for peer, header in received.items()}
+            raise Disagreement(
+                f"All ranks must gather the same parameters in each pass, but {ranks} differ. {_ORDER_RULE} "
+                "If they only call them in different ways, set strict_cache=True."
+            )
+        return {peer: header[2 : 2 + len(values[peer])] for peer, header in received.items()}
 
-    def _exchange(self, sends: Mapping[int, list[int]], senders: Sequence[int], count: int) -> dict[int, list[int]]:
+    def _exchange(self, sends: Mapping[int, Sequence[int]], senders: Sequence[int], count: int) -> dict[int, list[int]]:
         outgoing = {peer: torch.tensor(values, dtype=torch.int64, device="cpu") for peer, values in sends.items()}
         incoming = {peer: torch.empty(count, dtype=torch.int64, device="cpu") for peer in senders}
         send_and_receive(self.control, outgoing, incoming)
         return {peer: values.tolist() for peer, values in incoming.items()}
+
+
+def _wrapping_sum(rows: Iterable[Sequence[int]]) -> list[int]:
+    return [(sum(column) + 2**63) % 2**64 - 2**63 for column in zip(*rows, strict=True)]
 
 
 def shard_group(process_group: dist.ProcessGroup | None, config: DecentConfig) -> ShardGroup | None:
@@ -179,4 +243,4 @@ def _connect(process_group: dist.ProcessGroup | None, host_size: int | str | Non
     if len(hosts) == 1:
         control.close()
         return None
-    return ShardGroup(hosts, control, connect(), connect())
+    return ShardGroup(hosts, control, connect(), connect(), connect)

@@ -15,6 +15,7 @@ does not grow with the number of hosts.
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -23,10 +24,8 @@ from torch import Tensor
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.memory import MemoryPool
-from decent_opt.algorithms.sharded.messages import Batch, Piece, plan
+from decent_opt.algorithms.sharded.messages import Batch, plan
 from decent_opt.communication.transport import send_and_receive
-
-_ALIGNMENT = 16  # bytes
 
 
 class Gradient(NamedTuple):
@@ -54,6 +53,13 @@ class _Layout(NamedTuple):
     device: torch.device
 
 
+class _Posted(NamedTuple):
+    """Gradients that are on their way: this rank's batch of each round, with its messages in host memory."""
+
+    layouts: list[_Layout]
+    rounds: list[tuple[Batch, list[Tensor]]]
+
+
 class QuantizedReduceScatter:
     """The reduce-scatter over one group, and its held gradients. All work is ordered on the current stream.
 
@@ -69,11 +75,12 @@ class QuantizedReduceScatter:
         self._held: dict[Hashable, _Layout] = {}  # in the same order on all ranks
         self._has_room: dict[Hashable, bool] = {}  # on all ranks
         self._buffers: dict[tuple[Hashable, int, int], Tensor] = {}  # by key, owner and offset
+        self._posted: list[_Posted] = []
 
     @property
     def is_holding(self) -> bool:
         """Whether any gradient is incomplete. The answer is the same on all ranks."""
-        return bool(self._held)
+        return bool(self._held or self._posted)
 
     def holds(self, key: Hashable) -> bool:
         """Return whether this gradient is incomplete."""
@@ -112,16 +119,46 @@ class QuantizedReduceScatter:
         nbytes = sum(sum(layout.sizes) * layout.dtype.itemsize for layout in layouts)
         self._meter.costs.other_plain_bytes += nbytes * (group.size - 1) // (group.size * len(group.local_ranks))
 
+    @torch.no_grad()
+    def post_held(self, keys: Iterable[Hashable]) -> None:
+        """Start sending what is held for these gradients of one dtype. `send_held` completes them. Collective."""
+        group = self._group
+        layouts = [self._held[key] for key in keys if key in self._held]
+        if not layouts:
+            return
+        outbox = group.outbox
+        device = layouts[0].device
+        rounds = []
+        for batches in self._plan(layouts):
+            own = batches[group.rank]
+            received = []
+            for target, source in self._host_pairs():
+                if own.pieces:
+                    received.append(
+                        torch.empty(own.nbytes, dtype=torch.uint8, device="cpu", pin_memory=device.type == "cuda")
+                    )
+                    outbox.receive(group.counterpart_on(source), received[-1])
+                for owner, values in self._held_sums(layouts, batches, target).items():
+                    if len(values):
+                        message = values.new_empty(batches[owner].nbytes, dtype=torch.uint8)
+                        with self._meter.encoding():
+                            batches[owner].encode(values, message, sender=group.host)
+                        outbox.send(owner, message)
+            rounds.append((own, received))
+        self._posted.append(_Posted(layouts, rounds))
+        self.drop(layout.key for layout in layouts)
+
     def send_held(self) -> Iterator[tuple[Any, Tensor]]:
         """Send all that is held, and yield each key with the part that this rank's shard has lacked. Collective."""
+        if self._posted:
+            with self._meter.blocking(), self._meter.waiting():
+                self._meter.costs.traffic.include(self._group.outbox.wait())
+        while self._posted:
+            posted = self._posted.pop(0)
+            yield from self._whole_shards(posted.layouts, self._decode_posted(posted))
         for dtype in dict.fromkeys(layout.dtype for layout in self._held.values()):
             layouts = [layout for layout in self._held.values() if layout.dtype == dtype]
-            parts: dict[int, list[Tensor]] = {}
-            for piece, values in self._receive_held(layouts):
-                layout = layouts[piece.gradient]
-                parts.setdefault(piece.gradient, []).append(values)
-                if piece.matrix.offset + len(values) == layout.sizes[self._group.rank]:
-                    yield layout.key, torch.cat(parts.pop(piece.gradient))
+            yield from self._whole_shards(layouts, self._receive_held(layouts))
         self.drop()
 
     def drop(self, keys: Iterable[Hashable] | None = None) -> None:
@@ -132,21 +169,47 @@ class QuantizedReduceScatter:
     def clear(self) -> None:
         """Release the memory of a model whose training has ended."""
         self._held.clear()
+        self._posted.clear()
         self._has_room.clear()
         self._buffers.clear()
 
-    def _receive_held(self, layouts: Sequence[_Layout]) -> Iterator[tuple[Piece, Tensor]]:
-        """Run steps 3 and 4 alone, and yield this rank's pieces in order."""
-        group = self._group
+    def _whole_shards(
+        self, layouts: Sequence[_Layout], rounds: Iterable[tuple[Batch, Tensor]]
+    ) -> Iterator[tuple[Hashable, Tensor]]:
+        """Unpack this rank's batches, and yield each gradient's shard as soon as it is complete."""
+        parts: dict[int, list[Tensor]] = {}
+        for own, total in rounds:
+            for piece, values in sorted(zip(own.pieces, total.split(own.sizes), strict=True), key=lambda pair: pair[0]):
+                layout = layouts[piece.gradient]
+                parts.setdefault(piece.gradient, []).append(values)
+                if piece.matrix.offset + len(values) == layout.sizes[self._group.rank]:
+                    yield layout.key, torch.cat(parts.pop(piece.gradient))
+
+    def _receive_held(self, layouts: Sequence[_Layout]) -> Iterator[tuple[Batch, Tensor]]:
+        """Run steps 3 and 4 alone."""
         for batches in self._plan(layouts):
-            own = batches[group.rank]
+            own = batches[self._group.rank]
             total = torch.zeros(own.numel, dtype=own.sum_dtype, device=layouts[0].device)
             for target, source in self._host_pairs():
-                owners = [turn[group.rank] for turn in group.turns(target) if group.rank in turn]
-                sums = {owner: total.new_zeros(batches[owner].numel) for owner in owners}
-                self._add_held_(sums, layouts, batches)
-                total += self._exchange(sums, batches, source, total)
-            yield from sorted(zip(own.pieces, total.split(own.sizes), strict=True), key=lambda pair: pair[0])
+                total += self._exchange(self._held_sums(layouts, batches, target), batches, source, total)
+            yield own, total
+
+    def _decode_posted(self, posted: _Posted) -> Iterator[tuple[Batch, Tensor]]:
+        for own, messages in posted.rounds:
+            total = torch.zeros(own.numel, dtype=own.sum_dtype, device=posted.layouts[0].device)
+            with self._meter.decoding():
+                for message in messages:
+                    total += own.decode(message.to(total.device, non_blocking=True))
+            yield own, total
+
+    def _held_sums(self, layouts: Sequence[_Layout], batches: Sequence[Batch], host: int) -> dict[int, Tensor]:
+        """Return what this rank holds for the owners on `host`."""
+        rank = self._group.rank
+        owners = [turn[rank] for turn in self._group.turns(host) if rank in turn]
+        zeros = partial(torch.zeros, dtype=batches[0].sum_dtype, device=layouts[0].device)
+        sums = {owner: zeros(batches[owner].numel) for owner in owners}
+        self._add_held_(sums, layouts, batches)
+        return sums
 
     def _sum_inside_host(
         self, gradients: Sequence[Gradient], batches: Sequence[Batch], host: int, scale: float
@@ -158,7 +221,7 @@ class QuantizedReduceScatter:
             numel = batches[turn[group.rank]].numel if group.rank in turn else 0
             peers = [peer for peer in turn if peer != group.rank]
             sizes = [len(group.local_ranks) * numel, *(batches[turn[peer]].numel for peer in peers)]
-            incoming, *outgoing = self._staging(gradients[0].shards[0], sizes)
+            incoming, *outgoing = group.staging(gradients[0].shards[0], sizes)
             terms = incoming.view(len(group.local_ranks), numel)
             receives = dict(zip(group.local_ranks, terms, strict=True))
             sends = dict(zip(peers, outgoing, strict=True))
@@ -177,7 +240,7 @@ class QuantizedReduceScatter:
         """Send the sums to their owners, and return the sum that the host `source` has for this rank."""
         group = self._group
         sizes = [batches[owner].nbytes for owner in (group.rank, *sums)]
-        received, *outgoing = self._staging(like.new_empty(0, dtype=torch.uint8), sizes)
+        received, *outgoing = group.staging(like.new_empty(0, dtype=torch.uint8), sizes)
         messages = dict(zip(sums, outgoing, strict=True))
         with self._meter.encoding():
             for owner, message in messages.items():
@@ -222,12 +285,6 @@ class QuantizedReduceScatter:
     def _plan(self, layouts: Sequence[_Layout]) -> list[list[Batch]]:
         bits = None if self._allreduce.lossless else self._allreduce.bits
         return plan(tuple((layout.shape, layout.sizes) for layout in layouts), bits, layouts[0].dtype)
-
-    def _staging(self, like: Tensor, sizes: Sequence[int]) -> list[Tensor]:
-        """Return aligned buffers of these lengths, which are valid until the next call."""
-        padded = [size + -size % _ALIGNMENT for size in sizes]
-        memory = self._group.scratch.take(like, max(1, sum(padded)) * like.itemsize).view(like.dtype)
-        return [part[:size] for part, size in zip(memory[: sum(padded)].split(padded), sizes, strict=True)]
 
 
 def _layout_of(gradient: Gradient) -> _Layout:

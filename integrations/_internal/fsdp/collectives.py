@@ -28,6 +28,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.reduce_scatter import Gradient
 from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp.grad_access import GradientWatch
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters, fsdp_states
 from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSDPParam, FSDPParamGroup, FSDPState
@@ -58,6 +59,7 @@ def compress_collectives(model: nn.Module, config: DecentConfig, allreduce: Quan
         FSDP_COLLECTIVES.check(*parameters)
         _patch_collectives()
         _Adapter(sharded, groups, fsdp_states(model))
+        follow_forward_passes(model, sharded)
     return bool(sharded.active)
 
 
@@ -96,6 +98,7 @@ class _Adapter:
         self._passes = 0  # backward passes since gradients were last complete
         self._requests: set[bool] = set()  # whether each reduction of this pass was asked to hold
         self._is_completing = False
+        self._is_in_backward = False
         self._advice = _AccumulationAdvice(sharded)
         for group in groups:
             for parameter in group.fsdp_params:
@@ -108,12 +111,13 @@ class _Adapter:
         for state in states:
             callback = state._root_post_backward_final_callback
             vars(state)["_root_post_backward_final_callback"] = partial(self._end_backward, callback)
+            vars(state)["_pre_backward"] = partial(self._begin_backward, state._pre_backward)
 
     def all_gather(self, original: Callable[..., Any], arguments: Arguments) -> Any:
         """Run `foreach_all_gather`. The whole input is one segment, because extensions may pack anything into it."""
         collectives = self._sharded.over(arguments["group"])
         if collectives is not None and _is_torchs_own(arguments["all_gather_comm"].__class__):
-            gather = partial(_all_gather, collectives, arguments["fsdp_params"][0])
+            gather = partial(_all_gather, collectives, arguments["fsdp_params"])
             arguments["all_gather_comm"] = _Communication(arguments["all_gather_comm"], gather)
         return original(**arguments)
 
@@ -172,8 +176,18 @@ class _Adapter:
         return not is_last and count != 1
 
     @torch.compiler.disable
+    def _begin_backward(self, hook: Callable[..., Any], *args: Any) -> Any:
+        """Run the hook with which each module's backward pass begins."""
+        if not self._is_in_backward:
+            self._is_in_backward = True
+            self._sharded.begin_backward()
+        return hook(*args)
+
+    @torch.compiler.disable
     def _end_backward(self, callback: Callable[[], None]) -> None:
         callback()
+        self._is_in_backward = False
+        self._sharded.end_pass(is_backward=True)
         self._passes += 1
         if self._requests == {False}:
             self._end_step()
@@ -203,6 +217,8 @@ class _Adapter:
             self._incomplete.pop(parameter, None)
             for collectives in self._sharded.active:
                 collectives.gradients.drop([parameter])
+        self._sharded.leave_pass()
+        self._is_in_backward = False
         self._passes = 0
         self._requests.clear()
 
@@ -235,11 +251,20 @@ class _AccumulationAdvice:
 
 
 def _all_gather(
-    collectives: Collectives, key: FSDPParam, output_tensor: Tensor, input_tensor: Tensor, **_: Any
+    collectives: Collectives, parameters: list[FSDPParam], output_tensor: Tensor, input_tensor: Tensor, **_: Any
 ) -> None:
     # The input is a view of the output, which makes this copy free.
     output_tensor.view(collectives.group.size, len(input_tensor))[collectives.group.rank].copy_(input_tensor)
-    collectives.weights.gather_(output_tensor, [(key, len(input_tensor))])
+    key = parameters[0]
+    is_readable = input_tensor.is_floating_point() and all(map(_gathers_its_shard, parameters))
+    sources = {key: lambda: [parameter._sharded_param_data for parameter in parameters]}
+    collectives.weights.gather_(output_tensor, [(key, len(input_tensor))], sources if is_readable else None)
+
+
+def _gathers_its_shard(parameter: FSDPParam) -> bool:
+    """Return False if an extension computes the input, or if the parameter was resharded to a smaller group."""
+    has_extension = hasattr(parameter._sharded_local_tensor, "fsdp_pre_all_gather")
+    return parameter.sharded_state.name == "SHARDED" and not has_extension
 
 
 def _reduce_scatter(

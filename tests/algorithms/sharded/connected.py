@@ -17,7 +17,7 @@ def on_hosts(hosts, work, options=lambda rank: {}):
     def run(rank):
         config = DecentConfig(algorithm="allreduce", **options(rank))
         allreduce = QuantizedAllReduce.of_one_replica(config)
-        group = ShardGroup(hosts, connect(), connect(), connect())
+        group = ShardGroup(hosts, connect(), connect(), connect(), connect)
         collectives = ShardedCollectives(config, allreduce, "a test").add(group)
         return work(rank, collectives, lambda: sum(allreduce.meter.end_step().traffic.sent.values()))
 

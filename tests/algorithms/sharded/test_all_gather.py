@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from decent_opt.algorithms.sharded import all_gather
+from decent_opt.algorithms.sharded import cache
 from decent_opt.compression import lossless
 from decent_opt.errors import Disagreement, PeerLost
 from tests.algorithms.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts
@@ -25,7 +25,7 @@ def gather(rank, collectives, expected, segments=None):
 @pytest.mark.parametrize("hosts", LAYOUTS, ids=str)
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.uint8], ids=str)
 def test_a_shard_crosses_once_per_host_and_then_only_its_changes(monkeypatch, hosts, dtype):
-    monkeypatch.setattr(all_gather, "CHUNK_BYTES", 16_000)
+    monkeypatch.setattr(cache, "CHUNK_BYTES", 16_000)
 
     def work(rank, collectives, sent):
         expected = weights(collectives.group.size, dtype)
@@ -61,7 +61,7 @@ def test_a_cache_that_one_rank_drops_damages_or_cannot_afford_costs_only_bandwid
             if (step, rank) == (1, 0):
                 collectives.weights.clear()
             if (step, rank) == (2, 2):
-                for cached in collectives.weights._cache.values():
+                for cached in collectives.weights._cache._buffers.values():
                     cached[5] += 1
             expected[:, step] += 1
             sent()
@@ -79,7 +79,7 @@ def test_live_weights_are_the_base_unless_the_script_has_edited_them():
             live[1:, 100] = -1
         collectives.weights.remember(live[rank], [("all", NUMEL)])
         live[rank] = expected[rank]
-        collectives.weights.gather_(live.view(-1), [("all", NUMEL)], has_previous=True)
+        collectives.weights.refresh_(live.view(-1), [("all", NUMEL)])
         assert torch.equal(live, expected)
         return sent() > NUMEL
 

@@ -28,7 +28,7 @@ def sizes_of(name, ranks):
     return [len(part) for part in torch.empty(SHAPES[name]).flatten().tensor_split(owners)] + [0] * (ranks - owners)
 
 
-def accumulate(rank, collectives, sent):
+def accumulate(rank, collectives, sent, posts=False):
     """Sum the micro-batches as a framework does, and return the shards and the bytes of each micro-batch."""
     ranks = collectives.group.size
     totals = {name: torch.zeros(sizes_of(name, ranks)[rank]) for name in SHAPES}
@@ -36,7 +36,10 @@ def accumulate(rank, collectives, sent):
     for micro in range(MICRO_BATCHES):
         shards = {n: gradient_of(n, rank, micro).flatten().split(sizes_of(n, ranks)) for n in used_in(micro)}
         gradients = [Gradient(name, SHAPES[name], parts, torch.float32) for name, parts in shards.items()]
-        collectives.gradients.reduce_(gradients, 1.0, hold=micro < MICRO_BATCHES - 1)
+        collectives.gradients.reduce_(gradients, 1.0, hold=posts or micro < MICRO_BATCHES - 1)
+        if posts and micro == MICRO_BATCHES - 1:
+            for name in shards:
+                collectives.gradients.post_held([name])
         for name, parts in shards.items():
             totals[name] += parts[rank]
         traffic.append(sent())
@@ -64,6 +67,11 @@ def test_the_second_step_matches_the_reference_and_sends_once(hosts, bits):
     results = on_hosts(hosts, lambda *args: [accumulate(*args) for _ in range(2)][1], lambda rank: options)
     assert_matches_reference(results, hosts, bits)
     assert all(traffic[1] == 0 for _, traffic in results)
+
+
+@pytest.mark.parametrize("hosts", LAYOUTS, ids=str)
+def test_gradients_that_leave_in_the_background_match_the_reference(hosts):
+    assert_matches_reference(on_hosts(hosts, lambda *args: [accumulate(*args, True) for _ in range(2)][1]), hosts, 4)
 
 
 @pytest.mark.parametrize("limit", [200, 1000])

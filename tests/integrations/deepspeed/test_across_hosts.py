@@ -8,6 +8,10 @@ import pytest
 import torch
 
 from decent_opt import ConfigError
+from decent_opt.algorithms.sharded import fast_path
+from decent_opt.algorithms.sharded.group import ShardGroup
+from decent_opt.algorithms.sharded.outbox import Outbox
+from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.sharded_engines import BF16, build, deepspeed, masters
@@ -72,6 +76,42 @@ def only_the_all_gather(rank, stage, zero):
 )
 def test_with_only_the_all_gather_training_is_bit_identical(deepspeed_ranks, world, stage, zero):
     assert all(min(sent) > 0 for sent in deepspeed_ranks.run(only_the_all_gather, world, (stage, zero)))
+
+
+def on_the_fast_path(rank, zero):
+    zero = {"stage3_param_persistence_threshold": 0, **zero}  # Persistent parameters are gathered in the step.
+    settings = BF16 | {"gradient_accumulation_steps": 2}
+    with mock.patch.object(fast_path, "STRICT_STEPS", 2):
+        strict = build(3, {"strict_cache": True}, zero, **settings)
+        train(strict, rank, range(4))
+        fast = build(3, {}, zero, **settings)
+        train(fast, rank, range(2))
+        with mock.patch.object(ShardGroup, "exchange_checksums", side_effect=AssertionError):
+            train(fast, rank, range(2, 4))
+        assert torch.equal(masters(fast), masters(strict))
+        loss = fast(rank, 0)
+        fast.module.hidden.weight.ds_tensor.add_(rank == 1)
+        with pytest.raises(Disagreement, match="Set strict_cache=True"):
+            fast.backward(loss)
+
+
+@pytest.mark.parametrize("zero", [{}, pytest.param({"offload_param": {"device": "cpu"}}, marks=long)], ids=str)
+def test_the_fast_path_is_bit_identical_and_guards_against_late_edits(deepspeed_ranks, zero):
+    deepspeed_ranks.run(on_the_fast_path, 4, (zero,))
+
+
+def sent_before_the_first_layer(rank):
+    engine = build(2, {}, gradient_accumulation_steps=2)
+    counts = []
+    with mock.patch.object(Outbox, "send", autospec=True, side_effect=Outbox.send) as send:
+        engine.module.embedding.weight.register_hook(lambda _: counts.append(send.call_count))
+        train(engine, rank, range(1))
+    return counts
+
+
+def test_stage_2_sends_during_the_last_backward_pass(deepspeed_ranks):
+    first, last = deepspeed_ranks.run(sent_before_the_first_layer, 2)[0]
+    assert first == 0 < last
 
 
 def windows(engine, rank):

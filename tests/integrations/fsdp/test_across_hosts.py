@@ -12,14 +12,18 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed._composable import checkpoint as recompute
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from decent_opt import DecentError, checkpoint, decentralize
+from decent_opt.algorithms.sharded import fast_path
+from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.memory import pools
 from decent_opt.config import DecentConfig
+from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.fsdp import collectives
 from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 from decent_opt.monitoring import report
@@ -120,6 +124,39 @@ def only_the_all_gather(rank, host_size, options):
 )
 def test_with_only_the_all_gather_training_is_bit_identical(own_ranks, world, host_size, options):
     own_ranks.run(only_the_all_gather, world, (host_size, options))
+
+
+def steps_of(model, steps, edit=False):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in steps:
+        if dist.get_rank() == 2:
+            model.frozen.weight.data.to_local()[0, 0] += 0.1
+        for micro in range(2):
+            loss_of(model, 2 * step + micro, optional=step != 2, edit=edit).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return local(model.parameters())
+
+
+def on_the_fast_path(rank, options):
+    strict, fast, editing = (build(**options) for _ in range(3))
+    for model in (strict, fast, editing):
+        compress(model, strict_cache=model is strict, micro_batches=2)
+        recompute(model.body[0])
+    with mock.patch.object(fast_path, "STRICT_STEPS", 2):
+        expected = steps_of(strict, range(4))
+        steps_of(fast, range(2))
+        with mock.patch.object(ShardGroup, "exchange_checksums", side_effect=AssertionError):
+            assert torch.equal(steps_of(fast, range(2, 4)), expected)
+        steps_of(editing, range(3), edit=True)
+        steps_of(strict, range(1), edit=True)
+        with pytest.raises(Disagreement, match="Set strict_cache=True"):
+            steps_of(fast, range(1), edit=True)
+
+
+@pytest.mark.parametrize("options", [BF16, {"offload_policy": CPUOffloadPolicy(pin_memory=False)}], ids=str)
+def test_the_fast_path_is_bit_identical_and_guards_against_late_edits(own_ranks, options):
+    own_ranks.run(on_the_fast_path, 4, (options,))
 
 
 def windows(model, marks):

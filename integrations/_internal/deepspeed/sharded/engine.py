@@ -89,7 +89,7 @@ class ShardedEngine(IdenticalReplicas):
         engine = self.engine
         zero = engine.optimizer
         if stage == 3:
-            cache_weights(engine.module.parameters(), self._sharded)
+            cache_weights(engine, self._sharded)
         elif hasattr(zero, "real_dp_process_group"):  # DeepSpeed 0.18 shards nothing with some settings of stage 1.
             Stage2Weights(zero, self._sharded)
         call_after(engine, "destroy", self._release)

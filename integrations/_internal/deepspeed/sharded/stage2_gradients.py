@@ -1,8 +1,8 @@
 """The gradient reduction of ZeRO-1 and ZeRO-2.
 
-These stages partition the flattened model, so a bucket usually has a single owner. Sending bucket by bucket would use
-one link in one direction at a time. All buckets are therefore held, and sent together at the end of the boundary's
-backward pass, before DeepSpeed computes norms or checks for an overflow.
+These stages partition the flattened model, so a bucket usually has a single owner. All buckets are therefore held.
+In the boundary's backward pass, each leaves in the background as soon as it is summed. They are added at the end of
+that pass, before DeepSpeed computes norms or checks for an overflow.
 """
 
 from __future__ import annotations
@@ -63,6 +63,8 @@ class Stage2Gradients:
                 accumulation_dtype = torch.promote_types(zero.gradient_accumulation_dtype, values.dtype)
                 gradients.append(Gradient((group, index), values.shape, shards, accumulation_dtype))
         collectives.gradients.reduce_(gradients, 1.0, self._holds)
+        if self._sends_this_pass():
+            collectives.gradients.post_held(gradient.key for gradient in gradients)
         for _, values, *accumulators in slices:
             if accumulators and accumulators[0] is not None:
                 accumulators[0].add_(values)
@@ -77,8 +79,11 @@ class Stage2Gradients:
             numel = start
         return sizes
 
+    def _sends_this_pass(self) -> bool:
+        return self._sharded.config.micro_batches == 1 or bool(self._engine.is_gradient_accumulation_boundary())
+
     def _end_backward(self) -> None:
-        if self._sharded.config.micro_batches == 1 or self._engine.is_gradient_accumulation_boundary():
+        if self._sends_this_pass():
             self._zero.reduce_ipg_grads()  # the last bucket
             self._complete()
 

@@ -50,4 +50,4 @@ class Stage2Weights:
                 self._plain([flat], [partitions[index]], [groups[index]])
             else:
                 segments = [(index, len(flat) // collectives.group.size)]
-                collectives.weights.gather_(flat.data, segments, has_previous=True)
+                collectives.weights.refresh_(flat.data, segments)

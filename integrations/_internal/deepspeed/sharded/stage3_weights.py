@@ -7,8 +7,8 @@ then construct a handle, which does. Persistent parameters and `GatheredParamete
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Sequence
-from functools import wraps
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
 from itertools import groupby
 from typing import Any
 
@@ -18,18 +18,33 @@ from torch import Tensor
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import ZERO3_WEIGHTS
 from decent_opt.algorithms.gradient_allreduce.batching import batched
-from decent_opt.algorithms.sharded.all_gather import CHUNK_BYTES
+from decent_opt.algorithms.sharded.cache import CHUNK_BYTES
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
+from decent_opt.algorithms.sharded.fast_path import Sources
+from decent_opt.integrations._internal.deepspeed.hooks import call_around
+from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 
 _COLLECTIVES = "decent_collectives"  # An attribute of each parameter, which can be gathered after its engine is gone.
 
 
-def cache_weights(parameters: Iterable[Any], sharded: ShardedCollectives) -> None:
-    """Gather these ZeRO-3 parameters through the cache from now on."""
+def cache_weights(engine: Any, sharded: ShardedCollectives) -> None:
+    """Gather a ZeRO-3 engine's parameters through the cache from now on."""
     ZERO3_WEIGHTS.check()
     _patch_all_gathers()
-    for parameter in parameters:
+    for parameter in engine.module.parameters():
         setattr(parameter, _COLLECTIVES, sharded)
+    follow_forward_passes(engine.module, sharded)
+    call_around(engine, "backward", partial(_backward, sharded))
+
+
+def _backward(sharded: ShardedCollectives, backward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    sharded.begin_backward()
+    try:
+        result = backward(*args, **kwargs)
+    finally:
+        sharded.leave_pass()
+    sharded.end_pass(is_backward=True)
+    return result
 
 
 class _DeferredGather:
@@ -51,7 +66,9 @@ class _DeferredGather:
             return
         # The secondary shards of hpZ are a multiple of the primary ones.
         factor = shard.numel() // sum(p.ds_tensor.ds_numel for p in parameters)
-        _gather_(collectives, output, shard, [(p.ds_id, factor * p.ds_tensor.ds_numel) for p in parameters])
+        segments = [(p.ds_id, factor * p.ds_tensor.ds_numel) for p in parameters]
+        sources = {p.ds_id: partial(_shard_of, p) for p in parameters if p.ds_secondary_tensor is None}
+        _gather_(collectives, output, shard, segments, sources)
         if not output.is_cpu:
             self._work = torch.get_device_module(output.device).current_stream(output.device).record_event()
 
@@ -83,15 +100,22 @@ class _RecordedGathers:
                 keys, outputs, shards = zip(*batch, strict=True)
                 lengths = [len(shard) for shard in shards]
                 together = outputs[0] if len(batch) == 1 else outputs[0].new_empty(size * sum(lengths))
-                _gather_(collectives, together, torch.cat(shards), list(zip(keys, lengths, strict=True)))
+                _gather_(collectives, together, torch.cat(shards), list(zip(keys, lengths, strict=True)), {})
                 for output, part in zip(outputs, together.view(size, sum(lengths)).split(lengths, dim=1), strict=True):
                     output.view(part.shape).copy_(part)
 
 
 @torch.no_grad()
-def _gather_(collectives: Collectives, output: Tensor, shard: Tensor, segments: list[tuple[int, int]]) -> None:
+def _gather_(
+    collectives: Collectives, output: Tensor, shard: Tensor, segments: list[tuple[int, int]], sources: Sources
+) -> None:
     output.view(collectives.group.size, shard.numel())[collectives.group.rank].copy_(shard.view(-1))
-    collectives.weights.gather_(output, segments)
+    collectives.weights.gather_(output, segments, sources)
+
+
+def _shard_of(parameter: Any) -> list[Tensor]:
+    """Return nothing for a shard on NVMe, whose buffer may be in the middle of a read."""
+    return [] if parameter.ds_tensor.final_location == "nvme" else [parameter.ds_tensor.view(-1)]
 
 
 def _collectives_of(parameters: Sequence[Any], group: Any) -> Collectives | None:
