@@ -8,12 +8,16 @@ ignored. They run in order until one does, so the cheapest comes first.
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest import mock
 
 import torch
 
 from decent_opt.buckets.host_copy import HostCopy, to_device, wait_for_copies
 from decent_opt.communication import connect
 from decent_opt.communication.background import Background
+from decent_opt.integrations._internal.deepspeed.gradient_shards import gradient_shards
+from decent_opt.native import gpu
+from tests.gpu import sharded_training
 from tests.gpu.checking import checked, run_checked
 from tests.gpu.fake import DEVICE, to_cuda
 from tests.gpu.hook_training import gradients
@@ -53,8 +57,25 @@ def block_hook_in_bf16() -> None:
         gradients("blocks", "cuda", 2, torch.bfloat16)
 
 
+def sharded_steps() -> None:
+    with mock.patch.object(gpu, "usable", return_value=False):
+        sharded_training.train([[0], [1]], lossless=True)
+
+
+def overflow_check_of_zero3() -> None:
+    with checked(), mock.patch("torch.distributed.get_rank", return_value=0):
+        engine = mock.Mock(device=DEVICE, zero_optimization_stage=lambda: 3)
+        stream = engine.optimizer.reduce_and_partition_stream = torch.cuda.Stream()
+        averaged = to_cuda(torch.ones(4)).div_(2)
+        gradient_shards(engine).order_before_step()
+        with torch.cuda.stream(stream):
+            assert not averaged.isinf().any()
+
+
 SCENARIOS: dict[str, list[Callable[[], None]]] = {
+    "decent_opt/algorithms/sharded/cache.py": [sharded_steps],
     "decent_opt/buckets/host_copy.py": [download_and_upload],
     "decent_opt/communication/background.py": [background_exchanges],
     "integrations/_internal/ddp/block_routes.py": [block_hook_in_bf16],
+    "integrations/_internal/deepspeed/gradient_shards.py": [overflow_check_of_zero3],
 }

@@ -76,6 +76,15 @@ def test_a_unary_part_may_have_more_bits_than_int16_counts() -> None:
     round_trip(new, old)
 
 
+@pytest.mark.usefixtures("in_triton")
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.uint8], ids=str)
+def test_a_body_of_a_known_size_equals_that_of_a_message(dtype: torch.dtype) -> None:
+    new, old = (tensor.view(dtype).to(DEVICE) for tensor in mixed())
+    body = new.new_empty(int(lossless.body_bytes(new, old)), dtype=torch.uint8)
+    lossless.encode_body(new, old, body)
+    assert same_bytes(body, encode_in_torch(new, old)[lossless.HEADER_BYTES :])
+
+
 def test_more_blocks_than_a_chunk_are_located() -> None:
     sizes = random_bytes(2051).long() % 3
     bitmap = sum(1 << block for block, size in enumerate(sizes.tolist()) if size).to_bytes(257, "little")

@@ -1,4 +1,4 @@
-"""The sharded collectives on the fake CUDA device: where their memory is, and that no operation mixes devices."""
+"""The sharded collectives on the fake CUDA device: their memory, stream order and host synchronizations."""
 
 import pytest
 import torch
@@ -8,6 +8,7 @@ from decent_opt.native import gpu
 from tests.algorithms.sharded.connected import TWO_BY_TWO, on_hosts
 from tests.gpu import fake
 from tests.gpu.fake import fake_cuda, to_cuda
+from tests.gpu.sharded_training import train
 
 pytestmark = pytest.mark.skipif(torch.cuda.is_available(), reason="needs the fake device")
 
@@ -33,3 +34,17 @@ def test_lasting_buffers_are_in_host_memory_by_default(monkeypatch, cache_device
     monkeypatch.setattr(gpu, "usable", lambda *_: False)  # The kernels have their own tests.
     with fake_cuda():
         assert on_hosts(TWO_BY_TWO, two_steps, lambda rank: {"cache_device": cache_device}) == [{expected}] * 4
+
+
+@pytest.mark.parametrize("options", [{}, {"posts": True}, {"cache_device": "gpu"}], ids=str)
+def test_there_is_no_race(monkeypatch, options):
+    monkeypatch.setattr(gpu, "usable", lambda *_: False)
+    with fake_cuda():
+        train([[0, 1], [2]], lossless=True, **options)
+
+
+@pytest.mark.parametrize("layers", [1, pytest.param(3, marks=pytest.mark.long)])
+def test_host_synchronizations_do_not_grow_with_the_model(layers):
+    pytest.importorskip("triton")
+    with fake_cuda(), fake.fake_triton(self_test=False):
+        assert train([[0], [1]], layers) == [[4, 3]] * 2

@@ -243,4 +243,4 @@ def _connect(process_group: dist.ProcessGroup | None, host_size: int | str | Non
     if len(hosts) == 1:
         control.close()
         return None
-    return ShardGroup(hosts, control, connect(), connect(), connect)
+    return ShardGroup(hosts, control, connect(), connect(), partial(connect, cpu_only=True))

@@ -11,14 +11,18 @@ TWO_BY_TWO = [[0, 1], [2, 3]]
 LAYOUTS = [TWO_BY_TWO, [[0], [1], [2]], [[0, 3], [1, 4], [2, 5]], [[0, 1, 2], [3]], [[0], [1, 2, 3], [4, 5]]]
 
 
+def collectives_on(hosts, **options):
+    config = DecentConfig(algorithm="allreduce", **options)
+    group = ShardGroup(hosts, connect(), connect(), connect(), connect)
+    return ShardedCollectives(config, QuantizedAllReduce.of_one_replica(config), "a test").add(group)
+
+
 def on_hosts(hosts, work, options=lambda rank: {}):
     """Return `work(rank, collectives, sent)` of every rank, where `sent()` counts the bytes since its last call."""
 
     def run(rank):
-        config = DecentConfig(algorithm="allreduce", **options(rank))
-        allreduce = QuantizedAllReduce.of_one_replica(config)
-        group = ShardGroup(hosts, connect(), connect(), connect(), connect)
-        collectives = ShardedCollectives(config, allreduce, "a test").add(group)
-        return work(rank, collectives, lambda: sum(allreduce.meter.end_step().traffic.sent.values()))
+        collectives = collectives_on(hosts, **options(rank))
+        meter = collectives.weights._meter
+        return work(rank, collectives, lambda: sum(meter.end_step().traffic.sent.values()))
 
     return run_ranks(run, sum(map(len, hosts)), backend="loopback")
