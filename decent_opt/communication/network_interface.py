@@ -175,3 +175,9 @@ def _many_machines() -> bool:
     if first_machine() in ("localhost", "127.0.0.1", "::1"):
         return False
     return os.environ.get("LOCAL_WORLD_SIZE", "") != os.environ.get("WORLD_SIZE", "all")
+
+
+def nccl_may_use_rdma(adapters: Path = Path("/sys/class/infiniband")) -> bool:
+    """Return whether NCCL may have InfiniBand, RoCE or EFA here. gloo's network can then be much slower than NCCL's."""
+    is_disabled = os.environ.get("NCCL_IB_DISABLE") == "1" or os.environ.get("NCCL_NET", "").lower() == "socket"
+    return not is_disabled and any(adapters.glob("*"))

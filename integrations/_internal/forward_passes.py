@@ -2,46 +2,62 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 import torch
 from torch import nn
 
-from decent_opt._compile import untraced
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 
-# The hooks are plain functions, so that copies and pickles of a model do not include its collectives. The parameters
-# keep those alive.
-_followers: WeakKeyDictionary[nn.Module, ref[ShardedCollectives]] = WeakKeyDictionary()
+
+class _Follower:
+    """Follows the outermost of nested calls. It keeps nothing alive: the parameters own the collectives."""
+
+    def __init__(self, sharded: ShardedCollectives) -> None:
+        self._sharded = ref(sharded)
+        self._outermost: int | None = None  # the ID of the module that began the latest pass
+        self._is_running = False
+
+    def begin(self, module: nn.Module) -> None:
+        if not self._is_running:
+            self._outermost = id(module)
+        if (sharded := self._sharded_for(module)) is not None:
+            self._is_running = True
+            sharded.begin_forward(torch.is_grad_enabled() and any(p.requires_grad for p in module.parameters()))
+
+    def leave(self, module: nn.Module) -> None:
+        if (sharded := self._sharded_for(module)) is not None:
+            self._is_running = False
+            sharded.leave_pass()
+
+    def end(self, module: nn.Module) -> None:
+        if (sharded := self._sharded_for(module)) is not None:
+            sharded.end_pass(is_backward=False)
+
+    def _sharded_for(self, module: nn.Module) -> ShardedCollectives | None:
+        return self._sharded() if id(module) == self._outermost else None
+
+
+# The hooks look their follower up, so that copies and pickles of a model have none.
+_followers: WeakKeyDictionary[nn.Module, _Follower] = WeakKeyDictionary()
 
 
 def follow_forward_passes(model: nn.Module, sharded: ShardedCollectives) -> None:
     """Report each call of `model` to `sharded`, instead of to any earlier collectives."""
-    if model not in _followers:
-        model.register_forward_pre_hook(_begin, prepend=True)
-        model.register_forward_hook(_leave, always_call=True)
-        model.register_forward_hook(_end)
-    _followers[model] = ref(sharded)
+    follower = _Follower(sharded)
+    # A wrapper such as PEFT's generates by calling the model inside it.
+    for module in (module for module in model.modules() if module is model or hasattr(type(module), "generate")):
+        if module not in _followers:
+            module.register_forward_pre_hook(partial(_notify, _Follower.begin), prepend=True)
+            module.register_forward_hook(partial(_notify, _Follower.leave), always_call=True)
+            module.register_forward_hook(partial(_notify, _Follower.end))
+        _followers[module] = follower
 
 
-@untraced
-def _begin(model: nn.Module, *_: Any) -> None:
-    if (sharded := _follower_of(model)) is not None:
-        sharded.begin_forward(is_training=model.training and torch.is_grad_enabled())
-
-
-@untraced
-def _leave(model: nn.Module, *_: Any) -> None:
-    if (sharded := _follower_of(model)) is not None:
-        sharded.leave_pass()
-
-
-@untraced
-def _end(model: nn.Module, *_: Any) -> None:
-    if (sharded := _follower_of(model)) is not None:
-        sharded.end_pass(is_backward=False)
-
-
-def _follower_of(model: nn.Module) -> ShardedCollectives | None:
-    return _followers[model]() if model in _followers else None
+@torch.compiler.disable
+def _notify(method: Callable[[_Follower, nn.Module], None], module: nn.Module, *_: Any) -> None:
+    if module in _followers:
+        method(_followers[module], module)

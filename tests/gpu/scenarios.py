@@ -8,6 +8,7 @@ ignored. They run in order until one does, so the cheapest comes first.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from unittest import mock
 
 import torch
@@ -16,6 +17,7 @@ from decent_opt.buckets.host_copy import HostCopy, to_device, wait_for_copies
 from decent_opt.communication import connect
 from decent_opt.communication.background import Background
 from decent_opt.integrations._internal.deepspeed.gradient_shards import gradient_shards
+from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import _SideStreamWork
 from decent_opt.native import gpu
 from tests.gpu import sharded_training
 from tests.gpu.checking import checked, run_checked
@@ -62,6 +64,13 @@ def sharded_steps() -> None:
         sharded_training.train([[0], [1]], lossless=True)
 
 
+def prefetch_of_zero3() -> None:
+    with checked():
+        output = to_cuda(torch.zeros(4))
+        _SideStreamWork(partial(output.copy_, output + 1), DEVICE).wait()
+        assert output.tolist() == [1] * 4
+
+
 def overflow_check_of_zero3() -> None:
     with checked(), mock.patch("torch.distributed.get_rank", return_value=0):
         engine = mock.Mock(device=DEVICE, zero_optimization_stage=lambda: 3)
@@ -78,4 +87,5 @@ SCENARIOS: dict[str, list[Callable[[], None]]] = {
     "decent_opt/communication/background.py": [background_exchanges],
     "integrations/_internal/ddp/block_routes.py": [block_hook_in_bf16],
     "integrations/_internal/deepspeed/gradient_shards.py": [overflow_check_of_zero3],
+    "integrations/_internal/deepspeed/sharded/stage3_weights.py": [prefetch_of_zero3],
 }

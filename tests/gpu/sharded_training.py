@@ -73,7 +73,6 @@ class Rank:
         for shard in self.shards[1:]:
             shard[:1].add_(1)
         self.expected[:, 0] += 1
-        passes.steps += 1
         return stops
 
 

@@ -62,6 +62,7 @@ class CachedAllGather:
             for owner in group.represented:
                 self._cache.load(pieces, owner, chunk[owner])
             changed = self._update_(chunk, pieces, follows_plan)
+            self.fast_path.has_sent |= bool(changed)
             for owner in group.owners:
                 if owner in changed or not self._cache.has(pieces, [owner]):
                     self._cache.store(pieces, owner, chunk[owner])

@@ -135,8 +135,6 @@ class ShardedCollectives:
         if self.allreduce.meter.costs != StepCosts():
             self.allreduce.end_step()
         self._steps += 1
-        for fast_path in self._fast_paths():
-            fast_path.steps = self._steps
         if self._steps == 1:
             self.allreduce.meter.time_on(device, self.active[0].group.gradients)
             self._first_step_bytes = self._sent_bytes()

@@ -34,7 +34,8 @@ class FastPath:
     """Follows the passes of one model, and plans its all-gathers over one group.
 
     Attributes:
-        steps: The number of completed training steps.
+        has_sent: Whether any all-gather has transferred weights since the latest check.
+        steps: How often that was so on some rank. Unlike passes, this counts optimizer steps.
         has_edits: Whether some rank has edited weights during a pass. The answer is the same on all ranks.
     """
 
@@ -46,11 +47,13 @@ class FastPath:
         self._device = torch.device("cpu")
         self._is_in_pass = False
         self._is_training = False
+        self._has_gathered = False
         self._is_checked = False  # whether the latest check serves this pass
         self._serves_backward = False  # whether it will serve the next backward pass
         self._watched: dict[Piece, int] = {}  # its checksums, while the run is strict
         self._has_own_edits = False
         self._inference_passes = 0
+        self.has_sent = False
         self.steps = 0
         self.has_edits = False
 
@@ -59,11 +62,12 @@ class FastPath:
         self._cache.use_current_stream(self._device)
         self._is_in_pass = True
         self._is_training = is_training
+        self._has_gathered = False
         self._is_checked = False
 
     def begin_backward(self) -> None:
         """Reuse the check of the forward pass, unless another backward pass has run since."""
-        self.begin_forward(is_training=True)
+        self.begin_forward(self._is_training)
         self._is_checked = self._serves_backward
 
     def leave_pass(self) -> None:
@@ -78,7 +82,7 @@ class FastPath:
         """
         self.leave_pass()
         self._serves_backward &= not is_backward
-        if not self._updates.verify():
+        if self._has_gathered and not self._updates.verify():
             self.has_edits = True
             raise Disagreement(
                 "The hosts have used different weights in this pass, most likely because the script edited them after "
@@ -90,6 +94,7 @@ class FastPath:
         if not (self._is_in_pass and sources) or self.has_edits:
             return False
         self._device = device
+        self._has_gathered = True
         if not self._is_checked:
             self._is_checked = True
             self._serves_backward = True
@@ -114,10 +119,14 @@ class FastPath:
         # 1.
         checksums, changed = self._compare_with_cache()
         news = len(changed) + len(pieces) - len(checksums)
-        is_early = (self.steps if self._is_training else self._inference_passes) < STRICT_STEPS
-        self._inference_passes += not self._is_training
-        sums = self._group.sum_by_host(Operation.CHECK, [news, is_early, self._has_own_edits], len(pieces))
-        has_news, is_early, self.has_edits = map(any, zip(*sums, strict=True))
+        sums = self._group.sum_by_host(
+            Operation.CHECK, [news, self.has_sent, self._is_training, self._has_own_edits], len(pieces)
+        )
+        has_news, has_sent, is_training, self.has_edits = map(any, zip(*sums, strict=True))
+        self.has_sent = False
+        self.steps += has_sent
+        is_early = (self.steps if is_training else self._inference_passes) < STRICT_STEPS
+        self._inference_passes += not is_training
         self._watched = checksums if is_early else {}
         if is_early or self.has_edits:
             updates.plan = {}

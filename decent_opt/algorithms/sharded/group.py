@@ -37,7 +37,7 @@ _ACCESS_RULE = (
 )
 _ORDER_RULE = "Run the same modules in the same order on all ranks."
 _WARN_SECONDS = 30.0
-_HEADER_VALUES = 3
+_HEADER_VALUES = 4
 _ALIGNMENT = 16  # bytes
 
 # For each world, the groups by their ranks and options. All models share them, and they last as long as the world.

@@ -256,9 +256,17 @@ def _all_gather(
     # The input is a view of the output, which makes this copy free.
     output_tensor.view(collectives.group.size, len(input_tensor))[collectives.group.rank].copy_(input_tensor)
     key = parameters[0]
-    is_readable = input_tensor.is_floating_point() and all(map(_gathers_its_shard, parameters))
-    sources = {key: lambda: [parameter._sharded_param_data for parameter in parameters]}
+    is_readable = all(map(_gathers_its_shard, parameters))
+    sources = {key: partial(_shards_of, parameters, input_tensor.dtype)}
     collectives.weights.gather_(output_tensor, [(key, len(input_tensor))], sources if is_readable else None)
+
+
+def _shards_of(parameters: list[FSDPParam], dtype: torch.dtype) -> list[Tensor]:
+    """Return the padded shards. FSDP2 packs those of different dtypes as bytes."""
+    shards = [parameter._sharded_param_data for parameter in parameters]
+    if dtype != torch.uint8:
+        return shards
+    return [shard.to(p.param_dtype or shard.dtype).view(dtype) for p, shard in zip(parameters, shards, strict=True)]
 
 
 def _gathers_its_shard(parameter: FSDPParam) -> bool:

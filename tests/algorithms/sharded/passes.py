@@ -45,4 +45,3 @@ class Layers:
 
     def step(self):
         self.values[1:] += 1e-4 * torch.randn(self.values[1:].shape, generator=self.generator)  # Layer 0 is frozen.
-        self.fast_path.steps += 1

@@ -91,6 +91,18 @@ def test_an_early_edit_keeps_the_run_strict(steps, is_training):
     on_hosts(TWO_BY_TWO, work)
 
 
+def test_micro_batches_do_not_count_as_steps():
+    def work(rank, collectives, sent):
+        model = Layers(collectives)
+        for _ in range(5):
+            model.forward()
+            model.backward()
+        model.forward(model.step)
+        assert not model.wrong_gathers
+
+    on_hosts([[0], [1]], work)
+
+
 @pytest.mark.parametrize("fault", ["larger difference", "swapped layers", "before backward", "damaged cache"])
 def test_a_late_edit_raises_on_all_ranks(fault):
     def work(rank, collectives, sent):

@@ -71,6 +71,8 @@ def build(layout="1-D", **options):
         parallelize_module(model.body, mesh["inner"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
         mesh = mesh["outer"]
         model.data_rank //= 2
+    if layout == "mixed dtypes":
+        model.optional.table = nn.Parameter(torch.ones(16, dtype=torch.bfloat16), requires_grad=False)
     if layout == "columns":
         options["shard_placement_fn"] = lambda parameter: Shard(parameter.dim() - 1)
     for module in (model.body, model.frozen, model.optional, model):
@@ -154,7 +156,15 @@ def on_the_fast_path(rank, options):
             steps_of(fast, range(1), edit=True)
 
 
-@pytest.mark.parametrize("options", [BF16, {"offload_policy": CPUOffloadPolicy(pin_memory=False)}], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [
+        BF16,
+        pytest.param({"offload_policy": CPUOffloadPolicy(pin_memory=False)}, marks=pytest.mark.long),
+        pytest.param({"layout": "mixed dtypes"}, marks=pytest.mark.long),
+    ],
+    ids=str,
+)
 def test_the_fast_path_is_bit_identical_and_guards_against_late_edits(own_ranks, options):
     own_ranks.run(on_the_fast_path, 4, (options,))
 

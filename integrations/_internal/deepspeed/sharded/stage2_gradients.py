@@ -17,6 +17,7 @@ from torch import Tensor
 from decent_opt._private_api import ZERO2_GRADIENTS
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.communication.network_interface import nccl_may_use_rdma
 from decent_opt.integrations._internal.deepspeed.hooks import call_after, call_around, call_before
 
 
@@ -31,6 +32,9 @@ class Stage2Gradients:
         self._positions = {id(p): position for own in zero.params_in_partition for position, p in enumerate(own)}
         # With offloading, DeepSpeed 0.18 cannot add a second gradient within a micro-batch.
         self._holds = not zero.cpu_offload or hasattr(zero, "_offload_partition_only_param_ids")
+        # Background messages use gloo. Beside RDMA, that could cost far more than the overlap saves.
+        has_rdma = engine.device.type != "cpu" and nccl_may_use_rdma()
+        self._overlaps = not any(sharded.active[0].group.control.gather(has_rdma))
         # These settings only choose between collectives that give each rank the same partition.
         zero.reduce_scatter = True
         zero.use_multi_rank_bucket_allreduce = True
@@ -63,7 +67,7 @@ class Stage2Gradients:
                 accumulation_dtype = torch.promote_types(zero.gradient_accumulation_dtype, values.dtype)
                 gradients.append(Gradient((group, index), values.shape, shards, accumulation_dtype))
         collectives.gradients.reduce_(gradients, 1.0, self._holds)
-        if self._sends_this_pass():
+        if self._overlaps and self._sends_this_pass():
             collectives.gradients.post_held(gradient.key for gradient in gradients)
         for _, values, *accumulators in slices:
             if accumulators and accumulators[0] is not None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from itertools import groupby
 from typing import Any
 
@@ -53,7 +53,7 @@ class _DeferredGather:
     def __init__(self, plain: Callable[..., Any], input_tensor: Tensor, output_tensor: Tensor, group: Any = None):
         self._plain = plain
         self._arguments: tuple[Tensor, Tensor, Any] | None = (input_tensor, output_tensor, group)
-        self._work: Any = None  # of a plain all-gather, or an event after ours
+        self._work: Any = None  # of a plain all-gather, or of ours on a GPU
 
     def start(self, parameters: Sequence[Any]) -> None:
         if self._arguments is None:
@@ -68,14 +68,42 @@ class _DeferredGather:
         factor = shard.numel() // sum(p.ds_tensor.ds_numel for p in parameters)
         segments = [(p.ds_id, factor * p.ds_tensor.ds_numel) for p in parameters]
         sources = {p.ds_id: partial(_shard_of, p) for p in parameters if p.ds_secondary_tensor is None}
-        _gather_(collectives, output, shard, segments, sources)
-        if not output.is_cpu:
-            self._work = torch.get_device_module(output.device).current_stream(output.device).record_event()
+        gather = partial(_gather_, collectives, output, shard, segments, sources)
+        if output.is_cpu:
+            gather()
+        else:
+            self._work = _SideStreamWork(gather, output.device)
 
     def wait(self) -> None:
         self.start([])
         if self._work is not None:
             self._work.wait()
+
+
+class _SideStreamWork:
+    """Runs an all-gather on a stream of its own, as NCCL does.
+
+    Every module waits for all work on DeepSpeed's stream, so prefetches there would not overlap with compute.
+    """
+
+    def __init__(self, gather: Callable[[], None], device: torch.device) -> None:
+        self._gather: object = gather  # keeps its tensors alive
+        self._device = device
+        accelerator = torch.get_device_module(device)
+        stream = _side_stream(device)
+        stream.wait_stream(accelerator.current_stream(device))
+        with accelerator.stream(stream):
+            gather()
+        self._done = stream.record_event()
+
+    def wait(self) -> None:
+        torch.get_device_module(self._device).current_stream(self._device).wait_event(self._done)
+        self._gather = None
+
+
+@cache
+def _side_stream(device: torch.device) -> Any:
+    return torch.get_device_module(device).Stream(device, priority=-1)
 
 
 class _RecordedGathers:
