@@ -3,6 +3,7 @@
     python -m benchmarks.gpu_cost                                                    # the whole table
     python -m benchmarks.gpu_cost --model 1B --layout ddp --dtype float32 --method onebit --lines
     python -m benchmarks.gpu_cost --write                                            # refresh the planner's figures
+    python -m benchmarks.gpu_cost sharded                                            # FSDP2 and ZeRO-3 across hosts
 
 Rank 0 of four workers runs the package's GPU code, with fused AdamW and clipping, on a simulated device
 (`gpu_cost_counting.py`). Under FSDP2 it holds one of eight shards. Every figure is per step and rank, after the
@@ -41,8 +42,9 @@ from pathlib import Path
 
 import torch
 
+from benchmarks import gpu_cost_sharded
 from benchmarks.gpu_cost_counting import CountingDevice
-from benchmarks.gpu_cost_step import Rank, Setup, Shapes, Step, held_shapes, simulated_rank
+from benchmarks.gpu_cost_step import Rank, Setup, Shapes, Step, held_shapes, llama, simulated_rank
 from benchmarks.gpu_cost_timing import TimingDevice
 from decent_opt.theory.overhead import COUNTED_WORKERS
 
@@ -52,15 +54,6 @@ EARLY_ROUNDS = (1, 2, 4, 5, 8, 16, 17, 32, 64)  # the other ones repeat round 2 
 FIRST_STEADY = 1027  # a step after the blocking rounds, and after the ramps of the moment corrections
 COUNTED_STEPS = 2
 TIMED_STEPS = 8
-
-
-def llama(layers: int, width: int, inner: int, is_tied: bool) -> Shapes:
-    """Return the shapes of a Llama 3 model: the embeddings and the last norm, then each layer."""
-    embeddings = [(128256, width)] * (1 if is_tied else 2)
-    attention = [(width, width), (width // 4, width), (width // 4, width), (width, width)]
-    layer = [*attention, (inner, width), (inner, width), (width, inner), (width,), (width,)]
-    return [[*embeddings, (width,)], *[layer] * layers]
-
 
 MODELS = {"1B": llama(16, 2048, 8192, is_tied=True), "8B": llama(32, 4096, 14336, is_tied=False)}
 LAYOUTS = ("ddp", "fsdp2")
@@ -244,7 +237,17 @@ def main() -> None:
     parser.add_argument("--lines", action="store_true", help="list launches, syncs and traffic by source line")
     parser.add_argument("--markdown", action="store_true")
     parser.add_argument("--write", action="store_true", help="store the figures for `decent-opt plan` and the tests")
+    sharded = parser.add_subparsers(dest="command").add_parser(
+        "sharded",
+        help="count the collectives of a model that is sharded across hosts",
+        description=gpu_cost_sharded.__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    gpu_cost_sharded.add_arguments(sharded)
     arguments = parser.parse_args()
+    if arguments.command == "sharded":
+        gpu_cost_sharded.print_table(arguments)
+        return
     early_rounds = range(1, 65) if arguments.every_round else EARLY_ROUNDS
 
     if arguments.write and (arguments.options or arguments.workers != COUNTED_WORKERS):

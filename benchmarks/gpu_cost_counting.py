@@ -25,7 +25,7 @@ from benchmarks.gpu_cost_memory import Arena
 from benchmarks.gpu_cost_triton import interpret
 
 SMALL = 4096  # the most elements of a tensor that is computed
-_HEAD = 64  # elements that are copied of a large message, to carry its header
+HEAD = 64  # elements that are copied of a large message, to carry its header
 
 _ALLOCATIONS = {"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided"}
 _FILLS = {"zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full"}  # do not read their argument
@@ -107,7 +107,7 @@ class CountingDevice(Device):
         if func._schema.is_mutable:
             result = self._update(func, args, kwargs, is_large)
         elif name in _READ_BY_HOST and is_large:
-            result = func(*_map(lambda tensor: tensor.flatten()[:_HEAD], args), **kwargs)
+            result = func(*_map(lambda tensor: tensor.flatten()[:HEAD], args), **kwargs)
         else:
             arena = self.memory if on_device else self.host_memory if is_pinned else None
             result = self._create(func, args, kwargs, is_large, arena)
@@ -127,7 +127,7 @@ class CountingDevice(Device):
         if not is_large:
             return func(*args, **kwargs)
         if func is torch.ops.aten.copy_.default and args[0].dim() == 1 and args[0].shape == args[1].shape:
-            args[0][:_HEAD].copy_(args[1][:_HEAD])
+            args[0][:HEAD].copy_(args[1][:HEAD])
         written = _written(func, args, kwargs)[: len(func._schema.returns)]
         return tuple(written) if len(written) > 1 else next(iter(written), None)
 
@@ -148,7 +148,7 @@ class CountingDevice(Device):
             result = _map(allocate, layouts, _Layout)
             if is_large or name in _ALLOCATIONS or any(tensor.numel() > self._small for tensor in _tensors(result)):
                 if name in ("_to_copy", "clone") and result.dim() == 1:
-                    result[:_HEAD].copy_(args[0][:_HEAD])
+                    result[:HEAD].copy_(args[0][:HEAD])
                 return list(result) if name.startswith("_foreach") else result
         return _map(lambda value: allocate(_layout(value)).copy_(value), func(*args, **kwargs))
 

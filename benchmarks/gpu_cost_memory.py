@@ -6,7 +6,7 @@ import mmap
 import threading
 import weakref
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -19,7 +19,7 @@ _MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)  # Linux's value; Python
 
 @dataclass
 class _Pool:
-    """The blocks that one thread has allocated."""
+    """The blocks that one thread or stream has allocated."""
 
     free: defaultdict[int, list[int]] = field(default_factory=lambda: defaultdict(list))  # offsets by size
     live: int = 0
@@ -35,21 +35,25 @@ class Arena:
 
     Freed blocks are reused, as on a GPU, because the package caches tables of addresses. Each thread has its own pool,
     so that addresses and peaks do not depend on how the threads interleave.
+
+    Args:
+        pool_key: Returns what selects the pool, if that is not the thread.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, pool_key: Callable[[], Hashable] = threading.get_ident) -> None:
+        self._pool_key = pool_key
         self._memory = mmap.mmap(-1, _SIZE, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE)
         start = torch.frombuffer(self._memory, dtype=torch.uint8, count=1).data_ptr()
         self.addresses = range(start, start + _SIZE)
         self._used = 0
         self._lock = threading.Lock()
-        self._pools = defaultdict[int, _Pool](_Pool)
+        self._pools = defaultdict[Hashable, _Pool](_Pool)
 
     def zeros(self, shape: Sequence[int], strides: Sequence[int], dtype: torch.dtype) -> Tensor:
         """Return a tensor of zeros. Its block is freed with its last view."""
         extent = 1 + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True) if size)
         nbytes = -(-extent * dtype.itemsize // _ALIGNMENT) * _ALIGNMENT
-        pool = self._pools[threading.get_ident()]
+        pool = self._pools[self._pool_key()]
         offset = pool.free[nbytes].pop() if pool.free[nbytes] else self._extend(nbytes)
         pool.live += nbytes
         pool.peak = max(pool.peak, pool.live)
@@ -62,7 +66,7 @@ class Arena:
         return torch.frombuffer(block, dtype=dtype, count=extent).as_strided(shape, strides)
 
     def take_peak(self) -> int:
-        """Return the sum of the threads' peaks in bytes since the last call."""
+        """Return the sum of the pools' peaks in bytes since the last call."""
         total = sum(pool.peak for pool in self._pools.values())
         for pool in self._pools.values():
             pool.peak = pool.live

@@ -248,15 +248,32 @@ def simulated_rank(shapes: Shapes, setup: Setup, device: Device) -> Iterator[Ran
         if setup.layout == "fsdp2":
             dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=SHARDS)
             stack.callback(dist.destroy_process_group)
+        stack.enter_context(mock.patch.multiple(message, _checksum=lambda _: 0))  # it would read the whole message
+        stack.enter_context(isolated(device))
+        rank = Rank(shapes, setup, device)
+        stack.callback(rank.close)
+        yield rank
+
+
+@contextmanager
+def isolated(device: Device) -> Iterator[None]:
+    """Install a device, without the package's caches of earlier devices and without garbage collection."""
+    with ExitStack() as stack:
         _clear_caches()
         stack.callback(_clear_caches)
         gc.disable()  # a collection would add its time, and free memory, in an arbitrary step
         stack.callback(gc.enable)
-        stack.enter_context(mock.patch.multiple(message, _checksum=lambda _: 0))  # it would read the whole message
         stack.enter_context(device.installed())
-        rank = Rank(shapes, setup, device)
-        stack.callback(rank.close)
-        yield rank
+        yield
+
+
+def llama(layers: int, width: int, inner: int, is_tied: bool, queries_per_key: int = 4) -> Shapes:
+    """Return the shapes of a Llama 3 model: the embeddings and the last norm, then each layer."""
+    embeddings = [(128256, width)] * (1 if is_tied else 2)
+    key = (width // queries_per_key, width)
+    attention = [(width, width), key, key, (width, width)]
+    layer = [*attention, (inner, width), (inner, width), (width, inner), (width,), (width,)]
+    return [[*embeddings, (width,)], *[layer] * layers]
 
 
 def held_shapes(shapes: Shapes, setup: Setup) -> list[tuple[int, ...]]:

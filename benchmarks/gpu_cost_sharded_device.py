@@ -1,0 +1,107 @@
+"""The counting device and the stub transport for the sharded collectives, whose work depends on the weights' values.
+
+Large tensors have no values, so the first element of each piece of weights stands for all of it. It holds the number
+of the step, copies carry it along, and it serves as the checksum. The package thus decides by itself what has changed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import _disable_current_modes
+
+from benchmarks.gpu_cost_counting import HEAD, CountingDevice
+from benchmarks.gpu_cost_memory import Arena
+from benchmarks.gpu_cost_step import StubTransport
+
+HOST_SIZE = 8
+WEIGHTS = torch.bfloat16  # of the all-gather
+
+
+class ShardedDevice(CountingDevice):
+    """Also counts transfers, and has streams, each with its own pool of memory as in CUDA's caching allocator.
+
+    Attributes:
+        difference_bits: The assumed size of a coded difference, per weight.
+        transfers: Bytes over PCIe and the network, and round trips, by their names in `gpu_cost_sharded_step.Costs`.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.memory = Arena(pool_key=lambda: self._stream)
+        self.difference_bits = 16.0
+        self.transfers = Counter[str]()
+        self._stream: object = None  # None is the default stream
+
+    def launch_triton(self, kernel: Any, grid: Any, *args: Any, **kwargs: Any) -> None:
+        super().launch_triton(kernel, grid, *args, **kwargs)
+        with _disable_current_modes():
+            match kernel.fn.__name__, args:
+                case "checksum", (data, _, total):
+                    total.copy_(data[:2].view(torch.int16)[0])
+                case "measure_codes", (_, _, nbytes, sizes, *_):
+                    sizes.fill_(round(nbytes * self.difference_bits / 16 / len(sizes)))
+                case "decode_codes", (_, _, base, *_):
+                    base[:2].view(WEIGHTS).fill_(self.step)
+
+    def _run(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        result = super()._run(func, args, kwargs)
+        if func is torch.ops.aten._foreach_copy_.default:  # packs a piece
+            args[0][0][:1].copy_(args[1][0][:1])
+        elif func is torch.ops.aten.zero_.default:  # stands in for a piece that is not cached
+            result[:1].zero_()
+        elif func is torch.ops.aten.cat.default:  # joins a header and a body
+            result[:HEAD].copy_(torch.cat([part[:HEAD] for part in args[0]])[:HEAD])
+        return result
+
+    def _count_transfer(self, source: Tensor, target: Tensor, non_blocking: bool) -> None:
+        super()._count_transfer(source, target, non_blocking)
+        name, host = ("upload_bytes", source) if self.holds(target) else ("download_bytes", target)
+        self.transfers[name] += host.nbytes
+        if source.dtype != target.dtype:  # A non-blocking copy converts on the GPU, through a temporary tensor.
+            self.launch("_to_copy")
+            self.memory.zeros(host.shape, host.stride(), host.dtype)
+
+    def _cuda_patches(self) -> dict[str, Any]:
+        patches = super()._cuda_patches()
+        default = patches["default_stream"]()
+        return patches | {"stream": self._on_stream, "current_stream": lambda device=None: self._stream or default}
+
+    @contextmanager
+    def _on_stream(self, stream: object) -> Iterator[None]:
+        previous = self._stream
+        self._stream = stream
+        try:
+            yield
+        finally:
+            self._stream = previous
+
+
+class EchoTransport(StubTransport):
+    """Rank 0 of equal hosts, whose peers send what it sends them. Their weights therefore change when its own do."""
+
+    _device: ShardedDevice
+
+    def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> Any:
+        remote = {peer: message for peer, message in sends.items() if peer >= HOST_SIZE}
+        if any(buffer.is_cuda for buffer in (*sends.values(), *receives.values())):
+            self._device.launch("nccl")  # a batch is one kernel
+            self._device.transfers["network_bytes"] += sum(map(len, remote.values()))
+            for peer in remote.keys() & receives.keys():
+                with _disable_current_modes():
+                    receives[peer][:HEAD].copy_(sends[peer][:HEAD])
+        else:
+            self._device.transfers["round_trips"] += bool(remote)
+            with _disable_current_modes():
+                for peer, buffer in receives.items():
+                    buffer.copy_(sends[peer])
+        return self
+
+    def gather(self, item: object) -> list[object]:
+        self._device.transfers["round_trips"] += 1
+        return super().gather(item)

@@ -1,0 +1,183 @@
+"""One rank's calls of the sharded collectives, in the order and sizes of FSDP2 or ZeRO-3. Neither framework runs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import _disable_current_modes
+
+from benchmarks.gpu_cost_device import CUDA
+from benchmarks.gpu_cost_sharded_device import HOST_SIZE, WEIGHTS, EchoTransport, ShardedDevice
+from benchmarks.gpu_cost_step import Shapes, isolated
+from decent_opt.algorithms.gradient_allreduce.batching import batched
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.sharded.cache import CHUNK_BYTES
+from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.algorithms.sharded.group import ShardGroup
+from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.config import DecentConfig
+
+
+class Costs(NamedTuple):
+    """What the collectives ask of one rank in a part of a step."""
+
+    launches: int
+    syncs: int
+    round_trips: int = 0
+    upload_bytes: int = 0
+    download_bytes: int = 0
+    network_bytes: int = 0
+
+
+class Segment:
+    """This rank's shards of parameters that the cache keeps under one key."""
+
+    def __init__(self, shapes: Sequence[tuple[int, ...]], ranks: int, dtype: torch.dtype) -> None:
+        sizes = [math.prod(shape) // ranks for shape in shapes]
+        self.shapes = shapes
+        self.numel = sum(sizes)
+        self.flat = torch.empty(self.numel, dtype=dtype, device=CUDA)
+        self._shards = self.flat.split(sizes)
+
+    def shards(self) -> Sequence[Tensor]:
+        return self._shards
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """The segments of each collective call. Streams have separate memory, so it does not matter how they interleave."""
+
+    forward: list[list[Segment]]
+    backward: list[list[Segment]]
+    reductions: list[list[Segment]]
+    persistent: list[Segment]  # gathered once, after the optimizer's step
+    gradient_dtype: torch.dtype
+
+
+def fsdp2(shapes: Shapes, ranks: int) -> Schedule:
+    """Return a segment per layer, with float32 shards and gradients. The root stays gathered for the backward pass."""
+    root, *layers = [[Segment(group, ranks, torch.float32)] for group in shapes]
+    return Schedule([root, *layers], layers[::-1], [*layers[::-1], root], [], torch.float32)
+
+
+def zero3(shapes: Shapes, ranks: int) -> Schedule:
+    """Return a segment per parameter, all in bfloat16, in buckets of the Trainer's "auto" `reduce_bucket_size`."""
+    (embedding, head, norm), *layers = shapes
+    in_order = [embedding, *(shape for layer in layers for shape in layer), norm, head]
+    segments = [Segment([shape], ranks, WEIGHTS) for shape in in_order]
+
+    def buckets(members: list[Segment]) -> list[list[Segment]]:
+        return list(batched(members, lambda segment: ranks * segment.numel, norm[0] ** 2))
+
+    gathers = buckets([segment for segment in segments if len(segment.shapes[0]) > 1])
+    norms = [segment for segment in segments if len(segment.shapes[0]) == 1]
+    return Schedule(gathers, gathers[::-1], buckets(segments[::-1]), norms, WEIGHTS)
+
+
+LAYOUTS = {"fsdp2": fsdp2, "zero3": zero3}
+
+
+class ShardedRank:
+    """Rank 0 of a model that is sharded over all GPUs. Create it with `sharded_rank`."""
+
+    def __init__(self, schedule: Schedule, transport: EchoTransport, device: ShardedDevice) -> None:
+        self.device = device
+        self._schedule = schedule
+        self._ranks = transport.size
+        self._gather_stream = torch.cuda.Stream()
+        self._reduce_stream = torch.cuda.Stream()
+
+        # The framework's buffers last for the whole run, so that they can be subtracted from any peak.
+        calls = (*schedule.forward, *schedule.reductions, schedule.persistent)
+        numel = self._ranks * max(sum(segment.numel for segment in call) for call in calls)
+        self._output = torch.empty(numel, dtype=WEIGHTS, device=CUDA)
+        self._gradients = torch.empty(numel, dtype=schedule.gradient_dtype, device=CUDA)
+        self._framework_bytes = device.memory.take_peak()
+
+        config = DecentConfig(algorithm="allreduce", report=False, cache_gb=1e6)  # not this machine's budget
+        hosts = [list(range(first, first + HOST_SIZE)) for first in range(0, self._ranks, HOST_SIZE)]
+        self.sharded = ShardedCollectives(config, QuantizedAllReduce.of_one_replica(config), "a benchmark")
+        self._collectives = self.sharded.add(ShardGroup(hosts, transport, transport, transport, lambda: transport))
+        self._change_weights()
+        self._take_costs()
+
+    def micro_batch(self, hold: bool, is_strict: bool = False) -> Costs:
+        """Run a forward and a backward pass. Like `strict_cache`, `is_strict` hides them from the fast path."""
+        if not is_strict:
+            self.sharded.begin_forward(is_training=True)
+        with torch.cuda.stream(self._gather_stream):
+            for segments in self._schedule.forward:
+                self._gather(segments)
+        self.sharded.end_pass(is_backward=False)
+
+        if not is_strict:
+            self.sharded.begin_backward()
+        with torch.cuda.stream(self._gather_stream):
+            for segments in self._schedule.backward:
+                self._gather(segments)
+        with torch.cuda.stream(self._reduce_stream):
+            for segments in self._schedule.reductions:
+                self._reduce(segments, hold)
+        self.sharded.end_pass(is_backward=True)
+        return self._take_costs()
+
+    def optimizer_step(self) -> Costs:
+        """Change all weights, and gather the persistent ones."""
+        self._change_weights()
+        if self._schedule.persistent:
+            self._gather(self._schedule.persistent)
+        self.sharded.end_step(CUDA)
+        return self._take_costs()
+
+    def take_peak(self) -> int:
+        """Return the peak GPU memory since the last call, without the framework's buffers."""
+        return self.device.memory.take_peak() - self._framework_bytes
+
+    def _gather(self, segments: list[Segment]) -> None:
+        sizes = [segment.numel for segment in segments]
+        output = self._output[: self._ranks * sum(sizes)]
+        self._stamp(output[: sum(sizes)].split(sizes))
+        lengths = list(zip(segments, sizes, strict=True))
+        self._collectives.weights.gather_(output, lengths, {segment: segment.shards for segment in segments})
+
+    def _reduce(self, segments: list[Segment], hold: bool) -> None:
+        gradients = []
+        for segment in segments:
+            for index, shape in enumerate(segment.shapes):
+                shards = self._gradients[: math.prod(shape)].chunk(self._ranks)
+                gradients.append(Gradient((segment, index), shape, shards, self._gradients.dtype))
+        self._collectives.gradients.reduce_(gradients, 1 / self._ranks, hold)
+
+    def _change_weights(self) -> None:
+        self.device.step += 1
+        self._stamp([segment.flat for segments in self._schedule.forward for segment in segments])
+
+    def _stamp(self, shards: Sequence[Tensor]) -> None:
+        """Write the step's number into the first element of each piece, without counting it."""
+        with _disable_current_modes():
+            for shard in shards:
+                shard[:: CHUNK_BYTES // WEIGHTS.itemsize].fill_(self.device.step)
+
+    def _take_costs(self) -> Costs:
+        work = self.device.take_work()
+        costs = Costs(work.launches.total(), work.syncs.total(), **self.device.transfers)
+        self.device.transfers.clear()
+        return costs
+
+
+@contextmanager
+def sharded_rank(shapes: Shapes, layout: str, hosts: int) -> Iterator[ShardedRank]:
+    """Yield a rank with an empty cache on a new device."""
+    device = ShardedDevice()
+    with isolated(device), closing(EchoTransport(hosts * HOST_SIZE, device)) as transport:
+        rank = ShardedRank(LAYOUTS[layout](shapes, transport.size), transport, device)
+        try:
+            yield rank
+        finally:
+            rank.sharded.clear()  # or later models of this process would find their budget used
