@@ -51,6 +51,7 @@ class FastPath:
         self._is_checked = False  # whether the latest check serves this pass
         self._serves_backward = False  # whether it will serve the next backward pass
         self._watched: dict[Piece, int] = {}  # its checksums, while the run is strict
+        self._edits: list[Tensor] = []  # for each watched piece that this pass has gathered, a flag on the device
         self._has_own_edits = False
         self._inference_passes = 0
         self.has_sent = False
@@ -82,6 +83,9 @@ class FastPath:
         """
         self.leave_pass()
         self._serves_backward &= not is_backward
+        self._cache.use_current_stream(self._device)
+        self._has_own_edits |= any(to_integers(self._edits))
+        self._edits = []
         if self._has_gathered and not self._updates.verify():
             self.has_edits = True
             raise Disagreement(
@@ -104,9 +108,8 @@ class FastPath:
 
     def watch(self, pieces: Sequence[Piece]) -> None:
         """After an all-gather for which `prepare` returned True, note whether its input has changed since the check."""
-        watched = [piece for piece in pieces if piece in self._watched]
-        gathered = to_integers(self._cache.checksums[piece] for piece in watched)
-        self._has_own_edits |= gathered != [self._watched[piece] for piece in watched]
+        cached = self._cache.checksums
+        self._edits += [cached[piece] != self._watched[piece] for piece in pieces if piece in self._watched]
 
     def clear(self) -> None:
         """Forget the checksums of a cache that is dropped. The pieces stay, because ranks must agree on them."""

@@ -68,7 +68,6 @@ class PlannedUpdates:
         """Return whether all hosts have used the same weights. Collective if there are unverified updates."""
         if not self._unverified:
             return True
-        self._cache.use_current_stream(self._unverified[0].device)
         checksums = to_integers(self._unverified)
         self._unverified = []
         group = self._group
