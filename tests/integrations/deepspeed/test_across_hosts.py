@@ -80,6 +80,7 @@ def test_with_only_the_all_gather_training_is_bit_identical(deepspeed_ranks, wor
 
 def on_the_fast_path(rank, zero):
     zero = {"stage3_param_persistence_threshold": 0, **zero}  # Persistent parameters are gathered in the step.
+    zero["stage3_prefetch_bucket_size"] = 1000  # or the forward pass would prefetch the whole backward pass
     settings = BF16 | {"gradient_accumulation_steps": 2}
     with mock.patch.object(fast_path, "STRICT_STEPS", 2):
         strict = build(3, {"strict_cache": True}, zero, **settings)
@@ -90,7 +91,8 @@ def on_the_fast_path(rank, zero):
             train(fast, rank, range(2, 4))
         assert torch.equal(masters(fast), masters(strict))
         loss = fast(rank, 0)
-        fast.module.hidden.weight.ds_tensor.add_(rank == 1)
+        for parameter in fast.module.parameters():
+            parameter.ds_tensor.add_(rank == 1)
         with pytest.raises(Disagreement, match="Set strict_cache=True"):
             fast.backward(loss)
 
