@@ -26,6 +26,7 @@ from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_COLLECTIVES
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
+from decent_opt.algorithms.sharded.fast_path import Sources
 from decent_opt.algorithms.sharded.reduce_scatter import Gradient
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
@@ -257,7 +258,7 @@ def _all_gather(
     output_tensor.view(collectives.group.size, len(input_tensor))[collectives.group.rank].copy_(input_tensor)
     key = parameters[0]
     is_readable = all(map(_gathers_its_shard, parameters))
-    sources = {key: partial(_shards_of, parameters, input_tensor.dtype)}
+    sources: Sources = {key: partial(_shards_of, parameters, input_tensor.dtype)}
     collectives.weights.gather_(output_tensor, [(key, len(input_tensor))], sources if is_readable else None)
 
 
