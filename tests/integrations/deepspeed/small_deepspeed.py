@@ -117,6 +117,8 @@ def ready() -> None:
     comm.cdb = groups._WORLD_GROUP = groups.mpu = None
     groups._ZERO_PARAM_INTRA_PARALLEL_GROUP = None
     Init.param_id = 0
+    # ZeRO-3 leaves its own `linear` behind, which yields gradients in another order. ZeRO-2 needs one on all ranks.
+    nn.functional.linear = getattr(Init, "linear_bk", nn.functional.linear)
     (modules,) = DeepSpeedZeRoOffload._register_deepspeed_module.__defaults__
     modules[0] = 0
 
