@@ -23,7 +23,7 @@ def test_waits_and_bytes_follow_from_the_design(layout: str, hosts: int, gathers
     """The model is as large as three square matrices. A micro-batch's all-gathers cover `gathered` of them."""
     counts = count([ROOT, LAYER], layout, hosts)
     fast = counts.steps["fast"].parts[:3]
-    assert [(part.syncs, part.round_trips) for part in fast] == [(4, 4), (3, 3), (3, 3)]
+    assert [(part.syncs, part.round_trips) for part in fast] == [(3, 3), (2, 2), (2, 2)]
     strict = counts.steps["strict"].parts[1]
     assert strict.syncs == strict.round_trips == gathers
 

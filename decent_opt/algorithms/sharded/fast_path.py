@@ -8,6 +8,8 @@
 Step 3 is wrong for a model that edits its weights during a pass, and step 4 can then only raise. A run therefore starts
 strict and watches for such edits. If it sees one, it stays strict.
 
+In a regular training loop, the backward pass takes step 4 for its forward pass too, still before the optimizer's step.
+
 Only passes that gather communicate, because ranks may run different numbers of passes on gathered weights.
 """
 
@@ -50,6 +52,7 @@ class FastPath:
         self._has_gathered = False
         self._is_checked = False  # whether the latest check serves this pass
         self._serves_backward = False  # whether it will serve the next backward pass
+        self._expects_backward = False  # whether the latest pass that gathered was a backward pass
         self._watched: dict[Piece, int] = {}  # its checksums, while the run is strict
         self._edits: list[Tensor] = []  # for each watched piece that this pass has gathered, a flag on the device
         self._has_own_edits = False
@@ -79,18 +82,23 @@ class FastPath:
         """Run step 4.
 
         Raises:
-            Disagreement: On all ranks, if the pass has used outdated weights.
+            Disagreement: On all ranks, if a pass has used outdated weights.
         """
         self.leave_pass()
         self._serves_backward &= not is_backward
         self._cache.use_current_stream(self._device)
         self._has_own_edits |= any(to_integers(self._edits))
         self._edits = []
-        if self._has_gathered and not self._updates.verify():
+        can_wait = not self._has_gathered or (self._is_training and self._expects_backward)
+        if self._has_gathered:
+            self._expects_backward = is_backward
+        if can_wait and not is_backward:
+            return
+        if not self._updates.verify():
             self.has_edits = True
             raise Disagreement(
-                "The hosts have used different weights in this pass, most likely because the script edited them after "
-                "the forward pass began. Set strict_cache=True to compare them at every all-gather."
+                "The hosts have used different weights, most likely because the script edited them after "
+                "a forward pass began. Set strict_cache=True to compare them at every all-gather."
             )
 
     def prepare(self, pieces: Sequence[Piece], sources: Sources, device: torch.device) -> bool:
@@ -125,11 +133,11 @@ class FastPath:
         sums = self._group.sum_by_host(
             Operation.CHECK, [news, self.has_sent, self._is_training, self._has_own_edits], len(pieces)
         )
-        has_news, has_sent, is_training, self.has_edits = map(any, zip(*sums, strict=True))
+        has_news, has_sent, self._is_training, self.has_edits = map(any, zip(*sums, strict=True))
         self.has_sent = False
         self.steps += has_sent
-        is_early = (self.steps if is_training else self._inference_passes) < STRICT_STEPS
-        self._inference_passes += not is_training
+        is_early = (self.steps if self._is_training else self._inference_passes) < STRICT_STEPS
+        self._inference_passes += not self._is_training
         self._watched = checksums if is_early else {}
         if is_early or self.has_edits:
             updates.plan = {}

@@ -36,7 +36,7 @@ def test_round_trips_do_not_grow_with_the_model(monkeypatch, hosts, layers):
         model.train(2)
         sent()
         for has_changed in (True, False):
-            with round_trips(collectives.group, 3 + has_changed):
+            with round_trips(collectives.group, 2 + has_changed):
                 model.forward()
                 model.backward()
             assert 0 < sent() < (len(hosts) - 1) * layers * NUMEL / 4 if has_changed else sent() == 0
@@ -116,7 +116,7 @@ def test_a_late_edit_raises_on_all_ranks(fault):
                 buffer[0] += 1
         values[0, 1, 0] += fault == "before backward"
         passes = {
-            "larger difference": lambda: model.forward(lambda: values[2, 1].add_(1)),
+            "larger difference": lambda: (model.forward(lambda: values[2, 1].add_(1)), model.backward()),
             "swapped layers": lambda: model.forward(lambda: values.copy_(values[[0, 2, 1]])),
             "before backward": model.backward,
             "damaged cache": model.forward,
@@ -128,6 +128,23 @@ def test_a_late_edit_raises_on_all_ranks(fault):
         assert not model.wrong_gathers
 
     on_hosts(LAYOUTS[-1], work)
+
+
+@pytest.mark.parametrize("is_backward", [False, True])
+def test_the_next_pass_verifies_a_forward_pass_whatever_it_is(is_backward):
+    def work(rank, collectives, sent):
+        model = Layers(collectives)
+        model.train(2)
+        model.forward(lambda: model.values[2, 1].add_(1))
+        if is_backward:  # on gathered weights
+            model.fast_path.begin_backward()
+        else:
+            model.fast_path.begin_forward(is_training=True)
+            model.gather(0)
+        with pytest.raises(Disagreement, match="Set strict_cache=True"):
+            model.fast_path.end_pass(is_backward)
+
+    on_hosts(TWO_BY_TWO, work)
 
 
 def test_a_refresh_takes_three_round_trips_and_detects_damage(monkeypatch):
