@@ -1,0 +1,1 @@
+"""FSDP1 (`FullyShardedDataParallel`) with the quantized all-reduce, in the layout that the script has chosen."""

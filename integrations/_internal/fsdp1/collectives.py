@@ -1,0 +1,259 @@
+"""Pass FSDP1's collectives through `algorithms/sharded` where they span hosts, and quantize its all-reduce.
+
+While FSDP1 gathers or reduces a unit, its module sees a stand-in for `torch.distributed`. Streams, divide factors,
+mixed precision, `no_sync` and CPU offloading thus remain FSDP1's own code. A communication hook would not do: hybrid
+strategies reject it, and it would take the place of the script's.
+
+Gradients are never held, because they belong to plain parameters, whose `.grad` we cannot watch.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext
+from functools import cache, partial, wraps
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed import fsdp
+
+from decent_opt._patching import once, patch, replaced
+from decent_opt._private_api import FSDP1
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
+from decent_opt.algorithms.sharded.fast_path import Sources
+from decent_opt.communication.hosts import consecutive_ranks
+from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.forward_passes import follow_forward_passes
+from decent_opt.integrations._internal.fsdp1.flat_parameters import gradients_in, matrices_in, next_shard
+
+logger = logging.getLogger(__name__)
+
+_ADAPTER = "decent_adapter"  # An attribute of each unit and its handle, so that the adapter lives as long as the model.
+_OFFLOADED_COPIES = 3  # of a parameter: its gradient and two moments
+
+
+def compress_collectives(model: nn.Module, config: DecentConfig, trains: bool = True) -> Adapter:
+    """Replace a model's collectives, and change no values. A later call replaces an earlier one.
+
+    Args:
+        trains: Whether to connect the replicas too. Otherwise the call is collective only over the shard groups.
+    """
+    wrappers = _wrappers_in(model)
+    FSDP1.check(*wrappers)
+    units = [wrapper for wrapper in wrappers if wrapper._handle is not None]
+    handles = [unit._handle for unit in units]
+    FSDP1.check(*handles, *(handle.flat_param for handle in handles))
+    adapter = Adapter(units, config, trains)
+    for owner in (*wrappers, *handles):
+        if (earlier := vars(owner).get(_ADAPTER)) is not None:
+            earlier.sharded.clear()
+        vars(owner)[_ADAPTER] = adapter
+    _patch_collectives()
+    if adapter.sharded.active:
+        follow_forward_passes(getattr(model, "_orig_mod", model), adapter.sharded)
+    return adapter
+
+
+def compress_other_models(objects: Iterable[object], config: DecentConfig) -> None:
+    """Cache the weights of those objects that are FSDP1 models without an adapter, such as a teacher. Collective."""
+    for model in objects:
+        if isinstance(model, nn.Module) and _wrappers_in(model) and adapter_of(model) is None:
+            compress_collectives(model, config, trains=False)
+
+
+def adapter_of(model: nn.Module) -> Adapter | None:
+    """Return the result of `compress_collectives` for the model's outermost wrapper, if there is one."""
+    return next((vars(wrapper).get(_ADAPTER) for wrapper in _wrappers_in(model)), None)
+
+
+class Adapter:
+    """Connects the units of one model to its collectives.
+
+    Attributes:
+        ranks: The number of ranks that share the model.
+        lacks_replicas: Whether the model has replicas that are not connected, because it has not trained so far.
+    """
+
+    def __init__(self, units: list[Any], config: DecentConfig, trains: bool) -> None:
+        groups = [group for group in map(_replicas_of, units) if group is not None and group.size() > 1]
+        self.lacks_replicas = bool(groups) and not trains
+        self._replicas: set[dist.ProcessGroup] = set()
+        if groups and trains:
+            # Units may have separate groups of the same ranks. Those with other replicas, such as experts, stay plain.
+            ((ranks, _),) = Counter(map(_ranks_of, groups)).most_common(1)
+            groups = [group for group in groups if _ranks_of(group) == ranks]
+            self._replicas.update(groups)
+            self.allreduce = QuantizedAllReduce.from_config(config, groups[0], host_size=_per_host(ranks, config))
+        else:
+            self.allreduce = QuantizedAllReduce.of_one_replica(config)
+        self.allreduce.monitor.report.is_tunable = False
+        self.ranks: int = max(map(_count_ranks, units), default=1)
+        offloaded = [unit._handle.flat_param for unit in units if unit.cpu_offload.offload_params]
+        reserved = _OFFLOADED_COPIES * sum(shard.nbytes for shard in offloaded if shard.requires_grad)
+        self.sharded = ShardedCollectives(config, self.allreduce, "FSDP1", reserved, replicas_setting="HYBRID_SHARD")
+        for unit in units:
+            if unit._handle.uses_sharded_strategy:
+                self.sharded.over(unit.process_group)
+        self._has_reduced = False  # in this backward pass
+        self._is_bypassed = False  # by the latest reduction
+
+    @property
+    def is_active(self) -> bool:
+        """Whether any collective is compressed."""
+        return bool(self._replicas or self.sharded.active)
+
+    def all_gather(self, original: Callable[..., Any], handle: Any, output: Tensor) -> Any:
+        """Run `_all_gather_flat_param`."""
+        collectives = self.sharded.over(handle.process_group)
+        # Under mixed precision, state dicts gather the master weights, which would triple the cache.
+        if collectives is None or output.dtype != handle._fwd_bwd_param_dtype:
+            return original(handle, output)
+        gather = partial(_all_gather, collectives, handle, output)
+        stand_in = _Distributed(all_gather=gather, all_gather_single=gather, all_gather_into_tensor=gather)
+        with replaced(fsdp._flat_param, dist=stand_in):
+            return original(handle, output)
+
+    def reduce(self, original: Callable[..., None], unit: Any, handle: Any) -> None:
+        """Run a unit's reduction. torch's own hooks, which only cast and average, use our collectives too."""
+        scatter = partial(self._reduce_scatter, handle)
+        all_reduce = partial(self._all_reduce, handle)
+        stand_in = _Distributed(reduce_scatter_single=scatter, reduce_scatter_tensor=scatter, all_reduce=all_reduce)
+        self._has_reduced = True
+        self._is_bypassed = True
+        with replaced(fsdp._runtime_utils if unit._comm_hook is None else _default_hooks(), dist=stand_in):
+            original(unit, handle)
+        if self._is_bypassed and (hook := unit._comm_hook) is not None:
+            _warn_of_plain(f"the gradients of the communication hook {getattr(hook, '__name__', type(hook).__name__)}")
+
+    def begin_backward(self, original: Callable[..., None], root: Any, module: nn.Module) -> None:
+        """Run the function with which the root begins a backward pass."""
+        self.sharded.begin_backward()
+        original(root, module)
+
+    def end_backward(self, original: Callable[..., None], root: Any, module: nn.Module) -> None:
+        """Run the callback at the end of a backward pass, which waits for the reductions, and record their traffic."""
+        with nullcontext() if self.sharded.active else self.allreduce.timer.span("exposed"):
+            original(root, module)
+        self.sharded.end_pass(is_backward=True)
+        if not self._has_reduced:
+            return
+        self._has_reduced = False
+        if self.sharded.active:
+            self.sharded.end_step(root.compute_device)
+        else:
+            self.allreduce.end_step()
+
+    def _reduce_scatter(self, handle: Any, output: Tensor, gradient: Tensor, group: dist.ProcessGroup) -> None:
+        self._is_bypassed = False
+        collectives = self.sharded.over(group)
+        if collectives is None:
+            getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)(output, gradient, group=group)
+            return
+        by_rank = gradient.view(collectives.group.size, len(output))
+        if gradients := gradients_in(handle, by_rank):
+            collectives.gradients.reduce_(gradients, scale=1.0, hold=False)
+        output.copy_(by_rank[collectives.group.rank])
+
+    def _all_reduce(self, handle: Any, gradient: Tensor, group: dist.ProcessGroup) -> None:
+        self._is_bypassed = False
+        if group in self._replicas:
+            self.allreduce.average_flat_(gradient, matrices_in(handle, gradient))
+            gradient.mul_(self.allreduce.size)  # FSDP1 divides by itself.
+            return
+        if group.size() > 1:
+            _warn_of_plain(f"FSDP1's all-reduce over ranks {list(_ranks_of(group))}")
+        dist.all_reduce(gradient, group=group)
+
+
+class _Distributed:
+    """Stands in for `torch.distributed`, with some functions replaced."""
+
+    def __init__(self, **functions: Callable[..., None]) -> None:
+        vars(self).update(functions)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(dist, name)
+
+
+def _all_gather(collectives: Collectives, handle: Any, output: Tensor, *_: Any, **__: Any) -> None:
+    shard = handle.flat_param.data
+    output.view(collectives.group.size, len(shard))[collectives.group.rank].copy_(shard)
+    is_summoned = handle._training_state.name == "SUMMON_FULL_PARAMS"
+    sources: Sources = {handle: partial(next_shard, handle)}
+    collectives.weights.gather_(output, [(handle, len(shard))], None if is_summoned else sources)
+
+
+def _wrappers_in(model: nn.Module) -> list[Any]:
+    return [module for module in model.modules() if isinstance(module, fsdp.FullyShardedDataParallel)]
+
+
+def _is_hybrid(unit: Any) -> bool:
+    return "HYBRID" in unit.sharding_strategy.name
+
+
+def _replicas_of(unit: Any) -> Any:
+    """Return the process group of a unit's all-reduce, or None if it has none."""
+    if _is_hybrid(unit):
+        return unit._inter_node_pg
+    return None if unit._handle.uses_sharded_strategy else unit.process_group
+
+
+def _count_ranks(unit: Any) -> int:
+    return int(unit.world_size * (_replicas_of(unit).size() if _is_hybrid(unit) else 1))
+
+
+def _ranks_of(group: dist.ProcessGroup) -> tuple[int, ...]:
+    return tuple(dist.get_process_group_ranks(group))
+
+
+def _per_host(ranks: tuple[int, ...], config: DecentConfig) -> int | None:
+    """Return how many of these ranks share a host under the option `host_size`, which counts those of the world."""
+    if not isinstance(config.host_size, int):
+        return None
+    counts = {len(set(host).intersection(ranks)) for host in consecutive_ranks(config.host_size)} - {0}
+    return counts.pop() if len(counts) == 1 else 1
+
+
+def _default_hooks() -> object:
+    from torch.distributed.algorithms._comm_hooks import default_hooks  # only after the check that it exists
+
+    return default_hooks
+
+
+@cache  # to warn only once
+def _warn_of_plain(what: str) -> None:
+    if dist.get_rank() == 0:
+        logger.warning("decent-opt does not compress %s.", what)
+
+
+@once
+def _patch_collectives() -> None:
+    gather = _routed(fsdp._flat_param.FlatParamHandle._all_gather_flat_param, Adapter.all_gather)
+    patch("torch.distributed.fsdp._flat_param.FlatParamHandle", _all_gather_flat_param=gather)
+    methods: dict[str, Callable[..., None]] = {
+        "_reduce_grad": Adapter.reduce,
+        "_reduce_grad_no_shard": Adapter.reduce,
+        "_register_post_backward_final_callback": Adapter.begin_backward,
+        "_post_backward_final_callback": Adapter.end_backward,
+    }
+    runtime = fsdp._runtime_utils
+    patch(runtime.__name__, **{name: _routed(getattr(runtime, name), method) for name, method in methods.items()})
+
+
+def _routed(original: Callable[..., Any], method: Callable[..., Any]) -> Callable[..., Any]:
+    """Pass a function's calls to the adapter of its first argument, which is a unit or a handle."""
+
+    @wraps(original)
+    def call(owner: object, *args: Any) -> Any:
+        adapter = vars(owner).get(_ADAPTER)
+        if adapter is None or not adapter.is_active:
+            return original(owner, *args)
+        return method(adapter, original, owner, *args)
+
+    untraced: Callable[..., Any] = torch.compiler.disable(call)
+    return untraced

@@ -1,0 +1,71 @@
+"""Locate the original parameters in a unit's flat parameter, which FSDP1 cuts into equal shards at any element."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import accumulate, pairwise
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from decent_opt.algorithms.sharded.reduce_scatter import Gradient
+from decent_opt.compression.tiles import Matrix, matrices_of_slice
+
+
+def gradients_in(handle: Any, by_rank: Tensor) -> list[Gradient]:
+    """Return views of the trained parameters' gradients, given the padded flat gradient with a row per rank."""
+    flat = by_rank.view(-1)
+    gradients = []
+    for offset, shape in _trained_parameters(handle):
+        cuts = (_clamp(rank * by_rank.shape[1] - offset, shape) for rank in range(len(by_rank) + 1))
+        shards = flat.narrow(0, offset, shape.numel()).split([stop - start for start, stop in pairwise(cuts)])
+        gradients.append(Gradient((handle, offset), shape, shards, flat.dtype))
+    return gradients
+
+
+def matrices_in(handle: Any, shard: Tensor) -> list[Matrix]:
+    """Locate the trained parameters' gradients in this rank's shard, which is the whole gradient with `NO_SHARD`."""
+    first = handle.rank * len(shard) if handle.uses_sharded_strategy else 0
+    matrices = []
+    for offset, shape in _trained_parameters(handle):
+        start = _clamp(first - offset, shape)
+        stop = _clamp(first + len(shard) - offset, shape)
+        matrices += matrices_of_slice(shape, start, stop, offset + start - first)
+    return matrices
+
+
+def next_shard(handle: Any) -> list[Tensor]:
+    """Return the consecutive parts of this rank's shard as the unit's next all-gather will see it.
+
+    With `use_orig_params`, a script may replace a parameter or its `.data` between steps. FSDP1 copies it into the
+    shard only just before that all-gather, which would look like an edit during the pass.
+    """
+    flat = handle.flat_param
+    shard = flat._local_shard
+    if flat._params is None or handle._skip_writeback_check:
+        return [shard]
+    parts: list[Tensor] = []
+    stop = 0
+    for (name, module, _), place in zip(flat._param_infos, flat._shard_param_infos, strict=True):
+        parameter = getattr(module, name, None)
+        if not isinstance(parameter, nn.Parameter) or tuple(parameter.shape) != (place.numel_in_shard,):
+            continue  # Other ranks own it, or the unit is gathered.
+        if parameter.data_ptr() != shard.data_ptr() + place.offset_in_shard * shard.itemsize:
+            parts += [shard[stop : place.offset_in_shard], parameter.detach().to(shard.dtype)]
+            stop = place.offset_in_shard + place.numel_in_shard
+    return [*parts, shard[stop:]]
+
+
+def _trained_parameters(handle: Any) -> Iterator[tuple[int, torch.Size]]:
+    """Yield the offsets and shapes. FSDP1 also reduces gradients for a unit's frozen parameters, but discards them."""
+    flat = handle.flat_param
+    starts = accumulate(flat._numels_with_padding[:-1], initial=0)
+    offsets = (start for start, is_padding in zip(starts, flat._is_padding_mask, strict=True) if not is_padding)
+    for index, (offset, shape) in enumerate(zip(offsets, flat._shapes, strict=True)):
+        if flat._params is None or flat._params[index].requires_grad:
+            yield offset, shape
+
+
+def _clamp(element: int, shape: torch.Size) -> int:
+    return min(max(element, 0), shape.numel())

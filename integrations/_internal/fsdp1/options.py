@@ -1,0 +1,35 @@
+"""Reject the options that cannot apply to a model that trains with FSDP1."""
+
+from __future__ import annotations
+
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+
+
+def check_options(config: DecentConfig | None) -> None:
+    """Raise `ConfigError` unless FSDP1 can follow all these options. None stands for a method with local steps."""
+    if config is None or config.algorithm != "allreduce":
+        method = "a method with local steps" if config is None or config.has_rounds else f'"{config.algorithm}"'
+        raise ConfigError(
+            f'algorithm must be "allreduce" with FSDP1, got {method}, whose state decent-opt cannot keep or save for '
+            'flat parameters. Use algorithm="allreduce", or FSDP2 (fully_shard, or fsdp_version=2 in Accelerate).'
+        )
+    if config.shard_group_size is not None:
+        raise ConfigError(
+            f"shard_group_size must be unset with FSDP1, which keeps the script's sharding, got "
+            f"{config.shard_group_size!r}. For one replica per host, use the sharding strategy HYBRID_SHARD."
+        )
+    if config.micro_batches not in (None, 1):
+        raise ConfigError(
+            f"micro_batches must be 1 or unset with FSDP1, whose gradients cannot be completed on access, got "
+            f"{config.micro_batches}. To send them once per step, run the earlier micro-batches under no_sync()."
+        )
+    if "buffers" in config.model_fields_set and config.buffers != "local":
+        raise ConfigError(
+            f'buffers must be "local" or unset with FSDP1, which does not synchronize buffers, got {config.buffers!r}.'
+        )
+    if "sync_init" in config.model_fields_set and config.sync_init:
+        raise ConfigError(
+            "sync_init must be False or unset with FSDP1, whose weights decent-opt never changes, got True. Use "
+            "FSDP1's sync_module_states=True."
+        )

@@ -1,0 +1,85 @@
+"""Run an unmodified FSDP1 script. Its collectives are replaced at the first forward pass, which determines the root.
+
+Replicas connect only at the first pass that trains, because one of them may evaluate alone before that.
+"""
+
+from __future__ import annotations
+
+from functools import wraps
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import nn
+
+from decent_opt._compile import untraced
+from decent_opt._patching import after_import, patch
+from decent_opt._private_api import LAUNCHER_FSDP1
+from decent_opt.integrations._internal.fsdp1.options import check_options
+from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
+from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, workers
+from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.sharded_scripts import tell_one_host
+from decent_opt.monitoring.activity import connected_optimizers, record_active
+
+_MODULE = "torch.distributed.fsdp.fully_sharded_data_parallel"
+
+_has_trained: WeakKeyDictionary[nn.Module, bool] = WeakKeyDictionary()  # for each root that has run a forward pass
+
+
+def patch_fsdp1() -> None:
+    """Patch `FullyShardedDataParallel` as soon as it is imported. Idempotent."""
+    after_import(_MODULE, _patch)
+
+
+def _patch(module: Any) -> None:
+    original_init = module.FullyShardedDataParallel.__init__
+    original_pre_forward: Any = getattr(module, "_root_pre_forward", None)
+
+    @wraps(original_init)
+    def __init__(self: nn.Module, *args: Any, **kwargs: Any) -> None:
+        original_init(self, *args, **kwargs)
+        LAUNCHER_FSDP1.check(self)
+        record_active()  # The script may step its optimizer, or end, before the first forward pass.
+
+    @untraced
+    def pre_forward(unit: Any, *args: Any) -> Any:
+        inputs = original_pre_forward(unit, *args)
+        if unit._is_root and not _has_trained.get(unit):
+            trains = torch.is_grad_enabled() and any(parameter.requires_grad for parameter in unit.parameters())
+            if trains or unit not in _has_trained:
+                with torch.inference_mode(False), torch.no_grad():
+                    _connect(unit, trains)
+                _has_trained[unit] = trains
+        return inputs
+
+    patch(f"{_MODULE}.FullyShardedDataParallel", __init__=__init__)
+    if original_pre_forward is not None:  # Otherwise the constructor raises, and scripts without FSDP1 still work.
+        patch(_MODULE, _root_pre_forward=pre_forward)
+
+
+def _connect(root: Any, trains: bool) -> None:
+    """Replace the model's collectives, unless an integration has. Collective over the ranks of this pass.
+
+    Raises:
+        ConfigError: If the model trains, and an option cannot apply to FSDP1.
+    """
+    from decent_opt.integrations._internal.fsdp1.collectives import adapter_of, compress_collectives
+
+    name = type(root.module).__name__
+    adapter = adapter_of(root)
+    config = launcher_options() if adapter is None else adapter.sharded.config
+    if trains:
+        check_options(config)
+    elif config.algorithm != "allreduce":  # It may be the teacher of a model that another framework trains.
+        print_rank0(f'left alone: {name}, because FSDP1 needs algorithm="allreduce"')
+        return
+    if adapter is not None and not (trains and adapter.lacks_replicas):
+        return
+    adapter = compress_collectives(root, config, trains)
+    if adapter.lacks_replicas or connected_optimizers or trainer_accelerators:
+        return
+    if adapter.is_active or workers() == 1:
+        tell_replaced(f"{name} with FSDP1", adapter.ranks, [], config)
+    else:
+        tell_one_host(name, "FSDP1")
