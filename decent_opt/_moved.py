@@ -352,9 +352,12 @@ NAMES: dict[str, dict[str, str]] = {
     "integrations._internal.deepspeed.master_optimizer": {"Carrier": "MasterWeightOptimizer"},
     "integrations._internal.deepspeed.private_api": {"silence": "disable_grad_sync", "unsilence": "enable_grad_sync"},
     "integrations._internal.hugging_face.accelerate_fsdp": {
-        "check_sharded": "integrations._internal.hugging_face.checks:check_sharded"
+        "check_sharded": "integrations._internal.hugging_face.method:check_sharded"
     },
     "integrations._internal.hugging_face.averaged_view": {"Shown": "AveragedView"},
+    "integrations._internal.hugging_face.checks": {
+        "check_sharded": "integrations._internal.hugging_face.method:check_sharded"
+    },
     "integrations._internal.hugging_face.rank_checkpoints": {"meet": "average_replicas"},
     "integrations._internal.hugging_face.saving": {"NoRoom": "DiskFullError"},
     "integrations._internal.hugging_face.trainer_state": {"TrainerSide": "TrainerHooks"},

@@ -17,6 +17,9 @@ from typing import Any
 
 DDP = "torch.nn.parallel.DistributedDataParallel"
 _FULLY_SHARD = "torch.distributed.fsdp._fully_shard"
+_FSDP1 = "torch.distributed.fsdp.fully_sharded_data_parallel"
+_FSDP1_RUNTIME = "torch.distributed.fsdp._runtime_utils"
+_FLAT_PARAM = "torch.distributed.fsdp._flat_param"
 _ZERO3 = "deepspeed.runtime.zero.partition_parameters"
 _TRANSFORMERS_ZERO = "transformers.integrations.deepspeed"
 _FSDP_FILES = "save_fsdp_model save_fsdp_optimizer load_fsdp_model load_fsdp_optimizer"
@@ -41,6 +44,8 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("torch.distributed.fsdp", "fully_shard", "Attach the method, and form shard groups if it needs them."),
         (_FULLY_SHARD, "fully_shard", "Cover another import path."),
         ("torch.distributed._composable.fsdp", "fully_shard", "Cover another import path."),
+        (f"{_FSDP1}.FullyShardedDataParallel", "__init__", "Check that this version of FSDP1 is supported."),
+        (_FSDP1, "_root_pre_forward", "Attach the method at the first forward pass."),
         ("sys", "excepthook", "Add advice to out-of-memory errors, once the script has called fully_shard."),
         ("deepspeed", "initialize", "Attach the method, and form shard groups if it needs them."),
         ("accelerate.state.PartialState", "_prepare_backend", "Connect the ranks on machines without a GPU."),
@@ -70,6 +75,10 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         (f"{_FULLY_SHARD}._fsdp_param_group", "foreach_reduce", "Quantize the reduce-scatter and HSDP's all-reduce."),
         (f"{_FULLY_SHARD}._fsdp_param_group", "foreach_all_gather", "Gather weights through the cache."),
         ("torch.distributed.tensor.DTensor", "grad", "Complete held gradients before the script accesses them."),
+        (f"{_FLAT_PARAM}.FlatParamHandle", "_all_gather_flat_param", "Gather FSDP1's weights through the cache."),
+        (_FSDP1_RUNTIME, "_reduce_grad _reduce_grad_no_shard", "Quantize FSDP1's reduce-scatter and all-reduce."),
+        (_FSDP1_RUNTIME, "_register_post_backward_final_callback", "Mark the beginning of a backward pass."),
+        (_FSDP1_RUNTIME, "_post_backward_final_callback", "Mark its end, and record its traffic."),
         (_ZERO3, "_dist_allgather_fn", "Defer an all-gather until its parameters are known."),
         (f"{_ZERO3}.AllGatherHandle", "__init__", "Gather a parameter through the cache."),
         (f"{_ZERO3}.AllGatherCoalescedHandle", "__init__", "Gather several parameters through the cache."),
@@ -79,6 +88,9 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
     ],
     "For the duration of one call": [
         ("torch.distributed", "get_rank", "Let each shard group's first rank load and gather ZeRO-3 weights."),
+        (_FLAT_PARAM, "dist", "Substitute the all-gather of one FSDP1 unit."),
+        (_FSDP1_RUNTIME, "dist", "Substitute the reductions of one FSDP1 unit."),
+        ("torch.distributed.algorithms._comm_hooks.default_hooks", "dist", "Do the same inside torch's own hooks."),
         ("torch.distributed.checkpoint", "save", "Write one FSDP2 checkpoint per file system."),
         (
             "torch.distributed.checkpoint",

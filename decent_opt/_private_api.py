@@ -228,6 +228,39 @@ FSDP_ISLANDS = PrivateApi(
 
 FSDP_FILES = PrivateApi("Accelerate's FSDP2 checkpoints", {"torch.utils._pytree": ("tree_map_only",)})
 
+# -- FSDP1 ---------------------------------------------------------------------------------------------------------
+
+FSDP1 = PrivateApi(
+    "FSDP1",
+    {
+        "torch.distributed.algorithms._comm_hooks.default_hooks": ("dist",),
+        "torch.distributed.fsdp": _members("FullyShardedDataParallel()", "_comm_hook _handle compute_device"),
+        "torch.distributed.fsdp._flat_param": (
+            "dist",
+            "FlatParamHandle._all_gather_flat_param",
+            *_members("FlatParamHandle()", "_fwd_bwd_param_dtype _skip_writeback_check _training_state"),
+            *_members("FlatParameter()", "_is_padding_mask _numels_with_padding _param_infos _params"),
+            *_members("FlatParameter()", "_shapes _shard_param_infos"),
+        ),
+        "torch.distributed.fsdp._runtime_utils": (
+            "dist",
+            "_post_backward_final_callback",
+            "_reduce_grad",
+            "_reduce_grad_no_shard",
+            "_register_post_backward_final_callback",
+        ),
+    },
+)
+
+FSDP1_HYBRID = PrivateApi(
+    "FSDP1's hybrid strategies", {"torch.distributed.fsdp": ("FullyShardedDataParallel()._inter_node_pg",)}
+)
+
+# FSDP1 sets this attribute only in its first pass.
+FSDP1_SHARDS = PrivateApi(
+    "FSDP1 across hosts", {"torch.distributed.fsdp._flat_param": ("FlatParameter()._local_shard",)}
+)
+
 # -- the launcher --------------------------------------------------------------------------------------------------
 
 LAUNCHER_DDP = PrivateApi(
@@ -238,6 +271,16 @@ LAUNCHER_DDP = PrivateApi(
 LAUNCHER_FSDP = PrivateApi(
     "an unmodified FSDP2 script",
     {f"{_FULLY_SHARD}._fsdp_state": ("FSDPState._lazy_init", "FSDPState()._is_root", "FSDPState()._modules")},
+)
+
+LAUNCHER_FSDP1 = PrivateApi(
+    "an unmodified FSDP1 script",
+    {
+        "torch.distributed.fsdp.fully_sharded_data_parallel": (
+            "_root_pre_forward",
+            "FullyShardedDataParallel()._is_root",
+        )
+    },
 )
 
 LAUNCHER_LOCAL_STEPS = PrivateApi(

@@ -54,7 +54,7 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
     The accelerator's trackers receive the `decent/` metrics, except under DeepSpeed.
 
     Args:
-        accelerator: An Accelerator with DDP, FSDP2 or DeepSpeed. With a single process, training is unchanged.
+        accelerator: An Accelerator with DDP, FSDP or DeepSpeed. With a single process, training is unchanged.
         objects: One model, its optimizer (which may be one of decent_opt's own), and any other objects to prepare, in
             any order. With `algorithm="allreduce"` there may be several models and optimizers.
         config: The options, as for `Decentralized`. Defaults to the environment variable DECENT_OPT_CONFIG. After

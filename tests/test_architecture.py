@@ -39,7 +39,7 @@ LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in 
 INTEGRATION_LAYERS: list[set[str]] = [
     {"distributed", "divergence", "forward_passes", "memory_advice"},
     {"ddp", "block_files"},
-    {"fsdp", "deepspeed", "horovod"},
+    {"fsdp", "fsdp1", "deepspeed", "horovod"},
     {"hugging_face", "dispatch"},
     {"launcher"},
 ]

@@ -97,6 +97,7 @@ def apply_all() -> None:
     from decent_opt.integrations._internal.fsdp.collectives import _patch_collectives
     from decent_opt.integrations._internal.fsdp.grad_access import _patch_grad
     from decent_opt.integrations._internal.fsdp.replicate_group import _patch_foreach_reduce
+    from decent_opt.integrations._internal.fsdp1.collectives import _patch_collectives as patch_fsdp1
     from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
     from decent_opt.integrations._internal.launcher.install import apply_patches
     from decent_opt.integrations._internal.launcher.loops import patch_local_steps
@@ -108,6 +109,7 @@ def apply_all() -> None:
     _patch_foreach_reduce()
     _patch_collectives()
     _patch_grad()
+    patch_fsdp1()
     _patch_all_gathers()
 
 

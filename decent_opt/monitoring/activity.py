@@ -67,6 +67,6 @@ def _report(program: str) -> None:
     if not is_active():
         print(
             f"decent-opt: never became active in {program}, which trained no model with the Trainer, Accelerate, "
-            "DistributedDataParallel, FSDP2 or DeepSpeed.",
+            "DistributedDataParallel, FSDP or DeepSpeed.",
             file=sys.stderr,
         )

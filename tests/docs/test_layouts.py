@@ -66,7 +66,7 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
         "integrations/fsdp/test_across_hosts.py::test_decentralize_accepts_a_model_sharded",
         "integrations/fsdp/test_layouts.py::test_missing_replicas_error_suggests_mesh",
     ),
-    "FSDP1": (None, FSDP_REFUSALS),
+    "[FSDP1]": ("integrations/fsdp1/test_scripts.py::test_lossless_training_equals_the_plain_script", FSDP_REFUSALS),
     "[DeepSpeed]": (DEEPSPEED_QUANTIZED, "integrations/deepspeed/test_gossip.py::test_four_ranks_match_reference"),
     "ZeRO with CPU offloading": (
         DEEPSPEED_QUANTIZED,

@@ -43,15 +43,22 @@ class ShardedCollectives:
             its records and its report.
         engine: The framework's name in the report.
         reserved_bytes: As in `MemoryPool`.
+        replicas_setting: The framework's own setting for one replica per host, if `shard_group_size` does not apply.
     """
 
     def __init__(
-        self, config: DecentConfig, allreduce: QuantizedAllReduce, engine: str, reserved_bytes: int = 0
+        self,
+        config: DecentConfig,
+        allreduce: QuantizedAllReduce,
+        engine: str,
+        reserved_bytes: int = 0,
+        replicas_setting: str | None = None,
     ) -> None:
         self.config = config
         self.allreduce = allreduce
         self.memory = MemoryPool(config, reserved_bytes)
         self._engine = engine
+        self._replicas_setting = replicas_setting
         self._by_ranks: dict[ShardGroup, Collectives] = {}
         self._by_process_group: dict[dist.ProcessGroup | None, Collectives | None] = {}
         self._steps = 0
@@ -171,7 +178,7 @@ class ShardedCollectives:
         weights, total = (now - first for now, first in zip(self._sent_bytes(), self._first_step_bytes, strict=True))
         if weights > 2 * (total - weights) > 0:
             report = self.allreduce.monitor.report
-            how = (
+            how = self._replicas_setting or (
                 report.usage.spell(shard_group_size="host") if report.usage is Usage.LAUNCHER else "a replica per host"
             )
             report.note(

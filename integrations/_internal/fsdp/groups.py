@@ -123,7 +123,10 @@ def replicate_dimension(model: nn.Module, mesh: DeviceMesh) -> str:
 def refuse_other_wrappers(model: nn.Module) -> None:
     """Raise `ConfigError` for a model that is wrapped in FSDP1 or DDP."""
     if isinstance(model, FullyShardedDataParallel):
-        raise ConfigError("model must be sharded by FSDP2, got FSDP1. Use torch.distributed.fsdp.fully_shard.")
+        raise ConfigError(
+            "model must be sharded by FSDP2 for this function, which needs DTensors, got FSDP1. Use "
+            "torch.distributed.fsdp.fully_shard, or remove the call and start the script with decent-opt run."
+        )
     if isinstance(model, DistributedDataParallel):
         raise ConfigError(
             "model must be sharded by FSDP2, got DistributedDataParallel. Use decent_opt.integrations.ddp."

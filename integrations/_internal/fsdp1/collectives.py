@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.distributed import fsdp
 
 from decent_opt._patching import once, patch, replaced
-from decent_opt._private_api import FSDP1
+from decent_opt._private_api import FSDP1, FSDP1_HYBRID
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.fast_path import Sources
@@ -48,6 +48,7 @@ def compress_collectives(model: nn.Module, config: DecentConfig, trains: bool = 
     units = [wrapper for wrapper in wrappers if wrapper._handle is not None]
     handles = [unit._handle for unit in units]
     FSDP1.check(*handles, *(handle.flat_param for handle in handles))
+    FSDP1_HYBRID.check(*filter(_is_hybrid, units))
     adapter = Adapter(units, config, trains)
     for owner in (*wrappers, *handles):
         if (earlier := vars(owner).get(_ADAPTER)) is not None:

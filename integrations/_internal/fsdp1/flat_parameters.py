@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from decent_opt._private_api import FSDP1_SHARDS
 from decent_opt.algorithms.sharded.reduce_scatter import Gradient
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 
@@ -42,6 +43,7 @@ def next_shard(handle: Any) -> list[Tensor]:
     shard only just before that all-gather, which would look like an edit during the pass.
     """
     flat = handle.flat_param
+    FSDP1_SHARDS.check(flat)
     shard = flat._local_shard
     if flat._params is None or handle._skip_writeback_check:
         return [shard]

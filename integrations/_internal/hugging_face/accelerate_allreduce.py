@@ -17,8 +17,10 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
+from decent_opt.integrations._internal.fsdp1.collectives import compress_other_models
 from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host
+from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading
 from decent_opt.integrations._internal.hugging_face.run_file import (
@@ -50,6 +52,8 @@ def prepare_allreduce(accelerator: Accelerator, objects: tuple[Any, ...], config
     for model in prepared:
         if isinstance(model, nn.Module) and (own := [base for base in bases if _trains(base, model)]):
             _RunState(accelerator, attach_allreduce(accelerator, model, own, config))
+    if is_fsdp1(accelerator):
+        compress_other_models(prepared, config)
     return prepared
 
 

@@ -17,8 +17,10 @@ from torch.optim import Optimizer
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import ddp
-from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, keeps_sharding
+from decent_opt.integrations._internal.fsdp1.collectives import compress_collectives
+from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, is_fsdp1, keeps_sharding
 from decent_opt.optim import Decentralized
+from decent_opt.optim.multi import together
 from decent_opt.worker.allreduce import AllReduceWorker
 
 _WRAPPER = "_decent_wrapper"  # An attribute of the plain optimizer. Copies and pickles of an optimizer drop it.
@@ -27,7 +29,7 @@ _WRAPPER = "_decent_wrapper"  # An attribute of the plain optimizer. Copies and 
 def attach_allreduce(
     accelerator: Accelerator, model: nn.Module, optimizers: Sequence[Optimizer], config: DecentConfig
 ) -> AllReduceWorker:
-    """Average the gradients of a prepared DDP or FSDP2 model with the quantized all-reduce. This is a collective call.
+    """Average the gradients of a prepared DDP or FSDP model with the quantized all-reduce. This is a collective call.
 
     Args:
         optimizers: The optimizers that train the model, without Accelerate's wrappers.
@@ -39,7 +41,10 @@ def attach_allreduce(
         ConfigError, Disagreement: If the model is not wrapped, and as in `ddp.decentralize` and `fsdp.decentralize`.
     """
     is_ddp = isinstance(getattr(model, "_orig_mod", model), DistributedDataParallel)
-    if accelerator.distributed_type == DistributedType.FSDP:
+    if is_fsdp1(accelerator):
+        allreduce = compress_collectives(model, config).allreduce
+        wrappers = together(optimizers, model=model, allreduce=allreduce, config=config)
+    elif accelerator.distributed_type == DistributedType.FSDP:
         from decent_opt.integrations import fsdp  # Other runs must not depend on the private classes of FSDP2.
 
         mesh = None if keeps_sharding(accelerator) else accelerator.torch_device_mesh[(REPLICATE, SHARD)]

@@ -35,11 +35,9 @@ def check_accelerator(accelerator: Accelerator) -> None:
             f"{accelerator.num_processes}, because Accelerate found no GPU. Set ACCELERATE_USE_CPU=true, or pass "
             "--use_cpu to a Trainer."
         )
-    if kind == DistributedType.FSDP:
-        check_sharded(accelerator)
     if kind in (DistributedType.MEGATRON_LM, DistributedType.XLA):
         raise ConfigError(
-            f"distributed_type must be DDP, FSDP2 or DeepSpeed, got {kind.value}. Use DDP with one process per GPU."
+            f"distributed_type must be DDP, FSDP or DeepSpeed, got {kind.value}. Use DDP with one process per GPU."
         )
     parallel = accelerator.parallelism_config
     # Sequence parallelism is available from Accelerate 1.12.
@@ -55,15 +53,6 @@ def check_accelerator(accelerator: Accelerator) -> None:
         raise ConfigError(
             f"comm_hook must not be set, because decent-opt replaces DDP's all-reduce, got {hook.value!r}. To compress "
             'gradients, use algorithm="allreduce".'
-        )
-
-
-def check_sharded(accelerator: Accelerator) -> None:
-    """Raise `ConfigError` unless an Accelerator with FSDP uses version 2."""
-    if not accelerator.is_fsdp2:
-        raise ConfigError(
-            "fsdp_version must be 2, got 1. Set fsdp_version=2 in Accelerate's config, or fsdp_config={'version': 2} "
-            "in the Trainer's arguments."
         )
 
 

@@ -26,11 +26,16 @@ def load_options(source: Source, deepspeed_plugin: Any) -> DecentConfig:
     return DecentConfig.load(source)
 
 
+def is_fsdp1(accelerator: Accelerator) -> bool:
+    """Return whether the accelerator uses FSDP1, whose sharding always stays the script's own."""
+    return bool(accelerator.distributed_type == "FSDP" and not accelerator.is_fsdp2)
+
+
 def is_sharded(accelerator: Accelerator) -> bool:
-    """Return whether several processes train with FSDP2, or with ZeRO stage 1, 2 or 3."""
+    """Return whether several processes train with FSDP, or with ZeRO stage 1, 2 or 3."""
     plugin = accelerator.state.deepspeed_plugin
     uses_zero = plugin is not None and stage_of(plugin.deepspeed_config) > 0
-    return bool(accelerator.num_processes > 1 and (uses_zero or accelerator.is_fsdp2))
+    return bool(accelerator.num_processes > 1 and (uses_zero or accelerator.is_fsdp2 or is_fsdp1(accelerator)))
 
 
 def choose_sharding(accelerator: Accelerator, keep: bool) -> None:
@@ -42,7 +47,7 @@ def choose_sharding(accelerator: Accelerator, keep: bool) -> None:
 
 def keeps_sharding(accelerator: Accelerator) -> bool:
     """Return whether `choose_sharding` has left the model sharded over all ranks. It then has no shard groups."""
-    return bool(vars(accelerator).get(_KEEPS))
+    return bool(vars(accelerator).get(_KEEPS)) or is_fsdp1(accelerator)
 
 
 def has_one_shard_group(accelerator: Accelerator, source: Source) -> bool:

@@ -1,7 +1,7 @@
 """Ask `config/method.py` for the method of the Trainer or Accelerate, and verify that all ranks get the same.
 
 A new run with a single shard group has no replicas that could take local steps. It gets the all-reduce, which then does
-nothing.
+nothing. With FSDP1, the all-reduce is the default and the only method.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ from decent_opt.communication import agreement, connect
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.fields import GENERAL_OPTIONS
 from decent_opt.config.method import EntryPoint, SavedMethod, options_to_save, resolve_method
+from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCKS
-from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, load_options
+from decent_opt.integrations._internal.fsdp1.options import check_options
+from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, is_fsdp1, load_options
 from decent_opt.optim import Decentralized
 
 if TYPE_CHECKING:
@@ -45,6 +47,25 @@ def allreduce_config(
     Raises:
         ConfigError: If the options are invalid, or name the all-reduce for a checkpoint of another method.
     """
+    if is_fsdp1(accelerator) and isinstance(optimizer, Decentralized):
+        raise ConfigError(
+            f"optimizer must be a plain torch optimizer with FSDP1, got {type(optimizer).__name__}, which would treat "
+            "the ranks' shards as replicas. Pass one such as torch.optim.AdamW."
+        )
+    config = _chosen_config(accelerator, source, optimizer, ALLREDUCE if is_fsdp1(accelerator) else default, saved)
+    check_sharded(accelerator, config)
+    return config
+
+
+def check_sharded(accelerator: Accelerator, config: DecentConfig | None = None) -> None:
+    """Raise `ConfigError` if the accelerator's version of FSDP cannot follow the options. None means local steps."""
+    if is_fsdp1(accelerator):
+        check_options(config)
+
+
+def _chosen_config(
+    accelerator: Accelerator, source: Source, optimizer: object, default: str | None, saved: SavedMethod | None
+) -> DecentConfig | None:
     if isinstance(optimizer, Decentralized) and optimizer.allreduce_worker is not None and source is None:
         source = optimizer.allreduce_worker.config
     elif issubclass(optimizer if isinstance(optimizer, type) else type(optimizer), Decentralized):

@@ -14,8 +14,9 @@ from decent_opt.communication import connect
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
+from decent_opt.integrations._internal.fsdp1.collectives import compress_other_models
 from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, unwrap_optimizer
-from decent_opt.integrations._internal.hugging_face.layout import load_options
+from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, load_options
 from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics
 from decent_opt.integrations._internal.hugging_face.run_file import (
     restore_metrics,
@@ -83,6 +84,8 @@ class AllReduceHooks(TrainerHooks):
             return
         refuse_to_meet("the Trainer")
         self._worker = attach_allreduce(trainer.accelerator, trainer.model_wrapped, [optimizer], self.options)
+        if is_fsdp1(trainer.accelerator):  # TRL keeps its reference model in an attribute.
+            compress_other_models(vars(trainer).values(), self.options)
         self._attached_to = (trainer.model_wrapped, optimizer)
         self.count_records(self._worker.allreduce.monitor)
         self.connected = True

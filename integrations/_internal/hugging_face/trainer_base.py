@@ -22,7 +22,7 @@ from decent_opt._patching import replaced
 from decent_opt.config import Source
 from decent_opt.integrations._internal.deepspeed.sharding import answering_rank
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered
-from decent_opt.integrations._internal.hugging_face.layout import is_sharded, keeps_sharding
+from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, is_sharded, keeps_sharding
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations._internal.hugging_face.saving import written_where_asked
 from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host
@@ -67,7 +67,7 @@ class TrainerHooks:
 
     @property
     def is_sharded(self) -> bool:
-        """Whether the Trainer uses FSDP2, or ZeRO stage 1, 2 or 3."""
+        """Whether the Trainer uses FSDP, or ZeRO stage 1, 2 or 3."""
         return is_sharded(self.trainer.accelerator)
 
     @property
@@ -169,7 +169,7 @@ class TrainerHooks:
             return gathered(get_model_state_dict(model), args.should_save)
 
         with ExitStack() as stack:
-            if args.save_on_each_node:
+            if args.save_on_each_node and not is_fsdp1(accelerator):  # With FSDP1, only global rank 0 has the weights.
                 stack.enter_context(written_where_asked(accelerator.unwrap_model(self.model, keep_torch_compile=False)))
                 if accelerator.is_fsdp2:  # Accelerate gathers the model for global rank 0 only.
                     stack.enter_context(replaced(accelerator, get_state_dict=gather))

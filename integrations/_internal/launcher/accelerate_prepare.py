@@ -20,11 +20,13 @@ from decent_opt._patching import replaced
 from decent_opt.algorithms.sharded.group import shard_group
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import accelerate
+from decent_opt.integrations._internal.fsdp1.collectives import adapter_of
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import workers_of
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
 from decent_opt.integrations._internal.hugging_face.layout import (
     choose_sharding,
     has_one_shard_group,
+    is_fsdp1,
     is_sharded,
     keeps_sharding,
     load_options,
@@ -111,14 +113,21 @@ def announce(accelerator: Any, what: str, left_alone: list[str], source: Source,
     """Report what a Trainer or a script trains with this accelerator, and how. This is a collective call."""
     plugin = accelerator.state.deepspeed_plugin
     config = load_options(source, plugin)
-    framework = "FSDP2" if accelerator.is_fsdp2 else "ZeRO"
-    if keeps_sharding(accelerator) and shard_group(None, config) is None:
+    framework = "ZeRO" if plugin is not None else f"FSDP{2 if accelerator.is_fsdp2 else 1}"
+    if is_sharded(accelerator) and _is_left_plain(accelerator, config):
         tell_one_host(what, framework)
     elif not keeps_sharding(accelerator) and has_one_shard_group(accelerator, source):
         tell_one_shard_group(what, framework)
     else:
         what += f", sharded by {framework}" if is_sharded(accelerator) else ""
         tell_replaced(what, accelerator.num_processes, left_alone, config, running, load_options(None, plugin))
+
+
+def _is_left_plain(accelerator: Any, config: DecentConfig) -> bool:
+    """Return whether the script's sharding is kept and lies inside one host. FSDP1 may have replicas even there."""
+    if is_fsdp1(accelerator):
+        return not any(adapter and adapter.is_active for adapter in map(adapter_of, accelerator._models))
+    return keeps_sharding(accelerator) and shard_group(None, config) is None
 
 
 def _attach(accelerator: Any, pairs: list[Pair], rest: list[Any], config: DecentConfig | None) -> dict[int, Any]:

@@ -18,7 +18,7 @@ optimizer = decentralize(model, optimizer, mesh=mesh)"""
 def lines_to_add(optimizer: Optimizer) -> str:
     """Return the code to add for an optimizer that cannot be patched, based on the framework in use."""
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    if any(type(p).__name__ in ("DTensor", "FlatParameter") for p in parameters):
+    if any(type(p).__name__ == "DTensor" for p in parameters):
         framework = "fsdp"
         lines = _FSDP
     elif engines():

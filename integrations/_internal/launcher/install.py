@@ -14,6 +14,7 @@ from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_
 from decent_opt.integrations._internal.launcher.accelerators import patch_accelerators
 from decent_opt.integrations._internal.launcher.ddp_scripts import patch_ddp
 from decent_opt.integrations._internal.launcher.deepspeed_scripts import patch_deepspeed
+from decent_opt.integrations._internal.launcher.fsdp1_scripts import patch_fsdp1
 from decent_opt.integrations._internal.launcher.fsdp_scripts import patch_fsdp
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps, patch_loops
 from decent_opt.integrations._internal.launcher.options import (
@@ -43,6 +44,7 @@ def _install() -> None:
     patch_ddp()
     patch_loops()
     patch_fsdp(launcher_options)
+    patch_fsdp1()
     patch_deepspeed(launcher_options)
     _patch_spawn()
 

@@ -194,7 +194,7 @@ def _report_unserved(optimizer: Optimizer) -> None:
     # DeepSpeed and torch's checkpoint loader step an optimizer before the integration has connected.
     if not (is_active() or is_in_integration() or trainer_accelerators):
         raise ConfigError(
-            "The model must be trained by the Trainer, Accelerate, DistributedDataParallel, FSDP2 or DeepSpeed, got "
+            "The model must be trained by the Trainer, Accelerate, DistributedDataParallel, FSDP or DeepSpeed, got "
             f"{name} on a model that none of them wraps. Add to the script:{lines_to_add(optimizer)}"
         )
     if ddp_models and not any(hasattr(engine, "decent") for engine in engines()):

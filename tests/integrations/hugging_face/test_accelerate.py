@@ -361,11 +361,15 @@ def refusals() -> dict[str, Refusal]:
 
     def sharded(version: int, **found: Any) -> Any:
         plugin = FullyShardedDataParallelPlugin(fsdp_version=version)
-        return on({"shard_group_size": 1}, distributed_type=DistributedType.FSDP, fsdp_plugin=plugin, **found)
+        return on(
+            {"algorithm": "onebit", "shard_group_size": 1},
+            distributed_type=DistributedType.FSDP,
+            fsdp_plugin=plugin,
+            **found,
+        )
 
     return {
         "several CPU processes that Accelerate does not detect": lambda _: on(num_processes=1),
-        "FSDP1": lambda _: sharded(1),
         "Megatron-LM or XLA": lambda _: on(distributed_type=DistributedType.MEGATRON_LM),
         "tensor, context or sequence parallelism": lambda _: on(
             parallelism_config=ParallelismConfig(tp_size=dist.get_world_size())
@@ -373,6 +377,7 @@ def refusals() -> dict[str, Refusal]:
         '`mixed_precision="fp8"`': lambda _: on(_mixed_precision="fp8"),
         "`DistributedDataParallelKwargs(comm_hook=...)`": lambda _: ours(Accelerator(kwargs_handlers=[hook])),
         "an already prepared optimizer": twice,
+        "local steps: FSDP1": lambda _: sharded(1),
         "local steps: FSDP2 with fp16": lambda _: sharded(2, _mixed_precision="fp16"),
         "local steps: `dispatch_batches=True`, the default for an `IterableDataset`": dispatched,
         "local steps: several models or optimizers in one call": lambda _: ours(Accelerator(), pairs=2),

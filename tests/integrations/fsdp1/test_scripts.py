@@ -1,0 +1,334 @@
+"""FSDP1 scripts under the launcher's patches, on two hosts of two ranks, compared with the same script without them."""
+
+import gc
+import io
+import json
+import os
+import weakref
+from contextlib import contextmanager, nullcontext, redirect_stderr
+from functools import cache
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms._comm_hooks import default_hooks
+from torch.distributed.fsdp import CPUOffload, MixedPrecision, ShardingStrategy
+from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
+from torch.distributed.fsdp.wrap import ModuleWrapPolicy
+from torch.utils.checkpoint import checkpoint
+
+from decent_opt._patching import revert_patches
+from decent_opt.algorithms.sharded import fast_path
+from decent_opt.algorithms.sharded.group import ShardGroup
+from decent_opt.errors import ConfigError, Disagreement
+from decent_opt.integrations._internal.fsdp1 import collectives
+from decent_opt.integrations._internal.fsdp1.collectives import adapter_of
+from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.testing import RankPool
+
+BF16 = {"mixed_precision": MixedPrecision(torch.bfloat16)}
+FLAT = {"use_orig_params": False}
+OFFLOAD = {"cpu_offload": CPUOffload(offload_params=True)}
+
+
+def long(*values):
+    return pytest.param(*values, marks=pytest.mark.long)
+
+
+@pytest.fixture(scope="module")
+def own_ranks():
+    """Reverting the patches would also remove those on which other tests rely."""
+    with RankPool(timeout=90) as pool:
+        yield pool
+
+
+@contextmanager
+def launcher(**options):
+    with mock.patch.dict(os.environ, DECENT_OPT_CONFIG=json.dumps({"host_size": 2, **options}), DECENT_OPT_REPORT="1"):
+        apply_patches()
+        try:
+            with redirect_stderr(io.StringIO()) as output:
+                yield output
+        finally:
+            revert_patches()
+
+
+@contextmanager
+def as_on_gpus():
+    """Even plain FSDP1 needs these methods for offloading and for its hooks."""
+    with (
+        mock.patch.multiple(torch.Tensor, pin_memory=torch.Tensor.clone, record_stream=lambda *_: None),
+        mock.patch.object(torch.cpu.Stream, "synchronize", create=True),
+    ):
+        yield
+
+
+class Model(nn.Module):
+    """Its odd sizes need padding, and make shards end inside rows."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.body = nn.Sequential(nn.Linear(127, 255), nn.Tanh(), nn.Linear(255, 127))
+        self.frozen = nn.Sequential(nn.Linear(127, 127)).requires_grad_(False)
+        self.optional = nn.Sequential(nn.Linear(127, 127))
+        self.head = nn.Linear(127, 5)
+
+    def forward(self, x, optional, edit):
+        hidden = checkpoint(self.body, x, use_reentrant=False)
+        if edit:
+            next(self.frozen.parameters()).data.mul_(1.1)
+        hidden = self.frozen(hidden)
+        return self.head(self.optional(hidden) if optional else hidden)
+
+
+@cache
+def hybrid_groups(world):
+    return tuple(dist.new_subgroups_by_enumeration(ranks)[0] for ranks in ([[0, 1], [2, 3]], [[0, 2], [1, 3]]))
+
+
+def build(strategy="FULL_SHARD", frozen=(), **settings):
+    model = Model()
+    for name in frozen:
+        model.get_parameter(name).requires_grad_(False)
+    return FSDP(
+        model,
+        hybrid_groups(dist.group.WORLD) if "HYBRID" in strategy else None,
+        ShardingStrategy[strategy],
+        auto_wrap_policy=ModuleWrapPolicy({nn.Sequential}),
+        device_id=torch.device("cpu"),
+        **{"use_orig_params": True, **settings},
+    )
+
+
+def loss_of(model, micro, optional=True, edit=False):
+    x = torch.randn(16, 127, generator=torch.Generator().manual_seed(100 * micro + dist.get_rank()))
+    return (model(x, optional, edit).float() - x[:, :5]).square().mean()
+
+
+def flat(tensors):
+    return torch.cat([tensor.detach().flatten() for tensor in tensors if tensor is not None])
+
+
+@as_on_gpus()
+def gradient_of(model):
+    model.zero_grad()
+    loss_of(model, 0).backward()
+    return flat(parameter.grad for parameter in model.parameters())
+
+
+@as_on_gpus()
+def script(model):
+    """Return all that a script observes while it accumulates in both ways, clips, edits, saves and loads."""
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5)
+    with torch.no_grad():
+        seen = [loss_of(model, 99)]
+    start = {name: value.clone() for name, value in model.state_dict().items()}
+    for step in range(4):
+        with model.no_sync() if step == 1 else nullcontext():
+            loss_of(model, 2 * step).backward()
+        seen.append(loss_of(model, 2 * step + 1, optional=step != 2))
+        seen[-1].backward()
+        seen.append(model.clip_grad_norm_(0.1))
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == 0:
+            with FSDP.summon_full_params(model, writeback=True), torch.no_grad():
+                model.frozen[0].weight.mul_(1.5)
+        if step == 2:
+            model.load_state_dict(start)
+    return flat([*seen, *model.state_dict().values()])
+
+
+def lossless(rank, strategy, settings, host_size):
+    expected = script(build(strategy, **settings))
+    with launcher(lossless=True, host_size=host_size) as output, mock.patch.object(fast_path, "STRICT_STEPS", 1):
+        model = build(strategy, **settings)
+        # Only the order of the sums differs.
+        torch.testing.assert_close(script(model), expected, atol=1e-6, rtol=1e-5)
+    monitor = adapter_of(model).allreduce.monitor
+    assert len(monitor.records) == 7  # one for each backward pass outside `no_sync`
+    assert monitor.bytes_sent > 0
+    assert output.getvalue().count("Model with FSDP1: 4 ranks") == (rank == 0)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "settings", "host_size"),
+    [
+        ("FULL_SHARD", {"frozen": ["body.0.weight", "optional.0.weight"]}, 2),
+        ("SHARD_GRAD_OP", FLAT, 2),
+        ("HYBRID_SHARD", {"frozen": ["body.0.weight", "optional.0.weight"]}, 2),
+        ("NO_SHARD", FLAT, 2),
+        long("FULL_SHARD", FLAT | {"forward_prefetch": True}, 1),
+        long("FULL_SHARD", OFFLOAD, 2),
+        long("SHARD_GRAD_OP", {}, 2),
+        long("_HYBRID_SHARD_ZERO2", FLAT, 1),
+        long("NO_SHARD", {"frozen": ["body.2.weight"]}, 2),
+    ],
+    ids=str,
+)
+def test_lossless_training_equals_the_plain_script(own_ranks, strategy, settings, host_size):
+    own_ranks.run(lossless, 4, (strategy, settings, host_size))
+
+
+def with_own_hook(rank, settings):
+    def summing_hook(state, gradient, output):
+        dist.reduce_scatter_tensor(output, gradient)
+
+    def run():
+        model = build(**settings)
+        gradient_of(model)
+        model.zero_grad()
+        model.register_comm_hook(None, summing_hook)
+        return script(model)
+
+    expected = run()
+    collectives._warn_of_plain.cache_clear()
+    with launcher(), mock.patch.object(collectives.logger, "warning") as warning:
+        assert torch.equal(run(), expected)
+    assert str(warning.call_args_list).count("summing_hook") == (rank == 0)
+
+
+@pytest.mark.parametrize("settings", [BF16, long(BF16 | FLAT | OFFLOAD)], ids=["bf16", "offloaded"])
+def test_a_scripts_own_hook_is_kept_and_training_is_then_bit_identical(own_ranks, settings):
+    own_ranks.run(with_own_hook, 4, (settings,))
+
+
+def quantized(rank, strategy, settings, has_hook):
+    def hooked():
+        model = build(strategy, **settings)
+        if has_hook:
+            state = default_hooks.LowPrecisionState(dist.group.WORLD)
+            model.register_comm_hook(state, default_hooks.bf16_compress_hook)
+        return model
+
+    expected = gradient_of(hooked())
+    with launcher():
+        model = hooked()
+        gradient_of(model)  # This fills the cache.
+        monitor = adapter_of(model).allreduce.monitor
+        before = monitor.bytes_sent
+        found = gradient_of(model)
+    return found, expected, monitor.bytes_sent - before
+
+
+@pytest.mark.parametrize(
+    ("strategy", "settings", "has_hook", "replicas"),
+    [
+        ("FULL_SHARD", BF16, False, 1),
+        ("FULL_SHARD", {"frozen": ["body.0.weight"]}, True, 1),
+        ("HYBRID_SHARD", BF16 | FLAT, False, 2),
+        long("SHARD_GRAD_OP", {"mixed_precision": MixedPrecision(torch.float16, torch.float32)}, False, 1),
+        long("NO_SHARD", {}, False, 4),
+    ],
+    ids=["bf16", "torch's hook", "hybrid", "fp16", "no shards"],
+)
+def test_trained_gradients_cross_hosts_at_four_bits(own_ranks, strategy, settings, has_hook, replicas):
+    found, expected, sent = zip(*own_ranks.run(quantized, 4, (strategy, settings, has_hook)), strict=True)
+    assert 0.01 < (flat(found) - flat(expected)).norm() / flat(expected).norm() < 0.12  # The codec's error is 0.1.
+    first, *others = flat(found).chunk(replicas)
+    assert all(torch.equal(first, other) for other in others)
+    # Replicas send in both directions. Scales, vectors and padding add to the 4 bits of such small matrices.
+    assert 4 < 8 * sum(sent) / (len(first) * min(replicas, 2)) < 5.5
+
+
+def steps_of(model, steps, edit=False):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in steps:
+        if step == 3:
+            for parameter in model.optional.parameters():
+                parameter.data = parameter.data * 1.1  # as when a script swaps in a moving average
+        loss_of(model, step, optional=step != 2, edit=edit).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return flat(model.parameters())
+
+
+def on_the_fast_path(rank):
+    with launcher(strict_cache=True):
+        expected = steps_of(build(**BF16), range(5))
+    with launcher(), mock.patch.object(fast_path, "STRICT_STEPS", 1):
+        model = build(**BF16)
+        steps_of(model, range(2))
+        with mock.patch.object(ShardGroup, "exchange_checksums", side_effect=AssertionError):
+            assert torch.equal(steps_of(model, range(2, 5)), expected)
+        with pytest.raises(Disagreement, match="Set strict_cache=True"):
+            steps_of(model, range(1), edit=True)
+
+
+def test_the_fast_path_sees_replaced_parameters_and_guards_against_late_edits(own_ranks):
+    own_ranks.run(on_the_fast_path, 4)
+
+
+@torch.inference_mode()
+def evaluated(model):
+    return loss_of(model.eval(), 0)
+
+
+def reference_model(rank):
+    expected = evaluated(build(**BF16))
+    with launcher(micro_batches=2):  # The option may be meant for another model.
+        model = build(**BF16)
+        sent = set()
+        for _ in range(3):
+            assert evaluated(model) == expected
+            sent.add(adapter_of(model).sharded.active[0].weights.sent_bytes)
+        assert len(sent) == 1
+        memory = weakref.ref(adapter_of(model).sharded.memory)
+        del model
+        gc.collect()
+        assert memory() is None
+    with launcher(algorithm="onebit") as output:
+        assert evaluated(build(**BF16)) == expected
+    assert ("left alone: Model" in output.getvalue()) == (rank == 0)
+
+
+def test_a_reference_model_is_sent_once_and_its_cache_is_freed_with_it(own_ranks):
+    own_ranks.run(reference_model, 4)
+
+
+def evaluated_by_one_replica(rank):
+    with launcher():
+        model = build("HYBRID_SHARD")
+        if rank < 2:
+            with torch.no_grad():
+                loss_of(model.eval(), 0)
+        gradient_of(model.train())
+    assert adapter_of(model).allreduce.monitor.bytes_sent > 0
+
+
+def test_one_replica_may_evaluate_alone_before_training(own_ranks):
+    own_ranks.run(evaluated_by_one_replica, 4)
+
+
+def on_one_host(rank):
+    expected = gradient_of(build())
+    with launcher(host_size=4) as output:
+        assert torch.equal(gradient_of(build()), expected)
+    assert ("trains with plain FSDP1" in output.getvalue()) == (rank == 0)
+
+
+def test_shards_on_one_host_are_left_alone(own_ranks):
+    own_ranks.run(on_one_host, 4)
+
+
+def refused(rank, name, value):
+    with launcher(**{name: value}), pytest.raises(ConfigError, match=f"^{name} must be .* with FSDP1"):
+        gradient_of(build())
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("algorithm", "onebit"),
+        ("algorithm", "blocks"),
+        ("shard_group_size", "host"),
+        ("micro_batches", 2),
+        ("buffers", "broadcast"),
+        ("sync_init", True),
+    ],
+)
+def test_an_option_that_cannot_apply_raises_on_every_rank(own_ranks, name, value):
+    own_ranks.run(refused, 4, (name, value))

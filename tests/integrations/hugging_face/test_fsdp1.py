@@ -1,0 +1,120 @@
+"""The Trainer and Accelerate with FSDP1 on two hosts, compared with the same script without decent-opt."""
+
+import json
+import os
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from unittest import mock
+
+import pytest
+import torch
+from accelerate import Accelerator, FullyShardedDataParallelPlugin
+from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
+from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
+
+from decent_opt._patching import revert_patches
+from decent_opt.integrations._internal.fsdp1.collectives import adapter_of
+from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.integrations.accelerate import prepare
+from decent_opt.integrations.transformers import DecentTrainer
+from tests.integrations.hugging_face import sharded_trainer as small
+from tests.integrations.hugging_face.small_trainer import NEW
+
+pytestmark = [pytest.mark.long, pytest.mark.skipif(not NEW, reason="sharding on CPUs needs transformers 5")]
+
+
+@contextmanager
+def started(way, **options):
+    with (
+        small.as_on_gpus("fsdp", "ab"),
+        mock.patch.dict(os.environ, DECENT_OPT_CONFIG=json.dumps(options)),
+        # On CPUs, FSDP1 would free the weights that it offloads for a full state dict.
+        mock.patch("torch.distributed.fsdp._flat_param.FlatParamHandle.to_cpu", lambda _: nullcontext()),
+    ):
+        if way == "launcher":
+            apply_patches()
+        try:
+            yield
+        finally:
+            revert_patches()
+
+
+def weights_of(model):
+    with FSDP.summon_full_params(model):
+        return {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
+
+
+def trained(root, way, checkpoint=None, **options):
+    with started(way, **options):
+        arguments = {"gradient_accumulation_steps": 2, "eval_on_start": True}
+        settings = {"version": 1, "sync_module_states": False}
+        setup = small.Setup("fsdp", {}, "ab", shared_folder=True, arguments=arguments, settings=settings)
+        args = TrainingArguments(**small.arguments_of(root / way, setup))
+        model = AutoModelForCausalLM.from_pretrained(root / "base")
+        kind = DecentTrainer if way == "integration" else Trainer
+        trainer = kind(model=model, args=args, train_dataset=small.ROWS, eval_dataset=small.ROWS[: small.EVALUATED])
+        trainer.ref_model = FSDP(torch.nn.Linear(4, 4), device_id=torch.device("cpu"))
+        trainer.train(checkpoint and str(root / checkpoint / "a/checkpoint-2"))
+        if way != "plain":
+            assert adapter_of(trainer.ref_model).is_active
+            assert len(adapter_of(trainer.model).allreduce.monitor.records) == (2 if checkpoint else small.STEPS)
+        return weights_of(trainer.model), small.logged(trainer.state.log_history, "eval_loss")[-1]
+
+
+def compare_trainers(rank, root):
+    plain, plain_loss = trained(root, "plain")
+    # A sum of two gradients has only one order.
+    assert small.are_equal(trained(root, "launcher", lossless=True)[0], plain)
+    assert small.are_equal(trained(root, "plain", "launcher")[0], plain)
+    quantized, loss = trained(root, "integration")
+    assert not small.are_equal(quantized, plain)
+    assert loss == pytest.approx(plain_loss, rel=0.02)
+    assert small.are_equal(trained(root, "launcher", "integration")[0], quantized)
+
+
+def test_the_trainer_matches_the_plain_one_and_shares_its_checkpoints(deepspeed_ranks, tmp_path):
+    small.save_base(tmp_path)
+    deepspeed_ranks.run(compare_trainers, 2, (tmp_path,))
+
+
+def loop(rank, root, way, use_orig_params):
+    with started(way, lossless=True):
+        plugin = FullyShardedDataParallelPlugin(
+            fsdp_version=1, auto_wrap_policy="transformer_based_wrap", use_orig_params=use_orig_params
+        )
+        accelerator = Accelerator(fsdp_plugin=plugin, gradient_accumulation_steps=2)
+        model = AutoModelForCausalLM.from_pretrained(root / "base")
+        if not use_orig_params:  # The optimizer then needs the flat parameters.
+            model = accelerator.prepare(model)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+        if way == "integration" or use_orig_params:
+            prepare_both = partial(prepare, accelerator) if way == "integration" else accelerator.prepare
+            model, optimizer = prepare_both(model, optimizer)
+        else:
+            optimizer = accelerator.prepare(optimizer)
+        for micro in range(6):
+            with accelerator.accumulate(model):
+                texts = small.TEXTS[4 * micro + 2 * rank :][:2]
+                accelerator.backward(model(input_ids=texts, labels=texts).loss)
+                if accelerator.sync_gradients:
+                    accelerator.clip_grad_norm_(model.parameters(), 0.1)
+                optimizer.step()
+                optimizer.zero_grad()
+            if micro == 1:
+                accelerator.save_state(root / way)
+            if micro == 3:
+                accelerator.load_state(root / way)
+        assert way == "plain" or len(adapter_of(model).allreduce.monitor.records) == 3
+        return weights_of(model)
+
+
+def compare_loops(rank, root, use_orig_params):
+    plain = loop(rank, root, "plain", use_orig_params)
+    for way in ("launcher", "integration"):
+        assert small.are_equal(loop(rank, root, way, use_orig_params), plain)
+
+
+@pytest.mark.parametrize("use_orig_params", [True, False])
+def test_accelerate_matches_the_plain_loop(deepspeed_ranks, tmp_path, use_orig_params):
+    small.save_base(tmp_path)
+    deepspeed_ranks.run(compare_loops, 2, (tmp_path, use_orig_params))
