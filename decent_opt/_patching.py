@@ -30,6 +30,9 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("deepspeed.runtime.engine.DeepSpeedEngine", "step", "Raise if the config's decent_opt block was ignored."),
         ("deepspeed.runtime.pipe.engine.PipelineEngine", "train_batch", "Make the same check for pipelines."),
     ],
+    "With the launcher, the quantized all-reduce or m/n blocks": [
+        ("torch.optim.optimizer", "register_optimizer_step_post_hook", "A global hook counts steps for the report."),
+    ],
     "Under the launcher": [
         ("torch.distributed", "init_process_group", "Check that all ranks run under the launcher."),
         ("torch.distributed.distributed_c10d", "init_process_group", "Cover another import path."),

@@ -141,6 +141,7 @@ def decentralize(
     else:
         wrappers = [Decentralized(optimizer, model=module, config=config, choose_method=choose_method, **options)]
     last = wrappers[-1]
+    last.monitor.report.engine = "DDP"
     _take_over(inner, last, hosts)
     if isinstance(inner, DistributedDataParallel):
         wait_as_long_as(inner.process_group, last.rounds)
@@ -213,6 +214,7 @@ class GossipState:
                 )
             ddp.broadcast_buffers = False
         self.optimizer, self.monitor = optimizer, Monitor(sinks)
+        self.monitor.report.engine = "DDP"
         module = None if ddp is None else ddp.module
         buffers = [] if module is None else list(module.buffers())
         resolved = resolve(config, options)

@@ -84,6 +84,7 @@ class QuantizedState:
         self._allreduce = allreduce
         self.bits = allreduce.bits
         self.monitor = allreduce.monitor
+        self.monitor.report.engine = "DDP"
 
     @property
     def allreduce(self) -> QuantizedAllReduce:
@@ -107,6 +108,7 @@ class QuantizedState:
         return {**self.__dict__, "monitor": monitor, "_allreduce": None}
 
     def _connect(self, process_group: dist.ProcessGroup | None) -> QuantizedAllReduce:
+        self.monitor.report.engine = "DDP"
         if self.config is not None:
             return QuantizedAllReduce.from_config(self.config, process_group, self.monitor)
         return QuantizedAllReduce.connect(process_group, self.bits, monitor=self.monitor, **self._options)

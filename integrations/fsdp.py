@@ -159,6 +159,7 @@ def decentralize(
     for decentral in made:
         decentral.register_step_pre_hook(_refuse_scaling)
         decentral.after_change = partial(free_gathered, model)
+    made[-1].monitor.report.engine = "HSDP"
     wait_as_long_as(groups.intra_node, made[-1].rounds)
     watch(model, made[-1])
     return made if isinstance(optimizer, Sequence) else made[0]

@@ -76,4 +76,6 @@ def decentralize(
         )
     timeout = getattr(resolve(config, options), "timeout", 300.0)
     transport = HorovodTransport(process_set, timeout)
-    return Decentralized(optimizer, model=model, config=config, transport=transport, choose_method=True, **options)
+    wrapper = Decentralized(optimizer, model=model, config=config, transport=transport, choose_method=True, **options)
+    wrapper.monitor.report.engine = "Horovod"
+    return wrapper

@@ -141,7 +141,7 @@ def apply_and_revert() -> None:
         patched = snapshot()
         apply_all()
         assert not changed_since(patched)
-        assert len(_global_optimizer_pre_hooks) == len(_global_optimizer_post_hooks) == 1
+        assert (len(_global_optimizer_pre_hooks), len(_global_optimizer_post_hooks)) == (1, 2)
         for owner, name in temporary:
             assert hasattr(owner, name)
             with replaced(owner, **{name: None}):

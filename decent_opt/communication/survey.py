@@ -43,9 +43,11 @@ def one_worker_per_host(transport: Transport, intra_node: Transport | None) -> N
     """Describe workers that are hosts, such as islands, without communicating."""
     is_first = transport.rank == 0 and (intra_node is None or intra_node.rank == 0)
     is_first &= not dist.is_initialized() or dist.get_rank() == 0
-    prints = is_first and transport.size > 1 and not isinstance(transport, LoopbackTransport)
+    has_processes = transport.size > 1 and not isinstance(transport, LoopbackTransport)
     ranks = 1 if intra_node is None else intra_node.size
-    return Network(transport.size, transport.size, ranks, prints, _MIN_LATENCY)
+    return Network(
+        transport.size, transport.size, ranks, is_first and has_processes, _MIN_LATENCY, has_processes=has_processes
+    )
 
 
 def _network_identity() -> tuple[str, str]:

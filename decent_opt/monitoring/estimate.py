@@ -1,19 +1,22 @@
-"""What the measured costs of a run say about plain DDP and about other options. Nothing here reads a clock.
+"""What the measured costs of a run say about the plain engine and other options. Nothing here reads a clock.
 
     t  seconds of training            w  of these, seconds spent waiting for messages
     c  seconds in the codec           e  seconds that the sent bytes take at the measured bandwidth
     P  seconds that the bytes of a plain all-reduce would take at that bandwidth
 
-Only min(w, e) is charged to the bandwidth. The rest of w is latency or a slower peer, for which DDP would wait too.
-With r = t - c - min(w, e), plain DDP is estimated to take r + max(0, P - 2 (t - c - w) / 3): it may overlap its
+Only min(w, e) is charged to the bandwidth. The rest of w is latency or a slower peer, for which any engine would wait.
+With r = t - c - min(w, e), the engine is estimated to take r + max(0, P - 2 (t - c - w) / 3): it may overlap its
 all-reduce with the whole backward pass, which errs in its favor.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from enum import Enum
+
+from torch import Tensor
 
 from decent_opt.config.method import REQUESTED
 
@@ -53,6 +56,8 @@ class Method:
         reason: Why the run uses this method, as the clause after "because".
         is_tunable: Whether the optimizer supports the 1-bit sync and `period="auto"`, as far as that is known.
         is_lossless: Whether the user has ruled out quantization, so that `bits` does not apply.
+        has_gradients: False if an exchange had only weights or sparse gradients, so that nothing was quantized.
+        has_weights: Whether it had all-gathers of weights.
     """
 
     algorithm: str
@@ -60,11 +65,13 @@ class Method:
     reason: str = REQUESTED
     is_tunable: bool = True
     is_lossless: bool = False
+    has_gradients: bool = True
+    has_weights: bool = False
 
 
 @dataclass
 class Costs:
-    """The bytes and seconds of some steps on one rank. `plain_bytes` is what a ring all-reduce would have sent."""
+    """The bytes and seconds of some steps on one rank. `plain_bytes` is what ring collectives would have sent."""
 
     steps: int = 0
     seconds: float = 0.0
@@ -78,10 +85,25 @@ class Costs:
         for field in fields(self):
             setattr(self, field.name, getattr(self, field.name) + getattr(other, field.name))
 
+    def since(self, earlier: Costs) -> Costs:
+        """Return what these costs have in addition to earlier ones."""
+        return Costs(*(max(0, getattr(self, field.name) - getattr(earlier, field.name)) for field in fields(self)))
+
     @property
     def wait_share(self) -> float:
         """The share of the time that was spent waiting for messages."""
         return min(1.0, self.wait_seconds / self.seconds)
+
+
+def baseline(engine: str | None) -> str:
+    """Return the name of what a run is compared with."""
+    return "a plain all-reduce" if engine is None else f"plain {engine}"
+
+
+def share_in_16_bits(parameters: Iterable[Tensor]) -> float:
+    """Return the share of their bytes that these parameters' gradients take after a cast to 16 bits."""
+    trained = [parameter for parameter in parameters if parameter.requires_grad]
+    return sum(2 * p.numel() for p in trained) / max(1, sum(p.nbytes for p in trained))
 
 
 def speedup(costs: Costs, seconds_per_byte: float) -> float:
@@ -92,13 +114,16 @@ def speedup(costs: Costs, seconds_per_byte: float) -> float:
     return (compute + other_waits + exposed) / costs.seconds
 
 
-def advice(method: Method, usage: Usage, costs: Costs, seconds_per_byte: float, is_steady: bool) -> str | None:
+def advice(
+    method: Method, usage: Usage, costs: Costs, seconds_per_byte: float, is_steady: bool, engine: str | None = "DDP"
+) -> str | None:
     """Return one piece of advice, or None if the measurement supports none.
 
     Args:
         is_steady: Whether later steps will wait as long as these. If not, only the bandwidth itself is judged.
+        engine: As in `RunReport`.
     """
-    if (sentence := plain_ddp_advice(usage, costs, seconds_per_byte)) is not None:
+    if (sentence := plain_ddp_advice(usage, costs, seconds_per_byte, engine)) is not None:
         return sentence
     lost = _lost_to_bandwidth(costs, seconds_per_byte) / costs.seconds
     if not is_steady or lost < SLOW or method.is_lossless:
@@ -107,12 +132,15 @@ def advice(method: Method, usage: Usage, costs: Costs, seconds_per_byte: float, 
     return None if remedy is None else f"bandwidth limits this run; {remedy}"
 
 
-def plain_ddp_advice(usage: Usage, costs: Costs, seconds_per_byte: float) -> str | None:
-    """Return the advice to use plain DDP if its messages would cost hardly more than the codec, or else None."""
+def plain_ddp_advice(usage: Usage, costs: Costs, seconds_per_byte: float, engine: str | None = "DDP") -> str | None:
+    """Return the advice to use the plain engine if its messages would cost hardly more than the codec, or else None."""
     if costs.plain_bytes * seconds_per_byte > costs.codec_seconds + NEGLIGIBLE * costs.seconds:
         return None
+    sentence = f"the network is fast enough for {baseline(engine)} with this model"
+    if engine in (None, "HSDP"):  # Without decent-opt, the script may have no replicas, and send far more.
+        return sentence
     how = "run the command without `decent-opt run`" if usage is Usage.LAUNCHER else "train without decent-opt"
-    return f"the network is fast enough for plain DDP with this model; {how}"
+    return f"{sentence}; {how}"
 
 
 def _remedy(method: Method, usage: Usage, costs: Costs, lost: float) -> str | None:

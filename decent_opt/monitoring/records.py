@@ -128,7 +128,8 @@ class Monitor:
             sent_bytes=sum(record.bytes_sent.values()),
             plain_bytes=record.allreduce_bytes,
         )
-        self.report.add(costs, waited + record.overlapped_seconds if record.wait_seconds else None)
+        is_round = record.kind != "gradient" or record.compressor is None
+        self.report.add(costs, waited + record.overlapped_seconds if record.wait_seconds else None, is_round)
         for sink in self.sinks:
             sink(record)
 

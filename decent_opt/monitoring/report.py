@@ -1,8 +1,9 @@
 """The lines that a run prints about itself: its method at the start, and later what it has cost and gained.
 
 Every `Monitor` has a `RunReport`. The two classes that communicate for all integrations, `QuantizedAllReduce` and
-`Worker`, connect it and tell it when a step ends. Every rank measures, rank 0 prints, and nothing here is collective.
-If a process trains several models together, the first to finish a step reports for all of them.
+`Worker`, connect it and pass it their exchanges. No method is named before it has run, not even by the launcher.
+Every rank measures, rank 0 prints, and nothing here is collective. If a process trains several models together, the
+first to communicate reports for all of them.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from statistics import median
 
 from decent_opt.config.method import TITLES
-from decent_opt.monitoring.estimate import SLOW, Costs, Method, Usage, advice, plain_ddp_advice, speedup
+from decent_opt.monitoring.estimate import SLOW, Costs, Method, Usage, advice, baseline, plain_ddp_advice, speedup
 
 VARIABLE = "DECENT_OPT_REPORT"
 UNTIMED_STEPS = 5  # the first steps allocate, compile and connect
@@ -44,6 +45,7 @@ class Network:
         is_timed: Whether the records' seconds measure the network, and not just the launch of kernels.
         share: Publishes this rank's seconds per byte, without waiting for other ranks.
         shared: Returns what the ranks have published so far. It may be called only after `share`.
+        has_processes: Whether there are several workers, and they are not threads of one process.
     """
 
     workers: int
@@ -55,6 +57,14 @@ class Network:
     is_timed: bool = True
     share: Callable[[float], None] | None = None
     shared: Callable[[], list[float]] = list
+    has_processes: bool = False
+
+
+@dataclass(frozen=True)
+class _Announcement:
+    line: str | None
+    method: str
+    report: RunReport | None
 
 
 @dataclass
@@ -63,6 +73,9 @@ class _Process:
     is_introduced: bool = False  # whether the launcher has named the method of the next report
     launcher_reason: str | None = None
     launcher_method: str | None = None
+    announcements: list[_Announcement] = field(default_factory=list)  # which no report has confirmed yet
+    has_warned: bool = False  # that nothing is compressed
+    unrecorded: Costs = field(default_factory=Costs)  # of forward passes, which the next step of any model includes
 
 
 _process = _Process()
@@ -85,6 +98,27 @@ def introduced_by_launcher(reason: str | None, method: str | None = None) -> Non
     _process.launcher_method = method
 
 
+def announce_when_counted(line: str | None, method: str, report: RunReport | None) -> None:
+    """Hold the launcher's line until its method has run.
+
+    Args:
+        line: None if the report is silenced. The user is still warned if the method does not run.
+        report: The one that must confirm it. Otherwise any can.
+    """
+    _process.announcements.append(_Announcement(line, method, report))
+
+
+def is_awaiting_gradients() -> bool:
+    """Return whether the launcher has attached a method, and the user has not yet been told whether any has run."""
+    return bool(_process.announcements) and _process.leader is None and not _process.has_warned
+
+
+def warn_nothing_compressed(sentence: str) -> None:
+    """Say that gradients bypass the method, even if the report is silenced."""
+    _process.has_warned = True
+    say(sentence)
+
+
 class RunReport:
     """Measures one rank's steps, and prints the report on rank 0.
 
@@ -93,12 +127,21 @@ class RunReport:
         usage: How the user passes options.
         reason: Why the method was chosen, if the caller knows better than the class that communicates.
         is_tunable: False if the caller knows that the 1-bit sync does not suit the optimizer.
-        engine: The framework that shards the model across hosts, if one does. It is then the baseline.
+        engine: What would send the same tensors uncompressed, such as "DDP" or "ZeRO-3". None if no engine would.
+        plain_scale: The share of their bytes that it would send, if the script casts gradients to a smaller dtype.
+        is_sharded: Whether the model is sharded across hosts.
         sharding_options: The options that are set and need such a model.
     """
 
+    # Reports in older pickles lack these attributes.
     engine: str | None = None
+    plain_scale = 1.0
+    is_sharded = False
     sharding_options: Sequence[str] = ()
+    _exchanges = 0  # of gradients, since the last step
+    _is_new = True
+    _is_running = False
+    _unrecorded = Costs()  # the part of the next record that is counted already
 
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self.enabled = True
@@ -134,6 +177,7 @@ class RunReport:
         """Set the workers, at the start and whenever they or the method change. The next step prints them."""
         self._method = None
         self._step_ended = None
+        self._is_running = False
         self._network = network
         self._samples.clear()
         self._has_shared = False
@@ -141,40 +185,70 @@ class RunReport:
         leader = _process.leader
         self._earlier = leader if leader is not None and leader._steps > 1 else None
 
+    @property
+    def is_awaiting_gradients(self) -> bool:
+        """Whether this rank prints, and the run has neither started nor finished."""
+        return self._network.prints and self._is_new
+
     def announce_resumed(self, title: str, options: str) -> None:
         """Say that a checkpoint has replaced the method, which may have been announced already."""
         self._method = None
+        self._take_announcements()
         self.note(f"method changed to {title} with {options} (as in the checkpoint)")
 
-    def add(self, costs: Costs, transfer_seconds: float | None) -> None:
+    def add(self, costs: Costs, transfer_seconds: float | None, is_round: bool = True) -> None:
         """Count an exchange.
 
         Args:
-            costs: Its `plain_bytes` are those of one step. They are counted for each step since the last exchange.
             transfer_seconds: How long its messages took, overlapped or not; None if that was not measured.
+            is_round: Whether it replaces one all-reduce of `plain_bytes` for each step since the last exchange.
         """
         if transfer_seconds is not None and self._steps >= UNTIMED_STEPS:
             self._sample(costs.sent_bytes, transfer_seconds)
+        costs = costs.since(self._unrecorded)
+        self._unrecorded = Costs()
         costs.sent_bytes *= self._network.turns
-        costs.plain_bytes *= self._steps + 1 - self._covered_steps
+        replaced = self._steps + 1 - self._covered_steps if is_round else 1
+        costs.plain_bytes = round(costs.plain_bytes * replaced * self.plain_scale)
         self._covered_steps = self._steps + 1
-        for report in (self, self._leader):
-            if report is not None:
-                report._step.include(costs)
+        self._include(costs)
+
+    def add_wait(self, seconds: float) -> None:
+        """Count a wait for messages that are too small to say anything about the bandwidth."""
+        self._include(Costs(wait_seconds=seconds))
+
+    def add_unrecorded(self, costs: Costs) -> None:
+        """Count all costs since the last record of a model that may never have another, such as a reference model."""
+        _process.unrecorded.include(costs.since(self._unrecorded))
+        self._unrecorded = costs
+
+    def end_exchange(self, method: Method) -> None:
+        """End an exchange of gradients. A step has several if the script sends them in every micro-batch."""
+        self._exchanges += 1
+        if self._method is None or (method.has_gradients and not self._method.has_gradients):
+            self._start(method)
+        self._confirm(method)
+
+    def end_optimizer_step(self) -> None:
+        """Count a step if gradients were exchanged since the last one."""
+        if self._exchanges:
+            self._leave_idle_leader()
+            self._count_step(is_steady=True)
 
     def end_step(self, describe: Callable[[], Method], is_steady: bool = True) -> None:
-        """Count a step, and print what is due.
+        """Count a step of a method with local steps, and print what is due.
 
         Args:
             describe: Returns the method. It is first called now, because a loaded checkpoint may have changed it.
             is_steady: False while the method blocks in steps that it will later overlap with compute.
         """
-        now = self._clock()
         self._leave_idle_leader()
-        if self._method is None:
-            self._start(describe())
-        step = self._step
-        self._step = Costs()
+        self._confirm(self._method or self._start(describe()))
+        self._count_step(is_steady)
+
+    def _count_step(self, is_steady: bool) -> None:
+        now = self._clock()
+        step = self._take_step()
         self._steps += 1
         self._is_steady = is_steady
         step.steps = 1
@@ -195,7 +269,14 @@ class RunReport:
     def finish(self) -> None:
         """Print the summary at the end of training, unless there was no step since the last one."""
         self._step_ended = None  # if training continues, the pause is not part of a step
-        if self._steps > self._summarized_at and self._total.sent_bytes:
+        self._is_new = False
+        self._is_running = False
+        if self._exchanges and not self._steps:  # The script updates its weights without one of torch's optimizers.
+            self.note(f"{_counted(self._exchanges, 'gradient exchange')} in total: {self._bytes(self._step)}")
+            self._take_step()
+        elif self._steps > self._summarized_at and self._total.sent_bytes:
+            if self._exchanges:
+                self._total.include(self._take_step())
             self._read_peers()
             self._summarize("in total")
 
@@ -207,6 +288,20 @@ class RunReport:
         if (seconds_per_byte := self._seconds_per_byte()) is not None:
             found["decent/estimated_speedup"] = speedup(self._timed, seconds_per_byte)
         return found
+
+    def _include(self, costs: Costs) -> None:
+        for report in (self, self._leader):
+            if report is not None:
+                report._step.include(costs)
+
+    def _take_step(self) -> Costs:
+        step = self._step
+        self._step = Costs()
+        self._exchanges = 0
+        if _process.leader in (None, self):
+            step.include(_process.unrecorded)
+            _process.unrecorded = Costs()
+        return step
 
     def _is_pause(self, step: Costs) -> bool:
         seconds = step.seconds - step.wait_seconds - step.codec_seconds
@@ -256,7 +351,21 @@ class RunReport:
 
     # -- the lines -----------------------------------------------------------------------------------------------
 
-    def _start(self, method: Method) -> None:
+    def _take_announcements(self) -> list[_Announcement]:
+        own = [held for held in _process.announcements if held.report in (None, self)]
+        _process.announcements = [held for held in _process.announcements if held not in own]
+        return own
+
+    def _confirm(self, method: Method) -> None:
+        """Note that this method has run, and print the launcher's lines, unless a checkpoint has outdated them."""
+        self._is_new = False
+        self._is_running = True
+        if method.has_gradients:
+            for held in self._take_announcements():
+                if held.line is not None and held.method == method.algorithm:
+                    say(held.line)
+
+    def _start(self, method: Method) -> Method:
         reason = self.reason or method.reason
         title = "lossless all-reduce," if method.is_lossless else TITLES[method.algorithm] + ","
         if self._network.prints:
@@ -268,25 +377,34 @@ class RunReport:
                     reason = self.reason or _process.launcher_reason or reason
                     title = "this method was"
         self._method = replace(method, reason=reason, is_tunable=method.is_tunable and self.is_tunable)
+        self._confirm(method)
+        if method.has_gradients:
+            self.note(f"{title} chosen because {reason}; {self._describe(method)}")
+        elif self._network.prints:
+            cause = "They are sparse, and are sent exactly."
+            if self.is_sharded:
+                cause = f"Most likely a setting makes {self.engine} reduce them in a way of its own."
+            warn_nothing_compressed(f"gradients are not compressed: the first step quantized none. {cause}")
+        if self.sharding_options and not self.is_sharded:
+            self.note(f"ignoring {' and '.join(self.sharding_options)}, because the model is not sharded across hosts")
+        return self._method
+
+    def _describe(self, method: Method) -> str:
         network = self._network
         workers = f"{network.workers} workers"
         if network.ranks_per_worker > 1:
             workers += f" of {network.ranks_per_worker} ranks"
-        hosts = "1 host" if network.hosts == 1 else f"{network.hosts} hosts"
         size = "message size adapts to the network"
         if method.bits is not None:
             bits = f"{method.bits:.2g}" if method.bits < 10 else f"{method.bits:.0f}"
             size = f"about {bits} bit{'' if bits == '1' else 's'} per parameter and step"
         if method.is_lossless:
             size = "gradients are not quantized"
-        elif self.engine is not None:
+        elif self.is_sharded:
             size = f"gradients take {method.bits} bits"
-        if self.engine is not None:
-            workers = "shards"
+        if method.has_weights:
             size += ", and weights are sent losslessly when they change"
-        self.note(f"{title} chosen because {reason}; {workers} on {hosts}; {size}")
-        if self.engine is None and self.sharding_options:
-            self.note(f"ignoring {' and '.join(self.sharding_options)}, because the model is not sharded across hosts")
+        return f"{'shards' if self.is_sharded else workers} on {_counted(network.hosts, 'host')}; {size}"
 
     def _lead_or_follow(self) -> None:
         leader = _process.leader
@@ -294,7 +412,7 @@ class RunReport:
         self._earlier = None
         if leader is self or self._leader is not None:
             return
-        if leader is not None and leader is not earlier and leader._step_ended is not None:
+        if leader is not None and leader is not earlier and leader._is_running:
             self._leader = leader
             leader._step.include(self._step)
             return
@@ -327,10 +445,7 @@ class RunReport:
 
     def _summarize(self, when: str) -> None:
         self._summarized_at = self._steps
-        total = self._total
-        line = f"{self._steps} step{'' if self._steps == 1 else 's'} {when}: sent {format_bytes(total.sent_bytes)}"
-        baseline = "a plain all-reduce" if self.engine is None else f"plain {self.engine}"
-        line += f" where {baseline} sends {format_bytes(total.plain_bytes)}"
+        line = f"{_counted(self._steps, 'step')} {when}: {self._bytes(self._total)}"
         if self._has_times:
             line += f"; waited for the network {self._timed.wait_share:.0%} of the time"
             if self._waits_for_slower_rank():
@@ -339,10 +454,14 @@ class RunReport:
             knows_peers = self._is_early_done or self._fastest_peer is not None
             if knows_peers and (seconds_per_byte := self._seconds_per_byte()) is not None:
                 ratio = speedup(self._timed, seconds_per_byte)
-                line += f"; estimated speed {ratio:.1f}x that of {baseline} on this network"
+                line += f"; estimated speed {ratio:.1f}x that of {baseline(self.engine)} on this network"
             if not self._is_steady:
                 line += " (these first steps block; later ones overlap communication with compute)"
         self.note(line)
+
+    def _bytes(self, costs: Costs) -> str:
+        sent = format_bytes(costs.sent_bytes) + (" of weights" if self._has_only_weights else "")
+        return f"sent {sent} where {baseline(self.engine)} sends {format_bytes(costs.plain_bytes)}"
 
     def _advice(self) -> str | None:
         upper_bound = self._upper_bound()
@@ -351,9 +470,9 @@ class RunReport:
         is_steady = self._steady.steps >= _STEADY_STEPS
         costs = self._steady if is_steady else self._timed
         if (seconds_per_byte := self._seconds_per_byte()) is not None:
-            return advice(self._method, self.usage, costs, seconds_per_byte, is_steady)
+            return advice(self._method, self.usage, costs, seconds_per_byte, is_steady, self.engine)
         # The bandwidth is unknown. Inside a host it is high enough for messages this small; otherwise assume the worst.
-        return plain_ddp_advice(self.usage, costs, 0.0 if self._network.hosts == 1 else upper_bound)
+        return plain_ddp_advice(self.usage, costs, 0.0 if self._network.hosts == 1 else upper_bound, self.engine)
 
     def _waits_for_slower_rank(self) -> bool:
         if self._fastest_peer is None or not self._samples or self._timed.wait_share < SLOW:
@@ -363,16 +482,25 @@ class RunReport:
     def _advise(self) -> None:
         self._is_advised = True
         if (sentence := self._advice()) is not None:
-            self.note(f"advice: {sentence.replace('plain DDP', 'plain ' + (self.engine or 'DDP'))}")
+            self.note(f"advice: {sentence}")
+
+    @property
+    def _has_only_weights(self) -> bool:
+        """Whether the engine sends gradients itself, so that neither their bytes nor their waits are known."""
+        return self.is_sharded and self._method is not None and not self._method.has_gradients
 
     @property
     def _has_times(self) -> bool:
-        return self._network.is_timed and self._timed.seconds > 0
+        return self._network.is_timed and self._timed.seconds > 0 and not self._has_only_weights
 
     def note(self, sentence: str) -> None:
         """Print a line if this rank and this model print the report."""
         if self._network.prints and self._leader is None and self.enabled and is_enabled():
             say(sentence)
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def format_bytes(nbytes: int) -> str:

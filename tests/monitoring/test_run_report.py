@@ -49,6 +49,7 @@ class Simulated:
         self.method = method
         self.monitor = Monitor()
         self.report = self.monitor.report = RunReport(lambda: self.now)
+        self.report.engine = "DDP"
         self.report.connect(network)
 
     def train(self, steps: int, compute: float, wait: float, overlapped: float = 0.0, is_steady: bool = True) -> None:
@@ -80,11 +81,11 @@ def test_a_run_reports_at_its_start_after_50_steps_and_at_its_end(capsys: pytest
         "about 4 bits per parameter and step"
     )
     assert early.startswith(
-        "50 steps so far: sent 50 MB where a plain all-reduce sends 400 MB; waited for the network 25% of the time; "
+        "50 steps so far: sent 50 MB where plain DDP sends 400 MB; waited for the network 25% of the time; "
         "estimated speed 2."
     )
     assert told == "advice: bandwidth limits this run; try bits=2, which sends less at a slightly higher loss"
-    assert end.startswith("100 steps in total: sent 100 MB where a plain all-reduce sends 800 MB; waited")
+    assert end.startswith("100 steps in total: sent 100 MB where plain DDP sends 800 MB; waited")
 
 
 def test_the_blocking_steps_of_onebit_give_no_advice(capsys: pytest.CaptureFixture[str]) -> None:
@@ -193,6 +194,69 @@ def test_advice_matches_entry_point(method: Method, usage: Usage, wait: float, e
     assert sentence is None if expected is None else expected in str(sentence)
 
 
+@pytest.mark.parametrize(
+    ("engine", "ending"),
+    [
+        ("ZeRO-3", "plain ZeRO-3 with this model; run the command without `decent-opt run`"),
+        ("HSDP", "plain HSDP with this model"),
+        (None, "a plain all-reduce with this model"),
+    ],
+)
+def test_advice_names_the_engine(engine: str | None, ending: str, capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated()
+    run.report.engine = engine
+    run.report.usage = Usage.LAUNCHER
+    run.train(50, compute=1.0, wait=0.001)
+    assert lines(capsys)[-1] == f"advice: the network is fast enough for {ending}"
+
+
+def test_only_a_method_that_has_run_is_announced(capsys: pytest.CaptureFixture[str]) -> None:
+    run = Simulated()
+    report.announce_when_counted("a reference model", "allreduce", Simulated().report)
+    report.announce_when_counted("replaced by a checkpoint", "onebit", None)
+    report.announce_when_counted("trained", "allreduce", run.report)
+    assert not lines(capsys)
+    run.train(2, compute=0.1, wait=0.1)
+    assert lines(capsys)[:-1] == ["trained"]
+
+
+def accumulated(rank: int, kind: str) -> str:
+    """Take four steps of two backward passes with two optimizers, and return the last line of the report."""
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Linear(250, 250, bias=False), nn.Linear(250, 250, bias=False))
+    model = module if kind == "plain module" else nn.parallel.DistributedDataParallel(module)
+    optimizers: Any = [torch.optim.SGD(layer.parameters(), lr=0.01) for layer in module]
+    with mock.patch.object(report, "_process", report._Process()), redirect_stderr(io.StringIO()) as errors:
+        if kind == "hook":
+            closed = QuantizedState()
+            model.register_comm_hook(closed, quantized_hook)
+        else:
+            optimizers = decentralize(model, optimizers, algorithm="allreduce")
+            closed = optimizers[-1]
+        for micro in range(8):
+            model(torch.ones(250)).mean().backward()
+            if micro % 2 and kind != "no steps":
+                for optimizer in optimizers:
+                    optimizer.step()
+        closed.close()
+    return errors.getvalue().rpartition("decent-opt: ")[2].strip()
+
+
+@pytest.mark.parametrize(
+    ("kind", "count", "megabytes"),
+    [
+        ("hook", "4 steps", 4),
+        ("DDP", "4 steps", 4),
+        ("plain module", "4 steps", 2),
+        ("no steps", "8 gradient exchanges", 4),
+    ],
+)
+def test_steps_are_those_of_the_optimizer(ranks: RankPool, kind: str, count: str, megabytes: int) -> None:
+    line, _ = ranks.run(accumulated, 2, (kind,))
+    assert line.startswith(f"{count} in total")
+    assert line.endswith(f"where plain DDP sends {megabytes} MB")
+
+
 def test_two_models_share_one_report_and_a_later_run_has_its_own(capsys: pytest.CaptureFixture[str]) -> None:
     first = Simulated()
     second = Simulated()
@@ -204,7 +268,7 @@ def test_two_models_share_one_report_and_a_later_run_has_its_own(capsys: pytest.
     assert len(lines(capsys)) == 1
     Simulated(ONEBIT).train(1, compute=0.1, wait=0.1)
     end, start = lines(capsys)
-    assert end == "4 steps in total: sent 7 MB where a plain all-reduce sends 56 MB"
+    assert end == "4 steps in total: sent 7 MB where plain DDP sends 56 MB"
     assert start.startswith("1-bit sync")
 
 
@@ -268,7 +332,7 @@ def test_rank_0_reports(ranks: RankPool, kind: str, options: dict[str, Any], sta
     (first, last), quiet = ranks.run(told, 2, (kind, options))
     assert first.startswith(f"decent-opt: {start}; 2 workers on 1 host; about {bits}")
     # Eight steps of 65536 floats.
-    assert "steps in total: sent " in last and (kind == "resumed" or "plain all-reduce sends 2.1 MB" in last)
+    assert "steps in total: sent " in last and (kind == "resumed" or "plain DDP sends 2.1 MB" in last)
     assert not quiet
 
 

@@ -25,6 +25,8 @@ class StepCosts:
     Attributes:
         gradient_bytes, message_bytes: The size of the dense gradients of the all-reduce, and of their message.
         other_plain_bytes: What the framework would have sent for sparse gradients and for shards, as this rank's share.
+        has_gathered, has_scattered: Whether the step had all-gathers of weights, and reduce-scatters of gradients.
+        control_seconds: The waits for their checksums and sizes, which `traffic` has only the bytes of.
     """
 
     traffic: Traffic = field(default_factory=Traffic)
@@ -34,6 +36,9 @@ class StepCosts:
     encode_seconds: float = 0.0
     decode_seconds: float = 0.0
     blocked_seconds: float = 0.0
+    has_gathered: bool = False
+    has_scattered: bool = False
+    control_seconds: float = 0.0
 
     def use_device_times(self, seconds: Mapping[str, float]) -> None:
         """Replace the host's times, which are those of launching kernels. Peer -1 stands for all peers."""

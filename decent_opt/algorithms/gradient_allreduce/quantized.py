@@ -20,6 +20,7 @@ import hashlib
 import logging
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import lru_cache, partial
 from itertools import pairwise
 from numbers import Integral
@@ -49,7 +50,8 @@ from decent_opt.config.fields import SHARDING_OPTIONS
 from decent_opt.config.method import TITLES, ResolvedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
-from decent_opt.monitoring.estimate import Method
+from decent_opt.monitoring.estimate import Method, baseline
+from decent_opt.monitoring.optimizer_steps import count_optimizer_steps
 from decent_opt.monitoring.report import Network
 
 logger = logging.getLogger(__name__)
@@ -99,7 +101,7 @@ class QuantizedAllReduce:
         self.bits = int(bits)
         self.lossless = False
         self._workers = transport.size
-        self.monitor.report.connect(survey(transport, self.intra_node))
+        self._connect_report(survey(transport, self.intra_node))
         self.meter = Meter()
         self.timer = self.meter.timer
         self._background = Background(transport)
@@ -159,15 +161,21 @@ class QuantizedAllReduce:
 
     def include_shards(self, engine: str, network: Network) -> None:
         """Record and report the collectives of `algorithms/sharded` too, which add their costs to `meter`."""
-        self.monitor.report.engine = engine
+        self.monitor.report.engine = self.monitor.report.engine or engine
+        self.monitor.report.is_sharded = True
         self.monitor.report.is_tunable = False
         if self._workers == 1:
             self._workers = network.workers
-            self.monitor.report.connect(network)
+            self._connect_report(network)
+
+    def _connect_report(self, network: Network) -> None:
+        self.monitor.report.connect(network)
+        if network.has_processes:
+            count_optimizer_steps(self.monitor.report)
 
     def resume_with(self, method: ResolvedMethod) -> None:
         """Change to the method of a checkpoint. All ranks must do so between the same two steps."""
-        if method.name == "blocks" and self.monitor.report.engine is not None:
+        if method.name == "blocks" and self.monitor.report.is_sharded:
             raise ConfigError(
                 'algorithm must be "blocks" to resume a sharded model from a checkpoint of m/n blocks, which needs one '
                 'replica per host, got none. Set it, or set "allreduce" to change the method.'
@@ -329,17 +337,23 @@ class QuantizedAllReduce:
             return
         record = costs.record(self.step, self.method, self._workers)
         self.monitor.emit(record)
+        report = self.monitor.report
         if self.blocks is not None:
             self.blocks.end_step(record)
-            self.monitor.report.end_step(partial(Method, "blocks", 32 * self.blocks.tau))
+            report.end_exchange(Method("blocks", 32 * self.blocks.tau))
             return
-        self.monitor.report.end_step(partial(Method, "allreduce", self.bits, is_lossless=self.lossless))
+        report.add_wait(costs.control_seconds)
+        # If nothing at all was counted, other ranks of this host have sent the whole of a tiny model.
+        has_gradients = costs.gradient_bytes > 0 or costs.has_scattered or not costs.other_plain_bytes
+        method = Method("allreduce", self.bits, is_lossless=self.lossless)
+        report.end_exchange(replace(method, has_gradients=has_gradients, has_weights=costs.has_gathered))
         if self.step == 1 and self.transport.rank == 0 and costs.message_bytes >= costs.gradient_bytes > 0:
             logger.warning(
                 "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "
-                "quantized: %d bytes of gradients take %d bytes. Unless the model is sharded, use plain DDP.",
+                "quantized: %d bytes of gradients take %d bytes. Use %s.",
                 costs.gradient_bytes,
                 costs.message_bytes,
+                baseline(report.engine),
             )
 
     def close(self) -> None:

@@ -21,9 +21,9 @@ from decent_opt.algorithms.sharded.fast_path import FastPath
 from decent_opt.algorithms.sharded.group import ShardGroup, shard_group
 from decent_opt.algorithms.sharded.memory import MemoryPool, pools
 from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
-from decent_opt.communication import agreement
+from decent_opt.communication import Traffic, agreement
 from decent_opt.config import DecentConfig
-from decent_opt.monitoring.estimate import Usage
+from decent_opt.monitoring.estimate import Costs, Usage
 from decent_opt.monitoring.report import EARLY_STEPS, format_bytes
 
 
@@ -63,6 +63,7 @@ class ShardedCollectives:
         self._by_process_group: dict[dist.ProcessGroup | None, Collectives | None] = {}
         self._steps = 0
         self._has_noted_edits = False
+        self._has_gradients = False
         self._first_step_bytes = (0, 0)  # which fill the cache
 
     @property
@@ -125,6 +126,8 @@ class ShardedCollectives:
                     "the weights change during forward or backward passes, so every all-gather compares them, which "
                     "waits for the GPU and for the other hosts"
                 )
+        if not is_backward:
+            self._count_forward_pass()
 
     def check_collective_access(self) -> None:
         """Raise unless all ranks are about to complete their gradients, because the script accesses them."""
@@ -139,7 +142,9 @@ class ShardedCollectives:
 
     def end_step(self, device: torch.device) -> None:
         """Record the traffic since the last call, unless the all-reduce has just done so, and report on memory."""
+        self._has_gradients |= self.allreduce.meter.costs.has_scattered or self.allreduce.size > 1
         if self.allreduce.meter.costs != StepCosts():
+            self._count_control_traffic()
             self.allreduce.end_step()
         self._steps += 1
         if self._steps == 1:
@@ -161,6 +166,25 @@ class ShardedCollectives:
     def _fast_paths(self) -> list[FastPath]:
         return [] if self.config.strict_cache else [collectives.weights.fast_path for collectives in self.active]
 
+    def _count_control_traffic(self) -> None:
+        costs = self.allreduce.meter.costs
+        for collectives in self.active:
+            traffic = collectives.group.take_control_traffic()
+            costs.traffic.include(Traffic(traffic.sent, traffic.received))
+            costs.control_seconds += sum(traffic.wait_seconds.values())
+
+    def _count_forward_pass(self) -> None:
+        self._count_control_traffic()  # Another model may use the same groups next.
+        if self._steps == 0:  # A reference model never ends a step.
+            costs = self.allreduce.meter.costs
+            so_far = Costs(
+                wait_seconds=costs.blocked_seconds + costs.control_seconds,
+                codec_seconds=costs.encode_seconds + costs.decode_seconds,
+                sent_bytes=sum(costs.traffic.sent.values()),
+                plain_bytes=costs.other_plain_bytes,
+            )
+            self.allreduce.monitor.report.add_unrecorded(so_far)
+
     def _report_memory(self) -> None:
         place = "host" if self.memory.device.type == "cpu" else "GPU"
         own = self.memory.nbytes
@@ -176,7 +200,7 @@ class ShardedCollectives:
     def _advise_replicas(self) -> None:
         # Replicas send no weights but twice the gradients. Above this threshold, they would save a third.
         weights, total = (now - first for now, first in zip(self._sent_bytes(), self._first_step_bytes, strict=True))
-        if weights > 2 * (total - weights) > 0:
+        if self._has_gradients and weights > 2 * (total - weights):
             report = self.allreduce.monitor.report
             how = self._replicas_setting or (
                 report.usage.spell(shard_group_size="host") if report.usage is Usage.LAUNCHER else "a replica per host"

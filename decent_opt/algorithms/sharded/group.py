@@ -20,7 +20,7 @@ from torch import Tensor
 
 from decent_opt.algorithms.gradient_allreduce.scratch import Scratch
 from decent_opt.algorithms.sharded.outbox import Outbox
-from decent_opt.communication import Transport, agreement, time_limit
+from decent_opt.communication import Traffic, Transport, agreement, time_limit
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.communication.hosts import consecutive_ranks, find_hosts, ranks_by_name
 from decent_opt.communication.survey import survey
@@ -97,6 +97,7 @@ class ShardGroup:
         self._remote_peers = sorted({*self.counterparts, *self.represented})
         self._neighbors = [*self.local_peers, *self._remote_peers]
         self._devices: set[torch.device] = set()
+        self._control_traffic = Traffic()
 
     @cached_property
     def outbox(self) -> Outbox:
@@ -182,6 +183,12 @@ class ShardGroup:
         if isinstance(control, DistributedTransport):
             control.wait_up_to(control.timeout * 2)
 
+    def take_control_traffic(self) -> Traffic:
+        """Return what the checksums, sizes and flags have cost between hosts since the last call."""
+        traffic = self._control_traffic
+        self._control_traffic = Traffic()
+        return traffic
+
     def _begin(self, operation: Operation, size: int, values: Mapping[int, Sequence[int]]) -> dict[int, list[int]]:
         """Swap a few integers with each of these peers, and verify that it begins the same operation."""
         headers = {
@@ -208,7 +215,12 @@ class ShardGroup:
     def _exchange(self, sends: Mapping[int, Sequence[int]], senders: Sequence[int], count: int) -> dict[int, list[int]]:
         outgoing = {peer: torch.tensor(values, dtype=torch.int64, device="cpu") for peer, values in sends.items()}
         incoming = {peer: torch.empty(count, dtype=torch.int64, device="cpu") for peer in senders}
-        send_and_receive(self.control, outgoing, incoming)
+        traffic = send_and_receive(self.control, outgoing, incoming)
+        for peer in self.local_peers:
+            traffic.sent.pop(peer, None)
+            traffic.received.pop(peer, None)
+        if traffic.sent or traffic.received:
+            self._control_traffic.include(traffic)
         return {peer: values.tolist() for peer, values in incoming.items()}
 
 

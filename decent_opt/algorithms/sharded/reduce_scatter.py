@@ -87,13 +87,14 @@ class QuantizedReduceScatter:
         return key in self._held
 
     @torch.no_grad()
-    def reduce_(self, gradients: Sequence[Gradient], scale: float, hold: bool) -> None:
+    def reduce_(self, gradients: Sequence[Gradient], scale: float, hold: bool, is_extra: bool = False) -> None:
         """Replace this rank's shard of each gradient with `scale` times its sum over the ranks. Collective.
 
         Args:
             gradients: At least one, and all of one dtype.
             hold: Whether to leave out the other hosts' parts. They are added in the next call that does not hold.
                 If some rank lacks the memory, they are sent at once.
+            is_extra: Whether this call only completes held gradients, so that the plain job would not make it.
         """
         group = self._group
         layouts = [_layout_of(gradient) for gradient in gradients]
@@ -116,8 +117,10 @@ class QuantizedReduceScatter:
             self._held |= {layout.key: layout for layout in layouts}
         else:
             self.drop(layout.key for layout in layouts)
-        nbytes = sum(sum(layout.sizes) * layout.dtype.itemsize for layout in layouts)
-        self._meter.costs.other_plain_bytes += nbytes * (group.size - 1) // (group.size * len(group.local_ranks))
+        self._meter.costs.has_scattered = True
+        if not is_extra:
+            nbytes = sum(sum(layout.sizes) * layout.dtype.itemsize for layout in layouts)
+            self._meter.costs.other_plain_bytes += nbytes * (group.size - 1) // (group.size * len(group.local_ranks))
 
     @torch.no_grad()
     def post_held(self, keys: Iterable[Hashable]) -> None:

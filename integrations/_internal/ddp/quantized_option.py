@@ -10,6 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+from decent_opt.monitoring.bypass import watch_ddp
 from decent_opt.worker.allreduce import AllReduceWorker
 
 logger = logging.getLogger(__name__)
@@ -54,6 +55,7 @@ def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorke
                 "Remove the call of register_comm_hook."
             ) from error
         _states[ddp] = state
+    watch_ddp(ddp.module, worker.allreduce.monitor.report)
     worker.allreduce.index(ddp.module.parameters())
     reduced = [p for p in ddp.module.parameters() if p.requires_grad]
     worker.leave_averaging_to_hook(reduced, None if inside_hosts else ddp.join)

@@ -29,6 +29,8 @@ class EngineExtension:
         self.monitor = Monitor([self._write])
         self.monitor.report.enabled = config.report
         self.monitor.report.usage = Usage.DEEPSPEED
+        if not engine.zero_optimization():  # The other stages have no all-reduce between replicas to compare with.
+            self.monitor.report.engine = "ZeRO-0"
 
     def deepspeed_io(self, *args: Any, **kwargs: Any) -> Any:
         """Call the engine's `deepspeed_io`, which builds a data loader that gives each rank its own data."""

@@ -140,7 +140,8 @@ class _Adapter:
         hold = self._is_asked_to_hold(arguments) and (is_hidden or not _has_hooks(arguments))
         repeat = arguments | {"all_reduce_grads": True, "partial_reduce_output": None}
         records = [_Incomplete(repeat, gradient.shape, gradient.dtype) for gradient in arguments["unsharded_grads"]]
-        scatter = partial(_reduce_scatter, collectives, parameters, arguments["gradient_divide_factor"], hold)
+        factor = arguments["gradient_divide_factor"]
+        scatter = partial(_reduce_scatter, collectives, parameters, factor, hold, self._is_completing)
         arguments["reduce_scatter_comm"] = _Communication(arguments["reduce_scatter_comm"], scatter)
         result = original(**arguments)
 
@@ -155,8 +156,6 @@ class _Adapter:
         calls: dict[int, dict[FSDPParam, _Incomplete]] = {}
         for parameter, record in self._incomplete.items():
             calls.setdefault(id(record.arguments), {})[parameter] = record
-        costs = self._sharded.allreduce.meter.costs
-        plain_bytes = costs.other_plain_bytes
         self._is_completing = True
         for records in calls.values():
             zeros = [torch.zeros(shape, dtype=dtype, device=self._device) for _, shape, dtype in records.values()]
@@ -165,7 +164,6 @@ class _Adapter:
             buffers = _fsdp_param_group.foreach_reduce(**arguments)
             torch.get_device_module(self._device).synchronize(self._device)
             del buffers  # FSDP2's streams have used them until now.
-        costs.other_plain_bytes = plain_bytes  # The plain job does not repeat these reductions.
         self._is_completing = False
 
     def _is_asked_to_hold(self, arguments: Arguments) -> bool:
@@ -281,6 +279,7 @@ def _reduce_scatter(
     parameters: list[FSDPParam],
     divide_factor: float | None,
     hold: bool,
+    is_extra: bool,
     output_tensor: Tensor,
     input_tensor: Tensor,
     op: Any,
@@ -301,7 +300,7 @@ def _reduce_scatter(
         scale = 1 / size
     else:  # PREMUL_SUM
         scale = 1 / divide_factor
-    collectives.gradients.reduce_(gradients, scale, hold)
+    collectives.gradients.reduce_(gradients, scale, hold, is_extra)
     output_tensor.copy_(by_rank[collectives.group.rank])
 
 

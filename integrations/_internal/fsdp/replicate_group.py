@@ -48,6 +48,8 @@ class QuantizedReplicateGroup:
     def install(self, groups: Sequence[FSDPParamGroup], states: Sequence[FSDPState]) -> None:
         """Make FSDP2 all-reduce the gradients of `groups` through this object. `states` are those of the model."""
         _patch_foreach_reduce()
+        is_sharded = any(isinstance(group.mesh_info, FSDPMeshInfo) for group in groups)
+        self._allreduce.monitor.report.engine = "HSDP" if is_sharded and self.size() > 1 else "FSDP2"
         for group in groups:
             # Changed in place, because the group's parameters share this object and FSDP2 compares it with others.
             info: Any = group.mesh_info

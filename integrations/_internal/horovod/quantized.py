@@ -77,6 +77,7 @@ def quantize_gradients(
     reducer = Reducer(parameters, horovod.process_set, bits, host_size or "auto", timeout, Monitor(sinks), bucket_bytes)
     reducer.monitor.report.enabled = report
     reducer.monitor.report.usage = Usage.HOROVOD
+    reducer.monitor.report.engine = "Horovod"
     compression = QuantizedCompression(horovod, reducer)
     horovod._compression = compression
     horovod._allreduce_grad_async = compression.start

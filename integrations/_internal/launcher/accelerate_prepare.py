@@ -22,6 +22,7 @@ from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import accelerate
 from decent_opt.integrations._internal.fsdp1.collectives import adapter_of
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import workers_of
+from decent_opt.integrations._internal.hugging_face.allreduce import wrapper_of
 from decent_opt.integrations._internal.hugging_face.clipping import wrap_clipping
 from decent_opt.integrations._internal.hugging_face.layout import (
     choose_sharding,
@@ -40,6 +41,7 @@ from decent_opt.integrations._internal.launcher.messages import tell_replaced
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
 from decent_opt.integrations._internal.launcher.sharded_scripts import tell_one_host, tell_one_shard_group
+from decent_opt.monitoring import Monitor
 
 Pair = tuple[nn.Module, Optimizer]
 
@@ -109,7 +111,14 @@ def switching_to_local_steps(accelerator: Any) -> Iterator[None]:
         _announce_pairs(accelerator, pairs, ready, [], None, " (as in the checkpoint)")
 
 
-def announce(accelerator: Any, what: str, left_alone: list[str], source: Source, running: DecentConfig | None) -> None:
+def announce(
+    accelerator: Any,
+    what: str,
+    left_alone: list[str],
+    source: Source,
+    running: DecentConfig | None,
+    monitor: Monitor | None = None,
+) -> None:
     """Report what a Trainer or a script trains with this accelerator, and how. This is a collective call."""
     plugin = accelerator.state.deepspeed_plugin
     config = load_options(source, plugin)
@@ -120,7 +129,7 @@ def announce(accelerator: Any, what: str, left_alone: list[str], source: Source,
         tell_one_shard_group(what, framework)
     else:
         what += f", sharded by {framework}" if is_sharded(accelerator) else ""
-        tell_replaced(what, accelerator.num_processes, left_alone, config, running, load_options(None, plugin))
+        tell_replaced(what, accelerator.num_processes, left_alone, config, running, load_options(None, plugin), monitor)
 
 
 def _is_left_plain(accelerator: Any, config: DecentConfig) -> bool:
@@ -203,11 +212,14 @@ def _announce_pairs(
     names = " and ".join(f"{type(getattr(m, 'module', m)).__name__} with {type(o).__name__}" for m, o in pairs)
     left_alone = [type(item).__name__ for item in unpaired]
     running = None
+    monitor = None
     if config is None:
         model, optimizer = (ready[id(item)] for item in pairs[0])
         owner = getattr(model, "decent", None) or accelerate.decentralized(optimizer)
         running = owner.rounds.config if hasattr(owner, "rounds") else None
-    announce(accelerator, names + remark, left_alone, config, running)
+    elif len(pairs) == 1 and (wrapper := wrapper_of(pairs[0][1])) is not None:
+        monitor = wrapper.monitor
+    announce(accelerator, names + remark, left_alone, config, running, monitor)
 
 
 def _reusing_wrappers(accelerator: Any, placements: dict[int, Any]) -> AbstractContextManager[None]:

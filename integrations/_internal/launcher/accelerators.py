@@ -12,7 +12,8 @@ from torch.optim import Optimizer
 
 from decent_opt._patching import after_import, in_integration, is_in_integration, patch
 from decent_opt._private_api import ACCELERATE, ACCELERATE_CPU
-from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators, trains
+from decent_opt.integrations._internal.launcher.ddp_scripts import trainer_accelerators
+from decent_opt.monitoring.bypass import trains
 from decent_opt.optim import Decentralized
 
 

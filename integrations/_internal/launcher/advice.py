@@ -1,4 +1,4 @@
-"""Suggest the lines to add to a script that cannot be patched automatically."""
+"""Explain why a script cannot be patched automatically, and suggest the lines to add to it."""
 
 from __future__ import annotations
 
@@ -7,12 +7,45 @@ import sys
 from typing import Any
 
 import torch.distributed as dist
+from torch import nn
 from torch.optim import Optimizer
 
+from decent_opt.monitoring.bypass import trains
+
+# By package and class name, so that no framework is imported. Megatron-LM has a DistributedDataParallel of its own.
+_WRAPPERS = {
+    ("torch", "DistributedDataParallel"): "DistributedDataParallel",
+    ("torch", "FullyShardedDataParallel"): "FSDP1",
+    ("torch", "FSDPModule"): "FSDP2",
+    ("deepspeed", "DeepSpeedEngine"): "DeepSpeed",
+}
 _DDP = "optimizer = decentralize(model, optimizer)"
 _FSDP = """mesh = init_device_mesh("cuda", (hosts, gpus), mesh_dim_names=("replicate", "shard"))
 fully_shard(model, mesh=mesh["shard"])
 optimizer = decentralize(model, optimizer, mesh=mesh)"""
+
+
+def why_unserved(optimizer: Optimizer) -> str:
+    """Return the error for an optimizer that trains although no method is attached to any model of this process."""
+    name = type(optimizer).__name__
+    wrapped = _wrapped_models()
+    owners = [kind for model, kind in wrapped if _belongs_to(optimizer, model)]
+    if hasattr(optimizer, "_allreduce_grad_async"):
+        owners.append("Horovod")
+    if owners:
+        layout = ", or the options need a mesh of all ranks without dp_mesh_dims" if owners[0] == "FSDP2" else ""
+        return (
+            f"decent-opt must attach its method when {owners[0]} is set up, got {name} with {owners[0]} and no method. "
+            f"Most likely the script set it up before decent-opt was active, or through an internal function{layout}."
+        )
+    rule = "The model must be trained by the Trainer, Accelerate, torch's DDP or FSDP, DeepSpeed or Horovod"
+    if wrapped:
+        return (
+            f"{rule}, got {name} on parameters that none of them wraps. If these are copies of the {wrapped[0][1]} "
+            'model\'s, such as master weights, use algorithm="allreduce". Otherwise add to the script:'
+            f"{lines_to_add(optimizer)}"
+        )
+    return f"{rule}, got {name} on a model that none of them wraps. Add to the script:{lines_to_add(optimizer)}"
 
 
 def lines_to_add(optimizer: Optimizer) -> str:
@@ -42,6 +75,23 @@ def engines() -> list[Any]:
     if "deepspeed" not in sys.modules:
         return []
     return [item for item in gc.get_objects() if type(item).__name__ == "DeepSpeedEngine"]
+
+
+def _wrapped_models() -> list[tuple[nn.Module, str]]:
+    """Return the models of this process that an engine wraps, with its name, whether or not a patch has seen them."""
+    gc.collect()
+    modules = (item for item in gc.get_objects() if issubclass(type(item), nn.Module))
+    return [
+        (module, kind)
+        for module in modules
+        for base in type(module).__mro__
+        if (kind := _WRAPPERS.get((base.__module__.partition(".")[0], base.__name__)))
+    ]
+
+
+def _belongs_to(optimizer: Optimizer, model: nn.Module) -> bool:
+    # DeepSpeed replaces its optimizer's parameters with master weights.
+    return vars(model).get("basic_optimizer") is optimizer or trains(optimizer, model)
 
 
 def _indented(*lines: str) -> str:

@@ -12,7 +12,6 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
-from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -29,6 +28,8 @@ from decent_opt.integrations._internal.launcher.options import launcher_options,
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.islands import refuse_to_meet
 from decent_opt.monitoring.activity import connected_optimizers
+from decent_opt.monitoring.bypass import trains, watch_ddp
+from decent_opt.monitoring.estimate import share_in_16_bits
 from decent_opt.state.param_groups import STEP
 from decent_opt.state.saved_options import saved_method
 
@@ -57,6 +58,7 @@ def patch_ddp() -> None:
         if not is_in_integration() and self.process_group.size() > 1 and uses_allreduce():
             config = launcher_options()
             _pending[self] = QuantizedState.around(QuantizedAllReduce.from_config(config, self.process_group), config)
+            watch_ddp(self.module, _pending[self].monitor.report)
         ddp_models.add(self)
         for optimizer in resumed_optimizers:  # A script may load its checkpoint before it wraps the model.
             leave_to_local_steps(optimizer)
@@ -78,6 +80,8 @@ def patch_ddp() -> None:
         if self in _pending and name in _AVERAGING_HOOKS and hook.__module__.startswith("torch."):
             method = "quantized all-reduce" if _pending[self].allreduce.blocks is None else "exchange of m/n blocks"
             print_rank0(f"the {method} replaces {name}")
+            if name != "allreduce_hook":
+                _pending[self].monitor.report.plain_scale = share_in_16_bits(self.parameters())
         else:
             original_register(self, state, hook)
 
@@ -109,12 +113,6 @@ def leave_to_local_steps(optimizer: Optimizer) -> None:
         _pending.pop(model).close()
 
 
-def trains(optimizer: Optimizer, model: nn.Module) -> bool:
-    """Return whether the optimizer updates any parameter of the model."""
-    stepped = {id(p) for group in optimizer.param_groups for p in group["params"]}
-    return any(id(p) in stepped for p in model.parameters())
-
-
 def takes_local_steps(optimizer: Optimizer) -> bool:
     """Return whether the optimizer's state comes from a method with local steps."""
     return any(STEP in group for group in optimizer.param_groups)
@@ -143,7 +141,7 @@ def _register_hook(model: DistributedDataParallel) -> None:
     state.allreduce.index(model.module.parameters())
     model.register_comm_hook(state, quantized_hook)
     _hooked.add(model)
-    tell_replaced(type(model.module).__name__, model.process_group.size(), [], state.config)
+    tell_replaced(type(model.module).__name__, model.process_group.size(), [], state.config, monitor=state.monitor)
     tell_if_state_is_unsaved(state.allreduce)
     if state.config is not None and "buffers" in state.config.model_fields_set:
         print_rank0("the option buffers has no effect here, because DistributedDataParallel broadcasts them itself")

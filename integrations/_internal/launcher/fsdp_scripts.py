@@ -149,11 +149,12 @@ def _connect_as_sharded(model: nn.Module, announces: bool, **_: object) -> None:
         return
     config = _options()
     allreduce = compress_as_sharded(model, config)
+    allreduce.monitor.report.is_tunable = False
     if not announces or connected_optimizers:
         return
     if allreduce.size > 1 or has_compressed_collectives(model):
         ranks = max(group.mesh_info.mesh.size() for group in fsdp_groups(model))
-        tell_replaced(f"{type(model).__name__}, sharded by FSDP2", ranks, [], config)
+        tell_replaced(f"{type(model).__name__}, sharded by FSDP2", ranks, [], config, monitor=allreduce.monitor)
     else:
         tell_one_host(type(model).__name__, "FSDP2")
 
@@ -175,7 +176,9 @@ def _connect(model: nn.Module, mesh: DeviceMesh, trains: bool) -> None:
     config = _options()
     if not config.has_rounds:
         allreduce = quantize_all_reduce(model, mesh=mesh, config=config)
-        tell_replaced(f"{name} with FSDP2 in {mesh.size(0)} shard groups", mesh.size(), [], config)
+        allreduce.monitor.report.is_tunable = False  # Local steps are refused below.
+        what = f"{name} with FSDP2 in {mesh.size(0)} shard groups"
+        tell_replaced(what, mesh.size(), [], config, monitor=allreduce.monitor)
         tell_if_state_is_unsaved(allreduce)
     elif trains:  # After an evaluation, the script may still call `decentralize`.
         raise ConfigError(

@@ -22,7 +22,7 @@ from decent_opt._patching import add_global_hook, is_in_integration, once, patch
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
-from decent_opt.integrations._internal.launcher.advice import engines, lines_to_add
+from decent_opt.integrations._internal.launcher.advice import engines, lines_to_add, why_unserved
 from decent_opt.integrations._internal.launcher.averaging import (
     average_before,
     patch_averaging_points,
@@ -35,7 +35,6 @@ from decent_opt.integrations._internal.launcher.ddp_scripts import (
     resumed_optimizers,
     takes_local_steps,
     trainer_accelerators,
-    trains,
 )
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, workers
 from decent_opt.integrations._internal.launcher.options import uses_allreduce
@@ -43,6 +42,8 @@ from decent_opt.integrations._internal.launcher.scalars import patch_scalars, wi
 from decent_opt.integrations.ddp import GossipState, disable_grad_sync, gossip_hook
 from decent_opt.islands import refuse_to_meet
 from decent_opt.monitoring.activity import is_active
+from decent_opt.monitoring.bypass import has_gradient, trains
+from decent_opt.monitoring.optimizer_steps import observe_optimizers
 from decent_opt.optim import Decentralized
 from decent_opt.state.sharding import needs_closure
 from decent_opt.worker import clip_grad
@@ -66,6 +67,7 @@ def patch_loops() -> None:
     patch("torch.optim.Optimizer", load_state_dict=load_state_dict)
     add_global_hook(register_optimizer_step_pre_hook, _before_step)
     add_global_hook(register_optimizer_step_post_hook, _after_step)
+    observe_optimizers()
 
 
 @once
@@ -150,7 +152,7 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
         return
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     model = next((model for model in ddp_models if trains(optimizer, model)), None)
-    if model is None and closure is None and not _has_gradient(optimizer):
+    if model is None and closure is None and not has_gradient(optimizer):
         return  # The step only creates the optimizer's state, and the script may still wrap its model.
     _known.add(optimizer)
     if not any(isinstance(known, Decentralized) for known in _known):
@@ -177,13 +179,6 @@ def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, A
         tell_replaced(names, workers(), [], DecentConfig.load(), state.rounds.config)
 
 
-def _has_gradient(optimizer: Optimizer) -> bool:
-    """Return whether any of the optimizer's gradients is nonzero on this rank. Nothing is communicated."""
-    gradients = (p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None)
-    shards = (gradient.to_local() if hasattr(gradient, "to_local") else gradient for gradient in gradients)
-    return any(shard.is_sparse or bool(shard.any()) for shard in shards if not shard.is_meta)
-
-
 def _report_unserved(optimizer: Optimizer) -> None:
     """Handle an optimizer that trains no DDP model.
 
@@ -193,10 +188,7 @@ def _report_unserved(optimizer: Optimizer) -> None:
     name = type(optimizer).__name__
     # DeepSpeed and torch's checkpoint loader step an optimizer before the integration has connected.
     if not (is_active() or is_in_integration() or trainer_accelerators):
-        raise ConfigError(
-            "The model must be trained by the Trainer, Accelerate, DistributedDataParallel, FSDP or DeepSpeed, got "
-            f"{name} on a model that none of them wraps. Add to the script:{lines_to_add(optimizer)}"
-        )
+        raise ConfigError(why_unserved(optimizer))
     if ddp_models and not any(hasattr(engine, "decent") for engine in engines()):
         print_rank0(f"left alone: {name}, whose parameters belong to no model that the ranks share")
 

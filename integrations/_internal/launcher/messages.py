@@ -10,7 +10,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.method import EntryPoint, resolve_method, running_name
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.monitoring import report
+from decent_opt.monitoring import Monitor, report
 from decent_opt.monitoring.activity import record_active
 
 _ACTIONS = {
@@ -21,8 +21,6 @@ _ACTIONS = {
     "pd": "exchange uncompressed parameters (PD-SGDM)",
 }
 
-replaced: list[str] = []  # Descriptions of what the patches have taken over in this process.
-
 
 def workers() -> int:
     """Return the world size, from the environment if the process group is not initialized yet."""
@@ -31,9 +29,15 @@ def workers() -> int:
     return int(os.environ.get("WORLD_SIZE") or os.environ.get("HOROVOD_SIZE") or 1)
 
 
+def _is_rank0() -> bool:
+    if dist.is_initialized():
+        return dist.get_rank() == 0
+    return int(os.environ.get("RANK") or os.environ.get("HOROVOD_RANK") or 0) == 0
+
+
 def print_rank0(sentence: str) -> None:
     """Print one line to stderr on rank 0."""
-    if (dist.get_rank() if dist.is_initialized() else int(os.environ.get("RANK", "0"))) == 0:
+    if _is_rank0():
         report.say(sentence)
 
 
@@ -44,8 +48,9 @@ def tell_replaced(
     config: DecentConfig | None = None,
     running: DecentConfig | None = None,
     source: Source = None,
+    monitor: Monitor | None = None,
 ) -> None:
-    """Record that decent-opt is active, and report what it has taken over and with which method.
+    """Record that decent-opt is active, and name what it has taken over as soon as the method has run.
 
     Args:
         what: The trainer, or the model and its optimizer.
@@ -54,8 +59,8 @@ def tell_replaced(
         config: The options, if they are not the launcher's.
         running: With local steps, the options in force, which include those of a preset or a checkpoint.
         source: The user's options, if they are not those of DECENT_OPT_CONFIG.
+        monitor: The model's. Without it, the first exchange of any model confirms the line.
     """
-    replaced.append(what)
     record_active()
     if among == 1:
         print_rank0(f"{what} trains unchanged, because there is only one process. Start several, as torchrun does.")
@@ -65,8 +70,10 @@ def tell_replaced(
     name = resolve_method(config).name if running is None else running_name(running)
     default = resolve_method(DecentConfig.load(source), EntryPoint.LAUNCHER)
     report.introduced_by_launcher(default.reason if default.name == name == "allreduce" else None, name)
-    if config.report and report.is_enabled():
-        print_rank0(f"{what}: {among} ranks {describe_method(name, config)}{rest}")
+    if _is_rank0():
+        line = f"{what}: {among} ranks {describe_method(name, config)}{rest}"
+        is_printed = config.report and report.is_enabled()
+        report.announce_when_counted(line if is_printed else None, name, None if monitor is None else monitor.report)
 
 
 def describe_method(method: str, config: DecentConfig) -> str:

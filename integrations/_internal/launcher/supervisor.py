@@ -1,4 +1,4 @@
-"""Run a command as a transparent parent, and report at its end if decent-opt never became active in it.
+"""Run a command as a transparent parent, and report if decent-opt does not become active in it.
 
     python -S supervisor.py MARKER COMMAND...
 
@@ -23,13 +23,22 @@ ADVICE = (
 _REMOTE_LAUNCHERS = frozenset(
     {"accelerate", "deepspeed", "horovodrun", "mpiexec", "mpirun", "pdsh", "salloc", "sbatch", "srun", "ssh"}
 )
+_REMEDY = "If a job script sets PYTHONPATH, make it keep the old value, or use `-m decent_opt.run SCRIPT`."
+_PATIENCE_SECONDS = 120.0  # for the first rank to start
 _SI_KERNEL = 0x80  # The code of a signal that the terminal has sent, on Linux.
 
 
 def main(marker: str, command: Sequence[str]) -> None:
     """Run the command, and exit with its exit code or signal."""
+    if _may_be_remote(command):
+        # A rank on another host that has not loaded decent-opt cannot say so, and this process cannot see it.
+        print(
+            "decent-opt: rank 0 will name the method in its first training step, unless the report is off. "
+            f"Without that line, the job runs uncompressed. {_REMEDY}",
+            file=sys.stderr,
+        )
     try:
-        code = _run(command)
+        code = _run(marker, command)
     except OSError as error:
         Path(marker).unlink(missing_ok=True)
         print(f"decent-opt: cannot start {command[0]}: {error.strerror}", file=sys.stderr)
@@ -55,8 +64,7 @@ def report_if_inactive(marker: str, command: Sequence[str], code: int) -> None:
     except FileNotFoundError:
         return
     Path(marker).unlink()
-    may_be_remote = "rank" not in events and any(os.path.basename(word) in _REMOTE_LAUNCHERS for word in command)
-    if "active" in events or may_be_remote:
+    if "active" in events or ("rank" not in events and _may_be_remote(command)):
         return
     if code == 0:
         print(f"decent-opt: never became active on this host, so nothing was compressed. {ADVICE}", file=sys.stderr)
@@ -64,20 +72,38 @@ def report_if_inactive(marker: str, command: Sequence[str], code: int) -> None:
         print("decent-opt: the command failed, and decent-opt never became active on this host.", file=sys.stderr)
 
 
-def _run(command: Sequence[str]) -> int:
+def _may_be_remote(command: Sequence[str]) -> bool:
+    return any(os.path.basename(word) in _REMOTE_LAUNCHERS for word in command)
+
+
+def _report_if_not_loaded(marker: str) -> None:
+    with suppress(FileNotFoundError):
+        if not Path(marker).read_text("ascii"):
+            print(
+                f"decent-opt: no rank on this host has loaded decent-opt after {_PATIENCE_SECONDS:g} s, so any that "
+                f"trains here is not compressed. {_REMEDY}",
+                file=sys.stderr,
+            )
+
+
+def _run(marker: str, command: Sequence[str]) -> int:
     """Run the command and forward signals to it. Return its exit code, or minus the signal that killed it."""
     keyboard = {signal.SIGINT, signal.SIGQUIT}
-    awaited = keyboard | {signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD}
+    awaited = keyboard | {signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD, signal.SIGALRM}
     signal.signal(signal.SIGCHLD, lambda *_: None)  # macOS discards a signal that has no handler.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
     ignored_by_python = (signal.SIGPIPE, signal.SIGXFSZ)
     child = os.posix_spawnp(command[0], list(command), os.environ, setsigmask=mask, setsigdef=ignored_by_python)
+    if not _may_be_remote(command):
+        signal.setitimer(signal.ITIMER_REAL, _PATIENCE_SECONDS)
     while True:
         number, is_from_terminal = _next_signal(awaited)
         if number == signal.SIGCHLD:
             ended, status = os.waitpid(child, os.WNOHANG)
             if ended:
                 return os.waitstatus_to_exitcode(status)
+        elif number == signal.SIGALRM:
+            _report_if_not_loaded(marker)
         # The terminal sends Ctrl-C to the command as well, and srun aborts the job if it gets a second one.
         elif not (number in keyboard and is_from_terminal):
             os.kill(child, number)

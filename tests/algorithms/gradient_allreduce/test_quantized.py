@@ -125,4 +125,4 @@ def test_different_shapes_are_an_error_on_all_ranks():
 def test_model_of_vectors_gets_advice_to_use_ddp(caplog):
     with caplog.at_level(logging.WARNING):
         on_threads(bits_per_parameter, 2, [(1000,)])
-    assert caplog.text.count("use plain DDP") == 1
+    assert caplog.text.count("saves no traffic") == 1

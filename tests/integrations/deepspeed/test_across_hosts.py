@@ -1,6 +1,7 @@
 """ZeRO engines that are sharded across hosts, compared with the same script without decent-opt."""
 
 import contextlib
+import io
 from importlib.metadata import version
 from unittest import mock
 
@@ -13,6 +14,7 @@ from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.outbox import Outbox
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
+from decent_opt.monitoring import report
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.sharded_engines import BF16, build, deepspeed, masters
 from tests.integrations.deepspeed.training import Model, train
@@ -214,7 +216,8 @@ def bytes_of_a_step(rank, stage):
             group["lr"] = 0.0  # so that only gradients are sent
         train(engine, rank, range(2))
         sent.append(sum(engine.decent.monitor.records[-1].bytes_sent.values()))
-    assert sent[0] == sent[1] == sent[2] / 3 > 0
+    assert sent[0] > 0
+    assert sent[1:] == pytest.approx([sent[0], 3 * sent[0]], rel=0.2)  # The rest is checksums.
     with pytest.raises(ConfigError, match=r"micro_batches must be unset, 1 or .* \(3\), got 2"):
         build(stage, {"micro_batches": 2})
 
@@ -235,11 +238,32 @@ def reference_model(rank):
         costs = engine.decent.allreduce.meter.end_step()
         assert costs.other_plain_bytes > 0
         sent.append(sum(costs.traffic.sent.values()))
-    assert sent[0] > 0 == sent[1]
+    assert sent[1] < 0.05 * sent[0]  # only checksums
 
 
 def test_a_reference_model_crosses_once(deepspeed_ranks):
     deepspeed_ranks.run(reference_model, 2)
+
+
+def reported(rank, stage, zero):
+    with mock.patch.object(report, "_process", report._Process()), contextlib.redirect_stderr(io.StringIO()) as output:
+        engine = build(stage, {}, zero)
+        report.announce_when_counted("announced", "allreduce", None)
+        train(engine, rank, range(4))
+        engine.decent.close()
+    return output.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("stage", "zero", "is_compressed"),
+    [(0, {}, True), (3, {"sub_group_size": 1}, True), (2, {"contiguous_gradients": False}, False)],
+)
+def test_the_report_states_what_was_compressed(deepspeed_ranks, stage, zero, is_compressed):
+    printed, _ = deepspeed_ranks.run(reported, 2, (stage, zero))
+    assert "4 steps in total" in printed
+    assert f"where plain ZeRO-{stage} sends" in printed
+    assert ("announced" in printed) == ("4 bits" in printed) == is_compressed
+    assert printed.count("gradients are not compressed") == printed.count("of weights where") == (not is_compressed)
 
 
 def resumed(rank, stage, folder):

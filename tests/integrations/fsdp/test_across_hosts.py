@@ -4,6 +4,7 @@ import contextlib
 import gc
 import io
 import os
+import re
 import weakref
 from functools import cache
 from unittest import mock
@@ -22,6 +23,7 @@ from decent_opt import DecentError, checkpoint, decentralize
 from decent_opt.algorithms.sharded import fast_path
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.memory import pools
+from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.fsdp import collectives
@@ -290,8 +292,37 @@ def test_decentralize_accepts_a_model_sharded_over_unequal_hosts_and_reports(own
     assert "because the model is sharded over all ranks" in printed
     assert "of host memory on this rank" in printed
     assert printed.count("micro_batches=2 sends them once") == 1
-    assert "where plain FSDP2 sends" in printed
+    assert re.search("6 steps in total: sent .* where plain FSDP2 sends", printed)
     assert not any("decent-opt" in text for text in others)
+
+
+def counted(rank, has_reference, options):
+    """Return the report's bytes, its baseline's, and those that this rank's transports have sent to the other host."""
+    model = build()
+    reference = build()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    allreduce = compress(model, timeout=97, **options)  # This timeout gives them groups that no other test has used.
+    compress(reference, timeout=97, **options)
+    spy = mock.patch.object(DistributedTransport, "post", autospec=True, side_effect=DistributedTransport.post)
+    with own_report(), spy as post:
+        for micro in range(4):
+            if has_reference:
+                with torch.no_grad():
+                    loss_of(reference, micro)
+            loss_of(model, micro).backward()
+            if micro % 2:
+                optimizer.step()
+    sends = (send for call in post.call_args_list for send in call.args[1].items())
+    total = allreduce.monitor.report._total
+    assert total.steps == 2
+    return total.sent_bytes, total.plain_bytes, sum(len(message) for peer, message in sends if peer // 2 != rank // 2)
+
+
+def test_the_report_counts_every_message_between_hosts(own_ranks):
+    cases = [(False, {}), (False, {"micro_batches": 3}), (True, {})]  # In the second, the step completes the gradients.
+    sent, plain, posted = zip(*(own_ranks.run(counted, 4, case)[0] for case in cases), strict=True)
+    assert sent == posted
+    assert plain[0] == plain[1] < plain[2]
 
 
 def resumed(rank, folder, options):

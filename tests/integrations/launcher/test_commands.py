@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -78,7 +79,7 @@ def launch(folder: Path, *words: str, module: str = "decent_opt.cli") -> tuple[s
             process.terminate()
     assert process.returncode == 0, told
     assert not list(folder.glob("decent-opt-*"))
-    return printed, told
+    return printed, re.sub("decent-opt: (rank 0 will name|no rank on this host has loaded).*\n", "", told)
 
 
 def check_active(printed: str, told: str, bits: int) -> None:

@@ -316,7 +316,7 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("kind", "config", "sentence", "line"),
     [
-        ("alone", "", "got SGD on a model that none of them wraps", "optimizer = decentralize(model, optimizer)"),
+        ("alone", "", "that none of them wraps", "optimizer = decentralize(model, optimizer)"),
         ("several", "onebit", "got a second one", "first, second = decentralize(model, [first, second])"),
         ("hook", "onebit", "must not have a communication hook", "got fp16_compress_hook. Remove"),
         ("custom_hook", "", "must not have a communication hook", "got noop_hook. Remove"),
@@ -329,6 +329,53 @@ def test_unsupported_script_gets_advice(
     for _, told in ranks.run(run, 2, ("unsupported.py", [kind], str(tmp_path), config)):
         assert sentence in told
         assert line in told
+
+
+@pytest.mark.parametrize(
+    ("kind", "config", "sentence"),
+    [
+        ("inner", "", "does not call its DistributedDataParallel wrapper"),
+        ("no_sync", '{"report": false}', "always uses no_sync()"),
+        ("accelerate", "", "does not call its DistributedDataParallel wrapper"),
+        ("master_weights", "", "reduces them with its own collectives"),
+    ],
+)
+def test_bypassed_method_is_reported(ranks: RankPool, tmp_path: Path, kind: str, config: str, sentence: str) -> None:
+    (_, told), (_, quiet) = ranks.run(run, 2, ("bypassing.py", [kind], str(tmp_path), config))
+    assert told.count("not compressed") == 1
+    assert sentence in told.partition("step 3 done")[0]
+    assert "4-bit" not in told
+    assert "decent-opt" not in quiet
+
+
+def test_local_steps_need_no_call_of_the_wrapper(ranks: RankPool, tmp_path: Path) -> None:
+    (_, told), _ = ranks.run(run, 2, ("bypassing.py", ["own_rounds"], str(tmp_path)))
+    assert "PD-SGDM, chosen because" in told
+    assert "not compressed" not in told
+
+
+@pytest.mark.parametrize(
+    ("kind", "sentence"),
+    [("master_weights", "If these are copies of the"), ("unseen", "got SGD with FSDP2 and no method")],
+)
+def test_the_refusal_of_a_wrapped_model_is_true(ranks: RankPool, tmp_path: Path, kind: str, sentence: str) -> None:
+    for _, told in ranks.run(run, 2, ("bypassing.py", [kind], str(tmp_path), "onebit")):
+        assert sentence in told
+        assert "a model that none of them wraps" not in told
+
+
+def summary_of(rank: int, kind: str, folder: str) -> str:
+    run(rank, "ddp_variants.py", [folder, kind], folder)
+    with redirect_stderr(io.StringIO()) as errors:
+        report._finish_at_exit()
+    return errors.getvalue()
+
+
+@pytest.mark.parametrize(("kind", "size"), [("plain", "1.06 MB"), ("half_hook", "528 kB"), ("two_models", "1.59 MB")])
+def test_the_baseline_is_what_the_script_would_send(ranks: RankPool, tmp_path: Path, kind: str, size: str) -> None:
+    told, _ = ranks.run(summary_of, 2, (kind, str(tmp_path)))
+    assert told.startswith("decent-opt: 8 steps in total")
+    assert f"where plain DDP sends {size}" in told
 
 
 def test_a_script_that_trains_nothing_is_reported_once(ranks: RankPool, tmp_path: Path) -> None:

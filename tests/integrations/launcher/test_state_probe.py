@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from decent_opt.integrations._internal.launcher.loops import _has_gradient
+from decent_opt.monitoring.bypass import has_gradient
 
 
 @pytest.mark.parametrize(
@@ -16,4 +16,4 @@ from decent_opt.integrations._internal.launcher.loops import _has_gradient
 def test_only_a_nonzero_gradient_counts_as_training(gradient: torch.Tensor | None, trains: bool) -> None:
     parameter = torch.nn.Parameter(torch.empty(2, device="cpu" if gradient is None else gradient.device))
     parameter.grad = gradient
-    assert _has_gradient(torch.optim.SGD([parameter], lr=0.1)) == trains
+    assert has_gradient(torch.optim.SGD([parameter], lr=0.1)) == trains

@@ -82,8 +82,20 @@ def test_exits_with_signal_of_command(tmp_path: Path, number: signal.Signals) ->
 )
 def test_the_report_at_the_end(tmp_path: Path, command: list[str], events: str, told: str) -> None:
     _, errors = start(tmp_path, *command, events=events).communicate()
+    if "/usr/bin/srun" in command:
+        notice, _, errors = errors.partition("\n")
+        assert "Without that line, the job runs uncompressed" in notice
     assert errors.startswith(told)
     assert errors.count("\n") == bool(told)
+
+
+@pytest.mark.parametrize("events", ["", "rank\n"])
+def test_a_job_that_does_not_load_us_is_reported_while_it_runs(tmp_path: Path, events: str) -> None:
+    (tmp_path / "marker").write_text(events, "ascii")
+    code = "import sys, supervisor; supervisor._PATIENCE_SECONDS = 0.001; supervisor.main(sys.argv[1], sys.argv[2:])"
+    words = [sys.executable, "-S", "-c", code, str(tmp_path / "marker"), "sleep", "0.3"]
+    done = subprocess.run(words, cwd=Path(supervisor.__file__).parent, capture_output=True, text=True, check=True)
+    assert done.stderr.startswith("decent-opt: no rank on this host has loaded") == (not events)
 
 
 def test_later_deepspeed_runs_are_not_patched(tmp_path: Path) -> None:

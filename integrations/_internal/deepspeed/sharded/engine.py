@@ -115,6 +115,7 @@ class ShardedEngine(IdenticalReplicas):
     def _end_step(self) -> None:
         self.allreduce.step = self.engine.global_steps
         self._sharded.end_step(self.engine.device)
+        self.monitor.report.end_optimizer_step()
 
     def _release(self) -> None:
         self._sharded.clear()

@@ -1,0 +1,78 @@
+"""Warn if a script trains, but its gradients do not pass through the method that is attached to its model."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from decent_opt.monitoring.activity import connected_optimizers
+from decent_opt.monitoring.report import RunReport, is_awaiting_gradients, warn_nothing_compressed
+
+# A step may precede the record of its exchange, and torch calls its hooks twice if a subclass extends `step`.
+CHECKED_STEP = 3
+
+_ddp_modules: WeakKeyDictionary[nn.Module, RunReport] = WeakKeyDictionary()  # until they exchange gradients
+_steps: WeakKeyDictionary[Optimizer, Counter[int]] = WeakKeyDictionary()
+
+
+def watch_ddp(module: nn.Module, report: RunReport) -> None:
+    """Expect the gradients of the module inside a DDP wrapper in this report, instead of in any earlier one."""
+    _ddp_modules[module] = report
+
+
+def check_step(optimizer: Optimizer) -> None:
+    """Warn if this optimizer has taken its first steps without an exchange. Nothing is communicated."""
+    for module, report in list(_ddp_modules.items()):
+        if not report.is_awaiting_gradients:
+            del _ddp_modules[module]
+    if not (_ddp_modules or is_awaiting_gradients()) or not _is_checked_step(optimizer):
+        return
+    fact = f"the first steps of {type(optimizer).__name__} sent no gradients"
+    for module in list(_ddp_modules):
+        if trains(optimizer, module) and not _has_other_method(module):
+            del _ddp_modules[module]
+            name = type(module).__name__
+            warn_nothing_compressed(
+                f"{name} is not compressed: {fact} of it through decent-opt. Most likely the script does not call its "
+                "DistributedDataParallel wrapper, or always uses no_sync(). Compute the loss with the wrapper, and "
+                "remove any all-reduce of gradients from the script."
+            )
+    if is_awaiting_gradients():
+        warn_nothing_compressed(
+            f"gradients are not compressed: {fact} through decent-opt. Most likely the script reduces them with its "
+            "own collectives, or trains another model or optimizer than the one that it has wrapped."
+        )
+
+
+def trains(optimizer: Optimizer, model: nn.Module) -> bool:
+    """Return whether the optimizer updates any parameter of the model."""
+    stepped = {id(p) for group in optimizer.param_groups for p in group["params"]}
+    return any(id(p) in stepped for p in model.parameters())
+
+
+def has_gradient(optimizer: Optimizer) -> bool:
+    """Return whether any of the optimizer's gradients is nonzero on this rank. Nothing is communicated."""
+    gradients = (p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None)
+    shards = (gradient.to_local() if hasattr(gradient, "to_local") else gradient for gradient in gradients)
+    return any(shard.is_sparse or bool(shard.any()) for shard in shards if not shard.is_meta)
+
+
+def _is_checked_step(optimizer: Optimizer) -> bool:
+    """Count a step unless it only creates the optimizer's state, and return whether it is the one to check."""
+    steps = _steps.setdefault(optimizer, Counter())
+    if CHECKED_STEP in steps.values() or not has_gradient(optimizer):  # The latter waits for the GPU.
+        return False
+    # ZeRO takes one step in many calls, each with other parameters.
+    first: Tensor = next(p for group in optimizer.param_groups for p in group["params"] if p.grad is not None)
+    steps[id(first)] += 1
+    return steps[id(first)] == CHECKED_STEP
+
+
+def _has_other_method(module: nn.Module) -> bool:
+    """Return whether one of our optimizers synchronizes the module in its own step, which needs no wrapper."""
+    ours: list[Any] = [optimizer for optimizer in connected_optimizers if trains(optimizer, module)]
+    return any(not optimizer.monitor.report.is_awaiting_gradients for optimizer in ours)

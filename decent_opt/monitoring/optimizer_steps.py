@@ -1,0 +1,41 @@
+"""Tell the reports when an optimizer steps. A hook on a model sees only backward passes, of which a step may have many.
+
+Any optimizer ends the step of every model that has exchanged gradients since its last one. Matching them by their
+parameters would miss optimizers of master weights, and would count the step of a model with two optimizers twice.
+"""
+
+from __future__ import annotations
+
+from weakref import WeakSet
+
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from decent_opt._compile import untraced
+from decent_opt._patching import add_global_hook, once
+from decent_opt.monitoring import bypass
+from decent_opt.monitoring.activity import connected_optimizers
+from decent_opt.monitoring.report import RunReport
+
+_reports: WeakSet[RunReport] = WeakSet()
+
+
+def count_optimizer_steps(report: RunReport) -> None:
+    """Call the report's `end_optimizer_step` after the step of every optimizer in this process."""
+    observe_optimizers()
+    _reports.add(report)
+
+
+@once
+def observe_optimizers() -> None:
+    """Register the hook."""
+    add_global_hook(register_optimizer_step_post_hook, _after_step)
+
+
+@untraced
+def _after_step(optimizer: Optimizer, *_: object) -> None:
+    if optimizer in connected_optimizers:  # Its base optimizer has just taken the same step.
+        return
+    for report in list(_reports):
+        report.end_optimizer_step()
+    bypass.check_step(optimizer)
