@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
-from functools import cache, partial
+from functools import partial
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -22,6 +22,7 @@ _FSDP1_RUNTIME = "torch.distributed.fsdp._runtime_utils"
 _FLAT_PARAM = "torch.distributed.fsdp._flat_param"
 _ZERO3 = "deepspeed.runtime.zero.partition_parameters"
 _TRANSFORMERS_ZERO = "transformers.integrations.deepspeed"
+_HOROVOD_OPS = "horovod.torch.mpi_ops"
 _FSDP_FILES = "save_fsdp_model save_fsdp_optimizer load_fsdp_model load_fsdp_optimizer"
 
 # When the patches apply -> (module or class, its attributes, reason).
@@ -51,6 +52,9 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         (_FSDP1, "_root_pre_forward", "Attach the method at the first forward pass."),
         ("sys", "excepthook", "Add advice to out-of-memory errors, once the script has called fully_shard."),
         ("deepspeed", "initialize", "Attach the method, and form shard groups if it needs them."),
+        ("horovod.torch", "init", "Report at exit if no optimizer was wrapped."),
+        ("horovod.torch", "DistributedOptimizer", "Attach the method."),
+        ("horovod.torch.optimizer", "DistributedOptimizer", "Cover another import path."),
         ("accelerate.state.PartialState", "_prepare_backend", "Connect the ranks on machines without a GPU."),
         ("accelerate.accelerator.Accelerator", "prepare", "Attach the method to models and optimizers."),
         ("accelerate.accelerator.Accelerator", "load_state", "Resume with the method that saved the checkpoint."),
@@ -89,6 +93,18 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("deepspeed.zero.Init", "_allgather_params_sequential", "Use the cache in blocking all-gathers."),
         ("deepspeed.zero.GatheredParameters", "__enter__ __exit__", "Copy rank 0's edits to all shard groups."),
     ],
+    "When a Horovod optimizer needs them": [
+        (
+            _HOROVOD_OPS,
+            "_allreduce_async _allgather_async _reducescatter_async _broadcast_async _alltoall_async",
+            "Name the script's unnamed collectives while gradients are exchanged.",
+        ),
+        (
+            _HOROVOD_OPS,
+            "_grouped_allreduce_async _grouped_allgather_async _grouped_reducescatter_async",
+            "Name its grouped collectives too.",
+        ),
+    ],
     "For the duration of one call": [
         ("torch.distributed", "get_rank", "Let each shard group's first rank load and gather ZeRO-3 weights."),
         (_FLAT_PARAM, "dist", "Substitute the all-gather of one FSDP1 unit."),
@@ -115,6 +131,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
 TARGETS = {(owner, name) for rows in PATCHES.values() for owner, names, _ in rows for name in names.split()}
 
 _undo = ExitStack()
+_installed: set[Callable[[], None]] = set()
 _in_integration = ContextVar("in_integration", default=False)
 
 
@@ -156,12 +173,18 @@ def replaced(owner: object, **attributes: object) -> Iterator[None]:
 def once(install: Callable[[], None]) -> Callable[[], None]:
     """Decorate a function that applies patches, so that it runs again only after `revert_patches`."""
 
-    @cache
     def install_once() -> None:
-        install()
-        _undo.callback(install_once.cache_clear)
+        if not has_run(install_once):
+            install()
+            _installed.add(install_once)
+            _undo.callback(_installed.discard, install_once)
 
     return install_once
+
+
+def has_run(install: Callable[[], None]) -> bool:
+    """Return whether the patches of a function with the decorator `once` are in place."""
+    return install in _installed
 
 
 def after_import(name: str, change: Callable[[Any], None]) -> None:

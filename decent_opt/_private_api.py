@@ -451,6 +451,16 @@ DEEPSPEED_LOCAL_STEPS = PrivateApi(
 HOROVOD = PrivateApi(
     "Horovod",
     {
+        "horovod.torch.mpi_ops": (
+            "_allreduce_async",
+            "_allgather_async",
+            "_reducescatter_async",
+            "_broadcast_async",
+            "_alltoall_async",
+            "_grouped_allreduce_async",
+            "_grouped_allgather_async",
+            "_grouped_reducescatter_async",
+        ),
         "horovod.torch.optimizer": (
             "_DistributedOptimizer._allreduce_grad_async",
             "_DistributedOptimizer._sparse_allreduce_grad_async",

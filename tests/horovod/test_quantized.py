@@ -128,8 +128,8 @@ def overlaps(rank: int) -> bool:
     seen = []
     original = QuantizedAllReduce.average_
 
-    def average_(self: QuantizedAllReduce, tensors: list[Tensor]) -> None:
-        original(self, tensors)
+    def average_(self: QuantizedAllReduce, *args: Any) -> None:
+        original(self, *args)
         done.set()
 
     model.first.weight.register_hook(lambda _: seen.append(done.wait(20)))

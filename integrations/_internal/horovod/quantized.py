@@ -21,7 +21,7 @@ from torch import Tensor
 from decent_opt._private_api import HOROVOD, HOROVOD_OPTIMIZER, check_instance
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.horovod.reducer import Reducer
+from decent_opt.integrations._internal.horovod.reducer import TIMEOUT, Reducer
 from decent_opt.integrations._internal.horovod.transport import hvd
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.estimate import Usage
@@ -32,7 +32,7 @@ def quantize_gradients(
     bits: int = 4,
     *,
     host_size: int | Literal["auto"] | None = "auto",
-    timeout: float = 1800.0,
+    timeout: float = TIMEOUT,
     sinks: Iterable[Callable[[RoundRecord], object]] = (),
     bucket_bytes: int = 25_000_000,
     report: bool = True,
@@ -59,29 +59,44 @@ def quantize_gradients(
     Raises:
         ConfigError: If an argument or an option of the optimizer is not supported.
     """
-    DecentConfig(bits=bits, host_size=host_size, timeout=timeout, report=report)  # Raises if a value is invalid.
+    bucket_mb = (bucket_bytes + 0.5) / 1e6  # The conversion back to bytes rounds down.
+    config = DecentConfig(bits=bits, host_size=host_size, timeout=timeout, report=report, bucket_mb=bucket_mb)
+    horovod: Any = optimizer
+    check_optimizer(horovod, "quantize_gradients")
+    if horovod._compression is not hvd.Compression.none:
+        name = compression_name(horovod)
+        raise ConfigError(f"compression must be hvd.Compression.none with quantize_gradients, got {name}. Remove it.")
+    monitor = Monitor(sinks)
+    monitor.report.usage = Usage.HOROVOD
+    return attach(horovod, config, monitor)
+
+
+def check_optimizer(optimizer: Any, caller: str) -> None:
+    """Raise `ConfigError` unless this is a Horovod optimizer that averages or sums its gradients."""
     HOROVOD.check()
     if not hasattr(optimizer, "_allreduce_grad_async"):
         raise ConfigError(f"optimizer must come from hvd.DistributedOptimizer, got {type(optimizer).__name__}.")
-    horovod: Any = optimizer
-    op = getattr(horovod, "op", hvd.Adasum)  # Adasum's optimizer class has no such attribute.
+    op = getattr(optimizer, "op", hvd.Adasum)  # Adasum's optimizer class has no such attribute.
     if op not in (hvd.Average, hvd.Sum):
         names = {hvd.Adasum: "Adasum", hvd.Min: "Min", hvd.Max: "Max", hvd.Product: "Product"}
-        raise ConfigError(f"op must be hvd.Average or hvd.Sum with quantize_gradients, got hvd.{names[op]}.")
+        raise ConfigError(f"op must be hvd.Average or hvd.Sum with {caller}, got hvd.{names[op]}.")
     check_instance("horovod", "DistributedOptimizer", optimizer, HOROVOD_OPTIMIZER)
-    if horovod._compression is not hvd.Compression.none:
-        name = getattr(horovod._compression, "__name__", type(horovod._compression).__name__)
-        raise ConfigError(f"compression must be hvd.Compression.none with quantize_gradients, got {name}. Remove it.")
 
-    parameters = {horovod._parameter_names[p]: p for p in horovod._requires_update}
-    reducer = Reducer(parameters, horovod.process_set, bits, host_size or "auto", timeout, Monitor(sinks), bucket_bytes)
-    reducer.monitor.report.enabled = report
-    reducer.monitor.report.usage = Usage.HOROVOD
-    reducer.monitor.report.engine = "Horovod"
-    compression = QuantizedCompression(horovod, reducer)
-    horovod._compression = compression
-    horovod._allreduce_grad_async = compression.start
-    horovod._groups = None  # Horovod would all-reduce a group without calling the method above.
+
+def compression_name(optimizer: Any) -> str:
+    """Return the name of a Horovod optimizer's `compression`, which is a class or an instance."""
+    return str(getattr(optimizer._compression, "__name__", type(optimizer._compression).__name__))
+
+
+def attach(optimizer: Any, config: DecentConfig, monitor: Monitor) -> QuantizedCompression:
+    """Replace the gradient exchange of an optimizer that has passed `check_optimizer`."""
+    parameters = {optimizer._parameter_names[p]: p for p in optimizer._requires_update}
+    monitor.report.engine = "Horovod"
+    reducer = Reducer(parameters, optimizer.process_set, config, monitor)
+    compression = QuantizedCompression(optimizer, reducer)
+    optimizer._compression = compression
+    optimizer._allreduce_grad_async = compression.start
+    optimizer._groups = None  # Horovod would all-reduce a group without calling the method above.
     # Horovod forgets the step in progress when a state is loaded, as elastic training does after a failure.
     optimizer.register_load_state_dict_pre_hook(lambda *_: reducer.discard_step())
     return compression

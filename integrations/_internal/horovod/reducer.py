@@ -22,14 +22,19 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
+from decent_opt.algorithms.base import bytes_of_buckets
+from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.communication import agreement
 from decent_opt.communication.message_thread import MessageThread
+from decent_opt.config import DecentConfig
 from decent_opt.errors import PeerLost
 from decent_opt.integrations._internal.horovod.hosts import split_by_host
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, ProcessSet, hvd
+from decent_opt.integrations._internal.horovod.unnamed import start_naming, stop_naming
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.state.replica import describe
+
+TIMEOUT = 1800.0  # Seconds. Horovod itself waits without a limit.
 
 
 class Reducer:
@@ -38,27 +43,21 @@ class Reducer:
     Args:
         parameters: The parameters by name.
         process_set: The processes that average their gradients.
-        bits, host_size, timeout, bucket_bytes: As in `quantize_gradients`.
+        config: The options of a method that averages gradients.
         monitor: Receives one record per step.
     """
 
     def __init__(
-        self,
-        parameters: dict[str, Tensor],
-        process_set: ProcessSet,
-        bits: int,
-        host_size: int | str,
-        timeout: float,
-        monitor: Monitor,
-        bucket_bytes: int,
+        self, parameters: dict[str, Tensor], process_set: ProcessSet, config: DecentConfig, monitor: Monitor
     ) -> None:
         self.parameters = dict(sorted(parameters.items()))
         self.process_set = process_set
-        self.bits = bits
-        self.host_size = host_size
-        self.timeout = timeout
+        self.config = config
+        # With m/n blocks, the ranks of a host may make different calls, which `Subgroup` cannot carry.
+        self.host_size: int | str = 1 if config.algorithm == "blocks" else config.host_size or "auto"
+        self.timeout = config.explicit_timeout or TIMEOUT
         self.monitor = monitor
-        self.bucket_bytes = bucket_bytes
+        self.bucket_bytes = bytes_of_buckets(config)
         self._thread = MessageThread()
         self._futures: list[Future[None]] = []
         self._steps = 0
@@ -75,6 +74,7 @@ class Reducer:
 
     def add(self, name: str, gradient: Tensor | None) -> None:
         """Hand over a complete gradient, or None if all ranks exchange it in another way. This does not block."""
+        start_naming(self)
         # The thread queues its kernels behind those that compute the gradient.
         stream = torch.cuda.current_stream(gradient.device) if gradient is not None and gradient.is_cuda else None
         self._futures.append(self._thread(partial(self._run, name, gradient, stream)))
@@ -95,7 +95,13 @@ class Reducer:
         except PeerLost as error:
             if isinstance(error.__cause__, hvd.HorovodInternalError):
                 raise error.__cause__ from None  # `hvd.elastic.run` recovers only from this exception.
+            if self._steps == 0:
+                raise PeerLost(
+                    f"{error}. Check that every rank uses decent-opt.", rank=error.rank, round=error.round
+                ) from error
             raise
+        finally:
+            stop_naming(self)
         self._emit_record()
         self._futures.clear()
         self._ready.clear()
@@ -105,6 +111,7 @@ class Reducer:
         if not self._futures:
             return
         wait(self._futures)
+        stop_naming(self)
         self._futures.clear()
         self._ready.clear()
         self._has_failed = False
@@ -135,8 +142,8 @@ class Reducer:
                 return
             self._allreduce = self._connect()
         while self._remaining and all(member in self._ready for member in self._remaining[0]):
-            if gradients := self._gradients(self._remaining.popleft()):
-                self._allreduce.average_(gradients)
+            if names := [member for member in self._remaining.popleft() if self._ready[member] is not None]:
+                self._allreduce.average_(self._gradients(names), names)
 
     def _begin_step(self) -> None:
         transport = self._transport()
@@ -155,18 +162,15 @@ class Reducer:
         """Compare the ranks' settings, form the buckets, and return the all-reduce. This is a collective."""
         transport = self._transport()
         with agreement(transport) as fingerprint:
-            fingerprint["bits"] = repr(self.bits)
             fingerprint["host_size"] = repr(self.host_size)
             fingerprint["bucket_bytes"] = repr(self.bucket_bytes)
+            fingerprint.update(method_fingerprint(self.config))
             fingerprint.update(describe(self.parameters))
         order = cast(list[str], transport.gather(list(self._ready) if transport.rank == 0 else None)[0])
         self._buckets = self._form_buckets(order)
         self._remaining = deque(self._buckets)
         self._rank_and_size = (transport.rank, transport.size)
-        inter_node, intra_node = split_by_host(transport, self.host_size)
-        return QuantizedAllReduce(
-            inter_node, self.bits, intra_node=intra_node, monitor=self.monitor, bucket_bytes=self.bucket_bytes
-        )
+        return QuantizedAllReduce.from_config(self.config, split_by_host(transport, self.host_size), self.monitor)
 
     def _transport(self) -> HorovodTransport:
         # A new worker of an elastic run has created fewer transports than the others, so numbers would not match.
