@@ -6,6 +6,7 @@ from decent_opt._version import __version__
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, Disagreement, NotFinite, PeerLost
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
+from decent_opt.integrations._internal.launcher.enable import enable
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.integrations.dispatch import decentralize
 from decent_opt.monitoring import JsonLines, Monitor, RoundRecord
@@ -31,6 +32,7 @@ __all__ = [
     "RoundRecord",
     "__version__",
     "decentralize",
+    "enable",
     "quantized_hook",
 ]
 

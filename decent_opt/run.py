@@ -26,7 +26,7 @@ def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
         usage="%(prog)s [--config CONFIG] -- COMMAND...\n"
         "       torchrun ... -m decent_opt.run [--config CONFIG] (SCRIPT | -m MODULE) [FLAGS...]",
         description="Run a launch command or a training script with compressed communication, without changing it. "
-        "It supports the Hugging Face Trainer, TRL, Accelerate, DistributedDataParallel, FSDP2 and DeepSpeed.",
+        "It supports the Hugging Face Trainer, TRL, Accelerate, DistributedDataParallel, FSDP, DeepSpeed and Horovod.",
     )
     parser.add_argument(
         "--config",

@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 
 ROOT = Path(__file__).parents[1]
 FRAMEWORKS = ("torch", "accelerate", "transformers", "deepspeed")
+HAS_HOROVOD = importlib.util.find_spec("horovod") is not None
 
 # This file is also a script, which takes a snapshot before it imports decent_opt. The imports are therefore local.
 
@@ -75,7 +76,8 @@ def test_in_new_process(scenario: str) -> None:
 
 def snapshot() -> dict[object, dict[str, object]]:
     """Return the attributes of the frameworks' modules and of their classes."""
-    modules = [module for name, module in sys.modules.items() if module and name.partition(".")[0] in FRAMEWORKS]
+    packages = (*FRAMEWORKS, "horovod")
+    modules = [module for name, module in sys.modules.items() if module and name.partition(".")[0] in packages]
     classes = [value for module in modules for value in vars(module).values() if issubclass(type(value), type)]
     return {owner: dict(vars(owner)) for owner in (*modules, *classes)}
 
@@ -102,6 +104,8 @@ def apply_all() -> None:
     from decent_opt.integrations._internal.launcher.install import apply_patches
     from decent_opt.integrations._internal.launcher.loops import patch_local_steps
 
+    if HAS_HOROVOD:
+        importlib.import_module("decent_opt.integrations._internal.horovod.unnamed").patch_operations()
     apply_patches()
     patch_local_steps()
     load_on_every_host()
@@ -116,6 +120,8 @@ def apply_all() -> None:
 def apply_and_revert() -> None:
     for module in ("deepspeed", "torch.distributed._composable.fsdp"):
         importlib.import_module(module)
+    if HAS_HOROVOD:
+        importlib.import_module("horovod.torch")
     from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
     from transformers import PreTrainedModel, Trainer
 
@@ -123,7 +129,13 @@ def apply_and_revert() -> None:
     from decent_opt._patching import PATCHES, replaced, revert_patches
 
     *permanent, temporary = (
-        {(resolve_name(owner), name) for owner, names, _ in rows for name in names.split()} for rows in PATCHES.values()
+        {
+            (resolve_name(owner), name)
+            for owner, names, _ in rows
+            for name in names.split()
+            if HAS_HOROVOD or not owner.startswith("horovod")
+        }
+        for rows in PATCHES.values()
     )
     assert changed_since(before) == permanent[0]
     expected = {

@@ -27,11 +27,14 @@ def run(
 ) -> None:
     """Run a training command with compressed communication, without changing its script.
 
-    Put it in front of the command that you run on each host. It supports the Hugging Face Trainer, TRL, Accelerate, DistributedDataParallel, FSDP2 and DeepSpeed. Input, output, signals and the exit code pass through.
+    Put it in front of the command that you run on each host. It supports the Hugging Face Trainer, TRL, Accelerate, DistributedDataParallel, FSDP, DeepSpeed and Horovod. Input, output, signals and the exit code pass through.
+
+    In processes that the command does not start, such as Ray workers and notebooks, call decent_opt.enable() instead.
 
     \b
     decent-opt run -- torchrun --nproc-per-node 8 train.py
     decent-opt run -- accelerate launch train.py
+    decent-opt run -- horovodrun -np 8 python train.py
     decent-opt run -- llamafactory-cli train sft.yaml
     decent-opt run --config '{"bits": 2}' -- deepspeed train.py
     decent-opt run --config onebit -- srun python train.py

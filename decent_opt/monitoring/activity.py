@@ -18,6 +18,7 @@ from weakref import WeakSet
 from torch.optim import Optimizer
 
 MARKER = "PYTHON_DECENT_OPT_MARKER"  # The variable that holds the file's path.
+ENABLED = "PYTHON_DECENT_OPT_ENABLED"  # Set by `decent_opt.enable`, to its config if it was given one.
 
 
 @dataclass
@@ -67,6 +68,6 @@ def _report(program: str) -> None:
     if not is_active():
         print(
             f"decent-opt: never became active in {program}, which trained no model with the Trainer, Accelerate, "
-            "DistributedDataParallel, FSDP or DeepSpeed.",
+            "DistributedDataParallel, FSDP, DeepSpeed or Horovod.",
             file=sys.stderr,
         )

@@ -58,7 +58,8 @@ def has_gradient(optimizer: Optimizer) -> bool:
     """Return whether any of the optimizer's gradients is nonzero on this rank. Nothing is communicated."""
     gradients = (p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None)
     shards = (gradient.to_local() if hasattr(gradient, "to_local") else gradient for gradient in gradients)
-    return any(shard.is_sparse or bool(shard.any()) for shard in shards if not shard.is_meta)
+    values = (shard.coalesce().values() if shard.is_sparse else shard for shard in shards if not shard.is_meta)
+    return any(bool(part.any()) for part in values)
 
 
 def _is_checked_step(optimizer: Optimizer) -> bool:

@@ -36,6 +36,7 @@ class Usage(Enum):
     TRAINER = "decent_opt={json}"
     CONFIG = "config={json}"
     DEEPSPEED = '"decent_opt": {json} in DeepSpeed\'s config'
+    ENABLE = "decent_opt.enable('{json}')"
     LAUNCHER = "decent-opt run --config '{json}'"
 
     def spell(self, **options: object) -> str:

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 
 from decent_opt.config.method import TITLES
+from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.estimate import SLOW, Costs, Method, Usage, advice, baseline, plain_ddp_advice, speedup
 
 VARIABLE = "DECENT_OPT_REPORT"
@@ -117,6 +118,11 @@ def warn_nothing_compressed(sentence: str) -> None:
     """Say that gradients bypass the method, even if the report is silenced."""
     _process.has_warned = True
     say(sentence)
+
+
+def launcher_usage() -> Usage:
+    """Return how the user of an unmodified training loop passes options."""
+    return Usage.ENABLE if ENABLED in os.environ else Usage.LAUNCHER
 
 
 class RunReport:
@@ -372,7 +378,7 @@ class RunReport:
             self._lead_or_follow()
             if _process.is_introduced:
                 _process.is_introduced = False
-                self.usage = Usage.LAUNCHER
+                self.usage = launcher_usage()
                 if _process.launcher_method in (None, method.algorithm):  # A checkpoint may have changed it since.
                     reason = self.reason or _process.launcher_reason or reason
                     title = "this method was"

@@ -44,6 +44,7 @@ ELSEWHERE = {
     'pipeline("text-generation", "runs/sft")': "loads what a training has saved; tests/recipes/test_sft.py",
     "from deepspeed import initialize": "tests/integrations/deepspeed/test_docs.py",
     '"steps_per_print"': "tests/integrations/deepspeed/test_docs.py",
+    "decent_opt.enable(": "patches its process for good; tests/integrations/launcher/test_enable.py",
     "import horovod.torch": "needs Horovod; tests/horovod",
     "hvd.DistributedOptimizer(": "needs Horovod; tests/horovod",
     "from accelerate import Accelerator": "tests/integrations/hugging_face/test_accelerate.py",

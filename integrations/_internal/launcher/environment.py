@@ -10,11 +10,15 @@ import base64
 import json
 import os
 from pathlib import Path
+from typing import NoReturn
+
+import torch.distributed as dist
 
 from decent_opt.communication import network_interface
 from decent_opt.compression import make_compressor, names
-from decent_opt.config import VARIABLE, DecentConfig
+from decent_opt.config import VARIABLE, DecentConfig, Source
 from decent_opt.config.resolved import tell_if_unheard
+from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
 from decent_opt.integrations._internal.launcher.slurm import enter_variables
@@ -34,19 +38,44 @@ def export_options(source: str | None) -> None:
     Raises:
         ConfigError: If the options are invalid.
     """
+    options = encode_options(source)
+    tell_if_unheard(source)
+    set_options(options)
+
+
+def encode_options(source: Source) -> str | None:
+    """Validate the options, and return them as a value of DECENT_OPT_CONFIG, or None if there are none.
+
+    Raises:
+        ConfigError: If the options are invalid, or cannot be passed to other processes.
+    """
     config = DecentConfig.load(source)
     check_names(config.topology)
-    if config.compressor.partition(":")[0].strip() in names():  # The script may register other ones.
+    # The script may still register other compressors.
+    if isinstance(config.compressor, str) and config.compressor.partition(":")[0].strip() in names():
         make_compressor(config.compressor)
-    tell_if_unheard(source)
-    given = source or os.environ.get(VARIABLE)
-    if not given:
-        return
-    text = json.dumps(config.to_dict())
-    if len(text) > _LONGEST_OPTIONS:
-        text = given if given.lstrip().startswith("{") else str(Path(given).resolve())
-    os.environ[VARIABLE] = text
-    os.environ[OPTIONS] = base64.b64encode(text.encode()).decode()
+    given = os.environ.get(VARIABLE, "") if source is None else source
+    if given == "":
+        return None
+    text = json.dumps(config.to_dict(), default=_refuse_object)
+    if len(text) <= _LONGEST_OPTIONS:
+        return text
+    if not isinstance(given, (str, os.PathLike)):
+        raise ConfigError(f"config must be a file if its JSON exceeds {_LONGEST_OPTIONS} characters, got {len(text)}.")
+    text = os.fspath(given)
+    return text if text.lstrip().startswith("{") else str(Path(text).resolve())
+
+
+def set_options(options: str | None) -> None:
+    """Set the result of `encode_options` for this process and its children."""
+    if options is not None:
+        os.environ[VARIABLE] = options
+        os.environ[OPTIONS] = base64.b64encode(options.encode()).decode()
+
+
+def inherited_options() -> str | None:
+    """Return the options that the command or an earlier call has set, if any."""
+    return base64.b64decode(os.environ[OPTIONS]).decode() if OPTIONS in os.environ else None
 
 
 def export_interface() -> None:
@@ -63,11 +92,17 @@ def export_bootstrap() -> None:
 
 def activate() -> None:
     """Apply the launcher's options in this process, and install the patches."""
-    if OPTIONS in os.environ:
-        text = base64.b64decode(os.environ[OPTIONS]).decode()
+    if (text := inherited_options()) is not None:
         tell_if_unheard(text)
         os.environ[VARIABLE] = text
     if INTERFACE in os.environ:
         os.environ.setdefault(network_interface.VARIABLE, os.environ[INTERFACE])  # A host's own setting wins.
-    enter_variables()
+    if not dist.is_initialized():  # Otherwise Slurm's tasks need not be the ranks, as when srun has started Ray.
+        enter_variables()
     apply_patches()
+
+
+def _refuse_object(value: object) -> NoReturn:
+    raise ConfigError(
+        f"config must hold only JSON values, which child processes can inherit, got a {type(value).__name__}."
+    )

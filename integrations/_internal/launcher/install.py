@@ -8,7 +8,7 @@ from typing import Any
 
 import torch.multiprocessing
 
-from decent_opt._patching import once, patch
+from decent_opt._patching import has_run, once, patch
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding
 from decent_opt.integrations._internal.launcher.accelerators import patch_accelerators
@@ -16,6 +16,7 @@ from decent_opt.integrations._internal.launcher.ddp_scripts import patch_ddp
 from decent_opt.integrations._internal.launcher.deepspeed_scripts import patch_deepspeed
 from decent_opt.integrations._internal.launcher.fsdp1_scripts import patch_fsdp1
 from decent_opt.integrations._internal.launcher.fsdp_scripts import patch_fsdp
+from decent_opt.integrations._internal.launcher.horovod_scripts import patch_horovod
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps, patch_loops
 from decent_opt.integrations._internal.launcher.options import (
     launcher_options,
@@ -33,6 +34,11 @@ def apply_patches() -> None:
         patch_local_steps()
 
 
+def is_installed() -> bool:
+    """Return whether this process has the launcher's patches."""
+    return has_run(_install)
+
+
 @once
 def _install() -> None:
     """Install the patches that all methods need. They read the options when they are used."""
@@ -46,6 +52,7 @@ def _install() -> None:
     patch_fsdp(launcher_options)
     patch_fsdp1()
     patch_deepspeed(launcher_options)
+    patch_horovod()
     _patch_spawn()
 
 

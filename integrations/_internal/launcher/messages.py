@@ -89,4 +89,9 @@ def describe_method(method: str, config: DecentConfig) -> str:
 def tell_if_state_is_unsaved(allreduce: QuantizedAllReduce) -> None:
     """Say that a plain loop's own checkpoints cannot hold the state of m/n blocks."""
     if allreduce.blocks is not None:
-        print_rank0("this script's checkpoints omit the state of m/n blocks, so a resumed run is not bit-exact")
+        tell_state_is_unsaved()
+
+
+def tell_state_is_unsaved() -> None:
+    """Say that the state of m/n blocks is lost in a resumed run."""
+    print_rank0("this script's checkpoints omit the state of m/n blocks, so a resumed run is not bit-exact")

@@ -26,7 +26,10 @@ from decent_opt.monitoring.activity import MARKER, report_as_first_rank
 
 BOOTSTRAP = str(Path(__file__).parent / "bootstrap")  # The folder of our sitecustomize.
 PATIENCE = 30.0  # Seconds until missing ranks are reported.
-_ADVICE = "Put `decent-opt run --` in front of the command on every host, and install decent-opt on all of them."
+_ADVICE = (
+    "Put `decent-opt run --` in front of the command on every host, or call decent_opt.enable() on every rank, and "
+    "install decent-opt on all hosts."
+)
 
 
 def patch_process_group() -> None:
@@ -36,24 +39,31 @@ def patch_process_group() -> None:
     @functools.wraps(original)
     def init_process_group(*args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
-        if MARKER not in os.environ:  # The script has called `apply_patches` itself.
-            return result
-        if dist.get_rank() == 0:
-            report_as_first_rank()
-        if dist.get_world_size() > 1 and dist.get_backend() not in ("fake", "mpi"):  # Those two have no real store.
-            PROCESS_GROUPS.check()
-            _leave_children_alone()
-            # Rank 0 may host the store, and a short program ends before the others have read it.
-            with suppress(dist.DistNetworkError):
-                check_all_ranks(distributed_c10d._get_default_store())
+        if MARKER in os.environ:  # Otherwise the script has called `apply_patches` itself.
+            join_ranks(is_new_group=True)
         return result
 
     for module in (dist, distributed_c10d, device_mesh):
         patch(module.__name__, init_process_group=init_process_group)
 
 
-def check_all_ranks(store: dist.Store) -> None:
+def join_ranks(is_new_group: bool) -> None:
+    """Set up this process as a rank of the default process group, and wait for the others in `check_all_ranks`."""
+    if dist.get_rank() == 0:
+        report_as_first_rank()
+    if dist.get_world_size() > 1 and dist.get_backend() not in ("fake", "mpi"):  # Those two have no real store.
+        PROCESS_GROUPS.check()
+        leave_children_alone()
+        # Rank 0 may host the store, and a short program ends before the others have read it.
+        with suppress(dist.DistNetworkError):
+            check_all_ranks(distributed_c10d._get_default_store(), is_new_group)
+
+
+def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
     """Wait until every rank has announced itself in the store.
+
+    Args:
+        is_new_group: Whether the group has just been initialized. Otherwise other ranks may be busy for a long time.
 
     Raises:
         Disagreement: If a rank does not, or if its options select another kind of method.
@@ -63,7 +73,7 @@ def check_all_ranks(store: dist.Store) -> None:
     store.set(keys[dist.get_rank()], own)
     if missing := _missing_ranks(store, keys, PATIENCE):
         # gloo connects all ranks in init_process_group. NCCL connects later, so the others may just be slow.
-        if dist.get_backend() != "gloo":
+        if dist.get_backend() != "gloo" or not is_new_group:
             print(f"decent-opt: still waiting for ranks {missing}. {_ADVICE}", file=sys.stderr, flush=True)
             missing = _missing_ranks(store, keys, time_limit() or dist.default_pg_timeout.total_seconds())
         if missing:
@@ -72,7 +82,7 @@ def check_all_ranks(store: dist.Store) -> None:
         if other != own:
             raise Disagreement(
                 f"All ranks must use the same method, got {own} on rank {dist.get_rank()} and {other} on rank {rank}. "
-                "Pass the same --config on every host."
+                "Pass the same config on every host."
             )
 
 
@@ -86,7 +96,7 @@ def _missing_ranks(store: dist.Store, keys: list[str], seconds: float) -> list[i
     return []
 
 
-def _leave_children_alone() -> None:
+def leave_children_alone() -> None:
     """Keep decent-opt from being activated in a rank's subprocesses, such as data loader workers and compilers."""
     entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     if BOOTSTRAP in entries:

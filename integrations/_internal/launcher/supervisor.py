@@ -16,8 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 
 ADVICE = (
-    "It supports the Trainer, Accelerate, DistributedDataParallel, FSDP2 and DeepSpeed on several processes. They must "
-    "inherit PYTHONPATH and be able to import decent_opt; otherwise start them with `-m decent_opt.run SCRIPT`."
+    "It supports the Trainer, Accelerate, DistributedDataParallel, FSDP, DeepSpeed and Horovod on several processes. "
+    "They must be able to import decent_opt, and either inherit PYTHONPATH or call decent_opt.enable()."
 )
 # These programs may start all ranks on other hosts. Rank 0 then reports for itself.
 _REMOTE_LAUNCHERS = frozenset(

@@ -18,6 +18,7 @@ STAND_INS = {
     "torch/nn.py": "",
     "torch/distributed/run.py": "print('agent')",
     "deepspeed/__init__.py": "import torch\nprint('deepspeed')",
+    "horovod/torch.py": "import torch\nprint('horovod')",
     "transformers/__init__.py": "print('transformers')",
     "transformers/trainer.py": "import torch\nprint('trainer')",
     "decent_opt/__init__.py": "import torch\nprint('decent_opt')",
@@ -50,6 +51,7 @@ def python(folder: Path, *words: str, **variables: str) -> tuple[list[str], str]
         ("print('start'); import torch; print('end')", "start torch decent_opt active end"),
         ("import deepspeed, transformers", "torch deepspeed decent_opt active transformers"),
         ("import transformers.trainer", "transformers torch trainer decent_opt active"),
+        ("import horovod.torch", "torch horovod decent_opt active"),
         ("import decent_opt", "torch decent_opt active"),
     ],
 )

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 _MARKER = "PYTHON_DECENT_OPT_MARKER"  # See decent_opt/monitoring/activity.py.
-_RANK_VARIABLES = ("LOCAL_RANK", "SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
+_RANK_VARIABLES = ("LOCAL_RANK", "SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "HOROVOD_RANK")
 
 # These programs import torch, but only start the processes that train.
 _LAUNCHERS = (
@@ -21,12 +21,14 @@ _LAUNCHERS = (
     "deepspeed",
     "deepspeed.launcher.launch",
     "deepspeed.launcher.runner",
+    "horovod.runner.launch",
+    "horovodrun",
     "torch.distributed.launch",
     "torch.distributed.run",
     "torchrun",
 )
 # The packages that are patched or imported by the patches. None of them may be half imported at that moment.
-_PACKAGES = ("accelerate", "decent_opt", "deepspeed", "torch", "transformers")
+_PACKAGES = ("accelerate", "decent_opt", "deepspeed", "horovod", "torch", "transformers")
 
 
 class _Finder:

@@ -1,0 +1,117 @@
+"""Give every `hvd.DistributedOptimizer` of an unmodified script the quantized all-reduce.
+
+The method is attached with the first gradient. Only then is it known whether the script calls `quantize_gradients` or
+`gather_compressed` itself, which override the same method of the optimizer and so keep their own settings.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import partial, wraps
+from typing import Any
+
+from torch import Tensor
+
+from decent_opt._patching import after_import, patch
+from decent_opt.config import DecentConfig
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, tell_state_is_unsaved
+from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.process_group import leave_children_alone
+from decent_opt.monitoring import Monitor
+from decent_opt.monitoring.activity import MARKER, record_active, report_as_first_rank
+from decent_opt.monitoring.estimate import share_in_16_bits
+from decent_opt.monitoring.report import launcher_usage
+
+
+def patch_horovod() -> None:
+    """Patch `hvd.init` and `hvd.DistributedOptimizer` as soon as Horovod is imported. Idempotent."""
+    after_import("horovod.torch", _patch)
+
+
+def _patch(hvd: Any) -> None:
+    if not hasattr(hvd, "init"):  # Horovod was built without torch, and has said so.
+        return
+    original_init = hvd.init
+    original_wrap = hvd.DistributedOptimizer
+
+    @wraps(original_init)
+    def init(*args: Any, **kwargs: Any) -> None:
+        original_init(*args, **kwargs)
+        if MARKER in os.environ and hvd.rank() == 0:
+            report_as_first_rank()
+        if hvd.size() > 1:
+            leave_children_alone()
+
+    @wraps(original_wrap)  # `broadcast_optimizer_state` recognizes Horovod's optimizers by this function's module.
+    def wrap(*args: Any, **kwargs: Any) -> Any:
+        optimizer = original_wrap(*args, **kwargs)
+        _take_over(hvd, optimizer)
+        return optimizer
+
+    patch("horovod.torch", init=init, DistributedOptimizer=wrap)
+    patch("horovod.torch.optimizer", DistributedOptimizer=wrap)
+
+
+def _take_over(hvd: Any, optimizer: Any) -> None:
+    """Validate a new optimizer, and intercept its first gradient. This does not communicate.
+
+    Raises:
+        ConfigError: If its result is not the mean or the sum of the gradients.
+    """
+    from decent_opt.integrations._internal.horovod.compression import GradientCompression
+    from decent_opt.integrations._internal.horovod.quantized import check_optimizer, compression_name
+
+    record_active()  # Ranks outside the process set step on their own gradients.
+    if hvd.size() == 1 and os.environ.get("HOROVOD_ELASTIC") != "1":
+        tell_replaced(_describe(optimizer), 1, [])
+        return
+    if isinstance(getattr(optimizer, "_compression", None), GradientCompression):
+        return
+    check_optimizer(optimizer, "decent-opt")
+    if optimizer._compression not in (hvd.Compression.none, hvd.Compression.fp16):
+        raise ConfigError(
+            "compression must be hvd.Compression.none or hvd.Compression.fp16, because decent-opt replaces it, got "
+            f"{compression_name(optimizer)}. Remove it."
+        )
+    optimizer._groups = None  # Horovod would all-reduce a group without calling the method below.
+    optimizer._allreduce_grad_async = partial(_start_first_gradient, hvd, optimizer)
+
+
+def _start_first_gradient(hvd: Any, optimizer: Any, parameter: Tensor) -> Any:
+    from decent_opt.integrations._internal.horovod.quantized import attach
+
+    config = _options()
+    monitor = Monitor()
+    is_fp16 = optimizer._compression is hvd.Compression.fp16
+    if is_fp16:
+        monitor.report.plain_scale = share_in_16_bits(optimizer._requires_update)
+    ranks = optimizer.process_set.size()
+    if hvd.rank() == 0 and ranks > 1:  # Otherwise the report names the method, once there is traffic.
+        tell_replaced(_describe(optimizer), ranks, [], config, monitor=monitor)
+        if is_fp16:
+            print_rank0("ignoring hvd.Compression.fp16, because decent-opt exchanges the gradients")
+        if config.algorithm == "blocks":
+            tell_state_is_unsaved()
+    monitor.report.usage = launcher_usage()
+    monitor.report.is_tunable = False  # The 1-bit sync needs changes to the script.
+    return attach(optimizer, config, monitor).start(parameter)
+
+
+def _options() -> DecentConfig:
+    """Return the launcher's options, or raise `ConfigError` if Horovod's optimizer cannot run them."""
+    config = launcher_options()
+    if config.has_rounds:
+        raise ConfigError(
+            'algorithm must be "allreduce" or "blocks" for an unmodified Horovod script, which needs identical '
+            "replicas, got options of a method with local steps. Remove them, or replace hvd.DistributedOptimizer with:"
+            "\n    from decent_opt.integrations.horovod import decentralize"
+            "\n    optimizer = decentralize(model, optimizer)"
+        )
+    if config.algorithm == "blocks" and config.host_size not in (None, 1):
+        raise ConfigError(f"host_size must be 1 or unset for m/n blocks with Horovod, got {config.host_size!r}.")
+    return config
+
+
+def _describe(optimizer: Any) -> str:
+    return f"{type(optimizer).__name__} with Horovod"

@@ -1,0 +1,108 @@
+"""Activate decent-opt in a process that is already running, for `decent_opt.enable`.
+
+The command patches the frameworks before the script can use them. Here the script may already have imported functions
+by name (`imported_names.py`), initialized its process group, or wrapped its model. Only the last cannot be caught up.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import multiprocessing
+import os
+import sys
+from pathlib import Path
+
+import torch.distributed as dist
+
+from decent_opt.config import VARIABLE, Source
+from decent_opt.config.resolved import tell_if_unheard
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.launcher import environment
+from decent_opt.integrations._internal.launcher.imported_names import updating_imported_names
+from decent_opt.integrations._internal.launcher.install import is_installed
+from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.process_group import join_ranks
+from decent_opt.monitoring.activity import ENABLED, MARKER, create_marker
+from decent_opt.monitoring.report import say
+
+# The classes whose instances get their method when they are created, as (module, class) -> description.
+_WRAPPERS = {
+    ("transformers.trainer", "Trainer"): "a Trainer",
+    ("torch.nn.parallel", "DistributedDataParallel"): "a DistributedDataParallel model",
+    ("torch.distributed.fsdp", "FSDPModule"): "an FSDP2 model",
+    ("torch.distributed.fsdp", "FullyShardedDataParallel"): "an FSDP1 model",
+    ("deepspeed", "DeepSpeedEngine"): "a DeepSpeed engine",
+    ("deepspeed.runtime.zero", "Init"): "a ZeRO-3 model",
+}
+
+
+def enable_here(config: Source) -> None:
+    """Implement `decent_opt.enable`. Nothing has changed if it raises `ConfigError`."""
+    source = environment.inherited_options() if config is None else config
+    options = environment.encode_options(source)
+    is_first = not is_installed()
+    if is_first:
+        _require_no_wrapper("decent_opt.enable() must be called")
+    elif launcher_options(options).to_dict() != launcher_options().to_dict():
+        _require_no_wrapper("The config of decent_opt.enable() can only change")
+
+    if os.environ.get(ENABLED) != os.environ.get(VARIABLE):  # Replacing the config of an earlier call is no conflict.
+        tell_if_unheard(source)
+    environment.set_options(options)
+    os.environ.setdefault(ENABLED, "")
+    if config is not None and options is not None:
+        os.environ[ENABLED] = options
+    if MARKER not in os.environ:
+        _watch_activity()
+    if not dist.is_initialized():  # This process may still start the ranks.
+        environment.export_bootstrap()
+    with updating_imported_names():
+        environment.activate()
+    if is_first and dist.is_initialized():
+        join_ranks(is_new_group=False)
+
+
+def _require_no_wrapper(rule: str) -> None:
+    if _find_wrapper() is None:
+        return
+    gc.collect()  # It may be left over from an earlier trial or notebook cell.
+    if (wrapper := _find_wrapper()) is not None:
+        raise ConfigError(
+            f"{rule} before a model is wrapped or sharded and before a Trainer is created, but {wrapper} already "
+            "exists. Move the call up, or delete that object first."
+        )
+
+
+def _find_wrapper() -> str | None:
+    """Describe an object in this process whose way of communicating is already decided, if there is one."""
+    # Only types are inspected, because `isinstance` runs the code of proxies and lazy modules.
+    kinds = {id(kind): kind for kind in map(type, gc.get_objects())}.values()
+    for (module, name), description in _WRAPPERS.items():
+        wrapper = getattr(sys.modules.get(module), name, None)
+        if any(wrapper in kind.__mro__ for kind in kinds):
+            return description
+    # Horovod derives a new class for each optimizer.
+    if any(vars(kind).get("__module__") == "horovod.torch.optimizer" for kind in kinds):
+        return "an hvd.DistributedOptimizer"
+    return None
+
+
+def _watch_activity() -> None:
+    """Arrange for a message at the end if nothing has used decent-opt. In a rank, rank 0 prints it."""
+    is_rank = dist.is_initialized() or not os.environ.keys().isdisjoint(("RANK", "HOROVOD_RANK"))
+    if is_rank or multiprocessing.parent_process() is not None:  # These may end without removing a file.
+        os.environ[MARKER] = os.devnull
+    else:
+        atexit.register(_report_if_inactive, Path(create_marker()), os.getpid())
+
+
+def _report_if_inactive(marker: Path, creator: int) -> None:
+    if os.getpid() != creator or not marker.exists():  # This is a forked child, or it has become rank 0.
+        return
+    if "active" not in marker.read_text("ascii").split():
+        say(
+            "never became active in this process or its children. Workers that it did not start, such as Ray's, must "
+            "call decent_opt.enable() themselves."
+        )
+    marker.unlink()

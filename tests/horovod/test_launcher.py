@@ -1,0 +1,232 @@
+"""Unchanged Horovod scripts under the launcher's patches, and behind the real command."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, redirect_stderr
+from io import StringIO
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+pytest.importorskip("horovod.torch", reason="Horovod is not installed; run `make horovod`")
+
+import horovod.torch as hvd
+
+from decent_opt import ConfigError, PeerLost, enable
+from decent_opt._patching import revert_patches
+from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.integrations.horovod import decentralize, gather_compressed, quantize_gradients
+from decent_opt.monitoring import activity
+from tests.horovod.pool import HorovodPool
+from tests.horovod.quantized_checks import TOLERANCE, Worlds, backward, common, error_of
+from tests.horovod.shared_checks import horovod_optimizer, shared, train
+from tests.integrations.ddp.small_ddp import flat, net, sgd
+from tests.recipes.launching import run
+
+SCRIPT = """
+from horovod.torch import DistributedOptimizer
+import horovod.torch as hvd
+import torch
+
+hvd.init()
+{line}
+torch.manual_seed(hvd.rank())
+model = torch.nn.Linear(256, 256, bias=False)
+optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9))
+hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+hvd.broadcast_optimizer_state(optimizer, root_rank=0)
+for _ in range(4):
+    optimizer.zero_grad()
+    model(torch.randn(8, 256)).square().mean().backward()
+    optimizer.step()
+assert torch.equal(*hvd.allgather_object(model.weight))
+"""
+
+
+@contextmanager
+def under_launcher(**options: Any) -> Iterator[StringIO]:
+    with (
+        mock.patch.dict(os.environ, DECENT_OPT_CONFIG=json.dumps({"timeout": 20, **options})),
+        mock.patch.object(activity._process, "is_active", False),
+        redirect_stderr(StringIO()) as told,
+    ):
+        apply_patches()
+        try:
+            yield told
+        finally:
+            revert_patches()
+
+
+def update_of_script(rank: int, arguments: dict[str, Any]) -> Tensor:
+    model = net(skip=rank == 1)
+    optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), **arguments)
+    hvd.broadcast_optimizer_state(optimizer, root_rank=0)
+    for step in range(3):
+        optimizer.zero_grad()
+        for micro in range(arguments.get("backward_passes_per_step", 1)):
+            backward(model, rank, 2 * step + micro)
+        optimizer.synchronize()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        with optimizer.skip_synchronize():
+            optimizer.step()
+    return flat(model) - flat(net())
+
+
+def compared(rank: int, options: dict[str, Any], arguments: dict[str, Any]) -> tuple[Tensor, float, str]:
+    # Horovod's own groups need all gradients on all ranks.
+    plain = update_of_script(rank, arguments | {"groups": None})
+    with under_launcher(**options) as told:
+        ours = update_of_script(rank, arguments)
+    return ours, error_of(ours, plain), told.getvalue()
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{}, {"compression": hvd.Compression.fp16}, {"backward_passes_per_step": 2}, {"groups": 2, "op": hvd.Sum}],
+)
+def test_a_script_trains_as_without_us(worlds: Worlds, arguments: dict[str, Any]) -> None:
+    updates, errors, told = zip(*worlds[2].run(compared, {}, arguments), strict=True)
+    common(updates)
+    assert 0.005 < errors[0] < TOLERANCE
+    assert told[0].count("SGD with Horovod: 2 ranks average their gradients with the 4-bit all-reduce") == 1
+    assert ("ignoring hvd.Compression.fp16" in told[0]) == ("compression" in arguments)
+    assert told[1] == ""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [{"lossless": True}, {"lossless": True, "host_size": 2}, {"tau": 1.0}])
+def test_exact_methods_match_horovod(worlds: Worlds, options: dict[str, Any]) -> None:
+    updates, errors, _ = zip(*worlds[4].run(compared, options | {"bucket_mb": 0.002}, {}), strict=True)
+    common(updates)
+    assert errors[0] < 1e-4  # The sums are rounded in another order.
+
+
+@pytest.mark.long
+def test_blocks_keep_the_replicas_identical(worlds: Worlds) -> None:
+    updates, errors, told = zip(*worlds[4].run(compared, {"tau": 0.25, "bucket_mb": 0.002}, {}), strict=True)
+    common(updates)
+    assert 0.01 < errors[0] < 1
+    assert "omit the state of m/n blocks" in told[0]
+
+
+def in_process_set(rank: int) -> tuple[Tensor, float, str]:
+    members = hvd.add_process_set([1, 2])
+    result = compared(rank, {}, {"process_set": members})
+    hvd.remove_process_set(members)
+    return result
+
+
+@pytest.mark.long
+def test_ranks_outside_the_process_set_train_alone(worlds: Worlds) -> None:
+    updates, errors, _ = zip(*worlds[4].run(in_process_set), strict=True)
+    common(updates[1:3])
+    assert errors[0] == errors[3] == 0 < errors[1] < TOLERANCE
+
+
+def calling_us(rank: int, call: str, is_launched: bool) -> Tensor:
+    with under_launcher(bits=2) if is_launched else nullcontext():
+        model = net()
+        if call == "decentralize":
+            optimizer = decentralize(model, sgd(model), config="allreduce")
+        else:
+            optimizer = horovod_optimizer(
+                model, shared(model, "random-blocks") if call == "shared" else hvd.Compression.none
+            )
+        if call == "quantize":
+            quantize_gradients(optimizer, bits=3)
+        elif call == "gather":
+            gather_compressed(optimizer, "sign")
+        train(model, optimizer, rank, range(3))
+    return flat(model)
+
+
+@pytest.mark.parametrize("call", ["quantize", "gather", "shared", "decentralize"])
+def test_a_script_that_calls_us_keeps_its_method(worlds: Worlds, call: str) -> None:
+    common(worlds[2].run(calling_us, call, False) + worlds[2].run(calling_us, call, True))
+
+
+def refusals(rank: int) -> None:
+    with under_launcher():
+        with pytest.raises(ConfigError, match=r"op must be .* got hvd\.Adasum"):
+            hvd.DistributedOptimizer(sgd(net()), op=hvd.Adasum)
+        with pytest.raises(ConfigError, match=r"compression must be .* got Custom"):
+            horovod_optimizer(net(), type("Custom", (hvd.Compression.fp16,), {}))
+    for options, message in (
+        ({"algorithm": "onebit"}, "import decentralize"),
+        ({"tau": 0.5, "host_size": 2}, "host_size"),
+    ):
+        model = net()
+        with under_launcher(**options), pytest.raises(ConfigError, match=message):
+            train(model, hvd.DistributedOptimizer(sgd(model)), rank, range(1))
+    _optimizer = hvd.DistributedOptimizer(sgd(net()))
+    with pytest.raises(ConfigError, match="already exists"):
+        enable()
+
+
+def test_unsupported_scripts_raise_on_every_rank(worlds: Worlds) -> None:
+    worlds[2].run(refusals)
+
+
+def broadcast_before_wrapping(rank: int) -> None:
+    with under_launcher():
+        hvd.broadcast_optimizer_state(torch.optim.SparseAdam(nn.Embedding(4, 4, sparse=True).parameters()), root_rank=0)
+        hvd.broadcast_optimizer_state(sgd(net()), root_rank=0)
+
+
+def test_the_step_that_creates_the_state_is_not_training(worlds: Worlds) -> None:
+    worlds[2].run(broadcast_before_wrapping)
+
+
+def with_unnamed_collectives(rank: int) -> None:
+    with under_launcher():
+        model = net()
+        optimizer = hvd.DistributedOptimizer(sgd(model))
+        for _ in range(2):
+            backward(model, rank)
+            time.sleep(0.2 * rank)  # Rank 1's thread has started more operations by then.
+            assert hvd.allreduce(torch.tensor(float(rank))) == 0.5
+            assert hvd.allgather(torch.tensor([rank])).tolist() == [0, 1]
+            optimizer.step()
+            assert hvd.broadcast(torch.tensor(rank), 1) == 1
+
+
+def on_one_rank(rank: int) -> None:
+    if rank == 0:
+        model = net()
+        with under_launcher(timeout=0.3), pytest.raises(PeerLost, match="every rank uses decent-opt"):
+            train(model, hvd.DistributedOptimizer(sgd(model)), rank, range(1))
+
+
+@pytest.mark.long
+def test_unnamed_collectives_and_a_rank_without_us_do_not_hang() -> None:
+    pool = HorovodPool(2, timeout=60)  # The ranks' counts of operations must be equal before, and may differ after.
+    try:
+        pool.run(with_unnamed_collectives)
+        pool.run(on_one_rank)
+    finally:
+        pool.close(patience=0.0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loses_path", [False, True])
+def test_horovodrun(tmp_path: Path, loses_path: bool) -> None:
+    line = "import decent_opt; decent_opt.enable()" if loses_path else ""
+    (tmp_path / "train.py").write_text(SCRIPT.format(line=line), "utf-8")
+    command = [sys.executable, "-m", "decent_opt.cli", "run", "--config", '{"bits": 3}', "--"]
+    command += ["horovodrun", "-np", "2", "--gloo", "-H", "localhost:2"]
+    command += ["env", f"PYTHONPATH={Path(__file__).parents[2]}"] if loses_path else []
+    told = run(["sh", "-c", '"$@" 2>&1', "sh", *command, "python", "train.py"], tmp_path)
+    assert told.count("decent-opt:") == 3, told
+    assert "SGD with Horovod: 2 ranks average their gradients with the 3-bit all-reduce" in told
+    assert "2 workers on 1 host" in told
+    assert "4 steps in total: sent" in told
+    assert "where plain Horovod sends 1.05 MB" in told
