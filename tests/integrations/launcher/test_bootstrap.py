@@ -18,6 +18,7 @@ STAND_INS = {
     "torch/nn.py": "",
     "torch/distributed/run.py": "print('agent')",
     "deepspeed/__init__.py": "import torch\nprint('deepspeed')",
+    "horovod/__init__.py": "",
     "horovod/torch.py": "import torch\nprint('horovod')",
     "transformers/__init__.py": "print('transformers')",
     "transformers/trainer.py": "import torch\nprint('trainer')",
