@@ -106,7 +106,8 @@ def announce_when_counted(line: str | None, method: str, report: RunReport | Non
         line: None if the report is silenced. The user is still warned if the method does not run.
         report: The one that must confirm it. Otherwise any can.
     """
-    _process.announcements.append(_Announcement(line, method, report))
+    if (held := _Announcement(line, method, report)) not in _process.announcements:
+        _process.announcements.append(held)
 
 
 def is_awaiting_gradients() -> bool:
@@ -387,10 +388,10 @@ class RunReport:
         if method.has_gradients:
             self.note(f"{title} chosen because {reason}; {self._describe(method)}")
         elif self._network.prints:
-            cause = "They are sparse, and are sent exactly."
-            if self.is_sharded:
-                cause = f"Most likely a setting makes {self.engine} reduce them in a way of its own."
-            warn_nothing_compressed(f"gradients are not compressed: the first step quantized none. {cause}")
+            warn_nothing_compressed(
+                "gradients are not compressed: the first step quantized none. Most likely they are sparse, or a hook "
+                f"or a setting makes {self.engine or 'the engine'} reduce them in a way of its own."
+            )
         if self.sharding_options and not self.is_sharded:
             self.note(f"ignoring {' and '.join(self.sharding_options)}, because the model is not sharded across hosts")
         return self._method

@@ -227,7 +227,10 @@ def accumulated(rank: int, kind: str) -> str:
     model = module if kind == "plain module" else nn.parallel.DistributedDataParallel(module)
     optimizers: Any = [torch.optim.SGD(layer.parameters(), lr=0.01) for layer in module]
     with mock.patch.object(report, "_process", report._Process()), redirect_stderr(io.StringIO()) as errors:
-        if kind == "hook":
+        if kind == "compiled":
+            optimizers = optimizers[:1]
+            optimizers[0].step = torch.compile(optimizers[0].step, backend="eager")
+        if kind in ("hook", "compiled"):
             closed = QuantizedState()
             model.register_comm_hook(closed, quantized_hook)
         else:
@@ -247,6 +250,7 @@ def accumulated(rank: int, kind: str) -> str:
     [
         ("hook", "4 steps", 4),
         ("DDP", "4 steps", 4),
+        pytest.param("compiled", "4 steps", 4, marks=pytest.mark.long),
         ("plain module", "4 steps", 2),
         ("no steps", "8 gradient exchanges", 4),
     ],

@@ -25,8 +25,8 @@ class StepCosts:
     Attributes:
         gradient_bytes, message_bytes: The size of the dense gradients of the all-reduce, and of their message.
         other_plain_bytes: What the framework would have sent for sparse gradients and for shards, as this rank's share.
-        has_gathered, has_scattered: Whether the step had all-gathers of weights, and reduce-scatters of gradients.
-        control_seconds: The waits for their checksums and sizes, which `traffic` has only the bytes of.
+        has_weights, has_gradients: Whether the step has gathered weights, and whether it has reduced dense gradients.
+        control_seconds: The waits for the shards' checksums and sizes. `traffic` has only their bytes.
     """
 
     traffic: Traffic = field(default_factory=Traffic)
@@ -36,8 +36,8 @@ class StepCosts:
     encode_seconds: float = 0.0
     decode_seconds: float = 0.0
     blocked_seconds: float = 0.0
-    has_gathered: bool = False
-    has_scattered: bool = False
+    has_weights: bool = False
+    has_gradients: bool = False
     control_seconds: float = 0.0
 
     def use_device_times(self, seconds: Mapping[str, float]) -> None:

@@ -215,6 +215,7 @@ class QuantizedAllReduce:
 
     def _average(self, buffer: Tensor, matrices: tuple[Matrix, ...], parameters: Sequence[Hashable]) -> None:
         self._check_layout(matrices, buffer.dtype, buffer.device)
+        self.meter.costs.has_gradients = True
         if self.blocks is not None:
             self._average_blocks(self.blocks, buffer, matrices, parameters)
             return
@@ -343,10 +344,8 @@ class QuantizedAllReduce:
             report.end_exchange(Method("blocks", 32 * self.blocks.tau))
             return
         report.add_wait(costs.control_seconds)
-        # If nothing at all was counted, other ranks of this host have sent the whole of a tiny model.
-        has_gradients = costs.gradient_bytes > 0 or costs.has_scattered or not costs.other_plain_bytes
         method = Method("allreduce", self.bits, is_lossless=self.lossless)
-        report.end_exchange(replace(method, has_gradients=has_gradients, has_weights=costs.has_gathered))
+        report.end_exchange(replace(method, has_gradients=costs.has_gradients, has_weights=costs.has_weights))
         if self.step == 1 and self.transport.rank == 0 and costs.message_bytes >= costs.gradient_bytes > 0:
             logger.warning(
                 "The quantized all-reduce saves no traffic for this model, because vectors and tiny matrices are not "

@@ -99,7 +99,7 @@ class CachedAllGather:
         group.use_device(output.device)
         self._cache.use_current_stream(output.device)
         shards = output.view(group.size, output.numel() // group.size)
-        self._meter.costs.has_gathered = True
+        self._meter.costs.has_weights = True
         self._meter.costs.other_plain_bytes += shards[1:].nbytes // len(group.local_ranks)
         return shards
 

@@ -142,7 +142,7 @@ class ShardedCollectives:
 
     def end_step(self, device: torch.device) -> None:
         """Record the traffic since the last call, unless the all-reduce has just done so, and report on memory."""
-        self._has_gradients |= self.allreduce.meter.costs.has_scattered or self.allreduce.size > 1
+        self._has_gradients |= self.allreduce.meter.costs.has_gradients or self.allreduce.size > 1
         if self.allreduce.meter.costs != StepCosts():
             self._count_control_traffic()
             self.allreduce.end_step()

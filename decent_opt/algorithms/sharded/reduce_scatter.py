@@ -117,7 +117,7 @@ class QuantizedReduceScatter:
             self._held |= {layout.key: layout for layout in layouts}
         else:
             self.drop(layout.key for layout in layouts)
-        self._meter.costs.has_scattered = True
+        self._meter.costs.has_gradients = True
         if not is_extra:
             nbytes = sum(sum(layout.sizes) * layout.dtype.itemsize for layout in layouts)
             self._meter.costs.other_plain_bytes += nbytes * (group.size - 1) // (group.size * len(group.local_ranks))

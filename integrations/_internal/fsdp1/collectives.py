@@ -93,6 +93,7 @@ class Adapter:
         else:
             self.allreduce = QuantizedAllReduce.of_one_replica(config)
         self.allreduce.monitor.report.is_tunable = False
+        self.allreduce.monitor.report.engine = "FSDP1"
         self.ranks: int = max(map(_count_ranks, units), default=1)
         offloaded = [unit._handle.flat_param for unit in units if unit.cpu_offload.offload_params]
         reserved = _OFFLOADED_COPIES * sum(shard.nbytes for shard in offloaded if shard.requires_grad)

@@ -80,6 +80,6 @@ def _connect(root: Any, trains: bool) -> None:
     if adapter.lacks_replicas or connected_optimizers or trainer_accelerators:
         return
     if adapter.is_active or workers() == 1:
-        tell_replaced(f"{name} with FSDP1", adapter.ranks, [], config)
+        tell_replaced(f"{name} with FSDP1", adapter.ranks, [], config, monitor=adapter.allreduce.monitor)
     else:
         tell_one_host(name, "FSDP1")

@@ -26,6 +26,7 @@ from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.integrations._internal.fsdp1 import collectives
 from decent_opt.integrations._internal.fsdp1.collectives import adapter_of
 from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 
 BF16 = {"mixed_precision": MixedPrecision(torch.bfloat16)}
@@ -312,6 +313,40 @@ def on_one_host(rank):
 
 def test_shards_on_one_host_are_left_alone(own_ranks):
     own_ranks.run(on_one_host, 4)
+
+
+def own_hook(state, gradient):
+    dist.all_reduce(gradient)
+
+
+@as_on_gpus()
+def reported(rank, strategy, hook):
+    with launcher() as output, mock.patch.object(report, "_process", report._Process()):
+        evaluated(build(strategy))  # a reference model
+        model = build(strategy)
+        if hook is not None:
+            model.register_comm_hook(None, hook)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        for micro in range(4):
+            loss_of(model, micro).backward()
+            if micro % 2:
+                optimizer.step()
+        report._finish_at_exit()
+    return output.getvalue()
+
+
+@pytest.mark.parametrize("strategy", ["FULL_SHARD", "HYBRID_SHARD"])
+def test_the_report_compares_optimizer_steps_with_fsdp1(own_ranks, strategy):
+    printed, *_ = own_ranks.run(reported, 4, (strategy, None))
+    assert printed.count("4-bit all-reduce") == 1
+    assert "2 steps in total" in printed
+    assert "where plain FSDP1 sends" in printed
+
+
+def test_the_report_announces_nothing_if_a_hook_reduces_the_gradients(own_ranks):
+    printed, *_ = own_ranks.run(reported, 4, ("NO_SHARD", own_hook))
+    assert printed.count("gradients are not compressed") == 1
+    assert "4-bit" not in printed
 
 
 def refused(rank, name, value):
