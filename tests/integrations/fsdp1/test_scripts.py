@@ -304,6 +304,25 @@ def test_one_replica_may_evaluate_alone_before_training(own_ranks):
     own_ranks.run(evaluated_by_one_replica, 4)
 
 
+def compiled(rank):
+    def run():
+        model = torch.compile(FSDP(Model().body, device_id=torch.device("cpu"), use_orig_params=True), backend="eager")
+        for step in range(2):
+            model(torch.full((2, 127), (rank + step) / 4)).square().mean().backward()
+        return model, flat(parameter.grad for parameter in model.parameters())
+
+    _, expected = run()
+    with launcher(lossless=True):
+        model, found = run()
+    torch.testing.assert_close(found, expected)
+    assert len(adapter_of(model).allreduce.monitor.records) == 2
+
+
+@pytest.mark.long
+def test_a_compiled_model_is_compressed(own_ranks):
+    own_ranks.run(compiled, 4)
+
+
 def on_one_host(rank):
     expected = gradient_of(build())
     with launcher(host_size=4) as output:

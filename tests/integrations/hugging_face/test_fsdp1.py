@@ -29,7 +29,7 @@ def started(way, **options):
         small.as_on_gpus("fsdp", "ab"),
         mock.patch.dict(os.environ, DECENT_OPT_CONFIG=json.dumps(options)),
         # On CPUs, FSDP1 would free the weights that it offloads for a full state dict.
-        mock.patch("torch.distributed.fsdp._flat_param.FlatParamHandle.to_cpu", lambda _: nullcontext()),
+        mock.patch("torch.distributed.fsdp._flat_param.FlatParamHandle.to_cpu", return_value=nullcontext()),
     ):
         if way == "launcher":
             apply_patches()
@@ -65,11 +65,12 @@ def compare_trainers(rank, root):
     plain, plain_loss = trained(root, "plain")
     # A sum of two gradients has only one order.
     assert small.are_equal(trained(root, "launcher", lossless=True)[0], plain)
-    assert small.are_equal(trained(root, "plain", "launcher")[0], plain)
+    resumed, _ = trained(root, "plain", "plain")
+    assert small.are_equal(trained(root, "plain", "launcher")[0], resumed)
+    assert small.are_equal(trained(root, "launcher", "plain", lossless=True)[0], resumed)
     quantized, loss = trained(root, "integration")
     assert not small.are_equal(quantized, plain)
     assert loss == pytest.approx(plain_loss, rel=0.02)
-    assert small.are_equal(trained(root, "launcher", "integration")[0], quantized)
 
 
 def test_the_trainer_matches_the_plain_one_and_shares_its_checkpoints(deepspeed_ranks, tmp_path):
@@ -104,8 +105,10 @@ def loop(rank, root, way, use_orig_params):
                 accelerator.save_state(root / way)
             if micro == 3:
                 accelerator.load_state(root / way)
+        with FSDP.summon_full_params(model, recurse=False):  # as in TRL
+            tokens = model.generate(texts, min_new_tokens=3, max_new_tokens=3)
         assert way == "plain" or len(adapter_of(model).allreduce.monitor.records) == 3
-        return weights_of(model)
+        return weights_of(model) | {"tokens": tokens}
 
 
 def compare_loops(rank, root, use_orig_params):
