@@ -17,7 +17,7 @@ def train(rank, store):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
     model(torch.randn(4, 64)).sum().backward()
     torch.optim.SGD(model.parameters()).step()
-    ((state, _),) = model._comm_hooks
+    ((_, state),) = model._comm_hooks
     assert state.allreduce.monitor.bytes_sent > 0
     barrier()
     if store == "spawned":
