@@ -19,16 +19,16 @@ from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.reduce_scatter import Gradient
 from decent_opt.communication.network_interface import nccl_may_use_rdma
 from decent_opt.integrations._internal.deepspeed.hooks import call_after, call_around, call_before
+from decent_opt.integrations._internal.deepspeed.sharded.held_gradients import HeldGradients
 
 
-class Stage2Gradients:
+class Stage2Gradients(HeldGradients):
     """Replaces the reduction of one optimizer. Its `zero_grad` keeps accumulated partitions, and so the held parts."""
 
     def __init__(self, engine: Any, sharded: ShardedCollectives) -> None:
         ZERO2_GRADIENTS.check(engine.optimizer)
-        self._engine = engine
-        self._zero = zero = engine.optimizer
-        self._sharded = sharded
+        super().__init__(engine, sharded)
+        zero = self._zero
         self._positions = {id(p): position for own in zero.params_in_partition for position, p in enumerate(own)}
         # With offloading, DeepSpeed 0.18 cannot add a second gradient within a micro-batch.
         self._holds = not zero.cpu_offload or hasattr(zero, "_offload_partition_only_param_ids")
@@ -40,9 +40,6 @@ class Stage2Gradients:
         zero.use_multi_rank_bucket_allreduce = True
         call_around(zero, "allreduce_and_scatter", self._reduce)
         call_before(zero, "independent_gradient_partition_epilogue", self._end_backward)
-        call_before(zero, "step", self._complete)
-        if hasattr(zero, "finalize_gradient_accumulation_boundary"):
-            call_before(zero, "finalize_gradient_accumulation_boundary", self._complete)
         call_after(zero, "_link_all_hp_params", self._watch_accessors)
         self._watch_accessors()
 
@@ -96,10 +93,6 @@ class Stage2Gradients:
         for parameter in (parameter for group in self._zero.bit16_groups for parameter in group):
             call_before(parameter, "get_full_hp_grad", self._on_access)
             call_before(parameter, "set_full_hp_grad", self._on_access)
-
-    def _on_access(self) -> None:
-        self._sharded.check_collective_access()
-        self._complete()
 
     @torch.no_grad()
     def _complete(self) -> None:

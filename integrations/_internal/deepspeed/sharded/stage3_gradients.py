@@ -11,12 +11,13 @@ from decent_opt._private_api import ZERO3_GRADIENTS
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.reduce_scatter import Gradient
 from decent_opt.integrations._internal.deepspeed.hooks import call_around, call_before
+from decent_opt.integrations._internal.deepspeed.sharded.held_gradients import HeldGradients
 
 _REDUCE_SCATTER = "_DeepSpeedZeroOptimizer_Stage3__avg_scatter_grads"
 _REDUCE_BUCKET = "_DeepSpeedZeroOptimizer_Stage3__reduce_and_partition_ipg_grads"
 
 
-class Stage3Gradients:
+class Stage3Gradients(HeldGradients):
     """Replaces the reduce-scatter of one optimizer.
 
     `partition_grads` must stay unwrapped, or DeepSpeed silently stops zeroing the gradients of unused parameters.
@@ -24,9 +25,8 @@ class Stage3Gradients:
 
     def __init__(self, engine: Any, sharded: ShardedCollectives) -> None:
         ZERO3_GRADIENTS.check(engine.optimizer)
-        self._engine = engine
-        self._zero = zero = engine.optimizer
-        self._sharded = sharded
+        super().__init__(engine, sharded)
+        zero = self._zero
         self._parameters = {p.ds_id: p for group in zero.fp16_groups for p in group}
         zero.reduce_scatter = True  # The alternative, an all-reduce, gives each rank the same shard.
         call_around(zero, _REDUCE_SCATTER, self._reduce)
@@ -34,10 +34,6 @@ class Stage3Gradients:
         call_before(zero, "_get_fp32_grad_state_partition", self._on_access)
         call_before(zero, "get_fp32_grad_partitions", self._on_access)
         call_before(zero, "zero_grad", self._drop)
-        # A script that manages accumulation itself can step without a backward pass at the boundary.
-        call_before(zero, "step", self._complete)
-        if hasattr(zero, "finalize_gradient_accumulation_boundary"):
-            call_before(zero, "finalize_gradient_accumulation_boundary", self._complete)
 
     def _reduce(self, plain: Any, parameters: list[Any], dtype: torch.dtype) -> list[Tensor]:
         """Return this rank's shards of the mean gradients, without padding."""
@@ -62,10 +58,6 @@ class Stage3Gradients:
     def _end_backward(self) -> None:
         if self._engine.is_gradient_accumulation_boundary():
             self._complete()  # This pass may have skipped some parameters.
-
-    def _on_access(self) -> None:
-        self._sharded.check_collective_access()
-        self._complete()
 
     @torch.no_grad()
     def _complete(self) -> None:
