@@ -48,6 +48,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("torch.distributed.fsdp", "fully_shard", "Attach the method, and form shard groups if it needs them."),
         (_FULLY_SHARD, "fully_shard", "Cover another import path."),
         ("torch.distributed._composable.fsdp", "fully_shard", "Cover another import path."),
+        ("torch.distributed._composable.replicate_with_fsdp", "replicate", "Attach the quantized all-reduce."),
         (f"{_FSDP1}.FullyShardedDataParallel", "__init__", "Check that this version of FSDP1 is supported."),
         (_FSDP1, "_root_pre_forward", "Attach the method at the first forward pass."),
         ("sys", "excepthook", "Add advice to out-of-memory errors, once the script has called fully_shard."),

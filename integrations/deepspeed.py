@@ -30,7 +30,7 @@ from decent_opt.integrations._internal.deepspeed import island
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
 from decent_opt.integrations._internal.deepspeed.blocks import BlockGradients, check_blocks
 from decent_opt.integrations._internal.deepspeed.checkpoint import Checkpoints
-from decent_opt.integrations._internal.deepspeed.checks import check, check_world, stage_of
+from decent_opt.integrations._internal.deepspeed.checks import check, check_world, keeps_own_layout, stage_of
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
 from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences
@@ -135,8 +135,8 @@ def attach(engine: Any, config: Source = None) -> Any:
     """Attach decent-opt to an engine that was created elsewhere, such as by Accelerate or the Trainer. Collective.
 
     Args:
-        engine: A DeepSpeed engine before its first step. With `algorithm="allreduce"`, an ordinary ZeRO engine keeps
-            its sharding. The other methods need stage 0 or an `mpu` from `shard_groups`.
+        engine: A DeepSpeed engine before its first step. With `algorithm="allreduce"`, an ordinary engine keeps its
+            sharding and model parallelism. The other methods need stage 0 or an `mpu` from `shard_groups`.
         config: The source of the options. Defaults to the block in the engine's DeepSpeed config. If there is no
             such block, the engine is left unchanged.
 
@@ -165,7 +165,9 @@ def attach(engine: Any, config: Source = None) -> Any:
         fingerprint.update(_method(ready))
         fingerprint["gradient_accumulation_steps"] = str(engine.gradient_accumulation_steps())
         shards = stage_of(settings) > 0
-    if shards and ready.keeps_sharding and not (isinstance(engine.mpu, ShardGroups) or has_global_shard_groups()):
+    has_groups = engine.mpu is not None or engine.mesh_device is not None
+    has_shard_groups = isinstance(engine.mpu, ShardGroups) or has_global_shard_groups()
+    if keeps_own_layout(settings, engine.module, has_groups, ready) and not has_shard_groups:
         ShardedEngine(engine, ready)
         return engine
     with raise_on_all_ranks():

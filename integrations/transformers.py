@@ -137,7 +137,7 @@ class DecentTrainerMixin(_Base):
     def create_accelerator_and_postprocess(self) -> None:
         """Create the Trainer's Accelerator, which under FSDP2 gets a mesh of shard groups if it needs them."""
         super().create_accelerator_and_postprocess()
-        choose_sharding(self.accelerator, _keeps_sharding(self, self.args))
+        choose_sharding(self.accelerator, _keeps_sharding(self, self.args), getattr(self, "model", None))
         install_mesh(self.accelerator, _source(self.decent.config, self.args))
 
     def train(self, *args: Any, **kwargs: Any) -> Any:

@@ -118,7 +118,11 @@ def apply_all() -> None:
 
 
 def apply_and_revert() -> None:
-    for module in ("deepspeed", "torch.distributed._composable.fsdp"):
+    for module in (
+        "deepspeed",
+        "torch.distributed._composable.fsdp",
+        "torch.distributed._composable.replicate_with_fsdp",
+    ):
         importlib.import_module(module)
     if HAS_HOROVOD:
         importlib.import_module("horovod.torch")

@@ -22,7 +22,7 @@ from decent_opt._private_api import DEEPSPEED
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import deepspeed as integration
-from decent_opt.integrations._internal.deepspeed.checks import check, has_optimizer, stage_of
+from decent_opt.integrations._internal.deepspeed.checks import check, has_optimizer, keeps_own_layout, stage_of
 from decent_opt.integrations._internal.deepspeed.equal_start import broadcasting_differences, equalize
 from decent_opt.integrations._internal.deepspeed.extension import give_each_rank_own_data
 from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
@@ -40,6 +40,7 @@ from decent_opt.integrations._internal.memory_advice import add_memory_advice
 # `deepspeed.initialize` takes its settings from one of these arguments, or from one of these attributes of `args`.
 _ARGUMENTS = ("config", "config_params")
 _FLAGS = ("deepspeed_config", "deepscale_config")
+_GROUPS = ("mpu", "mesh_param")  # its arguments for model and sequence parallelism
 
 _options: Callable[[], DecentConfig | None] = DecentConfig
 # For each world, the shard groups by their requested size.
@@ -79,6 +80,14 @@ def initialize_by_host(
     given = dict(inspect.signature(original).bind(*args, **kwargs).arguments)
     init_distributed_for(given)
     with raise_on_all_ranks() as fingerprint:
+        is_kept = not stage_of(settings_in(given)) and call_keeps_layout(given, config)
+        fingerprint["layout"] = "the script's own" if is_kept else "replicas"
+    if is_kept:  # Stage 0 has no shards to move into hosts.
+        result: tuple[Any, Any, Any, Any] = original(**given)
+        if attach:
+            integration.attach(result[0], config)
+        return result
+    with raise_on_all_ranks() as fingerprint:
         settings = without_cross_host_sharding(settings_in(given))
         given = _without_settings(given) | {"config": with_batch_per_rank(settings, dist.get_world_size())}
         stage = stage_of(settings)
@@ -108,6 +117,12 @@ def initialize_by_host(
 def init_distributed_for(given: dict[str, Any]) -> None:
     """Call `init_distributed` as `deepspeed.initialize` would with these arguments."""
     init_distributed(**{name: given[name] for name in ("distributed_port", "dist_init_required") if name in given})
+
+
+def call_keeps_layout(given: dict[str, Any], config: DecentConfig) -> bool:
+    """Return `keeps_own_layout` for the arguments of `deepspeed.initialize`, by name."""
+    has_groups = any(given.get(name) is not None for name in _GROUPS)
+    return keeps_own_layout(settings_in(given), given.get("model"), has_groups, config)
 
 
 def is_shard_group(process_group: object) -> bool:
@@ -190,11 +205,11 @@ def _without_settings(given: dict[str, Any]) -> dict[str, Any]:
 
 
 def _check_no_model_parallelism(given: dict[str, Any]) -> None:
-    for name in ("mpu", "mesh_param"):
+    for name in _GROUPS:
         if given.get(name) is not None:
             raise ConfigError(
-                f"{name} must be None, because decent-opt forms DeepSpeed's process groups, got {given[name]!r}. "
-                "Use ZeRO stage 3 instead of model or sequence parallelism."
+                f"{name} must be None, because decent-opt forms the process groups of its replicas, got "
+                f"{given[name]!r}. Use decent-opt run with its default method and no shard_group_size."
             )
 
 

@@ -60,6 +60,19 @@ def has_optimizer(settings: dict[str, Any], optimizer: Any) -> bool:
     return optimizer is not None or _lookup(settings, "optimizer.type") is not None
 
 
+def keeps_own_layout(settings: dict[str, Any], model: Any, has_groups: bool, config: DecentConfig) -> bool:
+    """Return whether an ordinary engine stays as it is, and only has its collectives replaced.
+
+    A plain engine in stage 0 is treated as a set of replicas instead, so that it can resume any method's checkpoint.
+
+    Args:
+        has_groups: Whether the script has given the engine an `mpu` or a mesh.
+    """
+    return config.keeps_sharding and (
+        stage_of(settings) > 0 or has_groups or any(_replica_problems(settings, model, config))
+    )
+
+
 def check(settings: dict[str, Any], model: Any, optimizer: Any, config: DecentConfig) -> None:
     """Validate the configuration and the world size, raising `ConfigError` for the first problem."""
     check_settings(settings, model, optimizer, config)
@@ -102,10 +115,6 @@ def check_world(config: DecentConfig, world: int) -> None:
 
 def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: DecentConfig) -> Iterator[str]:
     """Yield an error message for each unsupported setting."""
-    from deepspeed.accelerator import get_accelerator
-    from deepspeed.moe.layer import MoE
-    from deepspeed.runtime.pipe.module import PipelineModule
-
     stage = stage_of(settings)
     size = config.shard_group_size
     if not config.has_rounds:
@@ -114,26 +123,7 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
         yield f"host_size must be unset or equal to shard_group_size with ZeRO, got {config.host_size} and {size}."
     if not stage and size is not None:
         yield f"shard_group_size must be None with ZeRO stage 0, where every rank holds a replica, got {size}."
-    if isinstance(model, PipelineModule):
-        yield (
-            "model must be unsharded or sharded by ZeRO, got a PipelineModule. For a model that does not fit on one "
-            "rank, use ZeRO stage 3 with shard_group_size."
-        )
-    for path, allowed, reason in _SETTINGS:
-        value = _lookup(settings, path)
-        if value not in allowed and (config.has_rounds or path not in _ONLY_WITH_ROUNDS):
-            choices = " or ".join("unset" if v is None else repr(v) for v in allowed)
-            yield f"{path} must be {choices} with decent_opt, because {reason}, got {value!r}."
-    if _lookup(settings, "fp16.enabled") is True:
-        if not stage:
-            yield (
-                "fp16 must be disabled with ZeRO stage 0, where DeepSpeed unscales gradients without having scaled the "
-                'loss. Set "bf16": {"enabled": true}, or use stage 1 with "shard_group_size": 1.'
-            )
-        if not get_accelerator().is_fp16_supported():
-            yield 'fp16 must be disabled on this device, which does not support it. Set "bf16": {"enabled": true}.'
-    if isinstance(model, torch.nn.Module) and any(isinstance(module, MoE) for module in model.modules()):
-        yield "model must be dense, got one with MoE layers, whose experts differ between ranks."
+    yield from _replica_problems(settings, model, config)
     if isinstance(optimizer, (Decentralized, LearnsFromAverages)):
         yield (
             f"optimizer must be a plain optimizer such as torch.optim.AdamW, got {type(optimizer).__name__}. The "
@@ -145,6 +135,34 @@ def _problems(settings: dict[str, Any], model: Any, optimizer: Any, config: Dece
         yield f'on_peer_loss must be "raise" with DeepSpeed, got {config.on_peer_loss!r}.'
     if stage and config.dense:
         yield f"dense must be unset with ZeRO stage {stage}, whose shards have no names, got {config.dense!r}."
+
+
+def _replica_problems(settings: dict[str, Any], model: Any, config: DecentConfig) -> Iterator[str]:
+    """Yield an error message for each setting that works only in an engine that keeps its own layout."""
+    from deepspeed.accelerator import get_accelerator
+    from deepspeed.moe.layer import MoE
+    from deepspeed.runtime.pipe.module import PipelineModule
+
+    if isinstance(model, PipelineModule):
+        yield (
+            "model must be unsharded or sharded by ZeRO, got a PipelineModule. For a model that does not fit on one "
+            "rank, use ZeRO stage 3 with shard_group_size."
+        )
+    for path, allowed, reason in _SETTINGS:
+        value = _lookup(settings, path)
+        if value not in allowed and (config.has_rounds or path not in _ONLY_WITH_ROUNDS):
+            choices = " or ".join("unset" if v is None else repr(v) for v in allowed)
+            yield f"{path} must be {choices} with decent_opt, because {reason}, got {value!r}."
+    if _lookup(settings, "fp16.enabled") is True:
+        if not stage_of(settings):
+            yield (
+                "fp16 must be disabled with ZeRO stage 0, where DeepSpeed unscales gradients without having scaled the "
+                'loss. Set "bf16": {"enabled": true}, or use stage 1 with "shard_group_size": 1.'
+            )
+        if not get_accelerator().is_fp16_supported():
+            yield 'fp16 must be disabled on this device, which does not support it. Set "bf16": {"enabled": true}.'
+    if isinstance(model, torch.nn.Module) and any(isinstance(module, MoE) for module in model.modules()):
+        yield "model must be dense, got one with MoE layers, whose experts differ between ranks."
 
 
 def _allreduce_problems(settings: dict[str, Any], optimizer: Any, config: DecentConfig) -> Iterator[str]:

@@ -29,7 +29,7 @@ from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig, Source, resolve, short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.divergence import DivergenceCheck
-from decent_opt.integrations._internal.fsdp.collectives import compress_collectives
+from decent_opt.integrations._internal.fsdp.collectives import compress_collectives, has_compressed_collectives
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.fsdp.groups import (
     fsdp_groups,
@@ -120,17 +120,12 @@ def quantize_all_reduce(
 
 def compress_as_sharded(model: nn.Module, config: DecentConfig, monitor: Monitor | None = None) -> QuantizedAllReduce:
     """Compress FSDP2's collectives on any mesh, and change no values. Collective over the model's ranks."""
-    replicated: dict[tuple[int, ...], list[FSDPParamGroup]] = {}
-    for group in fsdp_groups(model):
-        replicas = getattr(group.mesh_info, "replicate_process_group", None)
-        if isinstance(replicas, dist.ProcessGroup) and replicas.size() > 1:
-            replicated.setdefault(tuple(dist.get_process_group_ranks(replicas)), []).append(group)
-    if replicated:
+    if replicated := groups_by_replicas(model):
         # Parts with other replicas, such as experts, keep HSDP's all-reduce.
         groups = max(replicated.values(), key=len)
         FSDP_ALLREDUCE.check(*fsdp_parameters(groups))
         info: Any = groups[0].mesh_info
-        replicas = info.replicate_process_group
+        replicas = info.mesh.get_group(info.replicate_mesh_dim)
         host_size = _replicas_per_host(config, dist.get_world_size() // replicas.size())
         allreduce = QuantizedAllReduce.from_config(config, replicas, monitor, host_size)
         QuantizedReplicateGroup(allreduce).install(groups, fsdp_states(model))
@@ -138,6 +133,24 @@ def compress_as_sharded(model: nn.Module, config: DecentConfig, monitor: Monitor
         allreduce = QuantizedAllReduce.of_one_replica(config, monitor)
     compress_collectives(model, config, allreduce)
     return allreduce
+
+
+def groups_by_replicas(model: nn.Module) -> dict[tuple[int, ...], list[FSDPParamGroup]]:
+    """Return the parameter groups that the script has replicated, by the ranks that hold the same shards."""
+    replicated: dict[tuple[int, ...], list[FSDPParamGroup]] = {}
+    for group in fsdp_groups(model):
+        info = group.mesh_info
+        if isinstance(info, DDPMeshInfo) and info.replicate_mesh_dim is not None:
+            ranks = tuple(dist.get_process_group_ranks(info.mesh.get_group(info.replicate_mesh_dim)))
+            if len(ranks) > 1:
+                replicated.setdefault(ranks, []).append(group)
+    return replicated
+
+
+def is_compressed(model: nn.Module) -> bool:
+    """Return whether any of the model's all-gathers, reduce-scatters or all-reduces has been replaced."""
+    replicas = (getattr(group.mesh_info, "replicate_process_group", None) for group in fsdp_groups(model))
+    return has_compressed_collectives(model) or any(isinstance(ranks, QuantizedReplicateGroup) for ranks in replicas)
 
 
 def is_one_replica(model: nn.Module, mesh: DeviceMesh | None) -> bool:

@@ -18,7 +18,13 @@ from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import ddp
 from decent_opt.integrations._internal.fsdp1.collectives import compress_collectives
-from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD, is_fsdp1, keeps_sharding
+from decent_opt.integrations._internal.hugging_face.layout import (
+    REPLICATE,
+    SHARD,
+    has_own_parallelism,
+    is_fsdp1,
+    keeps_sharding,
+)
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import together
 from decent_opt.worker.allreduce import AllReduceWorker
@@ -44,6 +50,8 @@ def attach_allreduce(
     if is_fsdp1(accelerator):
         allreduce = compress_collectives(model, config).allreduce
         wrappers = together(optimizers, model=model, allreduce=allreduce, config=config)
+    elif keeps_sharding(accelerator) and has_own_parallelism(accelerator, model) and not is_ddp:
+        wrappers = _attach_to_own_mesh(getattr(model, "_orig_mod", model), optimizers, config)
     elif accelerator.distributed_type == DistributedType.FSDP:
         from decent_opt.integrations import fsdp  # Other runs must not depend on the private classes of FSDP2.
 
@@ -81,6 +89,17 @@ def wrapper_of(optimizer: Optimizer) -> Decentralized | None:
     """Return the wrapper that `attach_allreduce` has made for a plain optimizer, or None."""
     wrapper: Decentralized | None = vars(optimizer).get(_WRAPPER)
     return wrapper
+
+
+def _attach_to_own_mesh(model: nn.Module, optimizers: Sequence[Optimizer], config: DecentConfig) -> list[Decentralized]:
+    """Compress FSDP2's collectives, if there are any, beside those of other kinds of parallelism."""
+    from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
+    from decent_opt.integrations._internal.fsdp.full_model import free_gathered
+
+    free_gathered(model)
+    allreduce = compress_as_sharded(model, config)
+    allreduce.monitor.report.is_tunable = False  # The other methods need replicas of the whole model.
+    return together(optimizers, model=model, allreduce=allreduce, config=config)
 
 
 def _worker_of(wrapper: Decentralized) -> AllReduceWorker:

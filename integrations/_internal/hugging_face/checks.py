@@ -14,11 +14,13 @@ from torch.utils.data import IterableDataset
 
 from decent_opt._private_api import ACCELERATE
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.layout import keeps_sharding
 
 if TYPE_CHECKING:
     from transformers import Trainer
 
 _STEPS_IN_BACKWARD = "steps inside backward(), before the workers can communicate"
+_USE_DEFAULT = "run the unmodified script with decent-opt run, its default method and no shard_group_size"
 
 
 def check_accelerator(accelerator: Accelerator) -> None:
@@ -40,14 +42,15 @@ def check_accelerator(accelerator: Accelerator) -> None:
             f"distributed_type must be DDP, FSDP or DeepSpeed, got {kind.value}. Use DDP with one process per GPU."
         )
     parallel = accelerator.parallelism_config
-    # Sequence parallelism is available from Accelerate 1.12.
-    if parallel is not None and (parallel.tp_enabled or parallel.cp_enabled or getattr(parallel, "sp_enabled", False)):
+    if parallel is not None and parallel.non_data_parallel_size > 1 and not keeps_sharding(accelerator):
         raise ConfigError(
-            "parallelism_config must use only data parallelism, in which each replica is a worker, got tensor, context "
-            "or sequence parallelism. Remove tp_size, cp_size and sp_size."
+            "parallelism_config must use only data parallelism when decent-opt forms the replicas, got tensor, context "
+            f"or sequence parallelism. Remove tp_size, cp_size and sp_size, or {_USE_DEFAULT}."
         )
-    if accelerator.mixed_precision == "fp8":
-        raise ConfigError('mixed_precision must be "no", "bf16" or "fp16", got "fp8". Use "bf16".')
+    if accelerator.mixed_precision == "fp8" and accelerator.fp8_backend == "MSAMP":  # Newer versions lack it.
+        raise ConfigError(
+            'The fp8 backend must be "TE" or "AO", got "MSAMP", which keeps gradients in a tensor type of its own.'
+        )
     hook = getattr(accelerator.ddp_handler, "comm_hook", DDPCommunicationHookType.NO)
     if hook != DDPCommunicationHookType.NO:
         raise ConfigError(
@@ -58,6 +61,8 @@ def check_accelerator(accelerator: Accelerator) -> None:
 
 def check_accelerator_for_local_steps(accelerator: Accelerator) -> None:
     """Raise `ConfigError` for a setting of an Accelerator that only the quantized all-reduce supports."""
+    if accelerator.mixed_precision == "fp8":
+        raise ConfigError('mixed_precision must not be "fp8" with local steps. Use "bf16" or algorithm="allreduce".')
     if accelerator.is_fsdp2 and accelerator.mixed_precision == "fp16":
         raise ConfigError(
             'mixed_precision must be "no" or "bf16" with FSDP2 and local steps, got "fp16". Use "bf16" or '
@@ -74,10 +79,10 @@ def check_trainer(trainer: Trainer) -> None:
     check_accelerator(trainer.accelerator)
     args = trainer.args
     # This attribute is available from transformers 5.19.
-    if getattr(trainer, "is_distributed_loading_by_transformers", False):
+    if getattr(trainer, "is_distributed_loading_by_transformers", False) and not keeps_sharding(trainer.accelerator):
         raise ConfigError(
-            "distributed_config must not be set, because each process needs the whole model, got a model that was "
-            "sharded while loading. Call from_pretrained() without distributed_config."
+            "distributed_config must not be set when decent-opt forms the replicas, got a model that was "
+            f"sharded while loading. Call from_pretrained() without it, or {_USE_DEFAULT}."
         )
     if args.n_gpu > 1:
         raise ConfigError(

@@ -38,15 +38,25 @@ def is_sharded(accelerator: Accelerator) -> bool:
     return bool(accelerator.num_processes > 1 and (uses_zero or accelerator.is_fsdp2 or is_fsdp1(accelerator)))
 
 
-def choose_sharding(accelerator: Accelerator, keep: bool) -> None:
+def has_own_parallelism(accelerator: Accelerator, model: object = None) -> bool:
+    """Return whether tensors or sequences are split, or transformers has sharded this model or a prepared one."""
+    parallel = accelerator.parallelism_config
+    if parallel is not None and parallel.non_data_parallel_size > 1:
+        return True
+    # This attribute is available from transformers 5.19.
+    return any(getattr(one, "is_distributed_loading_by_transformers", False) for one in (model, *accelerator._models))
+
+
+def choose_sharding(accelerator: Accelerator, keep: bool, model: object = None) -> None:
     """Decide whether a model that the script shards over all ranks stays so. By default it gets shard groups."""
     mesh = accelerator.torch_device_mesh
     has_replicas = accelerator.is_fsdp2 and mesh is not None and REPLICATE in mesh.mesh_dim_names
-    vars(accelerator)[_KEEPS] = keep and is_sharded(accelerator) and not has_replicas
+    is_one_replica = is_sharded(accelerator) and not has_replicas
+    vars(accelerator)[_KEEPS] = keep and (is_one_replica or has_own_parallelism(accelerator, model))
 
 
 def keeps_sharding(accelerator: Accelerator) -> bool:
-    """Return whether `choose_sharding` has left the model sharded over all ranks. It then has no shard groups."""
+    """Return whether `choose_sharding` has left the model in the script's layout. It then has no shard groups."""
     return bool(vars(accelerator).get(_KEEPS)) or is_fsdp1(accelerator)
 
 

@@ -16,7 +16,7 @@ from decent_opt.config.method import resolve_method
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
 from decent_opt.integrations._internal.fsdp1.collectives import compress_other_models
 from decent_opt.integrations._internal.hugging_face.allreduce import attach_allreduce, unwrap_optimizer
-from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, load_options
+from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, keeps_sharding, load_options
 from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics
 from decent_opt.integrations._internal.hugging_face.run_file import (
     restore_metrics,
@@ -96,7 +96,8 @@ class AllReduceHooks(TrainerHooks):
     def end(self) -> None:
         """Send the best model to the machines that could not load it, because they share no folder with rank 0."""
         args = self.trainer.args
-        if args.load_best_model_at_end and not (self.is_sharded or self.trainer.is_deepspeed_enabled):
+        is_split = self.is_sharded or keeps_sharding(self.trainer.accelerator)
+        if args.load_best_model_at_end and not (is_split or self.trainer.is_deepspeed_enabled):
             tensors = {**dict(self.model.named_parameters()), **persistent_buffers(self.model)}
             with closing(connect(None, args.ddp_timeout)) as transport:
                 broadcast_differing_(transport, tensors, bytes_of_buckets(self.options))

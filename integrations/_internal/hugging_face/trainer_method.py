@@ -7,6 +7,7 @@ from typing import Any
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.allreduce import unwrap_optimizer
+from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
 from decent_opt.integrations._internal.hugging_face.layout import choose_sharding, keeps_sharding
 from decent_opt.integrations._internal.hugging_face.method import (
@@ -57,7 +58,8 @@ def _install(trainer: Any, config: DecentConfig | None) -> None:
     """Set `trainer.decent` to the all-reduce with `config`, or to the methods with local steps if that is None."""
     previous: TrainerHooks = trainer.decent
     if keeps_sharding(trainer.accelerator):  # A checkpoint's method may need replicas.
-        choose_sharding(trainer.accelerator, config is not None and config.keeps_sharding)
+        choose_sharding(trainer.accelerator, config is not None and config.keeps_sharding, trainer.model)
+        check_trainer(trainer)
         install_mesh(trainer.accelerator, previous.config)
     if config is None:
         if isinstance(previous, LocalStepsHooks):

@@ -27,6 +27,7 @@ from decent_opt.integrations._internal.hugging_face.clipping import wrap_clippin
 from decent_opt.integrations._internal.hugging_face.layout import (
     choose_sharding,
     has_one_shard_group,
+    has_own_parallelism,
     is_fsdp1,
     is_sharded,
     keeps_sharding,
@@ -37,7 +38,7 @@ from decent_opt.integrations._internal.hugging_face.run_file import saved_method
 from decent_opt.integrations._internal.hugging_face.sharding import launcher_keeps_sharding
 from decent_opt.integrations._internal.launcher.averaging import average_before, register_for_averaging, script
 from decent_opt.integrations._internal.launcher.loops import ddp_around, patch_local_steps
-from decent_opt.integrations._internal.launcher.messages import tell_replaced
+from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced
 from decent_opt.integrations._internal.launcher.rendezvous import Point
 from decent_opt.integrations._internal.launcher.scalars import with_shared_norm
 from decent_opt.integrations._internal.launcher.sharded_scripts import tell_one_host, tell_one_shard_group
@@ -123,7 +124,10 @@ def announce(
     plugin = accelerator.state.deepspeed_plugin
     config = load_options(source, plugin)
     framework = "ZeRO" if plugin is not None else f"FSDP{2 if accelerator.is_fsdp2 else 1}"
-    if is_sharded(accelerator) and _is_left_plain(accelerator, config):
+    is_plain = _is_left_plain(accelerator, config)
+    if is_plain and has_own_parallelism(accelerator):
+        print_rank0(f"{what} trains unchanged, because it has no data parallelism across hosts.")
+    elif is_plain:
         tell_one_host(what, framework)
     elif not keeps_sharding(accelerator) and has_one_shard_group(accelerator, source):
         tell_one_shard_group(what, framework)
@@ -133,9 +137,17 @@ def announce(
 
 
 def _is_left_plain(accelerator: Any, config: DecentConfig) -> bool:
-    """Return whether the script's sharding is kept and lies inside one host. FSDP1 may have replicas even there."""
+    """Return whether the script's layout is kept, and has no data-parallel traffic to compress. Collective."""
+    if accelerator.num_processes == 1:
+        return False
+    if (wrapped := getattr(accelerator, "deepspeed_engine_wrapped", None)) is not None:
+        return not getattr(getattr(wrapped.engine, "decent", None), "spans_hosts", True)
     if is_fsdp1(accelerator):
         return not any(adapter and adapter.is_active for adapter in map(adapter_of, accelerator._models))
+    if has_own_parallelism(accelerator):
+        from decent_opt.integrations._internal.fsdp.allreduce import is_compressed
+
+        return not any(is_compressed(model) or ddp_around(model) is not None for model in accelerator._models)
     return keeps_sharding(accelerator) and shard_group(None, config) is None
 
 

@@ -19,6 +19,7 @@ from decent_opt.config import DecentConfig, Source
 from decent_opt.config.method import RESUMED, resolve_method
 from decent_opt.integrations import deepspeed as integration
 from decent_opt.integrations._internal.deepspeed.by_host import (
+    call_keeps_layout,
     init_distributed_for,
     initialize_by_host,
     is_shard_group,
@@ -26,7 +27,6 @@ from decent_opt.integrations._internal.deepspeed.by_host import (
     shard_by_host,
 )
 from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_in
-from decent_opt.integrations._internal.deepspeed.checks import stage_of
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
 from decent_opt.integrations._internal.deepspeed.init import has_global_shard_groups
 from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
@@ -70,7 +70,7 @@ def _patch(deepspeed: Any) -> None:
             return (original if caller else integration.initialize)(*args, **kwargs)
         block = settings.get(BLOCK)
         config = _options() if block is None else launcher_options(block)
-        if config.keeps_sharding and stage_of(settings) and not _has_shard_groups(given):
+        if call_keeps_layout(given, config) and not _has_shard_groups(given):
             record_active()
             init_distributed_for(given)
             result = original(*args, **kwargs)
@@ -107,9 +107,11 @@ def _attach_as_sharded(engine: Any, config: DecentConfig, block: Source, announc
     if not announces or engine.basic_optimizer is None:
         return
     name = type(engine.module).__name__
-    framework = f"ZeRO-{int(engine.zero_optimization_stage())}"
+    stage = int(engine.zero_optimization_stage())
+    framework = f"ZeRO-{stage}" if stage else "DeepSpeed"
     if getattr(engine.decent, "spans_hosts", True):
-        tell_replaced(f"{name}, sharded by {framework}", dist.get_world_size(), [], config, source=block)
+        what = f"{name}, sharded by {framework}" if stage else f"{name} with {framework}"
+        tell_replaced(what, dist.get_world_size(), [], config, source=block)
     else:
         tell_one_host(name, framework)
 

@@ -35,13 +35,15 @@ from decent_opt.integrations._internal.memory_advice import add_memory_advice
 from decent_opt.islands import VARIABLE
 from decent_opt.monitoring.activity import connected_optimizers, record_active
 
+_REPLICATE = "torch.distributed._composable.replicate_with_fsdp"
+
 _options: Callable[[], DecentConfig] = DecentConfig
 # For each world, the meshes of hosts by device type and requested shard group size. None stands for a single host.
 _meshes: WeakKeyDictionary[Any, dict[tuple[str, int | None], DeviceMesh | None]] = WeakKeyDictionary()
 
 
 def patch_fsdp(options: Callable[[], DecentConfig]) -> None:
-    """Patch `fully_shard` as soon as it is imported. Idempotent.
+    """Patch `fully_shard` and `replicate` as soon as they are imported. Idempotent.
 
     Args:
         options: Returns the launcher's options, with its default method.
@@ -49,10 +51,12 @@ def patch_fsdp(options: Callable[[], DecentConfig]) -> None:
     global _options
     _options = options
     after_import("torch.distributed.fsdp", _patch)
+    after_import(_REPLICATE, _patch_replicate)
 
 
 def _patch(fsdp: Any) -> None:
     original = fsdp.fully_shard
+    shard = partial(_apply, original)
 
     @wraps(original)
     def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **kwargs: Any) -> Any:
@@ -74,18 +78,32 @@ def _patch(fsdp: Any) -> None:
                 kwargs["reshard_after_forward"] = True
         return shard(partial(_connect, mesh=mesh), module, mesh=mesh, **kwargs)
 
-    def shard(connect: Callable[..., None], module: Any, **kwargs: Any) -> Any:
-        result = original(module, **kwargs)
-        state = original.state(module if isinstance(module, nn.Module) else module[0])
-        LAUNCHER_FSDP.check(state)
-        record_active()  # The script may step its optimizer, or end, before the first forward pass.
-        vars(state)["_lazy_init"] = partial(_before_forward, state, connect)
-        return result
-
     # The module under `_composable` is the function's former home.
     for name in ("fsdp", "fsdp._fully_shard", "_composable.fsdp"):
         if (home := f"torch.distributed.{name}") in sys.modules:
             patch(home, fully_shard=fully_shard)
+
+
+def _patch_replicate(home: Any) -> None:
+    original = home.replicate
+
+    @wraps(original)
+    def replicate(module: Any, **kwargs: Any) -> Any:
+        if VARIABLE in os.environ:
+            return original(module, **kwargs)
+        return _apply(original, _connect_replicated, module, **kwargs)
+
+    patch(_REPLICATE, replicate=replicate)
+
+
+def _apply(original: Any, connect: Callable[..., None], module: Any, **kwargs: Any) -> Any:
+    """Call torch's `fully_shard` or `replicate`, and arrange for `connect` to run before the first forward pass."""
+    result = original(module, **kwargs)
+    state = original.state(module if isinstance(module, nn.Module) else module[0])
+    LAUNCHER_FSDP.check(state)
+    record_active()  # The script may step its optimizer, or end, before the first forward pass.
+    vars(state)["_lazy_init"] = partial(_before_forward, state, connect)
+    return result
 
 
 def _has_replicas(mesh: DeviceMesh | None) -> bool:
@@ -139,24 +157,41 @@ def _before_forward(state: Any, connect: Callable[..., None]) -> None:
             connect(state._modules[0], trains=trains)
 
 
-def _connect_as_sharded(model: nn.Module, announces: bool, **_: object) -> None:
+def _connect_as_sharded(model: nn.Module, announces: bool, verb: str = "sharded", **_: object) -> None:
     """Replace the collectives on the script's mesh, unless an integration has. Collective over the model's ranks."""
-    from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
-    from decent_opt.integrations._internal.fsdp.collectives import has_compressed_collectives
+    from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded, is_compressed
     from decent_opt.integrations._internal.fsdp.groups import fsdp_groups
 
-    if has_compressed_collectives(model):
+    if is_compressed(model):
         return
     config = _options()
     allreduce = compress_as_sharded(model, config)
     allreduce.monitor.report.is_tunable = False
     if not announces or connected_optimizers:
         return
-    if allreduce.size > 1 or has_compressed_collectives(model):
+    if is_compressed(model):
         ranks = max(group.mesh_info.mesh.size() for group in fsdp_groups(model))
-        tell_replaced(f"{type(model).__name__}, sharded by FSDP2", ranks, [], config, monitor=allreduce.monitor)
+        tell_replaced(f"{type(model).__name__}, {verb} by FSDP2", ranks, [], config, monitor=allreduce.monitor)
     else:
         tell_one_host(type(model).__name__, "FSDP2")
+
+
+def _connect_replicated(model: nn.Module, **_: object) -> None:
+    """Replace the all-reduce of FSDP2's `replicate`. Collective over the model's ranks.
+
+    Raises:
+        ConfigError: If the options need shard groups.
+    """
+    from decent_opt.integrations._internal.fsdp.allreduce import uses_own_all_reduce
+
+    config = _options()
+    if config.keeps_sharding:
+        _connect_as_sharded(model, announces=True, verb="replicated")
+    elif any(parameter.requires_grad for parameter in model.parameters()) and uses_own_all_reduce(model):
+        raise ConfigError(
+            'algorithm must be "allreduce" without shard_group_size for a model under replicate(), got '
+            f"{config.given()}. Use DistributedDataParallel or fully_shard for these options."
+        )
 
 
 def _connect(model: nn.Module, mesh: DeviceMesh, trains: bool) -> None:
@@ -165,7 +200,11 @@ def _connect(model: nn.Module, mesh: DeviceMesh, trains: bool) -> None:
     Raises:
         ConfigError: If the options select a method with local steps.
     """
-    from decent_opt.integrations._internal.fsdp.allreduce import quantize_all_reduce, uses_own_all_reduce
+    from decent_opt.integrations._internal.fsdp.allreduce import (
+        groups_by_replicas,
+        quantize_all_reduce,
+        uses_own_all_reduce,
+    )
 
     name = type(model).__name__
     if mesh.ndim == 1 or mesh.size(0) == 1:
@@ -174,7 +213,9 @@ def _connect(model: nn.Module, mesh: DeviceMesh, trains: bool) -> None:
     if not uses_own_all_reduce(model):
         return
     config = _options()
-    if not config.has_rounds:
+    if config.keeps_sharding and len(groups_by_replicas(model)) > 1:  # Experts may have replicas of their own.
+        _connect_as_sharded(model, announces=True)
+    elif not config.has_rounds:
         allreduce = quantize_all_reduce(model, mesh=mesh, config=config)
         allreduce.monitor.report.is_tunable = False  # Local steps are refused below.
         what = f"{name} with FSDP2 in {mesh.size(0)} shard groups"

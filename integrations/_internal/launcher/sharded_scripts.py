@@ -24,8 +24,8 @@ def tell_one_host(model: str, framework: str) -> None:
     """Report that no collective of a model leaves its host, so that there is nothing to compress."""
     record_active()
     print_rank0(
-        f"{model} trains with plain {framework}, because its shards are on one host. If their connection is slow, set "
-        "host_size to the number of ranks that have a fast one."
+        f"{model} trains with plain {framework}, because its data-parallel ranks are on one host. If their connection "
+        "is slow, set host_size to the number of ranks that have a fast one."
     )
 
 

@@ -108,6 +108,8 @@ def ready() -> None:
     """
     import deepspeed
     from deepspeed.comm import comm
+    from deepspeed.module_inject.layers import set_autotp_mode
+    from deepspeed.runtime.sequence_parallel import parallel_state_sp
     from deepspeed.runtime.zero.parameter_offload import DeepSpeedZeRoOffload
     from deepspeed.runtime.zero.partition_parameters import Init
     from deepspeed.utils import groups
@@ -116,6 +118,15 @@ def ready() -> None:
     serialize_gathers()
     comm.cdb = groups._WORLD_GROUP = groups.mpu = None
     groups._ZERO_PARAM_INTRA_PARALLEL_GROUP = None
+    groups.mesh_device = None
+    for name, value in vars(groups).items():
+        if name.startswith("_EXPERT_"):
+            value.clear()
+    for name in ("_TENSOR_MODEL_PARALLEL_GROUP", "_MODEL_PARALLEL_GROUP", "_DATA_PARALLEL_GROUP"):
+        setattr(groups, name, None)
+    set_autotp_mode(training=False)
+    parallel_state_sp._SEQUENCE_PARALLEL_GROUP = None
+    parallel_state_sp._SEQUENCE_DATA_PARALLEL_GROUP = None
     Init.param_id = 0
     # ZeRO-3 leaves its own `linear` behind, which yields gradients in another order. ZeRO-2 needs one on all ranks.
     nn.functional.linear = getattr(Init, "linear_bk", nn.functional.linear)

@@ -1,7 +1,7 @@
-"""An ordinary ZeRO engine whose all-gathers and reduce-scatters are compressed between hosts.
+"""An ordinary engine whose data-parallel collectives are compressed between hosts.
 
 Process groups, partitions, batch sizes and checkpoints are DeepSpeed's own. Most modules of this folder replace
-one collective each. `BF16_Optimizer` needs whole gradients on every rank, so it gets the quantized all-reduce.
+one collective each. Stage 0 and `BF16_Optimizer` need whole gradients, so they get the quantized all-reduce.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _MOMENT_BYTES = 8  # per parameter, which an offloaded Adam allocates in its fir
 
 
 class ShardedEngine(IdenticalReplicas):
-    """`engine.decent` for an engine in ZeRO stage 1, 2 or 3 that keeps its own sharding. Construction is collective.
+    """`engine.decent` for an engine that keeps its own sharding and model parallelism. Construction is collective.
 
     Attributes:
         requested: The user's options. The launcher sets them, because `config` includes its default.
@@ -53,18 +53,25 @@ class ShardedEngine(IdenticalReplicas):
         stage = int(engine.zero_optimization_stage())
         process_group = engine.seq_data_parallel_group
         group = shard_group(process_group, config)
-        self.spans_hosts = group is not None
-        reduces_whole = stage == 1 and not hasattr(engine.optimizer, "reduce_gradients")
-        if reduces_whole and group is not None:
-            host_size = len(group.hosts[0]) if isinstance(config.host_size, int) else None  # of this group's ranks
+        is_like_ddp = stage == 0 and process_group.size() == dist.get_world_size() > 1  # compressed on one host too
+        self.spans_hosts = group is not None or is_like_ddp
+        reduces_whole = stage <= 1 and not hasattr(engine.optimizer, "reduce_gradients")
+        if reduces_whole and self.spans_hosts:
+            # The option counts the ranks of the world, of which this group may have only some.
+            host_size = len(group.hosts[0]) if group is not None and isinstance(config.host_size, int) else None
             self.allreduce = QuantizedAllReduce.from_config(config, process_group, self.monitor, host_size)
             call_around(engine, "_reduce_non_expert_gradients", self._average)
         else:
             self.allreduce = QuantizedAllReduce.of_one_replica(config, self.monitor)
         self._sharded = ShardedCollectives(config, self.allreduce, f"ZeRO-{stage}", _offloaded_bytes(engine))
-        self._sharded.over(process_group)
+        if stage:
+            self._sharded.over(process_group)
         _check_options(engine, config)
-        if self.spans_hosts:
+        if self.spans_hosts and stage == 0:
+            self.monitor.report.is_tunable = False  # The other methods do not support such an engine.
+            call_after(engine, "_reduce_non_expert_gradients", self._end_step)
+            _warn_if_uncompressed("gradients", ["DeepCompile"] if engine.is_deepcompile_enabled() else [])
+        elif self.spans_hosts:
             self._replace_collectives(stage, reduces_whole)
         if engine.basic_optimizer is not None:
             wrap_checkpoints(engine)
@@ -114,7 +121,10 @@ class ShardedEngine(IdenticalReplicas):
 
     def _end_step(self) -> None:
         self.allreduce.step = self.engine.global_steps
-        self._sharded.end_step(self.engine.device)
+        if self._sharded.active:
+            self._sharded.end_step(self.engine.device)
+        else:
+            self.allreduce.end_step()
         self.monitor.report.end_optimizer_step()
 
     def _release(self) -> None:

@@ -30,6 +30,8 @@ class Stage2Gradients(HeldGradients):
         super().__init__(engine, sharded)
         zero = self._zero
         self._positions = {id(p): position for own in zero.params_in_partition for position, p in enumerate(own)}
+        tied = engine.module.get_tied_weights_and_groups() if engine.pipeline_parallelism else []
+        self._tied = {id(weight) for weight, _ in tied}
         # With offloading, DeepSpeed 0.18 cannot add a second gradient within a micro-batch.
         self._holds = not zero.cpu_offload or hasattr(zero, "_offload_partition_only_param_ids")
         # Background messages use gloo. Beside RDMA, that could cost far more than the overlap saves.
@@ -62,7 +64,10 @@ class Stage2Gradients(HeldGradients):
             if zero.real_dp_process_group[group] is process_group:  # Experts have their own.
                 shards = values.detach().view(-1).split(self._sizes(group, number, values.numel()))
                 accumulation_dtype = torch.promote_types(zero.gradient_accumulation_dtype, values.dtype)
-                gradients.append(Gradient((group, index), values.shape, shards, accumulation_dtype))
+                # Pipeline stages partition a tied weight differently, so quantization would let its copies drift apart.
+                # Vectors are not quantized.
+                shape = (values.numel(),) if id(zero.bit16_groups[group][index]) in self._tied else values.shape
+                gradients.append(Gradient((group, index), shape, shards, accumulation_dtype))
         collectives.gradients.reduce_(gradients, 1.0, self._holds)
         if self._overlaps and self._sends_this_pass():
             collectives.gradients.post_held(gradient.key for gradient in gradients)
