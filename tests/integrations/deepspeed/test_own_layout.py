@@ -53,7 +53,7 @@ def update_of(engine, step, folder=None):
     if folder is not None:
         engine.load_checkpoint(str(folder))
         step(1)
-        assert torch.equal(weights(engine), end)
+        torch.testing.assert_close(weights(engine), end, rtol=0, atol=0)
     return end - start
 
 
@@ -115,7 +115,7 @@ def experts(rank, stage, folder):
 def fp16(rank, stage, folder):
     with mock.patch.object(deepspeed.get_accelerator(), "is_fp16_supported", return_value=True):
         engine = engine_of(Model(), stage, fp16={"enabled": True, "initial_scale_power": 2})
-    return update_of(engine, steps_of(engine, rank), folder)
+        return update_of(engine, steps_of(engine, rank), folder)
 
 
 def nvme(rank, stage, folder):

@@ -50,6 +50,9 @@ class FileHandle:
 class HostAdam(torch.optim.AdamW):
     adam_w_mode = True
 
+    def grad_scale_supported(self):
+        return False
+
 
 @contextmanager
 def without_compiled_operators():
