@@ -151,6 +151,7 @@ def save_on_all_or_none(
     tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
     # An asynchronous writer finishes during a later step, and DeepSpeed updates `latest` then.
     deferred = save_latest and engine.checkpoint_engine.is_decoupled()
+    has_files = engine.zero_optimization() or engine.save_non_zero_checkpoint  # Saving experts clears this flag.
     with written_by(engine, writes, folder) as disk_full_errors:
         save(os.fspath(save_dir), tag, client_state or {}, deferred, exclude_frozen_parameters)
     with raise_on_all_ranks():
@@ -161,7 +162,7 @@ def save_on_all_or_none(
             if folder / tag != folder:  # with an empty tag, the folder may hold the script's other files
                 shutil.rmtree(folder / tag, ignore_errors=True)
             say_not_saved(folder / tag)
-        elif is_first and (engine.zero_optimization() or engine.save_non_zero_checkpoint):
+        elif is_first and has_files:
             for stale in parts_in(folder, tag):  # of another method's checkpoint, which was just overwritten
                 stale.unlink()
             if save_latest and not deferred:

@@ -61,14 +61,17 @@ class Stage2Gradients(HeldGradients):
         bucket = zero.ipg_buckets[dtype]
         gradients = []
         for (group, index, number), values in zip(bucket.params, bucket.grads, strict=True):
-            if zero.real_dp_process_group[group] is process_group:  # Experts have their own.
+            if zero.real_dp_process_group[group] is not process_group:  # Experts have their own.
+                continue
+            if id(zero.bit16_groups[group][index]) in self._tied:
+                # Pipeline stages partition a tied weight differently, so quantization would let its copies drift apart.
+                dist.all_reduce(values.detach(), group=process_group)
+            else:
                 shards = values.detach().view(-1).split(self._sizes(group, number, values.numel()))
                 accumulation_dtype = torch.promote_types(zero.gradient_accumulation_dtype, values.dtype)
-                # Pipeline stages partition a tied weight differently, so quantization would let its copies drift apart.
-                # Vectors are not quantized.
-                shape = (values.numel(),) if id(zero.bit16_groups[group][index]) in self._tied else values.shape
-                gradients.append(Gradient((group, index), shape, shards, accumulation_dtype))
-        collectives.gradients.reduce_(gradients, 1.0, self._holds)
+                gradients.append(Gradient((group, index), values.shape, shards, accumulation_dtype))
+        if gradients:
+            collectives.gradients.reduce_(gradients, 1.0, self._holds)
         if self._overlaps and self._sends_this_pass():
             collectives.gradients.post_held(gradient.key for gradient in gradients)
         for _, values, *accumulators in slices:
