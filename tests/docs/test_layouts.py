@@ -17,6 +17,11 @@ FSDP_REFUSALS = "integrations/fsdp/test_gossip.py::test_unsupported_setup_raises
 FSDP_QUANTIZED = "integrations/fsdp/test_allreduce.py::test_gradients_are_identical_across_replicas"
 DEEPSPEED_REFUSALS = "integrations/deepspeed/test_docs.py::test_documented_unsupported_settings_raise_with_advice"
 DEEPSPEED_QUANTIZED = "integrations/deepspeed/test_allreduce.py::test_replicas_apply_the_same_clipped_mean_gradient"
+OWN_TRAINER = "integrations/hugging_face/test_own_layout.py::test_the_update_matches_the_plain_trainer"
+OWN_ACCELERATE = "integrations/hugging_face/test_own_layout.py::test_the_update_matches_plain_accelerate"
+OWN_QUANTIZED = "integrations/hugging_face/test_own_layout.py::test_a_quantized_model_matches_plain_accelerate"
+OWN_DEEPSPEED = "integrations/deepspeed/test_own_layout.py::test_the_update_matches_plain_deepspeed"
+OWN_SCRIPT = "integrations/launcher/test_own_layout.py::test_the_update_matches_the_plain_script"
 
 # The start of each row -> its tests with the quantized all-reduce and with local steps. Every "yes" needs one.
 TESTS: dict[str, tuple[str | None, str | None]] = {
@@ -41,6 +46,11 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
         "integrations/hugging_face/test_accelerate_allreduce.py::test_matches_plain_accelerate_with_hook_and_shares_its_checkpoints",
         "integrations/hugging_face/test_accelerate.py::test_the_loop_equals_the_loopback_run",
     ),
+    "Trainer with `distributed_config`": (OWN_TRAINER, None),
+    "Trainer with DeepSpeed's": (OWN_TRAINER, None),
+    "Accelerate with FSDP2 and `tp_size`": (OWN_ACCELERATE, None),
+    "Accelerate with FSDP2 and `cp_size`": (OWN_ACCELERATE, None),
+    "Accelerate with `mixed_precision": (OWN_QUANTIZED, None),
     "[Horovod]": (
         "horovod/test_quantized.py::test_all_ranks_get_the_same_estimate_of_the_mean",
         "horovod/test_gossip.py::test_pd_matches_reference",
@@ -66,15 +76,24 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
         "integrations/fsdp/test_across_hosts.py::test_decentralize_accepts_a_model_sharded",
         "integrations/fsdp/test_layouts.py::test_missing_replicas_error_suggests_mesh",
     ),
+    "FSDP2's `replicate`": (OWN_SCRIPT, None),
     "[FSDP1]": ("integrations/fsdp1/test_scripts.py::test_lossless_training_equals_the_plain_script", FSDP_REFUSALS),
     "[DeepSpeed]": (DEEPSPEED_QUANTIZED, "integrations/deepspeed/test_gossip.py::test_four_ranks_match_reference"),
     "ZeRO with CPU offloading": (
         DEEPSPEED_QUANTIZED,
         "integrations/deepspeed/test_gossip.py::test_offloading_to_host_memory_changes_nothing",
     ),
-    "DeepSpeed pipelines": (None, DEEPSPEED_REFUSALS),
-    "Pipeline stages": (None, "integrations/test_pipeline.py::test_stages_train_as_whole_replicas_do"),
-    "QLoRA": (None, "integrations/hugging_face/test_qlora.py::test_adapters_train_and_quantized_weights_are_unchanged"),
+    "ZeRO-3 with NVMe": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
+    "DeepSpeed with a custom": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
+    "DeepSpeed pipelines": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
+    "DeepSpeed with fp16": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
+    "DeepSpeed's universal": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
+    "DeepSpeed's `expert_parallel`": (None, DEEPSPEED_REFUSALS),
+    "Pipeline stages": (OWN_SCRIPT, "integrations/test_pipeline.py::test_stages_train_as_whole_replicas_do"),
+    "QLoRA": (
+        OWN_QUANTIZED,
+        "integrations/hugging_face/test_qlora.py::test_adapters_train_and_quantized_weights_are_unchanged",
+    ),
 }
 
 

@@ -374,11 +374,11 @@ def refusals() -> dict[str, Refusal]:
         "tensor, context or sequence parallelism": lambda _: on(
             parallelism_config=ParallelismConfig(tp_size=dist.get_world_size())
         ),
-        '`mixed_precision="fp8"`': lambda _: on(_mixed_precision="fp8"),
         "`DistributedDataParallelKwargs(comm_hook=...)`": lambda _: ours(Accelerator(kwargs_handlers=[hook])),
         "an already prepared optimizer": twice,
         "local steps: FSDP1": lambda _: sharded(1),
         "local steps: FSDP2 with fp16": lambda _: sharded(2, _mixed_precision="fp16"),
+        'local steps: `mixed_precision="fp8"`': lambda _: on("onebit", _mixed_precision="fp8"),
         "local steps: `dispatch_batches=True`, the default for an `IterableDataset`": dispatched,
         "local steps: several models or optimizers in one call": lambda _: ours(Accelerator(), pairs=2),
         "local steps: `load_state` of a plain checkpoint": foreign,

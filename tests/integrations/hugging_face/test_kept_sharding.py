@@ -1,10 +1,7 @@
 """Checkpoints of the Trainer and Accelerate under the launcher's default, on two hosts with separate disks."""
 
-import json
-import os
 import shutil
 from contextlib import contextmanager
-from unittest import mock
 
 import pytest
 import torch
@@ -13,9 +10,8 @@ from torch.distributed.checkpoint import CheckpointException
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
-from decent_opt._patching import revert_patches
-from decent_opt.integrations._internal.launcher.install import apply_patches
 from tests.helpers.combinations import quick
+from tests.helpers.own_layout import launcher
 from tests.integrations.hugging_face import sharded_trainer as small
 from tests.integrations.hugging_face.sharded_accelerators import accelerator_of
 from tests.integrations.hugging_face.sharded_trainer import are_equal
@@ -27,12 +23,8 @@ KINDS = ("zero2", "zero3", "fsdp", "fsdp_shards")
 
 @contextmanager
 def under_launcher(kind, **options):
-    with small.as_on_gpus(kind), mock.patch.dict(os.environ, DECENT_OPT_CONFIG=json.dumps(options)):
-        apply_patches()
-        try:
-            yield
-        finally:
-            revert_patches()
+    with small.as_on_gpus(kind), launcher(**options):
+        yield
 
 
 def trainer_of(root, kind, **arguments):

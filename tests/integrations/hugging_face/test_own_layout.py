@@ -49,7 +49,10 @@ def trainer_script(root, kind, layout):
         model = AutoModelForCausalLM.from_pretrained(root / "base", **loading)
         start = small.WeightsAtStart()
         attention = transformers.modeling_utils.ALL_ATTENTION_FUNCTIONS
-        with mock.patch.dict(attention._local_mapping), mock.patch.dict(attention._global_mapping):  # Ulysses edits it.
+        with (  # Ulysses and AutoTP keep their settings in these globals.
+            mock.patch.dict(attention._local_mapping),
+            mock.patch("deepspeed.runtime.tensor_parallel.init_utils._TP_MODEL_INIT_ARGS", None),
+        ):
             Trainer(model=model, args=args, train_dataset=ROWS, callbacks=[start]).train()
         end = small.whole_weights(model)
     assert_same_on_all_ranks(end["model.embed_tokens.weight"])  # Each tensor-parallel rank updates its own copy.
