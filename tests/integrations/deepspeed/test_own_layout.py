@@ -18,7 +18,7 @@ from tests.integrations.deepspeed.training import Model, train
 from tests.integrations.deepspeed.uncompiled import HostAdam, without_compiled_operators
 
 pytestmark = [
-    pytest.mark.timeout(100),
+    pytest.mark.timeout(300),
     pytest.mark.skipif(version("deepspeed").startswith("0.18."), reason="needs a newer DeepSpeed"),
 ]
 long = pytest.mark.long

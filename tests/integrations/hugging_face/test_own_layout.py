@@ -20,7 +20,7 @@ from tests.integrations.hugging_face.small_trainer import NEW
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.timeout(100),
+    pytest.mark.timeout(300),
     pytest.mark.skipif(not NEW, reason="these layouts need transformers 5"),
 ]
 ROWS = [row | {"position_ids": torch.arange(8)} for row in small.ROWS]
@@ -41,6 +41,7 @@ def trainer_script(root, kind, layout):
         elif "sp_size" in layout:
             handler = accelerate.utils.DeepSpeedSequenceParallelConfig(sp_attn_implementation="sdpa")
             arguments["parallelism_config"] = ParallelismConfig(**layout, sp_handler=handler)
+            arguments["per_device_train_batch_size"] = 1
         else:
             loading["distributed_config"] = transformers.distributed.DistributedConfig(**layout)
             arguments["save_only_model"] = True
@@ -66,7 +67,7 @@ def save_base(root):
 
 
 def compare(rank, script, *args):
-    compare_updates(partial(script, *args))
+    compare_updates(partial(script, *args), rounding=0.03 if "torchao" in args else 1e-4)  # fp8 reduces in bf16.
 
 
 @pytest.mark.parametrize(

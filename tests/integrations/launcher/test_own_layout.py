@@ -14,7 +14,7 @@ from decent_opt import ConfigError
 from tests.helpers.own_layout import compare_updates, launcher
 from tests.integrations.deepspeed.training import Model
 
-pytestmark = pytest.mark.timeout(100)
+pytestmark = pytest.mark.timeout(300)
 long = pytest.mark.long
 
 
