@@ -23,7 +23,7 @@ ADVICE = (
 _REMOTE_LAUNCHERS = frozenset(
     {"accelerate", "deepspeed", "horovodrun", "mpiexec", "mpirun", "pdsh", "salloc", "sbatch", "srun", "ssh"}
 )
-_REMEDY = "If a job script sets PYTHONPATH, make it keep the old value, or use `-m decent_opt.run SCRIPT`."
+_REMEDY = "If a job script sets PYTHONPATH, make it keep the old value, or call decent_opt.enable()."
 _PATIENCE_SECONDS = 120.0  # for the first rank to start
 _SI_KERNEL = 0x80  # The code of a signal that the terminal has sent, on Linux.
 
