@@ -37,7 +37,7 @@ def check_step(optimizer: Optimizer) -> None:
             del _ddp_modules[module]
             name = type(module).__name__
             warn_nothing_compressed(
-                f"{name} is not compressed: {fact} of it through decent-opt. Most likely the script does not call its "
+                f"{name} is not compressed: {fact} through decent-opt. Most likely the script does not call its "
                 "DistributedDataParallel wrapper, or always uses no_sync(). Compute the loss with the wrapper, and "
                 "remove any all-reduce of gradients from the script."
             )

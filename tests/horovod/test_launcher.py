@@ -25,7 +25,7 @@ from decent_opt import ConfigError, PeerLost, enable
 from decent_opt._patching import revert_patches
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations.horovod import decentralize, gather_compressed, quantize_gradients
-from decent_opt.monitoring import activity
+from decent_opt.monitoring import activity, report
 from tests.horovod.pool import HorovodPool
 from tests.horovod.quantized_checks import TOLERANCE, Worlds, backward, common, error_of
 from tests.horovod.shared_checks import horovod_optimizer, shared, train
@@ -79,6 +79,21 @@ def update_of_script(rank: int, arguments: dict[str, Any]) -> Tensor:
         with optimizer.skip_synchronize():
             optimizer.step()
     return flat(model) - flat(net())
+
+
+def summary(rank: int, arguments: dict[str, Any]) -> str:
+    with mock.patch.object(report, "_process", report._Process()), under_launcher() as told:
+        update_of_script(rank, arguments)
+        report._finish_at_exit()
+    return told.getvalue()
+
+
+def test_the_report_compares_optimizer_steps_with_horovod(worlds: Worlds) -> None:
+    cases = [{"backward_passes_per_step": 2}, {"compression": hvd.Compression.fp16}]
+    told = [worlds[2].run(summary, arguments)[0] for arguments in cases]
+    assert all("3 steps in total" in text for text in told), told
+    full, half = (float(text.partition("where plain Horovod sends ")[2].split()[0]) for text in told)
+    assert half == pytest.approx(full * 2 / flat(net()).itemsize, rel=0.01)
 
 
 def compared(rank: int, options: dict[str, Any], arguments: dict[str, Any]) -> tuple[Tensor, float, str]:

@@ -203,7 +203,9 @@ class ShardedCollectives:
         if self._has_gradients and weights > 2 * (total - weights):
             report = self.allreduce.monitor.report
             how = self._replicas_setting or (
-                report.usage.spell(shard_group_size="host") if report.usage is Usage.LAUNCHER else "a replica per host"
+                report.usage.spell(shard_group_size="host")
+                if report.usage in (Usage.LAUNCHER, Usage.ENABLE)
+                else "a replica per host"
             )
             report.note(
                 f"advice: weights are {weights / total:.0%} of the traffic; gather them in bfloat16 if they are in "
