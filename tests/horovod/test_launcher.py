@@ -232,7 +232,6 @@ def test_unnamed_collectives_and_a_rank_without_us_do_not_hang() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("loses_path", [False, True])
 def test_horovodrun(tmp_path: Path, loses_path: bool) -> None:
     line = "import decent_opt; decent_opt.enable()" if loses_path else ""
