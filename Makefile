@@ -11,7 +11,7 @@ HOROVOD := $(VENV)/.horovod
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help venv demo bench test test-all test-long test-oldest test-newest test-gpu horovod horovod-wheel test-horovod lint docs clean
+.PHONY: help venv demo bench test test-all test-long test-oldest test-newest programs test-programs test-gpu horovod horovod-wheel test-horovod lint docs clean
 
 help:  ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -43,7 +43,7 @@ bench: $(STAMP)  ## print the README's benchmark; with RESULTS=FOLDER, measure i
 	$(BIN)/python -m benchmarks.sharded_trainer --output $(RESULTS)/sharded_trainer.jsonl
 
 # Many tests spend their time waiting, so three pytest workers share two cores. Each has its own pool of ranks.
-PYTEST := -m pytest -n 3 --dist loadfile --ignore tests/horovod
+PYTEST := -m pytest -n 3 --dist loadfile --ignore tests/horovod --ignore tests/programs
 
 test: $(STAMP)  ## run all tests except the long ones and the Horovod tests
 	$(BIN)/python $(PYTEST)
@@ -68,6 +68,27 @@ test-newest:  ## run the tests of make test with the newest releases of torch an
 	.venv-newest/bin/python -m pip --disable-pip-version-check install --quiet --upgrade -r requirements-newest.txt
 	@.venv-newest/bin/python -m pip --disable-pip-version-check list | grep -E '^(torch|accelerate|deepspeed|peft|transformers|trl) '
 	.venv-newest/bin/python $(PYTEST)
+
+# The programs require conflicting versions of transformers and other packages. Each gets a folder that its test puts
+# before .venv on PYTHONPATH, so torch and DeepSpeed are installed only once. TRL is in .venv.
+PROGRAMS := $(patsubst tests/programs/requirements/%.txt,.venv-programs/%/.installed,$(wildcard tests/programs/requirements/*.txt))
+EXAMPLES := .venv-programs/llamafactory/source/.unpacked
+
+programs: $(PROGRAMS) $(EXAMPLES)  ## install LLaMA-Factory, ms-swift and Lightning into .venv-programs
+
+.venv-programs/%/.installed: tests/programs/requirements/%.txt | $(STAMP)
+	rm -rf $(@D)
+	$(PIP) install --no-compile --no-deps --target $(@D) -r $<
+	touch $@
+
+# Only LLaMA-Factory's source distribution has its example configurations and their data.
+$(EXAMPLES): .venv-programs/llamafactory/.installed
+	$(PIP) download --no-deps --no-binary llamafactory --dest $(@D) -c tests/programs/requirements/llamafactory.txt llamafactory
+	tar -xzf $(@D)/llamafactory-*.tar.gz -C $(@D) --strip-components 1
+	touch $@
+
+test-programs: programs  ## train with those programs and TRL on two emulated hosts, with and without decent-opt (needs root)
+	$(BIN)/python -m pytest -m long -rsP tests/programs
 
 horovod: $(HOROVOD)  ## install Horovod for the torch in .venv; building it takes minutes unless it is cached
 
