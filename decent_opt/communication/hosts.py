@@ -84,7 +84,7 @@ def find_hosts(transport: Transport, host_size: int | str | None = None) -> list
 
 def host_name() -> str:
     """Return a name that the ranks of one host share. Containers on two nodes may have the same hostname."""
-    node = os.environ.get("GROUP_RANK")
+    node = os.environ.get("GROUP_RANK", os.environ.get("NODE_RANK"))  # from torchrun, or from Lightning
     return socket.gethostname() if node is None else f"{socket.gethostname()} (node {node})"
 
 

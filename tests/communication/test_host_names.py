@@ -25,6 +25,18 @@ def test_hosts_are_found_by_name(ranks: RankPool) -> None:
     assert ranks.run(groups, 4, ("abab",)) == [([0, 2], [0, 1]), ([1, 3], [0, 1]), ([0, 2], [2, 3]), ([1, 3], [2, 3])]
 
 
+def groups_by_node(rank: int, variable: str) -> list[int]:
+    with mock.patch.dict(os.environ):
+        os.environ.pop("GROUP_RANK", None)
+        os.environ[variable] = str(rank // 2)
+        return groups(rank, "aaaa")[0]
+
+
+@pytest.mark.parametrize("variable", ["GROUP_RANK", "NODE_RANK"])
+def test_the_launcher_tells_hosts_of_the_same_name_apart(ranks: RankPool, variable: str) -> None:
+    assert ranks.run(groups_by_node, 4, (variable,)) == [[0, 1], [0, 1], [2, 3], [2, 3]]
+
+
 def refused(rank: int) -> str:
     with pytest.raises(ConfigError) as error:
         groups(rank, "aab")
