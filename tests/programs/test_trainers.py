@@ -83,7 +83,8 @@ def test_ms_swift_zero2(tmp_path: Path) -> None:
     command = (
         f"swift sft --deepspeed zero2 --tuner_type full --torch_dtype bfloat16 {FLAGS} --dataset {data} "
         f"--model {model} --model_type qwen3 --template qwen3_nothinking "
-        "--gradient_accumulation_steps 2 --add_version false --report_to none"
+        "--gradient_accumulation_steps 2 --add_version false --report_to none "
+        "--check_model false"  # It would ask ModelScope for a newer version of the model.
     )
     plain, ours = train_both(tmp_path, command, [package])
     check_same_training(plain, ours, min_ratio=4)
