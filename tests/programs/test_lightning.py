@@ -17,11 +17,11 @@ def train_with(strategy: str, folder: Path) -> tuple[Run, Run]:
 
 def test_model_parallel_strategy(tmp_path: Path) -> None:
     plain, ours = train_with("model_parallel", tmp_path)
-    check_same_training(plain, ours, min_ratio=4)
+    check_same_training(plain, ours)
 
 
 def test_zero3_with_full_weights(tmp_path: Path) -> None:
     plain, ours = train_with("zero3", tmp_path)
-    check_same_training(plain, ours, min_ratio=4)
+    check_same_training(plain, ours)
     # Only rank 0 copies the checkpoint into the model. With half of the shards, the loss would be 3.5.
     assert ours.losses[:, 0].min() > 4.5

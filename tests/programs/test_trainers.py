@@ -72,7 +72,7 @@ def test_llama_factory_zero3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         f"model_name_or_path={model} max_samples=32 cutoff_len=64 preprocessing_num_workers=1"
     )
     plain, ours = train_both(tmp_path, command, [package, HERE / "without_audio"])
-    check_same_training(plain, ours, min_ratio=4)
+    check_same_training(plain, ours)
     check_same_export(model, plain.folder / "out", ours.folder / "out")
 
 
@@ -87,7 +87,7 @@ def test_ms_swift_zero2(tmp_path: Path) -> None:
         "--check_model false"  # It would ask ModelScope for a newer version of the model.
     )
     plain, ours = train_both(tmp_path, command, [package])
-    check_same_training(plain, ours, min_ratio=4)
+    check_same_training(plain, ours)
     export = f"out/checkpoint-{STEPS}"
     check_same_export(model, plain.folder / export, ours.folder / export)
 
@@ -107,5 +107,5 @@ def test_trl_dpo(tmp_path: Path, config: str) -> None:
         "--num_processes $((NNODES * NPROC_PER_NODE)) --main_process_ip $MASTER_ADDR --main_process_port $MASTER_PORT"
     )
     plain, ours = train_both(tmp_path, command)
-    check_same_training(plain, ours, min_ratio=4)
+    check_same_training(plain, ours)
     check_same_export(model, plain.folder / "out", ours.folder / "out")

@@ -83,8 +83,8 @@ def train_both(folder: Path, command: str, packages: Sequence[Path] = ()) -> tup
     return plain, ours
 
 
-def check_same_training(plain: Run, ours: Run, min_ratio: float) -> None:
-    """Check that both runs shard and learn alike, and that our steps send at least `min_ratio` times fewer bytes."""
+def check_same_training(plain: Run, ours: Run) -> None:
+    """Check that both runs shard and learn alike, and that our steps send far fewer bytes."""
     assert ours.shard_sizes == plain.shard_sizes
     # Weights travel losslessly, so nothing differs before the first update.
     assert torch.equal(ours.losses[:, 0], plain.losses[:, 0])
@@ -92,7 +92,7 @@ def check_same_training(plain: Run, ours: Run, min_ratio: float) -> None:
     assert progress > 0.05 * plain.losses[:, 0].mean()
     # Relative to the progress, because a run that learns nothing would be within a few percent of the loss itself.
     assert (ours.losses - plain.losses).abs().max() < 0.05 * progress
-    assert plain.bytes_per_step > min_ratio * ours.bytes_per_step
+    assert plain.bytes_per_step > 7 * ours.bytes_per_step  # The measured ratios are 8 to 17.
     assert plain.total_bytes > 2 * ours.total_bytes
 
 
