@@ -52,7 +52,7 @@ test: $(STAMP)  ## run all tests except the long ones and the Horovod tests
 test-long: $(HOROVOD)  ## run the long tests, including Horovod's
 	$(BIN)/python $(PYTEST) -m long; status=$$?; $(BIN)/python -m pytest -m long tests/horovod && exit $$status
 
-test-all: test test-horovod test-long  ## run all tests, including the long ones and the Horovod tests
+test-all: test test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs
 
 # The tests that depend on other packages. For Linux x86-64, PyPI has torch 2.9 only with CUDA, which takes 5 GB of disk.
 OLDEST := tests/integrations tests/differential tests/optim/test_contract.py tests/cli tests/config tests/monitoring \

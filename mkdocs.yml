@@ -52,6 +52,7 @@ nav:
   - Frameworks:
       - DDP: docs/ddp.md
       - Trainer, TRL and Accelerate: docs/trainer.md
+      - Third-party programs: docs/programs.md
       - FSDP2 and DeepSpeed: docs/sharding.md
       - Horovod: docs/horovod.md
   - Guides:

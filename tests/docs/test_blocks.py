@@ -156,7 +156,7 @@ def test_every_option_is_documented() -> None:
 def test_a_command_exists_and_takes_these_flags(
     place: str, line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    words = shlex.split(line, comments=True)
+    words = shlex.split(line.replace("$NODE_RANK", "0"), comments=True)
     while re.match(r"\w+=", words[0]):
         name, _, value = words.pop(0).partition("=")
         if name == "DECENT_OPT_CONFIG":
@@ -175,7 +175,7 @@ def test_a_command_exists_and_takes_these_flags(
         given = read_arguments(rest[1:])
         DecentConfig.load(given.config)
         assert given.is_command
-        if given.script not in ("llamafactory-cli", "swift"):
+        if given.script not in ("axolotl", "llamafactory-cli", "swift", "trl"):
             started(given.script, given.flags)
     elif program == "decent-opt":
         monkeypatch.chdir(written(tmp_path))
@@ -212,6 +212,8 @@ def started(launcher: str, words: list[str]) -> None:
         module, *flags = words[words.index("-m") + 1 :]
         if module == "decent_opt.run":
             assert read_arguments(flags).script == "train.py"
+            return
+        if module == "torchtitan.train":  # It is not installed.
             return
         if module.startswith("benchmarks."):
             stopped = mock.patch.object(ArgumentParser, "parse_args", autospec=True, side_effect=SystemExit)
