@@ -108,9 +108,10 @@ def _make(options: list[str], folder: Path, name: str | None = None) -> ctypes.C
         made = Path(own) / "kernels.so"
         command += [*options, "-o", str(made), str(SOURCE), str(SIGNS), str(MIX), str(HADAMARD), str(LOSSLESS), "-lm"]
         try:
-            done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=60, check=False)
+            # All ranks of a host may compile at once, on few cores.
+            done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=180, check=False)
         except subprocess.TimeoutExpired as error:
-            raise Unavailable(f"{command[0]} took more than a minute") from error
+            raise Unavailable(f"{command[0]} took more than three minutes") from error
         if done.returncode:
             raise Unavailable(f"{command[0]} failed: {done.stderr.strip()[-300:]}")
         loaded = ctypes.CDLL(str(made))
