@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -19,14 +18,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt import PeerLost
+from decent_opt import Decentralized, PeerLost
 from decent_opt.sparsification import BlockMean
 from decent_opt.testing import RankFailed, RankPool, run_ranks
-from tests.gpu import fake_training
 from tests.gpu.backends import accelerator, start
-from tests.gpu.fake import Cuda, Mode, catch_up, fake_cuda, to_cuda
+from tests.gpu.fake import Cuda, Mode, fake_cuda, to_cuda
 from tests.gpu.fake_training import STEPS, train
 from tests.helpers.combinations import quick
+from tests.integrations.ddp.small_ddp import wait_for
 
 WAYS = ["far", "no name", "cpu:gloo,cuda:far", "cuda:far,cpu:gloo", "a mesh", "gloo"]
 
@@ -66,20 +65,23 @@ class Gloo(dist.ProcessGroupGloo):
 def lose(rank: int, folder: str, on_peer_loss: str, at: int) -> None:
     """Rank 1 of 3 dies at this step; the others write down whom they miss, or what they end with."""
 
-    def step() -> None:
-        catch_up()
+    def step(optimizer: Decentralized) -> None:
         steps.append(1)
         if rank == 1 and len(steps) == at:
-            time.sleep(1)  # what it has sent arrives
+            for survivor in (0, 2):  # Their step completes the previous round, which still needs this rank.
+                wait_for(Path(folder, f"{survivor}-{at}"))
             os.kill(os.getpid(), signal.SIGKILL)
+        original_step(optimizer)
+        Path(folder, f"{rank}-{len(steps)}").touch()
 
+    original_step = Decentralized.step
     steps: list[int] = []
     with accelerator():
         start(rank, 3, "far", f"{folder}/store")
         with (
             fake_cuda(),
             mock.patch.object(dist, "ProcessGroupGloo", Gloo),
-            mock.patch.object(fake_training, "catch_up", step),
+            mock.patch.object(Decentralized, "step", step),
         ):
             try:
                 x, rounds = train(rank, "cuda", {"timeout": 5, "on_peer_loss": on_peer_loss})
