@@ -47,4 +47,4 @@ def test_there_is_no_race(monkeypatch, options):
 def test_host_synchronizations_do_not_grow_with_the_model(layers):
     pytest.importorskip("triton")
     with fake_cuda(), fake.fake_triton(self_test=False):
-        assert train([[0], [1]], layers) == [[4, 3]] * 2
+        assert train([[0], [1]], layers) == [[3, 2]] * 2
