@@ -151,7 +151,7 @@ def virtual_workers() -> Iterator[Run]:
 
 
 def quantized() -> Iterator[Run]:
-    """Yield the runs of the quantized all-reduce and of DDP at the same learning rate. The planner has no Muon."""
+    """Yield the runs of the quantized all-reduce and of DDP at the same learning rate, except those with Muon."""
     for file, parameters in (("workers.jsonl", SIZES["workers"]), ("simulator.jsonl", sum(SIMULATOR_SIZES))):
         rows = jsonl.read(jsonl.RESULTS / file)
         for row in rows:

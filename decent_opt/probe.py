@@ -203,7 +203,7 @@ def _complain(sentence: str) -> None:
 def main(
     parameters: Annotated[str, typer.Option(help="Number of parameters: 2.5e8, 250M, 7B.", show_default=False)],
     step: Annotated[str, typer.Option(help="Step time on a single host: 0.25, 250ms.", show_default=False)],
-    optimizer: Annotated[Optimizer, typer.Option(help="AdamW (or similar), or SGD with momentum.")] = Optimizer.adamw,
+    optimizer: Annotated[Optimizer, typer.Option(help="AdamW or similar, momentum SGD, or Muon.")] = Optimizer.adamw,
     steps: Annotated[str, typer.Option(help="Total number of training steps.")] = "10000",
     pretrained: Annotated[bool, typer.Option("--pretrained", help="The run fine-tunes a pretrained model.")] = False,
 ) -> None:

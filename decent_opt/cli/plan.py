@@ -19,9 +19,9 @@ from decent_opt.cli.plan_output import as_data, show, wrapped
 from decent_opt.cli.quantities import Quantity
 from decent_opt.config.sources import VARIABLE, short_repr
 from decent_opt.errors import ConfigError
-from decent_opt.theory.plan import Row
+from decent_opt.theory.plan import Row, default_row
 from decent_opt.theory.plan import plan as ranked
-from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, LINK_SHARE, SOCKETS, Job, Link, Processor
+from decent_opt.theory.time import CPU_COPIES, GPU_COPIES, LINK_SHARE, PCIE, SOCKETS, Job, Link, Processor
 from decent_opt.theory.workload import GPU_MODELS, UTILIZATION, Gpu, ModelShape
 
 ONE_MACHINE = 126e9  # bits per second each way between GPUs on 16 lanes of PCIe 3.0; NVLink has more
@@ -48,6 +48,14 @@ class Device(str, Enum):
     gpu = "gpu"
 
 
+class Engine(str, Enum):
+    """How the script shards the model."""
+
+    fsdp2 = "fsdp2"
+    zero3 = "zero3"
+    zero2 = "zero2"
+
+
 class Network(str, Enum):
     """The transport of all-reduces between hosts."""
 
@@ -56,11 +64,12 @@ class Network(str, Enum):
 
 
 class Optimizer(str, Enum):
-    """The base optimizer: AdamW or one like it, with full or 8-bit moments, or SGD with momentum."""
+    """The base optimizer: AdamW or one like it, with full or 8-bit moments, SGD with momentum, or Muon."""
 
     adamw = "adamw"
     adamw8bit = "adamw8bit"
     sgd = "sgd"
+    muon = "muon"
 
     def applied_to(self, job: Job) -> Job:
         """Return the job with this optimizer."""
@@ -100,7 +109,7 @@ def plan(
         ),
     ] = None,
     optimizer: Annotated[
-        Optimizer, _option(MODEL, "NAME", "adamw, adamw8bit, or sgd with momentum.")
+        Optimizer, _option(MODEL, "NAME", "adamw, adamw8bit, sgd with momentum, or torch's muon.")
     ] = Optimizer.adamw,
     lora: Annotated[str | None, _option(MODEL, "RANK", "Train LoRA adapters on all linear layers.")] = None,
     activations: Annotated[
@@ -110,9 +119,7 @@ def plan(
     pretrained: Annotated[
         bool, _option(MODEL, None, "The run fine-tunes a model. Implied by --lora.", "--pretrained")
     ] = False,
-    trainer: Annotated[
-        bool, _option(MODEL, None, "Compare only what the Trainer and Accelerate support.", "--trainer")
-    ] = False,
+    trainer: Annotated[bool, _option(MODEL, None, "The script uses the Trainer or Accelerate.", "--trainer")] = False,
     hosts: Annotated[str | None, _option(CLUSTER, "N", "The number of hosts.")] = None,
     gpus_per_host: Annotated[str, _option(CLUSTER, "N", "The GPUs in each host.")] = "1",
     workers: Annotated[
@@ -121,7 +128,7 @@ def plan(
     gpu: Annotated[str | None, _option(CLUSTER, "NAME", f"One of {', '.join(GPU_MODELS)}.")] = None,
     memory: Annotated[str | None, _option(CLUSTER, "SIZE", "Memory per GPU. Default: that of --gpu, or 80gb.")] = None,
     bandwidth: Annotated[
-        str | None, _option(CLUSTER, "RATE", "Network bandwidth per host: 100mbit, 10gbit, or local for one host.")
+        str | None, _option(CLUSTER, "RATE", "Network bandwidth per host: 100mbit, 10Gbps, 10GbE, or local.")
     ] = None,
     inside: Annotated[
         str | None,
@@ -145,6 +152,22 @@ def plan(
         Path | None, _option(OUTPUT, "FILE", "Plot step time against bandwidth to a .svg, .png or .pdf file.")
     ] = None,
     as_json: Annotated[bool, _option(OUTPUT, None, "Print all rows as JSON.", "--json")] = False,
+    engine: Annotated[
+        Engine | None, _option(MODEL, "NAME", "fsdp2, zero3 or zero2. Default: DDP, FSDP2 or ZeRO-3, as memory allows.")
+    ] = None,
+    offload: Annotated[
+        bool, _option(MODEL, None, "Offload the optimizer to the CPU, and with FSDP2 the weights.", "--offload")
+    ] = False,
+    shard_group_size: Annotated[
+        str | None, _option(MODEL, "N", "The GPUs that hold a replica in the rows with host shards. Default: host.")
+    ] = None,
+    learning_rate: Annotated[
+        str | None, _option(MODEL, "RATE", "The mean rate, on AdamW's scale. Default: 3e-4; 2e-5 for full fine-tuning.")
+    ] = None,
+    weight_rms: Annotated[str, _option(MODEL, "X", "The root mean square of the weights.")] = "0.02",
+    host_memory: Annotated[
+        str | None, _option(CLUSTER, "SIZE", "Free memory per host, for the cache and offloading. Default: enough.")
+    ] = None,
 ) -> None:
     """Estimate the step time of each method on your cluster and recommend one.
 
@@ -163,6 +186,7 @@ def plan(
         accumulation, micro_tokens = _micro_batches(tokens_per_gpu, ask.MICRO_BATCH.read(micro_batch))
         precision = precision or _default_precision(card, frozen=lora is not None)
         shape = _shape(model, parameters)
+        lora_rank = 0 if lora is None else int(ask.LORA.read(lora))
         job = Job(
             workers=ranks,
             parameters=shape.parameters,
@@ -172,11 +196,20 @@ def plan(
             pretrained=pretrained or lora is not None,
             trainer=trainer,
             precision=precision.value,
-            adapters=0.0 if lora is None else ask.LORA.read(lora) * shape.lora_per_rank,
+            adapters=float(lora_rank * shape.lora_per_rank),
             accumulation=accumulation,
             single_host=bits is None,
+            engine=None if engine is None else engine.value,
+            offload=offload,
+            shard_group_size=_shard_group_size(shard_group_size, ranks, ranks if bits is None else per_host),
+            learning_rate=None if learning_rate is None else ask.LEARNING_RATE.read(learning_rate),
+            weight_rms=ask.WEIGHT_RMS.read(weight_rms),
+            embeddings=shape.embeddings,
+            lora_rank=lora_rank,
+            width=shape.width,
         )
         job = optimizer.applied_to(job)
+        _check_combination(job, on_gpu)
         assumptions = [] if step is not None else [f"Compute time assumes {UTILIZATION:.0%} of the GPU's peak FLOP/s."]
         if activations is not None:
             job = replace(job, activations=ask.ACTIVATIONS.read(activations))
@@ -190,11 +223,14 @@ def plan(
         link_of = _links(latency, inside, rdma, on_gpu)
         link = _bus(link_of(ONE_MACHINE), ranks, on_gpu) if bits is None else link_of(bits)
         processor = _processor(card, memory, on_gpu)
+        if host_memory is not None:
+            processor = replace(processor, host_memory=ask.HOST_MEMORY.read(host_memory))
+        job = _with_engine(job, link, processor)
         rows = ranked(job, link, processor)
 
         count = len(rows)
         place = int(Quantity("row", f"an integer from 1 to {count}", {"": 1}, 1, count, whole=True).read(row))
-        written = [] if write is None else [write_row(rows[place - 1], write, trainer)]
+        written = [] if write is None else [write_row(rows[place - 1], write, trainer or job.uses_zero)]
         if picture is not None:
             from decent_opt.cli.plan_plot import draw  # imports matplotlib
 
@@ -205,10 +241,47 @@ def plan(
     if as_json:
         typer.echo(json.dumps(as_data(rows, job), indent=2))
     else:
-        hint = [] if show_all else [f"--all shows all {count} rows, with methods that need a hook, such as PowerSGD."]
+        hint = [] if show_all else [f"--all shows all {count} rows."]
         show(rows, job, processor.memory, show_all, [*assumptions, *hint])
     for sentence in written:
         typer.echo(sentence, err=as_json)
+
+
+def _check_combination(job: Job, on_gpu: bool) -> None:
+    if job.optimizer == "muon" and job.uses_zero:
+        raise ConfigError(f"--engine must be fsdp2 or left out with --optimizer muon, got {job.engine}.")
+    if job.offload and not on_gpu:
+        raise ConfigError("--device must be gpu with --offload, got cpu.")
+    if job.offload and job.eight_bit:
+        raise ConfigError("--optimizer must be adamw, sgd or muon with --offload, got adamw8bit.")
+
+
+def _with_engine(job: Job, link: Link, processor: Processor) -> Job:
+    """Return the job with ZeRO-3 if it names no engine, and the Trainer's unsharded FSDP2 gradients do not fit."""
+    if not job.trainer or job.engine is not None or job.optimizer == "muon":
+        return job
+
+    def missing_bytes(candidate: Job) -> float:
+        rows = ranked(candidate, link, processor)
+        row = rows[0] if job.single_host else default_row(rows) or rows[0]
+        return max(0.0, row.needs - processor.memory)
+
+    zero3 = replace(job, engine="zero3")
+    missing = missing_bytes(job)
+    return zero3 if missing and missing_bytes(zero3) < missing else job
+
+
+def _shard_group_size(text: str | None, ranks: int, per_host: int) -> int | None:
+    if text is None:
+        return None
+    if ranks == per_host:
+        raise ConfigError(f"--shard-group-size must be left out with one host, got {short_repr(text)}.")
+    size = per_host if text.strip().lower() == "host" else int(ask.SHARD_GROUP.read(text))
+    if size % per_host or ranks % size or size == ranks:
+        raise ConfigError(
+            f"--shard-group-size must be a multiple of {per_host} and a proper divisor of {ranks}, got {size}."
+        )
+    return size
 
 
 def _default_precision(card: Gpu | None, frozen: bool) -> Precision:
@@ -295,7 +368,8 @@ def _processor(card: Gpu | None, memory: str | None, on_gpu: bool) -> Processor:
         return Processor(CPU_COPIES)
     copies = GPU_COPIES if card is None else 1e9 * card.bandwidth_gb / 2  # a copy reads and writes
     default = 80e9 if card is None else 1e9 * card.memory_gb
-    return Processor(copies, memory=default if memory is None else ask.MEMORY.read(memory))
+    pcie = Processor.pcie if card is None else PCIE[card.pcie]
+    return Processor(copies, memory=default if memory is None else ask.MEMORY.read(memory), pcie=pcie)
 
 
 def _links(latency: str | None, inside: str, rdma: bool, on_gpu: bool) -> Callable[[float], Link]:
@@ -317,7 +391,7 @@ def write_row(row: Row, path: Path, trainer: bool = False) -> str:
     """Write a row's configuration to a new file, and return a message that says how to use it.
 
     Args:
-        trainer: Whether the script uses the Trainer or Accelerate.
+        trainer: Whether the script uses the Trainer, Accelerate or DeepSpeed, for which the launcher runs local steps.
 
     Raises:
         ConfigError: If the file exists, cannot be written, or has an unknown suffix.

@@ -5,16 +5,16 @@ from __future__ import annotations
 import json
 import textwrap
 
-from decent_opt.theory.methods import BF16_HOOK, FSDP, SHARDED_DDP, Method
+from decent_opt.theory.methods import BF16_HOOK, DEFAULT_BITS, SHARDED_DDP, Method
 from decent_opt.theory.time import Job
 
 WIDTH = 100  # columns of everything that `decent-opt plan` prints
 
 BASELINE_SETUP = {
     BF16_HOOK: "Add to your script: model.register_comm_hook(None, default_hooks.bf16_compress_hook)",
-    SHARDED_DDP: "Shard the model inside each host: call fully_shard with a (hosts, GPUs per host) mesh.",
-    FSDP: "Shard the model over all GPUs, with fully_shard or ZeRO stage 3.",
+    SHARDED_DDP: "Call fully_shard with a (replicas, GPUs per shard group) mesh.",
 }
+ENGINES = {None: "FSDP2", "fsdp2": "FSDP2", "zero3": "ZeRO-3", "zero2": "ZeRO-2"}
 
 
 def command(method: Method, job: Job) -> str:
@@ -42,21 +42,30 @@ def command(method: Method, job: Job) -> str:
 def _config_flag(method: Method) -> str:
     """Return the shortest `--config` that selects a method, followed by a space; nothing for the default."""
     if method.quantized:  # the launcher's default, which detects hosts itself
-        needed = {name: method.options[name] for name in ("bits", "shard_group_size") if name in method.options}
-        return "" if needed == {"bits": 4} else f"--config '{json.dumps(needed)}' "
+        implied: dict[str, object] = {"algorithm": "allreduce", "host_size": "auto"}
+        if method.mixes != "shards":  # `shard_group_size` alone names no method
+            implied["bits"] = DEFAULT_BITS
+        needed = {name: value for name, value in method.options.items() if implied.get(name) != value}
+        return f"--config '{json.dumps(needed)}' " if needed else ""
     options = method.options | ({"host_size": "auto"} if method.mixes == "hosts" else {})
     if options.keys() == {"algorithm"}:
         return f"--config {options['algorithm']} "
     return f"--config '{json.dumps(options)}' "
 
 
-def setup(method: Method) -> str:
+def setup(method: Method, job: Job | None = None) -> str:
     """Return what the script must do for the command to match the plan, or "" if any DDP script will do."""
-    if method.baseline:
-        return BASELINE_SETUP.get(method.name, "")
     if not method.sharded:
-        return ""
-    sharding = "Your script must use FSDP2 or ZeRO-3; the launcher keeps the shards inside each host."
-    if method.quantized:
-        return sharding
-    return f"{sharding} A plain FSDP2 script (no Trainer or Accelerate) calls `decentralize` instead: docs/sharding.md."
+        return BASELINE_SETUP.get(method.name, "")
+    engine = "FSDP2" if job is None or method.name == SHARDED_DDP else ENGINES[job.engine]
+    if method.mixes == "world":
+        hint = " With the Trainer, plan with --trainer." if "micro_batches" in method.options else ""
+        return f"Your script must shard the model over all GPUs with {engine}.{hint}"
+    text = BASELINE_SETUP.get(method.name, f"Your script must use {engine}; each shard group gets one replica.")
+    if engine != "FSDP2" or (job is not None and job.trainer):
+        return text
+    if method.local_steps:
+        return f"{text} Without the Trainer or Accelerate, it calls `decentralize` instead: docs/sharding.md."
+    if job is not None and job.accumulation > 1:
+        return f"{text} Call set_requires_all_reduce(False) for all micro-batches but the last."
+    return text

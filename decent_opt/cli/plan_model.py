@@ -75,6 +75,9 @@ def _shape_of(model: Any) -> ModelShape:
     config = model.config.get_text_config()
     head = model.get_output_embeddings()
     linear = [layer for layer in model.modules() if isinstance(layer, torch.nn.Linear | Conv1D) and layer is not head]
+    tables = {layer.weight for layer in model.modules() if isinstance(layer, torch.nn.Embedding)}
+    if isinstance(head, torch.nn.Linear):
+        tables.add(head.weight)
     typical = ModelShape.typical(parameters)
     return ModelShape(
         parameters=parameters,
@@ -83,6 +86,7 @@ def _shape_of(model: Any) -> ModelShape:
         layers=getattr(config, "num_hidden_layers", None) or typical.layers,
         vocabulary=0 if head is None else getattr(config, "vocab_size", 0),
         lora_per_rank=sum(sum(layer.weight.shape) for layer in linear) or typical.lora_per_rank,
+        embeddings=sum(table.numel() for table in tables),
     )
 
 

@@ -12,17 +12,27 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from decent_opt.cli.plan_command import WIDTH, command, setup
+from decent_opt.cli.plan_advice import host_costs, idle_warning, tradeoff, weight_range
+from decent_opt.cli.plan_command import ENGINES, WIDTH, command, setup
 from decent_opt.cli.tables import rounded
 from decent_opt.cli.topology_report import in_bytes
 from decent_opt.theory.evidence import FAR, OTHER
 from decent_opt.theory.methods import BF16_HOOK, Method, methods
-from decent_opt.theory.plan import WORTH_IT, Row, best_baseline, is_suitable, memory_per_gpu
+from decent_opt.theory.plan import (
+    CLEARLY_FASTER,
+    WORTH_IT,
+    Row,
+    best_baseline,
+    default_row,
+    is_suitable,
+    memory_per_gpu,
+)
 from decent_opt.theory.time import Job
 from decent_opt.theory.workload import ModelShape
 
 SHORT_TABLE = 5  # rows without --all
 TRIAL = 10  # a trial run has this many times fewer steps than the whole run
+OPTIMIZERS = {"adamw": "AdamW", "sgd": "SGD", "muon": "Muon"}
 LAYOUTS = {"ranks": "replicated", "hosts": "DDP in host", "shards": "host shards", "world": "fully sharded"}
 
 
@@ -43,7 +53,8 @@ def show(
         typer.echo(wrapped(f"It would fit with {', or with '.join(ways)}."))
     else:
         typer.echo(textwrap.indent(command(best.method, job), "  "))
-        for sentence in filter(None, [setup(best.method), comparison(best, job), _missed_gain(rows, job, memory)]):
+        advice = [setup(best.method, job), tradeoff(rows), host_costs(best), idle_warning(best), comparison(best, job)]
+        for sentence in filter(None, [*advice, _missed_gain(rows, job, memory)]):
             typer.echo(wrapped(sentence))
     typer.echo(f"\n{wrapped(_describe(job, memory))}\n")
     _print(ranking(rows, show_all))
@@ -55,7 +66,13 @@ def show(
         legend.append("On one host, onebit, cpd and pd send through CPU memory and are not recommended.")
     elif job.eight_bit:
         legend.append("onebit, cpd and pd cannot correct 8-bit Adam's moments, so they are not recommended.")
-    typer.echo("\n" + wrapped(" ".join([*legend, *notes])))
+    elif job.optimizer == "muon":
+        legend.append("With Muon, local steps raise the loss, and plain FSDP sends more than shown.")
+    if not best.too_large and any(not row.too_large for row in _faster(rows, job)):
+        legend.append(f"A choice with other costs is recommended only if it is {CLEARLY_FASTER:g}x as fast.")
+    if job.shard_group_size not in (None, job.gpus_per_host):
+        legend.append(f"Host shards span {job.shard_group_size} GPUs, between which nothing is compressed.")
+    typer.echo("\n" + wrapped(" ".join(filter(None, [*legend, weight_range(rows, job), *notes]))))
     if show_all:
         _show_details(rows)
 
@@ -85,10 +102,14 @@ def answer(rows: Sequence[Row], job: Job) -> str:
     best = rows[0]
     name = _spoken(best.method)
     if best.too_large:
-        return f"Nothing fits: even {name} needs an estimated {in_bytes(best.needs)} per GPU."
+        on_host = f" and {in_bytes(best.host_bytes)} per host" if best.host_bytes else ""
+        return f"Nothing fits: even {name} needs an estimated {in_bytes(best.needs)} per GPU{on_host}."
     if best.method.baseline:
-        if _faster_but_too_large(rows, job):
-            return f"Use {name}: the methods estimated to be faster do not fit in GPU memory."
+        faster = _faster(rows, job)
+        if any(not row.too_large for row in faster):
+            return f"Use {name}: the default does not help, and nothing is estimated to be much faster."
+        if faster:
+            return f"Use {name}: the methods estimated to be faster do not fit in memory."
         return f"Use {name}: no suitable method is estimated to be more than {WORTH_IT - 1:.0%} faster."
     baseline = best_baseline(rows)
     if baseline.too_large:
@@ -102,28 +123,33 @@ def _spoken(method: Method) -> str:
         return "DDP with the bf16 hook"
     if method.baseline:
         return f"plain {method.name}"
+    if method.is_default:
+        return f"the default ({method.key})"
     algorithm, _, variant = method.name.partition(", ")
     return f"{algorithm} ({variant})" if variant else algorithm
 
 
-def _faster_but_too_large(rows: Sequence[Row], job: Job) -> list[Row]:
-    """Return the methods that would beat the recommendation if they fit into memory."""
-    faster = [row for row in rows if row.to_loss * WORTH_IT < rows[0].to_loss]
-    return [row for row in faster if row.too_large and is_suitable(row, job)]
+def _faster(rows: Sequence[Row], job: Job) -> list[Row]:
+    """Return the suitable methods that are faster than the recommendation, whether or not they fit into memory."""
+    return [row for row in rows if row.to_loss * WORTH_IT < rows[0].to_loss and is_suitable(row, job)]
 
 
 def _missed_gain(rows: Sequence[Row], job: Job, memory: float) -> str:
-    """Return how to make room for `allreduce` if only its memory keeps it from being recommended, and otherwise ""."""
-    row = next((row for row in _faster_but_too_large(rows, job) if row.method.quantized), None)
-    if row is None or not (ways := _cheaper_training(row, job, memory)):
+    """Return how to make room for the default if only its memory keeps it from being recommended, and otherwise ""."""
+    row = default_row(_faster(rows, job))
+    if row is None or not row.too_large or not rows[0].method.baseline:
         return ""
-    return f"allreduce would be faster, and would fit with {', or with '.join(ways)}."
+    ways = [row.too_large] if row.method.sharded else []
+    ways += _cheaper_training(row, job, memory)
+    return f"The default would be faster, and would fit with {', or with '.join(ways)}." if ways else ""
 
 
 def _cheaper_training(row: Row, job: Job, memory: float) -> list[str]:
-    """Return the options for lower precision or LoRA with which a method's layout would fit into memory."""
+    """Return the options for ZeRO-3, offloading, lower precision or LoRA with which a method would fit a GPU."""
+    if row.needs <= memory:
+        return []
     ways = []
-    eight_bit = job.optimizer == "adamw"
+    eight_bit = job.optimizer == "adamw" and not job.offload
     lora = 16 * ModelShape.typical(job.parameters).lora_per_rank
     changes = {
         "--precision bf16" + " --optimizer adamw8bit" * eight_bit: replace(job, precision="bf16", eight_bit=eight_bit),
@@ -131,9 +157,14 @@ def _cheaper_training(row: Row, job: Job, memory: float) -> list[str]:
     }
     if job.adapters:
         changes = {"--precision bf16": replace(job, precision="bf16")}
+    if row.method.sharded:
+        if not job.eight_bit:
+            changes = {"--offload": replace(job, offload=True)} | changes
+        if job.optimizer != "muon":
+            changes = {"--engine zero3": replace(job, engine="zero3")} | changes
     for flags, changed in changes.items():
-        same = (row.method.name, row.method.mixes)
-        method = next(method for method in methods(changed) if (method.name, method.mixes) == same)
+        same = (row.method.key, row.method.mixes)
+        method = next((method for method in methods(changed) if (method.key, method.mixes) == same), row.method)
         needs = memory_per_gpu(changed, method)
         if needs <= memory:
             ways.append(f"{flags} ({in_bytes(needs)})")
@@ -154,12 +185,15 @@ def comparison(best: Row, job: Job) -> str:
 def _describe(job: Job, memory: float) -> str:
     """Return the job as the planner understood it."""
     adapters = f" ({_count(job.adapters)} in LoRA adapters)" if job.adapters else ""
-    optimizer = "SGD" if job.optimizer == "sgd" else "8-bit AdamW" if job.eight_bit else "AdamW"
+    optimizer = "8-bit AdamW" if job.eight_bit else OPTIMIZERS[job.optimizer]
+    engine = ENGINES[job.engine] if job.must_shard else "DDP or FSDP2"
+    if job.offload:
+        engine += " with offloading"
     hosts = f"1 host x {job.workers}" if job.single_host else f"{job.hosts} hosts x {job.gpus_per_host}"
     devices = "CPU" if math.isinf(memory) else f"GPU ({in_bytes(memory)})"
     batches = f" in {job.accumulation} micro-batches" if job.accumulation > 1 else ""
     return (
-        f"{_count(job.parameters)} parameters{adapters}, {job.precision}, {optimizer}; {hosts} {devices}; "
+        f"{_count(job.parameters)} parameters{adapters}, {job.precision}, {optimizer}, {engine}; {hosts} {devices}; "
         f"{rounded(job.step, 3)} s of compute per step{batches}."
     )
 
@@ -171,18 +205,24 @@ def ranking(rows: Sequence[Row], show_all: bool = True) -> Table:
     shown = _table(["#", "method", "layout"], ["s/step", "speedup", "memory/GPU", "sent/step"])
     for place, row in enumerate(rows, 1):
         if row in wanted:
-            layout = "state shards" if row.method.shard_state else LAYOUTS[row.method.mixes]
             speedup = to_loss(row, baseline, with_range=show_all)
             sizes = in_bytes(row.needs), in_bytes(row.sent)
-            shown.add_row(f"{place}", row.method.name, layout, rounded(row.seconds, 3), speedup, *sizes)
+            shown.add_row(f"{place}", row.method.name, _layout(row.method), rounded(row.seconds, 3), speedup, *sizes)
     return shown
 
 
+def _layout(method: Method) -> str:
+    return "state shards" if method.shard_state else LAYOUTS[method.mixes]
+
+
 def _shortlist(rows: Sequence[Row]) -> list[Row]:
-    """Return the recommendation, the best baseline, `allreduce`, `onebit`, and other baselines while there is room."""
-    main = [row for row in rows if row.method.kind in ("allreduce", "common")]
-    candidates = [rows[0], best_baseline(rows), *main, *(row for row in rows if row.method.baseline)]
-    return list({row.method.name: row for row in candidates}.values())[:SHORT_TABLE]
+    """Return the recommendation, the best baseline, the default, and the main alternatives while there is room."""
+    onebit = [row for row in rows if row.method.kind == "common" and row.estimate]
+    quantized = [row for row in rows if row.method.quantized]
+    others = [*onebit, *quantized[:1], *(row for row in rows if row.method.baseline), *quantized[1:]]
+    others.sort(key=lambda row: bool(row.too_large))
+    candidates = [rows[0], best_baseline(rows), default_row(rows), *others]
+    return list({id(row): row for row in candidates if row is not None}.values())[:SHORT_TABLE]
 
 
 def evidence(rows: Sequence[Row]) -> Table:
@@ -217,10 +257,14 @@ def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
         "recommendation": answer(rows, job),
         "command": None if rows[0].too_large else command(rows[0].method, job),
         "baseline": best_baseline(rows).method.name,
+        "tradeoff": tradeoff(rows) or None,
+        "warning": idle_warning(rows[0]) or None,
         "job": vars(job),
         "rows": [
             {
                 "method": row.method.name,
+                "layout": _layout(row.method),
+                "default": row is default_row(rows),
                 "seconds_per_step": row.seconds,
                 "training_share": row.trains,
                 "time_to_loss_over_ddp": row.to_loss if row.estimate else None,
@@ -229,6 +273,9 @@ def as_data(rows: Sequence[Row], job: Job) -> dict[str, Any]:
                 "gpu_memory_bytes": round(row.needs),
                 "would_fit": row.too_large or None,
                 "bytes_per_step": round(row.sent),
+                "bytes_per_step_between": row.sent_between and [round(sent) for sent in row.sent_between],
+                "host_memory_bytes": round(row.host_bytes),
+                "pcie_seconds_per_step": row.pcie_seconds,
                 "workers": "gpus" if row.method.mixes in ("ranks", "world") else "hosts",
                 "sharded": row.method.sharded,
                 "nearest_run": vars(row.estimate.nearest) if row.estimate and row.estimate.nearest else None,

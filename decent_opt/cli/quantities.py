@@ -36,14 +36,15 @@ class Quantity:
             ConfigError: If it is not a number with a known unit, or is out of range.
         """
         found = re.fullmatch(r"([0-9]{1,18}(?:\.[0-9]{0,18})?(?:e[+-]?[0-9]{1,2})?) ?([a-z/]*)", text.strip().lower())
-        if found is not None and found[2] in self.units:
+        if found is not None and found[2] in self.units and "Bps" not in text:  # which means bytes, not bits
             value = float(found[1]) * self.units[found[2]]
             if self.least <= value <= self.most and (value.is_integer() or not self.whole):
                 return value
         raise ConfigError(f"--{self.field} must be {self.allowed}, got {short_repr(text)}")
 
 
-_BITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
+_PREFIXES = {"k": 1e3, "m": 1e6, "g": 1e9}
+_RATES = {prefix + unit: bits for prefix, bits in _PREFIXES.items() for unit in ("bit", "bit/s", "bps")} | {"gbe": 1e9}
 _BYTES = {"mb": 1e6, "mib": 2**20, "gb": 1e9, "gib": 2**30, "tb": 1e12}
 
 WORKERS = Quantity("workers", "an integer from 2 to 10**6", {"": 1}, 2, 1e6, whole=True)
@@ -53,11 +54,15 @@ STEPS = Quantity(
     "steps", "an integer from 10 to 10**9, such as 10000 or 300K", {"": 1, "k": 1e3, "m": 1e6}, 10, 1e9, whole=True
 )
 MEMORY = Quantity("memory", "a size from 1mb to 1000tb, such as 80gb", _BYTES, 1e6, 1e15)
+HOST_MEMORY = Quantity("host-memory", "a size from 1mb to 1000tb, such as 512gb", _BYTES, 1e6, 1e15)
+SHARD_GROUP = Quantity("shard-group-size", "host or an integer from 1 to 10**6", {"": 1}, 1, 1e6, whole=True)
+LEARNING_RATE = Quantity("learning-rate", "a number from 1e-12 to 10, such as 2e-5", {"": 1}, 1e-12, 10)
+WEIGHT_RMS = Quantity("weight-rms", "a number from 1e-6 to 100, such as 0.02", {"": 1}, 1e-6, 100)
 ACTIVATIONS = Quantity("activations", "0 or a size up to 1000tb, such as 20gb", {"": 1, **_BYTES}, 0, 1e15)
 INSIDE = Quantity(
     "inside",
     "nvlink, pcie or a rate from 1mbit to 100000gbit",
-    {unit + per: bits for unit, bits in _BITS.items() for per in ("", "/s")},
+    _RATES,
     1e6,
     1e14,
 )
@@ -74,7 +79,7 @@ STEP = Quantity(
 BANDWIDTH = Quantity(
     "bandwidth",
     "local or a rate from 1kbit to 10000gbit",
-    {unit + per: bits for unit, bits in _BITS.items() for per in ("", "/s")},
+    _RATES,
     1e3,
     1e13,
 )

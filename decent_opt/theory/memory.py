@@ -5,27 +5,66 @@ If the model is sharded inside a host, each GPU holds only its share of all per-
 
 from __future__ import annotations
 
+from decent_opt.communication.groups import NCCL_CHANNELS
 from decent_opt.theory.time import BUCKET, Job
 
-MOMENTS = {"adamw": 2, "sgd": 1}  # optimizer state tensors per parameter; SGD is assumed to use momentum
+MOMENTS = {"adamw": 2, "sgd": 1, "muon": 1}  # optimizer state tensors per parameter; SGD is assumed to use momentum
 LAYERS = 32  # assumed for every model; FSDP2 holds two unsharded layers at a time
 ROUND = 25e6  # bytes of a round's bucket, `bucket_mb`
 SPARSE_BITS = 0.202  # bits per element of `compression.ArgMax`
+ZERO3_SUB_GROUP = 1e9  # the parameters that ZeRO-3 steps at once, `sub_group_size`
+NCCL_BUFFER = 12 * 2**20  # bytes per peer and channel
+
+# The peak bytes of the sharded collectives' buffers, as counted by `python -m benchmarks.gpu_cost sharded`.
+FSDP2_STAGING = 0.87e9
+ZERO_STAGING = 0.62e9
 
 
 def training(job: Job, sharded: bool, shard_state: bool = False) -> float:
     """Return the bytes per GPU of weights, gradients, optimizer state and activations.
 
     Args:
-        sharded: Whether the GPUs of a host shard everything but the activations.
+        sharded: Whether the job's engine shards the model over the GPUs of a host.
         shard_state: Whether they shard only the optimizer state.
     """
-    moment = job.trained if job.eight_bit else job.gradient_bytes  # torch's moments have the parameters' dtype
-    state = MOMENTS[job.optimizer] * moment / (job.gpus_per_host if shard_state else 1)
-    held = job.weight_bytes + job.gradient_bytes + state
     if sharded:
-        return held / job.gpus_per_host + unsharded_layers(job) + job.activations
-    return held + job.activations
+        return _with_zero(job) if job.uses_zero else _with_fsdp2(job)
+    state = moments(job) / (job.gpus_per_host if shard_state else 1)
+    return job.weight_bytes + job.gradient_bytes + state + job.activations
+
+
+def moments(job: Job) -> float:
+    """Return the bytes of the whole optimizer's state. torch's moments have the parameters' dtype."""
+    elements = MOMENTS[job.optimizer] * job.trained
+    if job.optimizer == "muon":
+        elements += job.trained - job.muon_parameters  # AdamW's second moment
+    return elements if job.eight_bit else elements * job.gradient_bytes / job.trained
+
+
+def _with_fsdp2(job: Job) -> float:
+    share = 0.0 if job.offload else 1 / job.gpus_per_host
+    gradients = share * job.gradient_bytes
+    if job.reductions < job.accumulation:  # The shards replace the whole gradients during the last backward pass.
+        gradients = max(gradients, job.scattered_bytes)
+    return share * (job.weight_bytes + moments(job)) + gradients + unsharded_layers(job) + job.activations
+
+
+def _with_zero(job: Job) -> float:
+    share = 0.0 if job.offload else 1 / job.gpus_per_host
+    state = share * (job.scattered_bytes + job.nbytes + moments(job))  # with float32 master weights
+    # The step flattens the gradients and converts them to float32, after the activations have been freed.
+    converted = job.scattered_bytes + job.nbytes
+    if job.engine == "zero2":
+        return job.gathered_bytes + state + max(job.activations, share * converted)
+    in_step = min(share, ZERO3_SUB_GROUP / job.trained) * converted
+    in_pass = job.activations + max(unsharded_layers(job), job.reused_bytes)
+    return job.gathered_bytes / job.gpus_per_host + state + max(in_pass, in_step)
+
+
+def staging(job: Job) -> float:
+    """Return the bytes of the sharded collectives' buffers, including those of their two NCCL communicators."""
+    buffers = min(ZERO_STAGING if job.uses_zero else FSDP2_STAGING, 2 * job.gathered_bytes)
+    return buffers + 2 * (job.gpus_per_host - 1) * NCCL_CHANNELS * NCCL_BUFFER
 
 
 def unsharded_layers(job: Job) -> float:

@@ -11,8 +11,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from decent_opt.config.default_exchange import DEFAULT_EXCHANGE, SPARSE_EXCHANGE, slow_exchange
-from decent_opt.theory import memory
+from decent_opt.theory import host_memory, memory
 from decent_opt.theory.collectives import Group
+from decent_opt.theory.message_sizes import gradient_bits, to_other_hosts
 from decent_opt.theory.overhead import COPIES, OUTER_MOMENTUM_COPIES
 from decent_opt.theory.time import BUCKET, Exchange, Job
 from decent_opt.theory.workload import ModelShape
@@ -20,6 +21,7 @@ from decent_opt.theory.workload import ModelShape
 DDP = "DDP"
 SHARDED_DDP = "HSDP"
 FSDP = "FSDP/ZeRO-3"
+ZERO2 = "ZeRO-2"
 BF16_HOOK = "DDP, bf16 hook"
 
 RANK = 4  # of PowerSGD
@@ -29,7 +31,8 @@ SIGN_CODEC = COPIES["onebit"]
 DENSE_CODEC = COPIES["pd"]
 
 QUANTIZED_BITS = (4, 3, 2)
-SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and each column, and 16 bytes for the seed
+DEFAULT_BITS = 4
+LOSSLESS = "allreduce, lossless"
 
 PERIODS = (4, 8, 16, 32, 64, 128, 256)
 PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
@@ -42,7 +45,7 @@ ONE_PEER = "one-peer-exponential"
 MOST_NEIGHBOURS = {"ring": 2, "auto": 4, ONE_PEER: 1}
 
 Mixes = Literal["ranks", "hosts", "shards", "world"]
-"""What holds one replica: each rank, a host that runs DDP, a host that shards the model, or all GPUs together."""
+"""What holds one replica: each rank, a host that runs DDP, a shard group (usually a host), or all GPUs together."""
 
 # `Method.kind` -> the algorithm, or torch's hook, of which it is a variant. These are the keys of `COPIES`.
 FAMILIES = {
@@ -113,6 +116,21 @@ class Method:
         return self.options.get("algorithm") == "allreduce"
 
     @property
+    def cached(self) -> bool:
+        """Whether it keeps the script's sharding over all GPUs, and caches the other hosts' weights."""
+        return self.quantized and self.mixes == "world"
+
+    @property
+    def caches_on_host(self) -> bool:
+        """Whether it has a weight cache in host memory."""
+        return self.cached and "cache_device" not in self.options
+
+    @property
+    def is_default(self) -> bool:
+        """Whether `decent-opt run` selects it by default, for a script with DDP or for one that shards the model."""
+        return self.options.get("bits") == DEFAULT_BITS and (self.caches_on_host or not self.sharded)
+
+    @property
     def kind(self) -> str:
         """The method that this is a variant of. The plan shows the best variant of each."""
         return "allreduce" if self.quantized else self.key
@@ -129,6 +147,18 @@ class Method:
     def workers(self, job: Job) -> int:
         """Return the number of workers that communicate with each other: ranks or hosts."""
         return job.workers if self.mixes == "ranks" else job.hosts
+
+
+def in_layout(job: Job, mixes: Mixes) -> Job:
+    """Return the job as a layout runs it.
+
+    A shard group counts as one host. ZeRO, and FSDP2 under Accelerate, keep bfloat16 weights in float32 to train them.
+    """
+    if mixes == "shards" and job.shard_group_size is not None:
+        job = replace(job, gpus_per_host=job.shard_group_size)
+    if mixes in ("shards", "world") and job.trains_in_bf16 and (job.uses_zero or job.trainer):
+        job = replace(job, precision="bf16-mixed")
+    return job
 
 
 def neighbours(topology: str, workers: int) -> int:
@@ -156,7 +186,7 @@ def leaving(topology: str, workers: int, group: int) -> float:
 
 
 def methods(job: Job, sign_codec: float = SIGN_CODEC) -> list[Method]:
-    """Return all variants of all methods, with plain DDP first.
+    """Return all variants of all methods, with the simplest baseline first.
 
     Args:
         sign_codec: The compute time of a 1-bit round, in copies of the model. Pass it if it was measured.
@@ -164,15 +194,39 @@ def methods(job: Job, sign_codec: float = SIGN_CODEC) -> list[Method]:
     found = [*ddp(job), *gradients(job, sign_codec)]
     if job.trainer:  # it has no option for DDP's communication hooks
         found = [method for method in found if method.key == "ddp"]
-    for mixes in ("ranks", "hosts", "shards") if job.gpus_per_host > 1 else ("ranks",):
-        if mixes != "ranks" or job.gpus_per_host == 1:  # the quantized all-reduce detects hosts itself
-            found += quantized(job, mixes)
-        found += signs(job, mixes, sign_codec)
-        if mixes != "hosts":  # uncompressed rounds always block if each host runs DDP
-            found += hidden_parameters(job, mixes)
-        found += parameters(job, mixes)
+    for mixes in _replica_layouts(job):
+        found += _between_replicas(in_layout(job, mixes), mixes, sign_codec)
+    if not job.single_host:  # the launcher leaves sharding inside a host alone
+        found += across_hosts(in_layout(job, "world"))
     found = list(_for_trainer(found)) if job.trainer else found
-    return [replace(method, memory=method.memory + _layout_memory(job, method)) for method in found]
+    return [
+        replace(method, memory=method.memory + _layout_memory(in_layout(job, method.mixes), method))
+        for method in found
+        if method.sharded or not job.must_shard
+    ]
+
+
+def _replica_layouts(job: Job) -> list[Mixes]:
+    """Return the layouts with several replicas that a job can use."""
+    if job.must_shard:
+        return [] if job.single_host else ["shards"]
+    return ["ranks", "hosts", "shards"] if job.gpus_per_host > 1 else ["ranks"]
+
+
+def _between_replicas(job: Job, mixes: Mixes, sign_codec: float) -> Iterator[Method]:
+    """Yield this package's methods for a layout with several replicas."""
+    if mixes != "ranks" or job.gpus_per_host == 1:  # the quantized all-reduce detects hosts itself
+        yield from quantized(job, mixes)
+    if job.offload:  # FSDP2 does not support local steps with it, and their cost with ZeRO was not counted
+        return
+    local = list(signs(job, mixes, sign_codec))
+    if mixes != "hosts":  # uncompressed rounds always block if each host runs DDP
+        local += hidden_parameters(job, mixes)
+    local += parameters(job, mixes)
+    group = {} if job.shard_group_size is None else {"shard_group_size": job.shard_group_size}
+    for method in local:
+        if not (method.local_adamw and job.uses_zero):
+            yield replace(method, options=method.options | group)
 
 
 def _layout_memory(job: Job, method: Method) -> float:
@@ -204,8 +258,8 @@ def ddp(job: Job) -> Iterator[Method]:
     if not job.trains_in_bf16:
         half = Exchange(sent / 2, 1, COPIES["bf16"], "backward", all_reduce=True)
         yield Method(BF16_HOOK, half, 1.5 * buckets, "bf16")
-    if job.gpus_per_host > 1:
-        across = Group(job.hosts, 1)
+    if "shards" in _replica_layouts(job):
+        across = Group(in_layout(job, "shards").hosts, 1)
         layer = job.gradient_bytes / memory.LAYERS
         shards = across.ring_share * job.scattered_bytes
         each_layer = Exchange(shards, 1, 0, "backward", all_reduce=True, group=across, bucket=layer)
@@ -213,7 +267,7 @@ def ddp(job: Job) -> Iterator[Method]:
     # An all-gather or a reduce-scatter is half of a ring all-reduce. Prefetching overlaps them with the whole step.
     hops = 3 * memory.LAYERS * job.accumulation * (job.hosts - 1)
     collectives = Exchange(everyone.ring_share / 2 * job.fsdp_bytes, hops, 0, "hides", same_backend=True)
-    yield Method(FSDP, collectives, 0, "ddp", mixes="world")
+    yield Method(ZERO2 if job.engine == "zero2" else FSDP, collectives, 0, "ddp", mixes="world")
     # PowerSGD runs three sequential all-reduces: the vectors, and each matrix's factors P and Q with `RANK` columns.
     # Its compression ratio depends on the matrices' width, for which we assume a typical transformer.
     low_rank = min(1.0, 2 * RANK / ModelShape.typical(job.trained).width)
@@ -234,17 +288,20 @@ def gradients(job: Job, sign_codec: float) -> Iterator[Method]:
 
 
 def quantized(job: Job, mixes: Mixes) -> Iterator[Method]:
-    """Yield the quantized all-reduce at each number of bits. Like DDP, it overlaps only with the backward pass."""
+    """Yield the quantized all-reduce at each number of bits. It overlaps with the backward pass, except in ZeRO."""
     _, workers, held = _of(job, mixes)
     buckets = memory.ddp_buckets(job) if mixes == "ranks" else 0  # `methods` adds them for hosts
-    layout = {"hosts": {"host_size": "auto"}, "shards": {"shard_group_size": "host"}}.get(mixes, {})
+    layouts: dict[str, dict[str, Any]] = {
+        "hosts": {"host_size": "auto"},
+        "shards": {"shard_group_size": job.shard_group_size or "host"},
+    }
     for bits in QUANTIZED_BITS:
-        share = (bits + SCALE_BITS) / 32
+        share = gradient_bits(job, bits, job.gpus_per_host if mixes == "shards" else 1) / 32
         exchange = Exchange(
             sent=2 * (workers - 1) / workers * share * job.nbytes,
             messages=1 if workers == 2 else 2,
             codec=COPIES["allreduce"] / job.gpus_per_host,
-            when="backward",
+            when="waits" if job.uses_zero else "backward",
             bucket=job.gradient_bytes / memory.LAYERS if mixes == "shards" else BUCKET,
             same_backend=True,
         )
@@ -253,9 +310,30 @@ def quantized(job: Job, mixes: Mixes) -> Iterator[Method]:
             exchange,
             buckets + memory.quantized(held, share),
             quantized_key(bits),
-            {"algorithm": "allreduce", "bits": bits} | layout,
+            {"algorithm": "allreduce", "bits": bits} | layouts.get(mixes, {}),
             mixes=mixes,
         )
+
+
+def across_hosts(job: Job) -> Iterator[Method]:
+    """Yield the all-reduce of a model that is sharded over all GPUs. Its `exchange` covers only the gradients."""
+    variants = [(quantized_key(bits), gradient_bits(job, bits, job.workers), {"bits": bits}) for bits in QUANTIZED_BITS]
+    variants.append((LOSSLESS, 8 * job.scattered_bytes / job.trained, {"lossless": True}))
+    for key, size, width in variants:
+        options: dict[str, Any] = {"algorithm": "allreduce", **width}
+        if job.reductions > 1 and not job.uses_zero:  # a plain FSDP2 loop does not know its last micro-batch
+            options["micro_batches"] = job.accumulation
+        exchange = Exchange(
+            sent=to_other_hosts(job, size),
+            messages=job.hosts - 1,
+            codec=COPIES["allreduce"] / job.gpus_per_host,
+            when="backward",
+            bucket=job.gradient_bytes / memory.LAYERS,
+            same_backend=True,
+        )
+        yield Method(f"{key}, host cache", exchange, memory.staging(job), key, options, mixes="world")
+        on_gpu = memory.staging(job) + host_memory.cache(job).nbytes
+        yield Method(f"{key}, GPU cache", exchange, on_gpu, key, options | {"cache_device": "gpu"}, mixes="world")
 
 
 def quantized_key(bits: int) -> str:

@@ -1,25 +1,42 @@
 """Rank the methods by their estimated time to DDP's loss, and recommend one.
 
-`methods` lists the candidates, `time` and `memory` have the formulas, and `evidence` has the measured losses.
+`methods` lists the candidates, and `evidence` has the measured losses. The formulas are in `time`, `message_sizes`,
+`memory` and `host_memory`.
 """
 
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import reduce
 
 from decent_opt.config.default_exchange import waiting_rounds
-from decent_opt.theory import memory
+from decent_opt.theory import host_memory, memory, message_sizes
 from decent_opt.theory.evidence import ITSELF, Estimate, estimate
-from decent_opt.theory.methods import FSDP, SIGN_CODEC, Method, averaging, methods
+from decent_opt.theory.methods import (
+    DEFAULT_BITS,
+    LOSSLESS,
+    SHARDED_DDP,
+    SIGN_CODEC,
+    Method,
+    averaging,
+    in_layout,
+    methods,
+)
 from decent_opt.theory.overhead import COUNTED_WORKERS, gpu_cost
-from decent_opt.theory.time import Job, Link, Processor, seconds_per_step
+from decent_opt.theory.time import CPU_COPIES, FORWARD, Exchange, Job, Link, Processor, seconds_per_step
 
 WORTH_IT = 1.05
 """A method must be this many times faster than a simpler one to be recommended. The same holds for its variants: fewer
 bits, a longer period, or a sharded model."""
+
+CLEARLY_FASTER = 1.5
+"""Another choice must be this many times faster than the launcher's default to be recommended. Errors of 25% in two
+estimates could explain a smaller gain."""
+
+MOST_GPUS = 2**14  # that `what_would_fit` considers
 
 TIE = 1.01
 """`onebit` is recommended unless another method with local steps is this many times faster."""
@@ -36,7 +53,12 @@ class Row:
         sent: The bytes that leave a host per step.
         estimate: The evidence on its loss, or None if there is none.
         needs: The total bytes per GPU.
-        too_large: What would make it fit into a GPU's memory, or "" if it fits.
+        too_large: What would make it fit into memory, or "" if it fits.
+        sent_between: The range of `sent` if it includes weight differences, whose size depends on the updates.
+        host_bytes: The host memory per host, for the cache and for offloading.
+        cache_bytes: The cache's part of it.
+        pcie_seconds: The time per step of the copies from and to that memory, which overlap with compute.
+        micro_batch_wait: The seconds per step that the GPU waits for traffic that every micro-batch repeats.
     """
 
     method: Method
@@ -47,6 +69,11 @@ class Row:
     estimate: Estimate | None
     needs: float
     too_large: str = ""
+    sent_between: tuple[float, float] | None = None
+    host_bytes: float = 0.0
+    cache_bytes: float = 0.0
+    pcie_seconds: float = 0.0
+    micro_batch_wait: float = 0.0
 
     @property
     def plain(self) -> bool:
@@ -66,18 +93,28 @@ def plan(job: Job, link: Link, processor: Processor, sign_codec: float = SIGN_CO
     """Return a row for each method's best variant, and one for the 4-bit all-reduce. The first is the recommendation.
 
     The others follow by their time to DDP's loss, and those that do not fit into memory come last. If nothing fits, the
-    first row is the one that needs the least memory.
+    first row is the one that needs the least memory. Sharding across hosts is planned, at every number of bits, if the
+    job must shard or the default does not fit with DDP.
     """
     rows = [_row(job, link, processor, method) for method in methods(job, sign_codec)]
+    if any(row.method.is_default and not (row.method.sharded or row.too_large) for row in rows):
+        rows = [row for row in rows if not row.method.cached]
+    if not processor.is_gpu:
+        rows = [row for row in rows if "cache_device" not in row.method.options]
     reference = min((row for row in rows if row.plain), key=lambda row: bool(row.too_large))
     variants = [replace(row, to_loss=row.to_loss / reference.seconds) for row in rows]
     rows = _best_of_each(variants)
+    four_bits = [row for row in variants if row.method.options.get("bits") == DEFAULT_BITS]
+    for row in (default_row(variants), *_best_of_each(four_bits)):
+        if row is not None and row not in rows:
+            rows.append(row)
     recommended = _recommended(rows, job)
-    launcher_default = _best_of_each(
-        row for row in variants if row.method.quantized and row.method.options["bits"] == 4
-    )
-    rows += [row for row in launcher_default if row not in rows]
     return sorted(rows, key=lambda row: (row is not recommended, bool(row.too_large), row.to_loss))
+
+
+def default_row(rows: Iterable[Row]) -> Row | None:
+    """Return the row of the launcher's default: sharded across hosts if that was planned, and otherwise with DDP."""
+    return max((row for row in rows if row.method.is_default), key=lambda row: row.method.cached, default=None)
 
 
 def best_baseline(rows: Iterable[Row]) -> Row:
@@ -100,23 +137,42 @@ def is_suitable(row: Row, job: Job) -> bool:
 
 
 def _recommended(rows: list[Row], job: Job) -> Row:
+    """Return the default, or the baseline if that is about as fast, unless another row is clearly faster."""
+    usual = best_baseline(rows)
+    if (default := default_row(rows)) is not None:
+        usual = _better(usual, default)
+    # Another layout or cache device leaves the gradients as accurate, so it is tried before the other methods.
+    four_bits = [row for row in rows if row.method.options.get("bits") == DEFAULT_BITS]
+    if usual.method.baseline:
+        usual = reduce(_better, four_bits, usual)
+    else:
+        usual = _clearly_better(usual, reduce(_better, four_bits, usual))
+    return _clearly_better(usual, _fastest(rows, job))
+
+
+def _clearly_better(usual: Row, row: Row) -> Row:
+    return row if usual.too_large or CLEARLY_FASTER * row.to_loss < usual.to_loss else usual
+
+
+def _fastest(rows: list[Row], job: Job) -> Row:
     """Return the simplest row that no other beats by `WORTH_IT`, among the baselines and the suitable methods."""
     suitable = [row for row in rows if is_suitable(row, job)]
     quantized = [row for row in suitable if row.method.quantized]
+    quantized.sort(key=lambda row: (-row.method.options.get("bits", 0), not row.method.cached))
     local = [row for row in suitable if row.method.local_steps and not row.too_large]
     local.sort(key=lambda row: row.to_loss * (1.0 if row.method.key == "common" else TIE))
     return reduce(_better, [*quantized, *local[:1]], best_baseline(rows))
 
 
 def sooner(job: Job, link: Link, processor: Processor, sign_codec: float, method: str) -> tuple[str, float] | None:
-    """Return the recommended method's name and its speedup over the one in use, or None if a change does not pay.
+    """Return the fastest method's name and its speedup over the one in use, or None if a change does not pay.
 
     Args:
         method: The key of the method in use.
     """
     rows = plan(job, link, processor, sign_codec)
     own = next((row for row in rows if row.method.key == method), None)
-    best = rows[0]
+    best = _fastest(rows, job)
     if own is None or own.estimate is None or best is own or own.to_loss < WORTH_IT * best.to_loss:
         return None
     return best.method.name, own.to_loss / best.to_loss
@@ -124,39 +180,104 @@ def sooner(job: Job, link: Link, processor: Processor, sign_codec: float, method
 
 def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     """Return a method's estimates, with `to_loss` still in seconds per step of DDP."""
+    run = _as_run(job, method)
+    rate = link.all_reduce_rate or link.rate
+    group_hosts = run.gpus_per_host // job.gpus_per_host
+    sent = method.exchange.sent / method.exchange.period / group_hosts
+    if group_hosts > 1:  # The plain collectives inside a shard group cross the network.
+        link = replace(link, inside=min(link.inside, rate))
+        sent += _inside_bytes(run, method)
+
+    # A pass copies each layer from host memory and then gathers it. Together, they overlap with compute.
+    cache = host_memory.cache(run) if method.caches_on_host else host_memory.HostUse()
+    offloaded = host_memory.offloaded(run, _shards(run, method))
+    copied = max(cache.upload + offloaded.upload, cache.download + offloaded.download)
+    pcie_seconds = copied / processor.pcie if processor.is_gpu else 0.0
+    passes = replace(run, step=max(job.step, inside_host(run, link, method) + pcie_seconds))
+    seconds = max(_with_exchange(passes, link, processor, method, group_hosts), sent / max(rate, link.rate))
+    repeated = seconds if method.baseline and method.mixes == "world" else passes.step
+
+    # Nothing overlaps with the optimizer's step.
+    gathered = message_sizes.muon_gather(job, job.hosts if method.mixes == "world" else group_hosts)
+    sent += gathered
+    seconds += gathered / rate
+    if job.offload:  # The step is assumed to take as long as one core per GPU needs to copy what it updates.
+        seconds += (2 * run.gradient_bytes + memory.moments(run)) / _shards(run, method) / CPU_COPIES
+
+    sent_between = None
+    if method.cached:
+        least, most = (message_sizes.to_other_hosts(run, bits) for bits in message_sizes.weight_bits_between(run))
+        sent_between = sent + least, sent + most
+        weights = message_sizes.to_other_hosts(run, message_sizes.weight_bits(run))
+        sent += weights
+        seconds += _wait_for_weights(passes, weights / rate, link.latency)
+
+    needs = memory_per_gpu(job, method)
+    host_bytes = job.gpus_per_host * (cache.nbytes + offloaded.nbytes)
+    if job.single_host:
+        host_bytes *= job.hosts
+    remedies = [what_would_fit(job, processor.memory, method)] if needs > processor.memory else []
+    if host_bytes > processor.host_memory:
+        remedies.append(f"{math.ceil(host_bytes / 1e9)} GB of host memory")
+    known = _evidence(run, method)
+    return Row(
+        method=method,
+        seconds=seconds,
+        trains=job.step / seconds,
+        to_loss=seconds * known.factor if known else math.inf,
+        sent=sent,
+        estimate=known,
+        needs=needs,
+        too_large=" and ".join(remedies),
+        sent_between=sent_between,
+        host_bytes=host_bytes,
+        cache_bytes=job.gpus_per_host * cache.nbytes,
+        pcie_seconds=pcie_seconds,
+        micro_batch_wait=repeated - job.step if method.sharded and job.accumulation > 1 else 0.0,
+    )
+
+
+def _as_run(job: Job, method: Method) -> Job:
+    """Return the job as a method runs it. HSDP is FSDP2's, even if the other rows use ZeRO."""
+    return in_layout(replace(job, engine="fsdp2") if method.name == SHARDED_DDP else job, method.mixes)
+
+
+def _with_exchange(job: Job, link: Link, processor: Processor, method: Method, group_hosts: int) -> float:
+    """Return the mean step time with a method's exchange, which the `group_hosts` hosts of a shard group share."""
     host_seconds = 0.0
     if processor.is_gpu and (method.quantized or (method.local_steps and method.family in ("onebit", "cpd"))):
         method, host_seconds = _with_counted_cost(job, processor, method)
     broadcast = job.gradient_bytes / link.inside if method.shard_state else 0.0  # after the step, so not overlapped
-    local = replace(job, step=max(job.step, inside_host(job, link, method)) + broadcast)
-    seconds = seconds_per_step(local, link, processor, method.exchange)
+    local = replace(job, step=job.step + broadcast)
+
+    def step_with(exchange: Exchange) -> float:
+        return seconds_per_step(local, link, processor, replace(exchange, sent=exchange.sent / group_hosts))
+
+    seconds = step_with(method.exchange)
     if method.warmup:
-        averaged = seconds_per_step(
-            local, link, processor, averaging(job, "shards" if method.shard_state else method.mixes)
-        )
+        averaged = step_with(averaging(job, "shards" if method.shard_state else method.mixes))
         seconds = method.warmup * averaged + (1 - method.warmup) * seconds
     if method.family == "onebit" and job.optimizer == "adamw":  # with SGD, no rounds block
         first = min(1.0, waiting_rounds(method.workers(job), pulled=method.key == "common") / job.steps)
-        waited = seconds_per_step(local, link, processor, replace(method.exchange, when="waits", bucket=math.inf))
+        waited = step_with(replace(method.exchange, when="waits", bucket=math.inf))
         seconds = first * waited + (1 - first) * seconds
-    seconds += host_seconds / method.period
-    known = _evidence(job, method)
-    return Row(
-        method,
-        seconds,
-        job.step / seconds,
-        seconds * known.factor if known else math.inf,
-        method.exchange.sent / method.exchange.period,
-        known,
-        needs := memory_per_gpu(job, method),
-        "" if needs <= processor.memory else what_would_fit(job, processor.memory, method),
-    )
+    return seconds + host_seconds / method.period
+
+
+def _wait_for_weights(job: Job, transfer: float, latency: float) -> float:
+    """Return the seconds per step that weight differences and their checksums add."""
+    if job.engine == "zero2":  # it gathers inside the optimizer's step
+        return transfer + 3 * latency
+    first_forward = FORWARD * job.step / job.accumulation
+    checks = 2 * job.accumulation + 1
+    return max(0.0, transfer + memory.LAYERS * latency - first_forward) + checks * latency
 
 
 def _with_counted_cost(job: Job, processor: Processor, method: Method) -> tuple[Method, float]:
     """Return the method with its counted memory traffic, and the seconds per exchange that the GPU waits for the host.
 
-    Only the default 1-bit sync with AdamW was counted. Its variants and `cpd` are assumed to cost the same.
+    Only the default 1-bit sync with AdamW was counted. Its variants and `cpd` are assumed to cost the same, and
+    sharding across hosts as much as the all-reduce between host shards.
     """
     family = "allreduce" if method.quantized else "onebit"
     cost = gpu_cost(family, method.held(job), method.sharded, job.trains_in_bf16)
@@ -169,8 +290,10 @@ def _with_counted_cost(job: Job, processor: Processor, method: Method) -> tuple[
 
 def _evidence(job: Job, method: Method) -> Estimate | None:
     """Return what the measured runs say about a method's loss, or None if none of them applies."""
-    if method.key == "ddp":
+    if method.key in ("ddp", LOSSLESS):
         return ITSELF
+    if method.local_steps and job.optimizer == "muon":  # its loss grows with the workers, unlike the studies'
+        return None
     if method.local_steps and job.eight_bit:  # every measured run corrects Adam's moments, which needs more bits
         return None
     return estimate(job, method.key, method.period, method.workers(job))
@@ -178,6 +301,7 @@ def _evidence(job: Job, method: Method) -> Estimate | None:
 
 def memory_per_gpu(job: Job, method: Method) -> float:
     """Return the total bytes that a GPU holds with this method."""
+    job = _as_run(job, method)
     group = replace(job, gpus_per_host=_shards(job, method))
     # DDP allocates its buckets when it wraps the model, and keeps them although local steps never fill them.
     idle_buckets = memory.ddp_buckets(job) if method.local_steps and method.mixes == "ranks" else 0.0
@@ -188,7 +312,7 @@ def memory_per_gpu(job: Job, method: Method) -> float:
 def _temporary_memory(job: Job, method: Method) -> float:
     """Return by how many bytes the counted peak of a method exceeds the formula for what it keeps."""
     held = method.held(job)
-    if method.quantized:
+    if method.quantized and not method.cached:
         family, kept = "allreduce", memory.quantized(held, 4 / 32)
     elif method.key == "common" and job.optimizer == "adamw":
         remainders = held if job.trains_in_bf16 else 0.0
@@ -200,15 +324,22 @@ def _temporary_memory(job: Job, method: Method) -> float:
 
 def _shards(job: Job, method: Method) -> int:
     """Return the number of GPUs that share a replica if it is sharded."""
-    return job.workers if method.name == FSDP else job.gpus_per_host
+    return job.workers if method.mixes == "world" else job.gpus_per_host
 
 
 def inside_host(job: Job, link: Link, method: Method) -> float:
     """Return the seconds per step of DDP's or FSDP's collectives inside a host, which overlap with compute."""
+    return _inside_bytes(job, method) / link.inside
+
+
+def _inside_bytes(job: Job, method: Method) -> float:
+    """Return the bytes per step that each GPU sends to the others of its host."""
     if method.mixes == "ranks":
         return 0.0
     others = (job.gpus_per_host - 1) / job.gpus_per_host
-    return others * (job.fsdp_bytes if method.sharded else 2 * job.gradient_bytes) / link.inside
+    if method.cached:
+        return others * (job.all_gather_bytes + job.reductions * job.scattered_bytes)
+    return others * (job.fsdp_bytes if method.sharded else 2 * job.gradient_bytes)
 
 
 def what_would_fit(job: Job, limit: float, method: Method) -> str:
@@ -216,23 +347,34 @@ def what_would_fit(job: Job, limit: float, method: Method) -> str:
     room = limit - job.activations
     if room <= 0:
         return "a smaller micro-batch, or gradient checkpointing"
-    needed = memory_per_gpu(job, method) - job.activations
     if method.sharded:
-        whole = memory.unsharded_layers(job) + memory.ROUND  # on each GPU, however many there are
-        if room <= whole:
-            return "a larger GPU"
-        gpus = math.ceil(_shards(job, method) * (needed - whole) / (room - whole))
-        return f"{gpus} GPUs" if method.name == FSDP else f"{gpus} GPUs per host"
+        return _enough_shards(_as_run(job, method), limit, method)
+    needed = memory_per_gpu(job, method) - job.activations
     if method.options or method.key == "ddp":
         return f"the model sharded (FSDP2, ZeRO-3) on {math.ceil(needed / room)} GPUs per host"
     return "a larger GPU, because this hook needs the whole model on each"
 
 
+def _enough_shards(job: Job, limit: float, method: Method) -> str:
+    """Return, as a phrase, over how many GPUs a replica must be sharded to fit."""
+    own = method.memory + _temporary_memory(job, method)
+
+    def fits(gpus: int) -> bool:
+        extra = own if method.mixes == "world" else own * job.gpus_per_host / gpus + memory.ROUND
+        return memory.training(replace(job, gpus_per_host=gpus), sharded=True) + extra <= limit
+
+    gpus = bisect_left(range(MOST_GPUS), True, lo=_shards(job, method) + 1, key=fits)
+    if gpus >= MOST_GPUS:
+        return "a larger GPU"
+    return f"{gpus} GPUs" if method.mixes == "world" else f"{gpus} GPUs per shard group"
+
+
 def _best_of_each(rows: Iterable[Row]) -> list[Row]:
     """Return each method's fastest variant that fits into memory, or else its smallest."""
-    best: dict[str, Row] = {}
+    best: dict[tuple[str, bool], Row] = {}
     for row in rows:
-        key = row.method.name if row.method.key == "ddp" else row.method.kind
+        method = row.method
+        key = method.name if row.plain or method.caches_on_host else method.kind, method.cached
         best[key] = _better(best.get(key, row), row)
     return list(best.values())
 

@@ -43,6 +43,13 @@ FORWARD = 1 / 3
 # measured; half of the 600 GB/s memory bandwidth in an A10's data sheet, because a copy reads and writes.
 CPU_COPIES, GPU_COPIES = 5.3e9, 300e9
 
+# Bytes per second between a GPU and host memory in each direction, by the generation of its 16 PCIe lanes. Not
+# measured: half of the nominal rate, because the GPUs of a host copy at the same time.
+PCIE = {4: 15.75e9, 5: 31.5e9}
+
+# ZeRO-3 keeps this many parameters gathered for the backward pass: half of its default `stage3_max_reuse_distance`.
+ZERO3_REUSED = 5e8
+
 # The gap in final loss that doubles the steps needed to reach DDP's loss. One of 4 workers training alone on a quarter
 # of the data has a gap of two doublings (benchmarks/studies.py computes this for each task).
 PER_DOUBLING = 0.264
@@ -57,7 +64,7 @@ class Job:
         parameters: The size of the whole model.
         step: The seconds per optimizer step of one host alone, including its internal communication.
         gpus_per_host: The ranks that share one network card.
-        optimizer: "adamw" or "sgd".
+        optimizer: "adamw", "sgd", or "muon" with AdamW for the embeddings.
         steps: The length of the run.
         pretrained: Whether the model is fine-tuned.
         activations: The bytes of activations per GPU.
@@ -67,6 +74,14 @@ class Job:
         adapters: The number of LoRA parameters, which are float32 as in PEFT. With 0, the whole model is trained.
         accumulation: The micro-batches per optimizer step.
         single_host: Whether all GPUs are in one machine. Each then counts as a host, and the link is the machine's bus.
+        engine: How the script shards the model: "fsdp2", "zero3" or "zero2". With None, it may use DDP or FSDP2.
+        offload: Whether the optimizer's state is in host memory, and its step runs on the CPU.
+        shard_group_size: The ranks that shard one of several replicas, a multiple of `gpus_per_host`; None for a host.
+        learning_rate: The mean learning rate on AdamW's scale, or None if it is unknown.
+        weight_rms: The root mean square of the weights.
+        embeddings: The parameters of the input embedding and the output layer, or 0 if they are unknown.
+        lora_rank: The adapters' rank, or 0 if it is unknown. It needs `width`.
+        width: The model's hidden size, or 0 if it is unknown.
     """
 
     workers: int
@@ -83,11 +98,36 @@ class Job:
     adapters: float = 0.0
     accumulation: int = 1
     single_host: bool = False
+    engine: str | None = None
+    offload: bool = False
+    shard_group_size: int | None = None
+    learning_rate: float | None = None
+    weight_rms: float = 0.02
+    embeddings: float = 0.0
+    lora_rank: int = 0
+    width: float = 0.0
+
+    @property
+    def must_shard(self) -> bool:
+        """Whether the script is known to shard the model, which rules out DDP."""
+        return self.engine is not None or self.offload or self.shard_group_size is not None
+
+    @property
+    def uses_zero(self) -> bool:
+        """Whether DeepSpeed shards the model."""
+        return self.engine in ("zero2", "zero3")
 
     @property
     def trained(self) -> float:
         """The number of parameters that are trained and exchanged."""
         return self.adapters or self.parameters
+
+    @property
+    def muon_parameters(self) -> float:
+        """The number of parameters that Muon updates."""
+        if self.optimizer != "muon":
+            return 0.0
+        return self.adapters or self.parameters - self.embeddings
 
     @property
     def nbytes(self) -> float:
@@ -120,9 +160,28 @@ class Job:
         return (FLOAT32 if self.precision == "fp32" else BFLOAT16) * self.trained
 
     @property
+    def reductions(self) -> int:
+        """How often a sharded model reduces gradients per step. The Trainer accumulates FSDP2's unsharded."""
+        return 1 if self.trainer and not self.uses_zero else self.accumulation
+
+    @property
+    def reused_bytes(self) -> float:
+        """The bytes of the weights that stay gathered between the forward and the backward pass."""
+        reused = ZERO3_REUSED if self.uses_zero else self.embeddings
+        return self.gathered_bytes * min(1.0, reused / (self.parameters + self.adapters))
+
+    @property
+    def all_gather_bytes(self) -> float:
+        """The bytes of a sharded model's all-gathers per step. ZeRO-2 gathers only the trained weights, once."""
+        if self.engine == "zero2":
+            return self.scattered_bytes
+        return self.accumulation * (2 * self.gathered_bytes - self.reused_bytes)
+
+    @property
     def fsdp_bytes(self) -> float:
-        """The bytes of FSDP's collectives per step: two all-gathers and a reduce-scatter for each micro-batch."""
-        return self.accumulation * (2 * self.gathered_bytes + self.scattered_bytes)
+        """The bytes of a sharded model's all-gathers and reduce-scatters per step."""
+        halves = 2 if self.engine == "zero2" else 1  # it all-reduces its buckets, even with `reduce_scatter`
+        return self.all_gather_bytes + halves * self.reductions * self.scattered_bytes
 
     @property
     def hosts(self) -> int:
@@ -166,11 +225,15 @@ class Processor:
         copies: The copy throughput in bytes per second.
         crowd: The number of workers per core, at least 1. In a blocking round, all of them compute at once.
         memory: The GPU's memory in bytes; infinite for a CPU.
+        pcie: The bytes per second between a GPU and host memory, in each direction at once.
+        host_memory: The bytes of one host's memory; infinite if unknown.
     """
 
     copies: float = GPU_COPIES
     crowd: float = 1.0
     memory: float = math.inf
+    pcie: float = PCIE[4]
+    host_memory: float = math.inf
 
     @property
     def is_gpu(self) -> bool:

@@ -78,7 +78,9 @@ def test_llama_8b_on_two_hosts_with_8_h100_at_10_gbit() -> None:
     text, found = asked(LLAMA)
     assert re.fullmatch(r"Use onebit: an estimated 2\.\dx faster than plain HSDP\.", found["recommendation"])
     assert launched(found["command"]) == (DecentConfig(algorithm="onebit"), "2", "8")
-    assert "must use FSDP2 or ZeRO-3" in text
+    assert "must use FSDP2" in text
+    assert re.search(r"as fast as the default.* GB more memory per GPU.*replicas that differ", found["tradeoff"])
+    assert found["tradeoff"] in " ".join(text.split())
     compute = 6 * 8e9 * 1e6 / (16 * 0.4 * 989e12)
     assert found["job"]["step"] == pytest.approx(compute)
     hsdp, fsdp = found["by_name"]["HSDP"], found["by_name"]["FSDP/ZeRO-3"]
@@ -93,10 +95,10 @@ def test_llama_8b_on_two_hosts_with_8_h100_at_10_gbit() -> None:
 def test_bf16_with_8_bit_adam_on_two_pcs_at_1_gbit() -> None:
     text, found = asked(f"{TWO_PCS} --precision bf16 --optimizer adamw8bit")
     assert re.fullmatch(
-        r"Use allreduce \(2 bits\): an estimated 3\.\dx faster than plain DDP\.", found["recommendation"]
+        r"Use the default \(allreduce, 4 bits\): an estimated 2\.\dx faster than plain DDP\.", found["recommendation"]
     )
     config, *sizes = launched(found["command"])
-    assert config is not None and (config.algorithm, config.bits, sizes) == ("allreduce", 2, ["2", "1"])
+    assert config is not None and (config.algorithm, config.bits, sizes) == ("allreduce", 4, ["2", "1"])
     ddp = found["by_name"]["DDP"]
     # Weights, gradients and DDP's buckets take 2 bytes each, and both moments 1.
     assert ddp["gpu_memory_bytes"] == pytest.approx(8 * 1.5e9 + found["job"]["activations"])
@@ -108,12 +110,12 @@ def test_bf16_with_8_bit_adam_on_two_pcs_at_1_gbit() -> None:
 def test_local_steps_are_not_recommended_with_8_bit_adam_even_if_they_fit() -> None:
     line = f"{TWO_PCS} --precision bf16 --memory 80gb"
     assert asked(line)[1]["answer"] == "onebit"
-    assert asked(f"{line} --optimizer adamw8bit")[1]["answer"] == "allreduce, 2 bits"
+    assert asked(f"{line} --optimizer adamw8bit")[1]["answer"] == "allreduce, 4 bits"
 
 
 def test_lora_on_two_pcs_at_1_gbit() -> None:
     _, found = asked(f"{TWO_PCS} --precision bf16 --lora 16")
-    assert found["recommendation"].startswith("Use allreduce (4 bits): an estimated 1.0")
+    assert found["recommendation"].startswith("Use the default (allreduce, 4 bits): an estimated 1.0")
     assert found["command"].startswith("decent-opt run -- torchrun")
     job, ddp = found["job"], found["by_name"]["DDP"]
     assert job["adapters"] == pytest.approx(18_464_768, rel=0.05)  # PEFT's count for Qwen2.5-1.5B
@@ -126,7 +128,7 @@ def test_lora_on_two_pcs_at_1_gbit() -> None:
 
 def test_8_gpus_in_one_host() -> None:
     _, pcie = asked(f"{ONE_HOST} --gpu l40s")
-    assert pcie["recommendation"].startswith("Use allreduce (4 bits): an estimated 1.")
+    assert pcie["recommendation"].startswith("Use the default (allreduce, 4 bits): an estimated 1.")
     assert pcie["command"] == "decent-opt run -- torchrun --standalone --nproc-per-node 8 train.py"
     assert pcie["by_name"]["DDP"]["bytes_per_step"] == 2 * 7 / 8 * 4 * 1.5e9
     _, nvlink = asked(f"{ONE_HOST} --gpu a100")
@@ -134,17 +136,53 @@ def test_8_gpus_in_one_host() -> None:
     assert nvlink["command"] == "torchrun --standalone --nproc-per-node 8 train.py"
 
 
-def test_if_only_fsdp_fits_it_is_recommended_with_a_way_to_do_better() -> None:
-    text, _ = asked(TWO_PCS)
-    assert text.startswith("Use plain FSDP/ZeRO-3: the methods estimated to be faster do not fit in GPU memory.")
-    assert "would fit with --precision bf16 --optimizer adamw8bit (15 GB)" in text
+LARGE = "--parameters 70B --gpu h100 --tokens 1M --hosts 4 --gpus-per-host 8 --bandwidth 25GbE"
+CONSUMER = "--parameters 7B --gpu rtx4090 --tokens 1M --hosts 2 --gpus-per-host 4 --bandwidth 10Gbps"
+
+
+@pytest.mark.parametrize(("line", "memory"), [(LARGE, 80e9), (CONSUMER, 24e9)])
+@pytest.mark.parametrize("trainer", [False, True])
+def test_a_model_that_needs_all_hosts_gets_the_default(line: str, memory: float, trainer: bool) -> None:
+    text, found = asked(line + " --trainer" * trainer)
+    best = found["rows"][0]
+    assert best["default"] and best["layout"] == "fully sharded" and best["gpu_memory_bytes"] < memory
+    least, most = best["bytes_per_step_between"]
+    assert least < best["bytes_per_step"] < most
+    assert "of memory for the cache" in text and "PCIe" in text
+    # The Trainer's unsharded FSDP2 gradients do not fit, and a plain FSDP2 loop must state its accumulation.
+    assert f"over all GPUs with {'ZeRO-3' if trainer else 'FSDP2'}" in text
+    assert launched(found["command"])[0].micro_batches == (None if trainer else found["job"]["accumulation"])
+
+
+def test_if_only_fsdp_fits_it_is_recommended_with_a_warning_and_a_way_to_do_better() -> None:
+    text, _ = asked(f"{LARGE} --host-memory 200gb")
+    assert text.startswith("Use plain FSDP/ZeRO-3: the methods estimated to be faster do not fit in memory.")
+    assert "Warning: the GPUs would idle 99% of the time" in text
+    assert "would fit with 350 GB of host memory" in text
+
+
+def test_the_default_is_preferred_to_a_slightly_faster_method() -> None:
+    _, found = asked(f"{LLAMA} --engine zero3")
+    best, second = found["rows"][:2]
+    assert best["default"] and second["time_to_loss_over_ddp"] < best["time_to_loss_over_ddp"]
+    assert found["tradeoff"] is None and found["warning"] is None
+
+
+def test_muon_is_answered_with_one_replica_per_host() -> None:
+    config = launched(asked(f"{LLAMA} --optimizer muon")[1]["command"])[0]
+    assert (config.algorithm, config.bits, config.shard_group_size) == ("allreduce", 4, "host")
+
+
+def test_bandwidth_spellings() -> None:
+    assert len({planned(bandwidth=rate).stdout for rate in ("10gbit", "10Gbps", "10GbE", "10000 Mbps")}) == 1
 
 
 def test_advice_when_nothing_fits() -> None:
     line = TWO_PCS.replace("1.5B", "8B")
     text, found = asked(line)
     assert text.startswith("Nothing fits: ") and found["command"] is None
-    assert text.splitlines()[1] == "It would fit with 7 GPUs, or with --precision bf16 --lora 16 (13 GB)."
+    assert "fit with 7 GPUs, or with --offload (4.56 GB), or with --precision bf16 --lora 16 (13 GB)." in text
+    assert asked(f"{line} --offload")[0].startswith("Use ")
     for change, fits in (("--hosts 6", False), ("--hosts 7", True), ("--precision bf16 --lora 16", True)):
         assert asked(f"{line} {change}")[0].startswith("Use ") == fits
 
@@ -186,7 +224,7 @@ def test_a_cluster_gets_an_answer_that_fits(bandwidth: str, answer: str) -> None
 def test_the_quantized_all_reduce_is_written_for_the_launcher(more: list[str], parameters: str, tmp_path: Path) -> None:
     job = {**HOSTS, "parameters": parameters, "bandwidth": "10gbit", "workers": None}
     output = planned(*more, f"--write={tmp_path / 'run.yaml'}", **job).output
-    assert output.startswith("Use allreduce (4 bits)")
+    assert output.startswith(("Use allreduce (4 bits)", "Use the default"))
     assert f"decent-opt run --config {tmp_path / 'run.yaml'} -- " in output
     config = DecentConfig.load(tmp_path / "run.yaml")
     assert (config.algorithm, config.bits) == ("allreduce", 4)
@@ -221,7 +259,7 @@ def test_trainer_advice_lists_supported_methods(parameters: str, tmp_path: Path)
     assert result.startswith(("Use onebit", "Use cpd")) and f"decent-opt run --config {tmp_path}" in result
     config = DecentConfig.load(tmp_path / "run.yaml")
     if parameters == "7B":
-        assert "must use FSDP2 or ZeRO-3" in result
+        assert "must use FSDP2" in result
         assert not config.shard_state
     else:
         assert (config.host_size, config.shard_state) == ("auto", parameters == "5B")
@@ -313,6 +351,11 @@ def test_another_row_can_be_written_and_a_file_is_never_overwritten(tmp_path: Pa
         ({"lora": "0"}, "--lora must be a rank from 1"),
         ({"bandwidth": "100"}, "--bandwidth must be local or a rate from 1kbit to 10000gbit"),
         ({"bandwidth": "1e99gbit"}, "--bandwidth must be local or a rate"),
+        ({"bandwidth": "10GBps"}, "--bandwidth must be local or a rate"),
+        ({"optimizer": "muon", "engine": "zero2"}, "--engine must be fsdp2 or left out with --optimizer muon"),
+        ({"shard-group-size": "3"}, "--shard-group-size must be a multiple of 1 and a proper divisor of 4, got 3"),
+        ({"shard-group-size": "2", "bandwidth": "local"}, "--shard-group-size must be left out with one host"),
+        ({"learning-rate": "0"}, "--learning-rate must be a number from"),
         ({"bandwidth": None}, "--bandwidth must be given with several hosts"),
         ({"latency": "2h"}, "--latency must be a time from 0 to 60 seconds"),
         ({"row": "99"}, "--row must be an integer from 1 to 14, got '99'"),

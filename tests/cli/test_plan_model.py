@@ -38,7 +38,8 @@ def test_llama_8b_is_planned_from_its_configuration(tmp_path: Path) -> None:
     command = ["plan", "--model", folder_with(LLAMA_8B, tmp_path), *line.split()]
     found = json.loads(CliRunner().invoke(app, command).stdout)
     assert found["job"]["parameters"] == 8_030_261_248
-    assert found["recommendation"].startswith("Use onebit: ")
+    assert found["job"]["embeddings"] == 2 * 128256 * 4096
+    assert found["baseline"] == "HSDP"
     with_lora = json.loads(CliRunner().invoke(app, [*command, "--lora", "16"]).stdout)
     assert with_lora["job"]["adapters"] == 41_943_040  # PEFT's count with target_modules="all-linear"
 
@@ -47,6 +48,7 @@ def test_tied_weights_count_once(tmp_path: Path) -> None:
     shape = read_shape(folder_with({"model_type": "gpt2"}, tmp_path))
     assert (shape.parameters, shape.width, shape.layers, shape.vocabulary) == (124_439_808, 768, 12, 50257)
     assert shape.lora_per_rank == 12 * 16 * 768
+    assert shape.embeddings == (50257 + 1024) * 768
 
 
 def test_a_token_passes_through_only_some_experts(tmp_path: Path) -> None:

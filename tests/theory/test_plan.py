@@ -15,6 +15,7 @@ from decent_opt.theory.evidence import FAR, estimate, studies
 from decent_opt.theory.methods import (
     DDP,
     FSDP,
+    LOSSLESS,
     MOST_NEIGHBOURS,
     SHARDED_DDP,
     leaving,
@@ -73,7 +74,7 @@ def test_7b_on_64_gpus(gbit: float, plain: bool) -> None:
 def test_70b_on_512_gpus_waits_for_bytes_and_not_for_latencies() -> None:
     job = Job(512, 70e9, 10.0, gpus_per_host=8)
     rows = {row.method.name: row for row in plan(job, cluster(100), GPU)}
-    assert [name for name, row in rows.items() if not row.too_large] == [FSDP]  # 16 bytes a parameter, 80 GB a GPU
+    assert {row.method.mixes for row in rows.values() if not row.too_large} == {"world"}  # 16 bytes a parameter
     sending = rows[DDP].sent / cluster(100).all_reduce_rate  # type: ignore[operator]
     assert sending < rows[DDP].seconds < 1.3 * sending
 
@@ -117,7 +118,7 @@ def test_as_many_messages_leave_a_host_as_is_planned_with(topology: str, hosts: 
 
 def test_every_method_names_its_nearest_run_and_how_far_it_is() -> None:
     for row in plan(LARGE, cluster(10), GPU):
-        if row.method.key in ("ddp", "gradient signs"):
+        if row.method.key in ("ddp", "gradient signs", LOSSLESS):
             continue
         assert row.estimate is not None and row.estimate.nearest is not None
         assert row.estimate.distance > math.log10(LARGE.parameters / row.estimate.nearest.parameters) > FAR
@@ -188,7 +189,7 @@ def test_the_planned_memory_of_onebit_is_its_counted_peak(precision: str) -> Non
 
 
 def quantized_row(job: Job, link: Link) -> Row:
-    return next(row for row in plan(job, link, GPU) if row.method.quantized)
+    return next(row for row in plan(job, link, GPU) if row.method.quantized and not row.method.cached)
 
 
 @pytest.mark.parametrize(("gbit", "bits"), [(1, 2), (100, 4)])
@@ -208,6 +209,7 @@ def test_the_quantized_all_reduce_sends_the_bytes_of_its_format(
     matrix = Matrix(0, 768, 3072)
     message = MessageLayout(list(tiles_of(matrix)), bits, torch.float32).nbytes
     variants = [m for m in methods(Job(hosts * gpus, matrix.numel, 1.0, gpus)) if m.key == quantized_key(bits)]
+    variants = [m for m in variants if not m.cached]
     assert [m.mixes for m in variants] == (["ranks"] if gpus == 1 else ["hosts", "shards"])
     for method in variants:
         assert method.exchange.sent == pytest.approx(messages * message, rel=1e-4)

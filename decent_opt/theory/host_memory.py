@@ -1,0 +1,53 @@
+"""What a sharded job keeps in host memory, and what it copies over PCIe: the weight cache, and offloaded state.
+
+All sizes are bytes per GPU. The cache's formulas agree with the counts of `python -m benchmarks.gpu_cost sharded`.
+Those for offloading follow the frameworks' documented layouts, and have not been compared with a run.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from decent_opt.theory import memory
+from decent_opt.theory.time import Job
+
+
+class HostUse(NamedTuple):
+    """The bytes that stay in host memory, and those that are copied to and from the GPU per optimizer step."""
+
+    nbytes: float = 0.0
+    upload: float = 0.0
+    download: float = 0.0
+
+
+def cache(job: Job) -> HostUse:
+    """Return the use by the weight cache and the held gradients of a model that is sharded over all GPUs."""
+    others = (job.hosts - 1) / job.workers  # the share of the model that a rank's counterparts own
+    held = others * (job.scattered_bytes if job.uses_zero else job.gradient_bytes)
+    if job.engine == "zero2":  # The other shards are on the GPU anyway, and the last micro-batch is held too.
+        own = job.scattered_bytes / job.workers
+        cached = own
+        changed = own
+        loaded = 0.0
+        holds = job.reductions
+    else:
+        own = job.gathered_bytes / job.workers
+        cached = job.hosts * own
+        changed = job.scattered_bytes / job.gpus_per_host if job.uses_zero else cached  # FSDP2 caches whole layers
+        loaded = others * job.all_gather_bytes
+        holds = job.reductions - 1
+    # The rank's previous shard is read twice: to measure the difference, and to encode it.
+    return HostUse(cached + min(holds, 1) * held, loaded + 2 * own + holds * held, changed + holds * held)
+
+
+def offloaded(job: Job, shards: int) -> HostUse:
+    """Return the use by ZeRO's `offload_optimizer`, or by FSDP2's `CPUOffloadPolicy`, which also moves the weights."""
+    if not job.offload:
+        return HostUse()
+    if job.uses_zero:  # float32 master weights and gradients
+        total = HostUse(2 * job.nbytes + memory.moments(job), job.scattered_bytes, job.reductions * job.nbytes)
+    else:
+        state = job.weight_bytes + job.gradient_bytes + memory.moments(job)
+        gathers = job.all_gather_bytes / job.gathered_bytes
+        total = HostUse(state, gathers * job.weight_bytes, job.reductions * job.gradient_bytes)
+    return HostUse(*(nbytes / shards for nbytes in total))

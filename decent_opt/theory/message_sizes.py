@@ -1,0 +1,101 @@
+"""The sizes of quantized gradients, of weight differences and of Muon's gather.
+
+If a model is sharded over n hosts, each host sends per optimizer step and trained parameter
+
+    (n - 1) / n (gradient bits + weight bits + 16 with Muon)
+
+`tests/theory/test_message_sizes.py` compares the formulas with what the collectives send.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect
+
+from decent_opt.compression.tiles import TILE
+from decent_opt.theory.time import BFLOAT16, Job
+
+SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and each column, and 16 bytes for the seed
+MEAN_ROWS = 1.4  # in hidden sizes: the harmonic mean over the parameters of a layer with a gated MLP of 8/3
+
+# The lossless codec's bits per bfloat16 weight, measured on normally distributed weights and updates. Without float32
+# master weights, small updates are rounded away.
+RELATIVE_UPDATES = (1e-6, 3e-6, 1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 0.1, 0.3, 1.0)
+BITS_WITH_MASTERS = (0.025, 0.046, 0.103, 0.217, 0.489, 0.958, 1.85, 3.02, 5.07, 7.61, 11.0, 14.6, 16.0)
+BITS_WITHOUT_MASTERS = (0.010, 0.021, 0.043, 0.096, 0.253, 0.611, 1.54, 2.91, 5.05, 7.61, 11.0, 14.6, 16.0)
+
+UPDATE_RMS = 0.25  # relative to AdamW's learning rate; 0.2 to 0.3 when fine-tuning a block of SmolLM2-135M
+FINE_TUNING_RATE = 2e-5
+PRETRAINING_RATE = 3e-4  # also assumed for LoRA
+
+
+def gradient_bits(job: Job, bits: int, shards: int) -> float:
+    """Return the bits per element of quantized gradients with their scales, of which thin shards have many.
+
+    Args:
+        shards: The number of ranks that shard a replica.
+    """
+    parts = 1 if job.engine == "zero2" else shards  # ZeRO-2 cuts the flattened model, and the others each matrix's rows
+    if not job.lora_rank:
+        is_cut = job.width > 0 and parts > 1
+        return _matrix_bits(MEAN_ROWS * job.width / parts, job.width, bits) if is_cut else bits + SCALE_BITS
+    down = _matrix_bits(job.lora_rank / parts, job.width, bits)
+    up = _matrix_bits(job.width / parts, job.lora_rank, bits)
+    return (down + up) / 2
+
+
+def _matrix_bits(rows: float, columns: float, bits: int) -> float:
+    rows /= math.ceil(rows / TILE)
+    columns /= math.ceil(columns / TILE)
+    return min(16.0, bits + (16 * (rows + columns) + 128) / (rows * columns))
+
+
+def learning_rate(job: Job) -> float:
+    """Return the job's learning rate, or a typical one if it is unknown."""
+    if job.learning_rate is not None:
+        return job.learning_rate
+    return FINE_TUNING_RATE if job.pretrained and not job.adapters else PRETRAINING_RATE
+
+
+def weight_bits(job: Job, scale: float = 1.0) -> float:
+    """Return the bits per trained weight of one step's differences, if updates are `scale` times their usual size."""
+    if job.precision == "fp32":
+        return 32.0
+    update = scale * UPDATE_RMS * learning_rate(job)
+    if not job.lora_rank:
+        return difference_bits(update / job.weight_rms, has_masters=not job.trains_in_bf16)
+    # PEFT draws A uniformly within 1 / sqrt(width). B starts at zero, and a random walk takes it to about
+    # sqrt(t) times the learning rate after t steps. We take the middle of the run.
+    spread = learning_rate(job) * math.sqrt(job.steps / 2)
+    sizes = math.hypot(1 / math.sqrt(3 * job.width), spread), spread
+    return sum(difference_bits(update / size, has_masters=True) for size in sizes) / 2
+
+
+def weight_bits_between(job: Job) -> tuple[float, float]:
+    """Return `weight_bits` for updates 3 times smaller and larger, or 10 times if the learning rate is unknown."""
+    factor = 10 if job.learning_rate is None else 3
+    return weight_bits(job, 1 / factor), weight_bits(job, factor)
+
+
+def difference_bits(relative_update: float, has_masters: bool) -> float:
+    """Interpolate the measured bits per weight for this ratio of the update's RMS to the weights'."""
+    updates = RELATIVE_UPDATES
+    bits = BITS_WITH_MASTERS if has_masters else BITS_WITHOUT_MASTERS
+    above = bisect(updates, relative_update)
+    if above == 0:
+        return bits[0]
+    if above == len(updates):
+        return bits[-1]
+    below = above - 1
+    position = math.log(relative_update / updates[below], updates[above] / updates[below])
+    return bits[below] * math.pow(bits[above] / bits[below], position)
+
+
+def to_other_hosts(job: Job, bits: float) -> float:
+    """Return the bytes that leave a host if each shard crosses to each other host once, at `bits` per element."""
+    return (job.hosts - 1) / job.hosts * job.trained * bits / 8
+
+
+def muon_gather(job: Job, hosts: int) -> float:
+    """Return the bytes that leave a host to gather Muon's updates, if a replica spans this many hosts."""
+    return (hosts - 1) / hosts * BFLOAT16 * job.muon_parameters
