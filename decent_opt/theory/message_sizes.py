@@ -2,7 +2,7 @@
 
 If a model is sharded over n hosts, each host sends per optimizer step and trained parameter
 
-    (n - 1) / n (gradient bits + weight bits + 16 with Muon)
+    (n - 1) / n (gradient bits + weight bits + 32 / n with Muon)
 
 `tests/theory/test_message_sizes.py` compares the formulas with what the collectives send.
 """
@@ -97,5 +97,8 @@ def to_other_hosts(job: Job, bits: float) -> float:
 
 
 def muon_gather(job: Job, hosts: int) -> float:
-    """Return the bytes that leave a host to gather Muon's updates, if a replica spans this many hosts."""
-    return (hosts - 1) / hosts * BFLOAT16 * job.muon_parameters
+    """Return the bytes that leave a host for Muon's updates, if a replica spans this many hosts.
+
+    Each shard goes to the one rank that orthogonalizes its matrix, and the result comes back.
+    """
+    return 2 * (hosts - 1) / hosts**2 * BFLOAT16 * job.muon_parameters

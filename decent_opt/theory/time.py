@@ -175,7 +175,10 @@ class Job:
         """The bytes of a sharded model's all-gathers per step. ZeRO-2 gathers only the trained weights, once."""
         if self.engine == "zero2":
             return self.scattered_bytes
-        return self.accumulation * (2 * self.gathered_bytes - self.reused_bytes)
+        per_micro_batch = 2 * self.gathered_bytes - self.reused_bytes
+        if self.uses_zero and self.adapters:  # DeepSpeed 0.20 releases frozen layers after recomputing them.
+            per_micro_batch += (self.gathered_bytes - self.scattered_bytes) * (1 - self.embeddings / self.parameters)
+        return self.accumulation * per_micro_batch
 
     @property
     def fsdp_bytes(self) -> float:

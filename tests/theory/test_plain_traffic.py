@@ -1,4 +1,7 @@
-"""The planner's baselines have the collectives that plain FSDP2 and ZeRO call for a Llama with tied embeddings."""
+"""The planner's baselines have the collectives that plain FSDP2 and ZeRO call for a Llama with tied embeddings.
+
+The model is within ZeRO-3's default reuse distance. Beyond it, the all-gathers also depend on the prefetching.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +82,7 @@ def planned_and_counted(rank, engine, trainer, lora):
 @pytest.mark.parametrize("lora", [False, True])
 @pytest.mark.parametrize(("engine", "trainer"), [("fsdp2", False), ("fsdp2", True), ("zero3", True), ("zero2", True)])
 def test_the_collectives_have_the_planned_size(deepspeed_ranks, engine, trainer, lora):
+    if engine == "zero3" and deepspeed.__version__.startswith(("0.18.", "0.19.")):
+        pytest.skip("the planner follows DeepSpeed 0.20 in when it releases recomputed weights")
     planned, counted = deepspeed_ranks.run(planned_and_counted, 2, (engine, trainer, lora))[0]
-    print("RATIO", engine, trainer, lora, planned, counted)
     assert planned == pytest.approx(counted, rel=0.05)  # ZeRO-3 gathers small parameters only once per step.
