@@ -116,6 +116,24 @@ def nccl_interfaces() -> list[str]:
     ]
 
 
+def counted_interfaces() -> list[str]:
+    """Return the interfaces that the job may use between hosts, or none if RDMA may bypass their counters.
+
+    Nothing is sent, not even a DNS query. Unless variables name the interfaces of every backend, any is possible.
+    """
+    backends = dist.get_backend_config() if dist.is_initialized() else "unknown"  # as with Horovod
+    others = {entry.rpartition(":")[2] for entry in backends.split(",")} - {"gloo"}
+    try:
+        if others and nccl_may_use_rdma():
+            return []
+        names = os.environ[VARIABLE].split(",") if VARIABLE in os.environ else []
+        if others or not names:
+            names += nccl_interfaces() if NCCL_VARIABLE in os.environ else _running_interfaces()
+    except OSError:
+        return []
+    return sorted(set(names) - {"lo"})
+
+
 def own_address() -> IPv4Address:
     """Return gloo's default address: the one that the host name resolves to, or else the loopback address."""
     try:

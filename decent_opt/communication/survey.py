@@ -13,6 +13,7 @@ import torch.distributed as dist
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.communication.hosts import host_name
 from decent_opt.communication.loopback import LoopbackTransport
+from decent_opt.communication.network_interface import counted_interfaces
 from decent_opt.communication.transport import Transport
 from decent_opt.monitoring.report import Network
 
@@ -27,12 +28,14 @@ def survey(transport: Transport, intra_node: Transport | None) -> Network:
     seconds = []
     for _ in range(_ATTEMPTS):
         began = time.perf_counter()
-        hosts = len(set(transport.gather(_network_identity())))
+        identities = transport.gather(_network_identity())
         seconds.append(time.perf_counter() - began)
     # A gather passes two messages around a ring. An exchange takes one round trip, or two through reducers.
     round_trip = min(seconds) / (transport.size - 1)
     latency = max(_MIN_LATENCY, round_trip) * min(2, transport.size - 1)
-    network = replace(one_worker_per_host(transport, intra_node), hosts=hosts, latency=latency)
+    network = replace(one_worker_per_host(transport, intra_node), hosts=len(set(identities)), latency=latency)
+    if network.hosts > 1:
+        network = _with_own_host(network, local_workers=identities.count(_network_identity()))
     if not isinstance(transport, DistributedTransport):
         return network
     key = f"decent_opt seconds per byte {transport.session}"
@@ -47,6 +50,19 @@ def one_worker_per_host(transport: Transport, intra_node: Transport | None) -> N
     ranks = 1 if intra_node is None else intra_node.size
     return Network(
         transport.size, transport.size, ranks, is_first and has_processes, _MIN_LATENCY, has_processes=has_processes
+    )
+
+
+def _with_own_host(network: Network, local_workers: int) -> Network:
+    """Add what is needed to compare this rank's bytes with its host's."""
+    # With HSDP or tensor parallelism, the host's other ranks send through transports of their own.
+    world = dist.get_world_size() if dist.is_initialized() else 0
+    launched = int(os.environ.get("LOCAL_WORLD_SIZE") or world * local_workers // network.workers)
+    return replace(
+        network,
+        interfaces=counted_interfaces(),
+        ranks_on_host=max(launched, local_workers * network.ranks_per_worker),
+        remote_share=(network.workers - local_workers) / (network.workers - 1),
     )
 
 

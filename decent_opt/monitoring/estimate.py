@@ -144,6 +144,18 @@ def plain_ddp_advice(usage: Usage, costs: Costs, seconds_per_byte: float, engine
     return f"{sentence}; {how}"
 
 
+def foreign_traffic_notice(replicas_option: str | None) -> str:
+    """Return the notice that most of a host's bytes are not decent-opt's. The option is for a sharded model."""
+    notice = (
+        "most of this host's traffic is not compressed, so no speedup is estimated. Likely causes are the optimizer's "
+        "own collectives, expert or tensor parallelism across hosts, network storage and other programs. Keep expert "
+        "and tensor parallel groups inside hosts."
+    )
+    if replicas_option is None:
+        return notice
+    return f"{notice} If the model fits one host, {replicas_option} keeps the optimizer's collectives inside it."
+
+
 def _remedy(method: Method, usage: Usage, costs: Costs, lost: float) -> str | None:
     has_rounds = method.is_tunable and usage not in (Usage.HOOK, Usage.HOROVOD)
     onebit = f"with Adam or momentum SGD, try {usage.spell(algorithm='onebit')} instead, which sends 1 bit"

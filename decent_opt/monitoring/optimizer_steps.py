@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from weakref import WeakSet
 
+import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -15,7 +16,7 @@ from decent_opt._compile import untraced
 from decent_opt._patching import add_global_hook, once
 from decent_opt.monitoring import bypass
 from decent_opt.monitoring.activity import connected_optimizers
-from decent_opt.monitoring.report import RunReport
+from decent_opt.monitoring.report import RunReport, may_be_bypassed, note_compiled_step
 
 _reports: WeakSet[RunReport] = WeakSet()
 
@@ -32,8 +33,16 @@ def observe_optimizers() -> None:
     add_global_hook(register_optimizer_step_post_hook, _after_step)
 
 
-@untraced
 def _after_step(optimizer: Optimizer, *_: object) -> None:
+    # Leaving the graph is an error with `fullgraph=True`. Normally gradients were exchanged before the first step.
+    if torch.compiler.is_compiling() and not may_be_bypassed():
+        note_compiled_step()
+    else:
+        _end_step(optimizer)
+
+
+@untraced
+def _end_step(optimizer: Optimizer) -> None:
     if optimizer in connected_optimizers:  # Its base optimizer has just taken the same step.
         return
     for report in list(_reports):

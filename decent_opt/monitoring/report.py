@@ -19,13 +19,25 @@ from statistics import median
 
 from decent_opt.config.method import TITLES
 from decent_opt.monitoring.activity import ENABLED
-from decent_opt.monitoring.estimate import SLOW, Costs, Method, Usage, advice, baseline, plain_ddp_advice, speedup
+from decent_opt.monitoring.estimate import (
+    SLOW,
+    Costs,
+    Method,
+    Usage,
+    advice,
+    baseline,
+    foreign_traffic_notice,
+    plain_ddp_advice,
+    speedup,
+)
+from decent_opt.monitoring.host_traffic import HostTraffic, Progress
 
 VARIABLE = "DECENT_OPT_REPORT"
 UNTIMED_STEPS = 5  # the first steps allocate, compile and connect
 EARLY_STEPS = 50
 _SAMPLES = 4  # exchanges that an estimate of the bandwidth needs
 _SHARING_STEP = 12
+_TRAFFIC_STEPS = 20  # before the host's traffic is judged, unless the run ends earlier
 _STEADY_STEPS = 40  # overlapped steps that advice on sending less needs
 _RESOLVED = 2  # an exchange must take this many times the latency to reveal the bandwidth
 _SLOWEST_LOOPBACK = 1e-8  # seconds per byte. Inside one host, longer waits are for a CPU core, not for bandwidth.
@@ -47,6 +59,9 @@ class Network:
         share: Publishes this rank's seconds per byte, without waiting for other ranks.
         shared: Returns what the ranks have published so far. It may be called only after `share`.
         has_processes: Whether there are several workers, and they are not threads of one process.
+        interfaces: Those on which the job's traffic may leave this host. Empty if their counters would mislead.
+        ranks_on_host: The job's ranks on this host, each of which sends about as much as this one.
+        remote_share: The share of this rank's counted bytes that go to other hosts.
     """
 
     workers: int
@@ -59,6 +74,9 @@ class Network:
     share: Callable[[float], None] | None = None
     shared: Callable[[], list[float]] = list
     has_processes: bool = False
+    interfaces: Sequence[str] = ()
+    ranks_on_host: int = 1
+    remote_share: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -71,12 +89,16 @@ class _Announcement:
 @dataclass
 class _Process:
     leader: RunReport | None = None  # the report that prints
+    prints: bool = False  # whether any report of this process would
     is_introduced: bool = False  # whether the launcher has named the method of the next report
     launcher_reason: str | None = None
     launcher_method: str | None = None
     announcements: list[_Announcement] = field(default_factory=list)  # which no report has confirmed yet
     has_warned: bool = False  # that nothing is compressed
     unrecorded: Costs = field(default_factory=Costs)  # of forward passes, which the next step of any model includes
+    host_bytes: int = 0  # that have left this host through decent-opt, for all models
+    has_new_compiled_step: bool = False
+    compiled_steps: int = 0
 
 
 _process = _Process()
@@ -115,10 +137,20 @@ def is_awaiting_gradients() -> bool:
     return bool(_process.announcements) and _process.leader is None and not _process.has_warned
 
 
+def may_be_bypassed() -> bool:
+    """Return whether a method is attached, with or without the launcher, and none has run or been warned about."""
+    return _process.leader is None and not _process.has_warned and (_process.prints or is_awaiting_gradients())
+
+
 def warn_nothing_compressed(sentence: str) -> None:
     """Say that gradients bypass the method, even if the report is silenced."""
     _process.has_warned = True
     say(sentence)
+
+
+def note_compiled_step() -> None:
+    """Make the reports count an optimizer step later. It reads nothing, so `torch.compile` never has to recompile."""
+    _process.has_new_compiled_step = True
 
 
 def launcher_usage() -> Usage:
@@ -138,6 +170,7 @@ class RunReport:
         plain_scale: The share of their bytes that it would send, if the script casts gradients to a smaller dtype.
         is_sharded: Whether the model is sharded across hosts.
         sharding_options: The options that are set and need such a model.
+        replicas_setting: The framework's own setting for one replica per host, if `shard_group_size` does not apply.
     """
 
     # Reports in older pickles lack these attributes.
@@ -145,6 +178,10 @@ class RunReport:
     plain_scale = 1.0
     is_sharded = False
     sharding_options: Sequence[str] = ()
+    replicas_setting: str | None = None
+    _host: HostTraffic | None = None
+    _has_noted_traffic = False
+    _compiled_steps = 0
     _exchanges = 0  # of gradients, since the last step
     _is_new = True
     _is_running = False
@@ -191,6 +228,17 @@ class RunReport:
         self._fastest_peer = None
         leader = _process.leader
         self._earlier = leader if leader is not None and leader._steps > 1 else None
+        _process.prints |= network.prints
+        self._host = None
+        if network.prints and network.interfaces:
+            self._host = HostTraffic(network.interfaces, self._progress())
+
+    @property
+    def replicas_option(self) -> str:
+        """How this user asks for one replica per host."""
+        has_option = self.usage in (Usage.LAUNCHER, Usage.ENABLE)
+        option = self.usage.spell(shard_group_size="host") if has_option else "a replica per host"
+        return self.replicas_setting or option
 
     @property
     def is_awaiting_gradients(self) -> bool:
@@ -210,10 +258,12 @@ class RunReport:
             transfer_seconds: How long its messages took, overlapped or not; None if that was not measured.
             is_round: Whether it replaces one all-reduce of `plain_bytes` for each step since the last exchange.
         """
+        self._count_compiled_step()
         if transfer_seconds is not None and self._steps >= UNTIMED_STEPS:
             self._sample(costs.sent_bytes, transfer_seconds)
         costs = costs.since(self._unrecorded)
         self._unrecorded = Costs()
+        self._count_for_host(costs)
         costs.sent_bytes *= self._network.turns
         replaced = self._steps + 1 - self._covered_steps if is_round else 1
         costs.plain_bytes = round(costs.plain_bytes * replaced * self.plain_scale)
@@ -226,7 +276,9 @@ class RunReport:
 
     def add_unrecorded(self, costs: Costs) -> None:
         """Count all costs since the last record of a model that may never have another, such as a reference model."""
-        _process.unrecorded.include(costs.since(self._unrecorded))
+        new = costs.since(self._unrecorded)
+        self._count_for_host(new)
+        _process.unrecorded.include(new)
         self._unrecorded = costs
 
     def end_exchange(self, method: Method) -> None:
@@ -253,6 +305,13 @@ class RunReport:
         self._confirm(self._method or self._start(describe()))
         self._count_step(is_steady)
 
+    def _count_compiled_step(self) -> None:
+        _process.compiled_steps += _process.has_new_compiled_step
+        _process.has_new_compiled_step = False
+        if self._compiled_steps != _process.compiled_steps:
+            self._compiled_steps = _process.compiled_steps
+            self.end_optimizer_step()
+
     def _count_step(self, is_steady: bool) -> None:
         now = self._clock()
         step = self._take_step()
@@ -268,6 +327,10 @@ class RunReport:
                     self._steady.include(step)
         self._step_ended = now
         self._share_bandwidth()
+        if self._host is not None:
+            self._host.end_step(self._progress())
+            if self._steps >= _TRAFFIC_STEPS:
+                self._note_foreign_traffic()
         if not self._is_early_done:
             self._report_early()
         elif not self._is_advised and self._steady.steps >= EARLY_STEPS:
@@ -275,6 +338,8 @@ class RunReport:
 
     def finish(self) -> None:
         """Print the summary at the end of training, unless there was no step since the last one."""
+        self._step_ended = None  # The time since a compiled step is not part of it.
+        self._count_compiled_step()
         self._step_ended = None  # if training continues, the pause is not part of a step
         self._is_new = False
         self._is_running = False
@@ -292,8 +357,8 @@ class RunReport:
         if not (self._is_early_done and self._has_times):
             return {}
         found = {"decent/wait_share": self._timed.wait_share}
-        if (seconds_per_byte := self._seconds_per_byte()) is not None:
-            found["decent/estimated_speedup"] = speedup(self._timed, seconds_per_byte)
+        if (ratio := self._speedup()) is not None:
+            found["decent/estimated_speedup"] = ratio
         return found
 
     def _include(self, costs: Costs) -> None:
@@ -314,6 +379,33 @@ class RunReport:
         seconds = step.seconds - step.wait_seconds - step.codec_seconds
         self._compute_seconds.append(seconds)
         return seconds > max(_MIN_PAUSE_SECONDS, _PAUSE_RATIO * median(self._compute_seconds))
+
+    # -- the host's traffic --------------------------------------------------------------------------------------
+
+    def _count_for_host(self, costs: Costs) -> None:
+        if self._network.hosts > 1:
+            _process.host_bytes += round(costs.sent_bytes * self._network.ranks_on_host * self._network.remote_share)
+
+    def _progress(self) -> Progress:
+        return Progress(self._clock(), self._steps, _process.host_bytes)
+
+    @property
+    def _is_mostly_foreign(self) -> bool:
+        return self._host is not None and self._host.is_mostly_foreign
+
+    def _host_bytes(self) -> str:
+        if self._host is None or (sent := self._host.sent(self._progress())) is None:
+            return "only decent-opt's own messages are counted"
+        return (
+            f"this host sent {format_bytes(sent.total)} on {sent.interface}, "
+            f"about {format_bytes(sent.own)} of it through decent-opt"
+        )
+
+    def _note_foreign_traffic(self) -> None:
+        # If the engine sends the gradients itself, an earlier warning has named the cause.
+        if not (self._has_noted_traffic or self._has_only_weights) and self._is_mostly_foreign:
+            self._has_noted_traffic = True
+            self.note(foreign_traffic_notice(self.replicas_option if self.is_sharded else None))
 
     # -- the bandwidth -------------------------------------------------------------------------------------------
 
@@ -343,6 +435,10 @@ class RunReport:
             return None
         latency_per_byte = self._network.latency / self._exchange_bytes
         return upper_bound - latency_per_byte if upper_bound >= _RESOLVED * latency_per_byte else None
+
+    def _speedup(self) -> float | None:
+        seconds_per_byte = self._seconds_per_byte()
+        return None if seconds_per_byte is None or self._is_mostly_foreign else speedup(self._timed, seconds_per_byte)
 
     def _share_bandwidth(self) -> None:
         """Publish this rank's estimate once, early enough for rank 0's first summary."""
@@ -454,25 +550,28 @@ class RunReport:
         self._summarized_at = self._steps
         line = f"{_counted(self._steps, 'step')} {when}: {self._bytes(self._total)}"
         if self._has_times:
-            line += f"; waited for the network {self._timed.wait_share:.0%} of the time"
+            awaited = "decent-opt's messages" if self._is_mostly_foreign else "the network"
+            line += f"; waited for {awaited} {self._timed.wait_share:.0%} of the time"
             if self._waits_for_slower_rank():
                 line += " (mostly for a slower rank)"
             # Before the other ranks' estimates are known, a slow peer would look like a slow network.
             knows_peers = self._is_early_done or self._fastest_peer is not None
-            if knows_peers and (seconds_per_byte := self._seconds_per_byte()) is not None:
-                ratio = speedup(self._timed, seconds_per_byte)
+            if knows_peers and (ratio := self._speedup()) is not None:
                 line += f"; estimated speed {ratio:.1f}x that of {baseline(self.engine)} on this network"
             if not self._is_steady:
                 line += " (these first steps block; later ones overlap communication with compute)"
         self.note(line)
+        self._note_foreign_traffic()
 
     def _bytes(self, costs: Costs) -> str:
         sent = format_bytes(costs.sent_bytes) + (" of weights" if self._has_only_weights else "")
-        return f"sent {sent} where {baseline(self.engine)} sends {format_bytes(costs.plain_bytes)}"
+        sender = "host" if self._network.turns > 1 else "rank"
+        plain = f"{baseline(self.engine)} sends {format_bytes(costs.plain_bytes)}"
+        return f"sent {sent} where {plain}, per {sender}; {self._host_bytes()}"
 
     def _advice(self) -> str | None:
         upper_bound = self._upper_bound()
-        if self._method is None or upper_bound is None or not self._has_times:
+        if self._method is None or upper_bound is None or not self._has_times or self._is_mostly_foreign:
             return None
         is_steady = self._steady.steps >= _STEADY_STEPS
         costs = self._steady if is_steady else self._timed

@@ -186,3 +186,27 @@ def test_rdma_needs_an_adapter_that_nccl_may_use(monkeypatch, tmp_path):
     assert nccl_may_use_rdma(tmp_path)
     monkeypatch.setenv("NCCL_IB_DISABLE", "1")
     assert not nccl_may_use_rdma(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("backends", "gloo", "nccl", "has_rdma", "expected"),
+    [
+        ("cpu:gloo,cuda:gloo", "eth0", "ib", True, ["eth0"]),
+        ("cpu:gloo", "lo", None, False, []),
+        ("cpu:gloo", None, None, False, ["eth0", "eth1", "ib0"]),
+        ("cuda:nccl", "eth0", None, False, ["eth0", "eth1", "ib0"]),
+        ("cuda:nccl", None, "ib", False, ["ib0"]),
+        ("cpu:gloo,cuda:nccl", "eth0", "ib", False, ["eth0", "ib0"]),
+        ("cpu:gloo,cuda:nccl", "eth0", "ib", True, []),
+    ],
+)
+def test_the_report_counts_the_interfaces_of_all_backends(monkeypatch, backends, gloo, nccl, has_rdma, expected):
+    world = SimpleNamespace(is_initialized=lambda: True, get_backend_config=lambda: backends)
+    monkeypatch.setattr(network_interface, "dist", world)
+    monkeypatch.setattr(network_interface, "socket", None)
+    monkeypatch.setattr(network_interface, "_running_interfaces", lambda: ["eth0", "eth1", "ib0"])
+    monkeypatch.setattr(network_interface, "nccl_may_use_rdma", lambda: has_rdma)
+    for name, value in {"GLOO_SOCKET_IFNAME": gloo, "NCCL_SOCKET_IFNAME": nccl}.items():
+        if value is not None:
+            monkeypatch.setenv(name, value)
+    assert network_interface.counted_interfaces() == expected

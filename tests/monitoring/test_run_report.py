@@ -81,11 +81,11 @@ def test_a_run_reports_at_its_start_after_50_steps_and_at_its_end(capsys: pytest
         "about 4 bits per parameter and step"
     )
     assert early.startswith(
-        "50 steps so far: sent 50 MB where plain DDP sends 400 MB; waited for the network 25% of the time; "
-        "estimated speed 2."
+        "50 steps so far: sent 50 MB where plain DDP sends 400 MB, per rank; "
+        "only decent-opt's own messages are counted; waited for the network 25% of the time; estimated speed 2."
     )
     assert told == "advice: bandwidth limits this run; try bits=2, which sends less at a slightly higher loss"
-    assert end.startswith("100 steps in total: sent 100 MB where plain DDP sends 800 MB; waited")
+    assert end.startswith("100 steps in total: sent 100 MB where plain DDP sends 800 MB, per rank;")
 
 
 def test_the_blocking_steps_of_onebit_give_no_advice(capsys: pytest.CaptureFixture[str]) -> None:
@@ -220,6 +220,15 @@ def test_only_a_method_that_has_run_is_announced(capsys: pytest.CaptureFixture[s
     assert lines(capsys)[:-1] == ["trained"]
 
 
+class Descent(torch.optim.Optimizer):
+    """An optimizer whose step has no graph break, unlike most of torch's."""
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> Any:
+        for parameter in self.param_groups[0]["params"]:
+            parameter.sub_(parameter.grad, alpha=0.01)
+
+
 def accumulated(rank: int, kind: str) -> str:
     """Take four steps of two backward passes with two optimizers, and return the last line of the report."""
     torch.manual_seed(0)
@@ -230,7 +239,10 @@ def accumulated(rank: int, kind: str) -> str:
         if kind == "compiled":
             optimizers = optimizers[:1]
             optimizers[0].step = torch.compile(optimizers[0].step, backend="eager")
-        if kind in ("hook", "compiled"):
+        if kind == "one graph":
+            optimizers = [Descent(module.parameters(), {})]
+            optimizers[0].step = torch.compile(optimizers[0].step, backend="eager", fullgraph=True)
+        if kind in ("hook", "compiled", "one graph"):
             closed = QuantizedState()
             model.register_comm_hook(closed, quantized_hook)
         else:
@@ -251,6 +263,7 @@ def accumulated(rank: int, kind: str) -> str:
         ("hook", "4 steps", 4),
         ("DDP", "4 steps", 4),
         pytest.param("compiled", "4 steps", 4, marks=pytest.mark.long),
+        pytest.param("one graph", "4 steps", 4, marks=pytest.mark.long),
         ("plain module", "4 steps", 2),
         ("no steps", "8 gradient exchanges", 4),
     ],
@@ -258,7 +271,7 @@ def accumulated(rank: int, kind: str) -> str:
 def test_steps_are_those_of_the_optimizer(ranks: RankPool, kind: str, count: str, megabytes: int) -> None:
     line, _ = ranks.run(accumulated, 2, (kind,))
     assert line.startswith(f"{count} in total")
-    assert line.endswith(f"where plain DDP sends {megabytes} MB")
+    assert f"where plain DDP sends {megabytes} MB," in line
 
 
 def test_two_models_share_one_report_and_a_later_run_has_its_own(capsys: pytest.CaptureFixture[str]) -> None:
@@ -272,7 +285,7 @@ def test_two_models_share_one_report_and_a_later_run_has_its_own(capsys: pytest.
     assert len(lines(capsys)) == 1
     Simulated(ONEBIT).train(1, compute=0.1, wait=0.1)
     end, start = lines(capsys)
-    assert end == "4 steps in total: sent 7 MB where plain DDP sends 56 MB"
+    assert end.startswith("4 steps in total: sent 7 MB where plain DDP sends 56 MB,")
     assert start.startswith("1-bit sync")
 
 

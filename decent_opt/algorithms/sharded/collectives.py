@@ -23,7 +23,7 @@ from decent_opt.algorithms.sharded.memory import MemoryPool, pools
 from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.communication import Traffic, agreement
 from decent_opt.config import DecentConfig
-from decent_opt.monitoring.estimate import Costs, Usage
+from decent_opt.monitoring.estimate import Costs
 from decent_opt.monitoring.report import EARLY_STEPS, format_bytes
 
 
@@ -58,7 +58,7 @@ class ShardedCollectives:
         self.allreduce = allreduce
         self.memory = MemoryPool(config, reserved_bytes)
         self._engine = engine
-        self._replicas_setting = replicas_setting
+        allreduce.monitor.report.replicas_setting = replicas_setting
         self._by_ranks: dict[ShardGroup, Collectives] = {}
         self._by_process_group: dict[dist.ProcessGroup | None, Collectives | None] = {}
         self._steps = 0
@@ -202,14 +202,9 @@ class ShardedCollectives:
         weights, total = (now - first for now, first in zip(self._sent_bytes(), self._first_step_bytes, strict=True))
         if self._has_gradients and weights > 2 * (total - weights):
             report = self.allreduce.monitor.report
-            how = self._replicas_setting or (
-                report.usage.spell(shard_group_size="host")
-                if report.usage in (Usage.LAUNCHER, Usage.ENABLE)
-                else "a replica per host"
-            )
             report.note(
                 f"advice: weights are {weights / total:.0%} of the traffic; gather them in bfloat16 if they are in "
-                f"float32, or if the model fits one host, use {how}, which sends none"
+                f"float32, or if the model fits one host, use {report.replicas_option}, which sends none"
             )
 
     def _advise_gpu_memory(self, device: torch.device) -> None:

@@ -90,7 +90,7 @@ class ShardGroup:
         others = [host for host in range(len(hosts)) if host != self.host]
         self.counterparts = [self.counterpart_on(host) for host in others]
         self.represented = [turn[self.rank] for host in others for turn in self.turns(host) if self.rank in turn]
-        self.network = replace(survey(control, None), workers=len(hosts), hosts=len(hosts))
+        self.network = replace(survey(control, None), workers=len(hosts), hosts=len(hosts), remote_share=1.0)
         self.owners = [self.rank, *self.represented]
         self._connect_on_cpu = connect_on_cpu
         self._scratch = Scratch()
