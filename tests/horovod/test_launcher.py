@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, redirect_stderr
 from io import StringIO
 from pathlib import Path
@@ -24,12 +24,13 @@ import horovod.torch as hvd
 from decent_opt import ConfigError, PeerLost, enable
 from decent_opt._patching import revert_patches
 from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
 from decent_opt.integrations.horovod import decentralize, gather_compressed, quantize_gradients
 from decent_opt.monitoring import activity, report
 from tests.horovod.pool import HorovodPool
 from tests.horovod.quantized_checks import TOLERANCE, Worlds, backward, common, error_of
 from tests.horovod.shared_checks import horovod_optimizer, shared, train
-from tests.integrations.ddp.small_ddp import flat, net, sgd
+from tests.integrations.ddp.small_ddp import batch, flat, net, sgd
 from tests.recipes.launching import run
 
 SCRIPT = """
@@ -131,6 +132,72 @@ def test_blocks_keep_the_replicas_identical(worlds: Worlds) -> None:
     common(updates)
     assert 0.01 < errors[0] < 1
     assert "omit the state of m/n blocks" in told[0]
+
+
+def clipping_too_early(rank: int) -> Tensor:
+    """Horovod exchanges an fp16 copy, which then overwrites the clipped gradient."""
+    model = net()
+    optimizer = horovod_optimizer(model, hvd.Compression.fp16)
+    for step in range(3):
+        optimizer.zero_grad()
+        backward(model, rank, step)
+        time.sleep(0.1 * rank)
+        nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+        optimizer.step()
+    return flat(model) - flat(net())
+
+
+def with_shared_parameters(rank: int) -> Tensor:
+    model = net()
+    optimizers = [hvd.DistributedOptimizer(sgd(model), model.named_parameters(prefix)) for prefix in "ab"]
+    for step in range(3):
+        model.zero_grad()
+        backward(model, rank, step)
+        for optimizer in optimizers:
+            optimizer.step()
+    return flat(model) - flat(net())
+
+
+def with_equal_names(rank: int) -> Tensor:
+    """Horovod needs a name only until that gradient is averaged, so an encoder and a decoder may both use it."""
+    models = nn.ModuleList([net(), net()])
+    optimizers = [horovod_optimizer(model, hvd.Compression.none) for model in models]
+
+    def wait_for_decoder(_: Tensor) -> None:  # It stands for the many layers between the two in a large model.
+        while not all(callable(handle) or hvd.poll(handle) for handle, _ in optimizers[1]._handles.values()):
+            time.sleep(0.001)
+
+    for step in range(3):
+        models.zero_grad()
+        hidden = models[0](batch(rank, step))
+        hidden.register_hook(wait_for_decoder)
+        models[1](hidden.repeat(1, 3)).square().mean().backward()
+        for optimizer in optimizers:
+            optimizer.step()
+        train(models[0], optimizers[0], rank, range(1))
+    return flat(models) - flat(net()).repeat(2)
+
+
+def launched(rank: int, script: Callable[[int], Tensor]) -> Tensor:
+    with under_launcher(lossless=True, bucket_mb=0.002):
+        return script(rank)
+
+
+@pytest.mark.parametrize("script", [clipping_too_early, with_shared_parameters, with_equal_names])
+def test_the_exchange_does_not_race_where_horovods_does_not(worlds: Worlds, script: Callable[[int], Tensor]) -> None:
+    plain = common(worlds[2].run(script))
+    assert error_of(common(worlds[2].run(launched, script)), plain) < 2e-3  # The precision of fp16.
+
+
+def patched_after_init(rank: int) -> bool:
+    variables = {activity.MARKER: os.devnull, "PYTHONPATH": BOOTSTRAP}
+    with mock.patch.dict(os.environ, variables), mock.patch.object(activity, "atexit") as atexit, under_launcher():
+        assert BOOTSTRAP not in os.environ["PYTHONPATH"]
+    return bool(atexit.register.called)
+
+
+def test_rank_0_reports_at_exit_if_horovod_was_initialized_first(worlds: Worlds) -> None:
+    assert worlds[2].run(patched_after_init) == [True, False]
 
 
 def in_process_set(rank: int) -> tuple[Tensor, float, str]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Literal
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -25,6 +26,8 @@ from decent_opt.integrations._internal.horovod.reducer import TIMEOUT, Reducer
 from decent_opt.integrations._internal.horovod.transport import hvd
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.estimate import Usage
+
+optimizers: WeakSet[Any] = WeakSet()  # Those whose exchange is replaced, or will be with their first gradient.
 
 
 def quantize_gradients(
@@ -94,6 +97,7 @@ def attach(optimizer: Any, config: DecentConfig, monitor: Monitor) -> QuantizedC
     monitor.report.engine = "Horovod"
     reducer = Reducer(parameters, optimizer.process_set, config, monitor)
     compression = QuantizedCompression(optimizer, reducer)
+    optimizers.add(optimizer)
     optimizer._compression = compression
     optimizer._allreduce_grad_async = compression.start
     optimizer._groups = None  # Horovod would all-reduce a group without calling the method above.
@@ -113,6 +117,7 @@ class QuantizedCompression:
         self.monitor = reducer.monitor
         self._optimizer = optimizer
         self._reducer = reducer
+        self._replaces_fp16 = optimizer._compression is hvd.Compression.fp16
 
     def start(self, parameter: Tensor) -> tuple[Callable[[], Tensor], None]:
         """Start the exchange of a parameter's gradient, and return a function that waits for the result.
@@ -127,12 +132,21 @@ class QuantizedCompression:
             gather, _ = self._optimizer._sparse_allreduce_grad_async(parameter, name)
             return partial(self._wait_for_sparse, gather), None
         gradient = parameter.grad.to_dense()
+        if self._needs_copy(parameter):
+            gradient = gradient.clone()
         self._reducer.add(name, gradient)
         return partial(self._wait_for_dense, gradient), None
 
     def decompress(self, gradient: Tensor, context: None) -> Tensor:
         """Return the gradient, which is already decoded. Horovod calls this with every result."""
         return gradient
+
+    def _needs_copy(self, parameter: Tensor) -> bool:
+        """Return whether others may access the gradient during its exchange, without a race in plain Horovod.
+
+        With fp16, Horovod exchanges a copy. And it serves all optimizers on one thread, while each has its own here.
+        """
+        return self._replaces_fp16 or sum(parameter in optimizer._requires_update for optimizer in optimizers) > 1
 
     def _wait_for_dense(self, gradient: Tensor) -> Tensor:
         self._reducer.finish_step()

@@ -63,9 +63,10 @@ class Reducer:
         self._steps = 0
         # The connection, which lasts until the workers change.
         self._allreduce: QuantizedAllReduce | None = None
-        self._rank_and_size = (-1, -1)
+        self._connection: HorovodTransport | None = None
         self._buckets: list[list[str]] = []
         # The step in progress, which belongs to the thread until all futures are done.
+        self._name = ""
         self._ready: dict[str, Tensor | None] = {}
         self._remaining: deque[list[str]] = deque()
         self._has_joined_rank = False
@@ -74,7 +75,9 @@ class Reducer:
 
     def add(self, name: str, gradient: Tensor | None) -> None:
         """Hand over a complete gradient, or None if all ranks exchange it in another way. This does not block."""
-        start_naming(self)
+        if not self._futures:
+            # A new worker of an elastic run has created fewer reducers than the others, so numbers would not match.
+            self._name = start_naming(self, f"quantized.{self.process_set.process_set_id}.{min(self.parameters)}")
         # The thread queues its kernels behind those that compute the gradient.
         stream = torch.cuda.current_stream(gradient.device) if gradient is not None and gradient.is_cuda else None
         self._futures.append(self._thread(partial(self._run, name, gradient, stream)))
@@ -147,13 +150,17 @@ class Reducer:
 
     def _begin_step(self) -> None:
         transport = self._transport()
-        must_connect = self._allreduce is None or self._rank_and_size != (transport.rank, transport.size)
+        must_connect = self._allreduce is None
+        if self._connection is not None:
+            self._connection.name = self._name
+            must_connect |= (self._connection.rank, self._connection.size) != (transport.rank, transport.size)
         # A joined rank contributes its zeros on one device, so the flags must be where the gradients are.
         device = next(iter(self.parameters.values())).device
         flags = torch.tensor([1.0, float(must_connect)], dtype=torch.float32, device=device)
         transport.average_([flags])
         share_present, share_connecting = flags.tolist()
-        self._has_joined_rank = share_present < 1
+        # A GPU divides by multiplying with the reciprocal, so n / n may be less than 1.
+        self._has_joined_rank = round(share_present * transport.size) < transport.size
         if share_connecting > 0:
             self._allreduce = None
         self._remaining = deque(self._buckets)
@@ -169,13 +176,11 @@ class Reducer:
         order = cast(list[str], transport.gather(list(self._ready) if transport.rank == 0 else None)[0])
         self._buckets = self._form_buckets(order)
         self._remaining = deque(self._buckets)
-        self._rank_and_size = (transport.rank, transport.size)
+        self._connection = transport
         return QuantizedAllReduce.from_config(self.config, split_by_host(transport, self.host_size), self.monitor)
 
     def _transport(self) -> HorovodTransport:
-        # A new worker of an elastic run has created fewer transports than the others, so numbers would not match.
-        # Parameter names do, and Horovod already requires them to differ between optimizers that run together.
-        return HorovodTransport(self.process_set, self.timeout, name=f"quantized.{next(iter(self.parameters))}")
+        return HorovodTransport(self.process_set, self.timeout, name=self._name)
 
     def _form_buckets(self, order: list[str]) -> list[list[str]]:
         buckets: list[list[str]] = []

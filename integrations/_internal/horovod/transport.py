@@ -67,6 +67,7 @@ class HorovodTransport:
 
     Attributes:
         fills_in_part: Whether a message may be shorter than its receive buffer.
+        name: All ranks may change it together while no operation is in flight.
     """
 
     fills_in_part = False
@@ -90,7 +91,8 @@ class HorovodTransport:
         self.size = self.process_set.size()
         if name is None:
             name = str(next(_transport_counters.setdefault(self.process_set, itertools.count())))
-        self._prefix = f"decent_opt.{self.process_set.process_set_id}.{name}"
+        self.name = name
+        self._prefix = f"decent_opt.{self.process_set.process_set_id}"
         self._round = -1
         self._place = 0
         self._device = torch.device("cpu")
@@ -140,7 +142,7 @@ class HorovodTransport:
     def start(self, operation: Callable[..., int], name: str, round: int = -1) -> int:
         """Start an asynchronous Horovod operation that takes a name and a process set, and return its handle."""
         try:
-            return operation(name=f"{self._prefix}.{name}", process_set=self.process_set)
+            return operation(name=f"{self._prefix}.{self.name}.{name}", process_set=self.process_set)
         except hvd.HorovodInternalError as error:
             raise self._lost(str(error), round) from error
 

@@ -1,6 +1,6 @@
-"""Name the collectives that a script starts without a name while its gradients are being exchanged.
+"""Name the gradient exchanges in progress, and the collectives that a script starts without a name meanwhile.
 
-Horovod matches such a collective by the number of operations that the process has started before it. Between the
+Horovod matches an unnamed collective by the number of operations that the process has started before it. Between the
 backward pass and `synchronize`, that number depends on the progress of the reducer's thread, so a call such as
 `hvd.allreduce(loss)` would hang. Afterwards the numbers are equal again.
 """
@@ -28,19 +28,25 @@ _OPERATIONS = (
     "_grouped_reducescatter_async",
 )
 
-_reducers: set[object] = set()  # Those with a step in progress.
+_reducers: dict[object, str] = {}  # Those with a step in progress, and the names of their exchanges.
 _counts: Counter[int] = Counter()  # The collectives that were named in this step, by process set.
 
 
-def start_naming(reducer: object) -> None:
-    """Name the script's collectives until `stop_naming` is called for this reducer. Idempotent."""
+def start_naming(reducer: object, name: str) -> str:
+    """Name the script's collectives until `stop_naming`, and return a variant of `name` that no other reducer uses.
+
+    Reducers that ask for the same name are thus matched between the ranks by the order in which they start.
+    """
     patch_operations()
-    _reducers.add(reducer)
+    while name in _reducers.values():
+        name += "+"
+    _reducers[reducer] = name
+    return name
 
 
 def stop_naming(reducer: object) -> None:
     """Record that this reducer's step has ended."""
-    _reducers.discard(reducer)
+    _reducers.pop(reducer, None)
     if not _reducers:
         _counts.clear()  # A new worker of an elastic run counts from zero.
 

@@ -38,10 +38,7 @@ def _patch(hvd: Any) -> None:
     @wraps(original_init)
     def init(*args: Any, **kwargs: Any) -> None:
         original_init(*args, **kwargs)
-        if MARKER in os.environ and hvd.rank() == 0:
-            report_as_first_rank()
-        if hvd.size() > 1:
-            leave_children_alone()
+        _become_rank(hvd)
 
     @wraps(original_wrap)  # `broadcast_optimizer_state` recognizes Horovod's optimizers by this function's module.
     def wrap(*args: Any, **kwargs: Any) -> Any:
@@ -51,6 +48,15 @@ def _patch(hvd: Any) -> None:
 
     patch("horovod.torch", init=init, DistributedOptimizer=wrap)
     patch("horovod.torch.optimizer", DistributedOptimizer=wrap)
+    if hvd.is_initialized():  # `decent_opt.enable` may follow `hvd.init`.
+        _become_rank(hvd)
+
+
+def _become_rank(hvd: Any) -> None:
+    if MARKER in os.environ and hvd.rank() == 0:
+        report_as_first_rank()
+    if hvd.size() > 1:
+        leave_children_alone()
 
 
 def _take_over(hvd: Any, optimizer: Any) -> None:
@@ -60,7 +66,7 @@ def _take_over(hvd: Any, optimizer: Any) -> None:
         ConfigError: If its result is not the mean or the sum of the gradients.
     """
     from decent_opt.integrations._internal.horovod.compression import GradientCompression
-    from decent_opt.integrations._internal.horovod.quantized import check_optimizer, compression_name
+    from decent_opt.integrations._internal.horovod.quantized import check_optimizer, compression_name, optimizers
 
     record_active()  # Ranks outside the process set step on their own gradients.
     if hvd.size() == 1 and os.environ.get("HOROVOD_ELASTIC") != "1":
@@ -74,6 +80,7 @@ def _take_over(hvd: Any, optimizer: Any) -> None:
             "compression must be hvd.Compression.none or hvd.Compression.fp16, because decent-opt replaces it, got "
             f"{compression_name(optimizer)}. Remove it."
         )
+    optimizers.add(optimizer)
     optimizer._groups = None  # Horovod would all-reduce a group without calling the method below.
     optimizer._allreduce_grad_async = partial(_start_first_gradient, hvd, optimizer)
 
