@@ -83,6 +83,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         (f"{_FULLY_SHARD}._fsdp_param_group", "foreach_reduce", "Quantize the reduce-scatter and HSDP's all-reduce."),
         (f"{_FULLY_SHARD}._fsdp_param_group", "foreach_all_gather", "Gather weights through the cache."),
         ("torch.distributed.tensor.DTensor", "grad", "Complete held gradients before the script accesses them."),
+        ("torch.optim._muon", "_single_tensor_muon", "Orthogonalize each sharded matrix whole, on one rank."),
         (f"{_FLAT_PARAM}.FlatParamHandle", "_all_gather_flat_param", "Gather FSDP1's weights through the cache."),
         (_FSDP1_RUNTIME, "_reduce_grad _reduce_grad_no_shard", "Quantize FSDP1's reduce-scatter and all-reduce."),
         (_FSDP1_RUNTIME, "_register_post_backward_final_callback", "Mark the beginning of a backward pass."),

@@ -217,8 +217,8 @@ FSDP_LOCAL_STEPS = PrivateApi(
 )
 
 FSDP_MUON = PrivateApi(
-    "Muon with local steps and FSDP2",
-    {"torch.optim._muon": ("_adjust_lr", "_zeropower_via_newtonschulz", "Muon._init_group")},
+    "Muon with FSDP2",
+    {"torch.optim._muon": ("_adjust_lr", "_zeropower_via_newtonschulz", "_single_tensor_muon")},
 )
 
 FSDP_ISLANDS = PrivateApi(

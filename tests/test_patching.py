@@ -98,6 +98,7 @@ def apply_all() -> None:
     from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import _patch_all_gathers
     from decent_opt.integrations._internal.fsdp.collectives import _patch_collectives
     from decent_opt.integrations._internal.fsdp.grad_access import _patch_grad
+    from decent_opt.integrations._internal.fsdp.muon import patch_muon
     from decent_opt.integrations._internal.fsdp.replicate_group import _patch_foreach_reduce
     from decent_opt.integrations._internal.fsdp1.collectives import _patch_collectives as patch_fsdp1
     from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
@@ -113,6 +114,7 @@ def apply_all() -> None:
     _patch_foreach_reduce()
     _patch_collectives()
     _patch_grad()
+    patch_muon()
     patch_fsdp1()
     _patch_all_gathers()
 

@@ -63,6 +63,7 @@ class ShardedCollectives:
         self._by_process_group: dict[dist.ProcessGroup | None, Collectives | None] = {}
         self._steps = 0
         self._has_noted_edits = False
+        self._has_noted_muon = False
         self._has_gradients = False
         self._first_step_bytes = (0, 0)  # which fill the cache
 
@@ -156,6 +157,19 @@ class ShardedCollectives:
             if device.type == "cuda" and self.memory.device.type == "cpu":
                 self._advise_gpu_memory(device)
 
+    def count_muon_step(self) -> None:
+        """Add Muon's traffic to the report now. It comes after `end_step`, so only the next record has it."""
+        if not self.active:
+            return
+        self._count_unrecorded()
+        if not self._has_noted_muon:
+            self._has_noted_muon = True
+            hosts = len(self.active[0].group.hosts)
+            self.allreduce.monitor.report.note(
+                f"Muon's updates cross hosts uncompressed, at about {32 * (hosts - 1) / hosts**2:.2g} more bits per "
+                "parameter and step; one replica per host would send none"
+            )
+
     def clear(self) -> None:
         """Release the memory after training. Ranks may do so at different times, and all-gathers keep working."""
         for collectives in self.active:
@@ -176,14 +190,17 @@ class ShardedCollectives:
     def _count_forward_pass(self) -> None:
         self._count_control_traffic()  # Another model may use the same groups next.
         if self._steps == 0:  # A reference model never ends a step.
-            costs = self.allreduce.meter.costs
-            so_far = Costs(
-                wait_seconds=costs.blocked_seconds + costs.control_seconds,
-                codec_seconds=costs.encode_seconds + costs.decode_seconds,
-                sent_bytes=sum(costs.traffic.sent.values()),
-                plain_bytes=costs.other_plain_bytes,
-            )
-            self.allreduce.monitor.report.add_unrecorded(so_far)
+            self._count_unrecorded()
+
+    def _count_unrecorded(self) -> None:
+        costs = self.allreduce.meter.costs
+        so_far = Costs(
+            wait_seconds=costs.blocked_seconds + costs.control_seconds,
+            codec_seconds=costs.encode_seconds + costs.decode_seconds,
+            sent_bytes=sum(costs.traffic.sent.values()),
+            plain_bytes=costs.other_plain_bytes,
+        )
+        self.allreduce.monitor.report.add_unrecorded(so_far)
 
     def _report_memory(self) -> None:
         place = "host" if self.memory.device.type == "cpu" else "GPU"

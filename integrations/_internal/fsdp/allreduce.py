@@ -40,6 +40,7 @@ from decent_opt.integrations._internal.fsdp.groups import (
     refuse_other_wrappers,
     replicate_dimension,
 )
+from decent_opt.integrations._internal.fsdp.muon import adapt_muon
 from decent_opt.integrations._internal.fsdp.private_api import DDPMeshInfo, FSDPParamGroup
 from decent_opt.integrations._internal.fsdp.replicate_group import QuantizedReplicateGroup
 from decent_opt.integrations._internal.fsdp.slices import shard_positions
@@ -114,6 +115,8 @@ def quantize_all_reduce(
     QuantizedReplicateGroup(allreduce, check).install(groups, fsdp_states(model))
     if settings.keeps_sharding:
         compress_collectives(model, settings, allreduce)
+    else:
+        adapt_muon(model)
     _warn_of_unsharded(model)
     return allreduce
 

@@ -32,6 +32,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp.grad_access import GradientWatch
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters, fsdp_states
+from decent_opt.integrations._internal.fsdp.muon import adapt_muon
 from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSDPParam, FSDPParamGroup, FSDPState
 
 logger = logging.getLogger(__name__)
@@ -61,6 +62,7 @@ def compress_collectives(model: nn.Module, config: DecentConfig, allreduce: Quan
         _patch_collectives()
         _Adapter(sharded, groups, fsdp_states(model))
         follow_forward_passes(model, sharded)
+    adapt_muon(model, sharded)
     return bool(sharded.active)
 
 

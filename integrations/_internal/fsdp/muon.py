@@ -1,63 +1,155 @@
 """Run torch's Muon on shards, gathering a full matrix only for the orthogonalization.
 
     m <- m + (1 - mu) (g - m);   u = g + mu (m - g), or m without Nesterov      on this rank's shard
-    O  = NewtonSchulz(u gathered from the replica's ranks)                      on every rank, as under DDP
+    O  = NewtonSchulz(u)                                                        on one rank (`whole_matrices.py`)
     x <- (1 - lr wd) x - lr' O                                                  on this rank's shard
 
-u is gathered in bfloat16. torch rounds it to bfloat16 anyway, so the result matches that of an unsharded replica.
+torch itself would multiply DTensors, so that every product of the iteration communicates, even between replicas.
+u and O are sent in bfloat16, in which torch computes them anyway, so the result matches that of an unsharded model.
+The parameters are DTensors with the quantized all-reduce, and `Shard`s with local steps.
 """
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable, Mapping
+from functools import partial, wraps
 from types import MethodType
 from typing import Any
+from weakref import WeakSet
 
 import torch
-from torch import Tensor
-from torch.distributed.tensor import distribute_tensor
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
 from torch.optim import Muon
 
+from decent_opt._compile import untraced
+from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_MUON
+from decent_opt.algorithms.sharded.collectives import ShardedCollectives
+from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters
+from decent_opt.integrations._internal.fsdp.private_api import FSDPParam
 from decent_opt.integrations._internal.fsdp.shards import Shard
+from decent_opt.integrations._internal.fsdp.whole_matrices import map_whole_matrices
+
+logger = logging.getLogger(__name__)
+
+_COLLECTIVES = "decent_collectives"  # An attribute, because a table's values would keep their parameters alive.
+_parameters: WeakSet[FSDPParam] = WeakSet()
+
+
+def adapt_muon(model: nn.Module, sharded: ShardedCollectives | None = None) -> None:
+    """Apply the patch to a model's DTensors, in present and future optimizers. This does not communicate."""
+    parameters = fsdp_parameters(fsdp_groups(model))
+    is_inside_host = sharded is not None and not sharded.active and sharded.allreduce.size == 1
+    # With unequal hosts, a tensor-parallel peer's shard group may span hosts although this rank's does not.
+    has_other_groups = any(
+        max(p.sharded_param.device_mesh.shape) < p.sharded_param.device_mesh.size() for p in parameters
+    )
+    if is_inside_host and not has_other_groups:
+        return
+    for parameter in parameters:
+        vars(parameter)[_COLLECTIVES] = sharded
+        _parameters.add(parameter)
+    try:
+        FSDP_MUON.check()
+    except ConfigError as error:  # The script may not even use Muon.
+        logger.warning("%s Until then, torch's Muon runs unchanged.", error)
+    else:
+        patch_muon()
 
 
 def orthogonalize_whole(muon: Muon) -> None:
-    """Patch Muon to orthogonalize full matrices, which makes its step collective among the ranks of a replica."""
+    """Prepare a Muon of `Shard`s for local steps. Its step is collective among the ranks of a replica."""
     FSDP_MUON.check()
-    # `step` itself is not replaced, because schedulers, hooks and the closure depend on it.
-    vars(muon).update(_init_group=MethodType(_step_shards, muon), sit_out=MethodType(_sit_out, muon))
+    patch_muon()
+    vars(muon).update(sit_out=MethodType(_sit_out, muon))
 
 
-def _step_shards(muon: Muon, group: dict[str, Any], *lists: list[Tensor]) -> bool:
-    """Step the shards of a group and leave the other parameters to torch. Replaces `Muon._init_group`."""
-    from torch.optim._muon import _adjust_lr, _zeropower_via_newtonschulz
+@once
+def patch_muon() -> None:
+    """Take over the arithmetic for `Shard`s and adapted models. The optimizer still creates its own state."""
+    from torch.optim._muon import _single_tensor_muon as original
 
-    lr = float(group["lr"])
-    mu = group["momentum"]
-    for shard, gradient in _with_gradients(group):
-        entries = muon.state[shard]
-        if "momentum_buffer" not in entries:
-            entries["momentum_buffer"] = torch.zeros_like(gradient)
-        momentum = entries["momentum_buffer"].lerp_(gradient, 1 - mu)
-        update = _gathered(shard, gradient.lerp(momentum, mu) if group["nesterov"] else momentum)
-        update = _zeropower_via_newtonschulz(update, group["ns_coefficients"], group["ns_steps"], group["eps"])
-        own = distribute_tensor(update, shard.whole.device_mesh, shard.whole.placements, src_data_rank=None).to_local()
-        shard.mul_(1 - lr * group["weight_decay"])
-        shard.add_(own, alpha=-_adjust_lr(lr, group["adjust_lr_fn"], update.shape))
-    rest = [p for p in group["params"] if not isinstance(p, Shard)]
-    return type(muon)._init_group(muon, {**group, "params": rest}, *lists)
+    @untraced
+    @wraps(original)
+    def step(params: list[Tensor], grads: list[Tensor], momenta: list[Tensor], **options: Any) -> None:
+        # Looked up in every step, because loading a model may replace its DTensors.
+        attached = {id(parameter.sharded_param): vars(parameter)[_COLLECTIVES] for parameter in _parameters}
+        by_model: dict[ShardedCollectives | None, dict[int, Tensor]] = {}
+        for index, parameter in enumerate(params):
+            if isinstance(parameter, Shard) or id(parameter) in attached:
+                by_model.setdefault(attached.get(id(parameter)), {})[index] = parameter
+            else:
+                original([parameter], [grads[index]], [momenta[index]], **options)
+        for sharded, parameters in by_model.items():
+            _step(parameters, grads, momenta, options, sharded)
+            if sharded is not None:
+                sharded.count_muon_step()
+
+    patch("torch.optim._muon", _single_tensor_muon=step)
+
+
+def _step(
+    parameters: Mapping[int, Any],
+    gradients: list[Tensor],
+    momenta: list[Tensor],
+    options: Mapping[str, Any],
+    sharded: ShardedCollectives | None,
+) -> None:
+    from torch.optim._muon import _adjust_lr
+
+    wholes = {index: p.whole if isinstance(p, Shard) else p for index, p in parameters.items()}
+    if wrong := [tuple(whole.shape) for whole in wholes.values() if whole.ndim != 2]:
+        raise ValueError(f"Muon's parameters must be matrices, got one of shape {wrong[0]}.")
+    lr = float(options["lr"])
+    mu = options["momentum"]
+    orthogonalize = _newton_schulz(options)
+    # This call also raises for invalid options on ranks that own no matrix.
+    normalizes_momentum = _changes_its_input(orthogonalize) and not options["nesterov"]
+
+    def update_of(index: int) -> Tensor:
+        momentum = momenta[index].lerp_(gradients[index], 1 - mu)
+        update = gradients[index].lerp(momentum, mu) if options["nesterov"] else momentum
+        return _local(update, wholes[index]).bfloat16()
+
+    for index, update in map_whole_matrices(orthogonalize, wholes, update_of, sharded):
+        shard = _local(parameters[index].mul_(1 - lr * options["weight_decay"]), wholes[index])
+        shard.add_(update.view_as(shard), alpha=-_adjust_lr(lr, options["adjust_lr_fn"], wholes[index].shape))
+        momentum = momenta[index]
+        if normalizes_momentum and isinstance(momentum, DTensor) and momentum.dtype == torch.bfloat16:
+            momentum.div_(momentum.norm().clamp(min=options["eps"]))
 
 
 def _sit_out(muon: Muon) -> None:
-    """Skip the step but join its all-gathers, since the replica's other ranks may be waiting for this shard of u."""
+    """Skip the step but join its exchanges, since the replica's other ranks wait for this one's shards and results."""
     for group in muon.param_groups:
-        for shard, gradient in _with_gradients(group):
-            _gathered(shard, torch.zeros_like(gradient))
+        shards = [p for p in group["params"] if isinstance(p, Shard) and p.grad is not None]
+        wholes = {index: shard.whole for index, shard in enumerate(shards)}
+        zeros = [shard.new_zeros((), dtype=torch.bfloat16).expand(shard.shape) for shard in shards]
+        for _ in map_whole_matrices(_newton_schulz(group), wholes, zeros.__getitem__, None):
+            pass
 
 
-def _with_gradients(group: dict[str, Any]) -> list[tuple[Shard, Tensor]]:
-    return [(p, gradient) for p in group["params"] if isinstance(p, Shard) and (gradient := p.grad) is not None]
+def _newton_schulz(options: Mapping[str, Any]) -> Callable[[Tensor], Tensor]:
+    from torch.optim._muon import _zeropower_via_newtonschulz
+
+    names = ("ns_coefficients", "ns_steps", "eps")
+    return partial(_zeropower_via_newtonschulz, **{name: options[name] for name in names})
 
 
-def _gathered(shard: Shard, part: Tensor) -> Tensor:
-    return shard.as_part(part.bfloat16()).full_tensor()
+def _changes_its_input(orthogonalize: Callable[[Tensor], Tensor]) -> bool:
+    """Return whether a bfloat16 matrix is normalized in place, as in torch 2.13. That matrix may be the momentum."""
+    probe = torch.full((1, 1), 2.0, dtype=torch.bfloat16, device="cpu")
+    orthogonalize(probe)
+    return probe.item() != 2.0
+
+
+def _local(tensor: Tensor, parameter: DTensor) -> Tensor:
+    """Return the part of a tensor that belongs to this rank's shard of the parameter."""
+    if not isinstance(tensor, DTensor):
+        return tensor
+    if tensor.placements != parameter.placements:  # The script has assigned a gradient of its own.
+        return tensor.redistribute(placements=parameter.placements).to_local()
+    return tensor.to_local()

@@ -28,7 +28,7 @@ def build(stage, options, zero=None, trains=True, **settings):
     )
     model = Model()
     groups = [{"params": [p for p in model.parameters() if p.requires_grad and p.dim() == dim]} for dim in (1, 2)]
-    optimizer = torch.optim.SGD(groups, lr=0.2) if trains else None
+    optimizer = torch.optim.SGD(groups, lr=0.2) if trains and "optimizer" not in settings else None
     with mock.patch.object(deepspeed.get_accelerator(), "is_fp16_supported", return_value=True):
         engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=settings)
     if options is not None:

@@ -28,6 +28,7 @@ from decent_opt.integrations._internal.deepspeed.sharded.checkpoint import wrap_
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_gradients import Stage2Gradients
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_weights import Stage2Weights
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_gradients import Stage3Gradients
+from decent_opt.integrations._internal.deepspeed.sharded.stage3_muon import runs_muon_in_step, send_to_owners
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import cache_weights
 
 logger = logging.getLogger(__name__)
@@ -107,6 +108,7 @@ class ShardedEngine(IdenticalReplicas):
         _warn_if_uncompressed("gradients", obstacles)
         if not (reduces_whole or obstacles):
             (Stage3Gradients if stage == 3 else Stage2Gradients)(engine, self._sharded)
+        send_to_owners(zero, self._sharded)
         call_after(zero, "step", self._end_step)
 
     @torch.no_grad()
@@ -164,8 +166,9 @@ def _obstacles_for_weights(engine: Any) -> list[str]:
 def _obstacles_for_gradients(engine: Any) -> list[str]:
     """Return the settings with which DeepSpeed reduces gradients in a way of its own."""
     zero = engine._config.zero_config
+    has_muon = any(group.get("use_muon") for group in engine.basic_optimizer.param_groups)
     settings = {
-        "Muon": any(group.get("use_muon") for group in engine.basic_optimizer.param_groups),
+        "Muon": has_muon and not runs_muon_in_step(engine.optimizer),
         "zero_quantized_gradients": zero.stage == 3 and zero.zero_quantized_gradients,
         "contiguous_gradients=false": zero.stage < 3 and not engine.optimizer.contiguous_gradients,
         "MiCS": getattr(zero, "mics_shard_size", -1) > 0,
