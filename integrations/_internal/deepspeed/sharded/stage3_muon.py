@@ -34,16 +34,14 @@ def send_to_owners(zero: Any, sharded: ShardedCollectives) -> None:
 
 @torch.no_grad()
 def _apply(zero: Any, sharded: ShardedCollectives, plain: Callable[[], None]) -> None:
-    groups = {
-        index: group for index, group in enumerate(zero.fp16_groups) if group and zero.sub_groups_using_muon[index]
-    }
-    if any(
-        parameter.ds_process_group.size() != zero.partition_count for group in groups.values() for parameter in group
-    ):
-        plain()  # Experts have groups of their own, of which only some may span hosts.
+    indices = [index for index, members in enumerate(zero.fp16_groups) if members and zero.sub_groups_using_muon[index]]
+    sizes = {parameter.ds_process_group.size() for index in indices for parameter in zero.fp16_groups[index]}
+    group = sharded.active[0].group
+    if sizes | {zero.partition_count} != {group.size}:
+        plain()  # Experts and MiCS have smaller groups, of which only some may span hosts.
         return
-    exchange = DirectExchange(sharded.active[0].group, sharded.allreduce.meter)
-    for index in groups:
+    exchange = DirectExchange(group, sharded.allreduce.meter)
+    for index in indices:
         zero.sub_groups_lacking_loss_scale.add(index)
         _update_sub_group(zero, index, exchange)
 
