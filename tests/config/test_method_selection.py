@@ -251,7 +251,7 @@ def select_in_framework(options: Options, column: str) -> str:
 def select_in_hugging_face(options: Options, column: str) -> str:
     default, saved = column.split(",")
     checkpoints = {"new": None, "local": SavedMethod({}), "bits=2": SavedMethod({"algorithm": "allreduce", "bits": 2})}
-    accelerator: Any = SimpleNamespace(state=SimpleNamespace(deepspeed_plugin=None))
+    accelerator: Any = SimpleNamespace(distributed_type="MULTI_GPU", state=SimpleNamespace(deepspeed_plugin=None))
     config = allreduce_config(accelerator, options, None, None if default == "none" else default, checkpoints[saved])
     if config is None:
         return "local"

@@ -18,7 +18,7 @@ from tests.docs.blocks import COMMANDS, PROGRAMS
 from tests.helpers.combinations import quick
 from tests.recipes.launching import free_port, run
 
-(SCRIPT,) = [block.text for block in PROGRAMS if block.page == "quickstart.md"]
+(SCRIPT,) = [block.text for block in PROGRAMS if block.page == "quickstart.md" and "decentralize(" in block.text]
 # The same script as a user would have written it for plain DDP.
 PLAIN_SCRIPT = re.sub(r"decentralize\(model, (.*)\)\n", r"\1\n", SCRIPT).replace("optimizer.consensus_()", "")
 
