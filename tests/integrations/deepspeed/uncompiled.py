@@ -1,4 +1,4 @@
-"""Python stand-ins for the two compiled operators that DeepSpeed's NVMe and partial offloading need."""
+"""Python stand-ins for the compiled operators that DeepSpeed's NVMe offloading, partial offloading and ZenFlow need."""
 
 from contextlib import contextmanager
 from pathlib import Path
@@ -52,6 +52,14 @@ class HostAdam(torch.optim.AdamW):
 
     def grad_scale_supported(self):
         return False
+
+
+class ZenFlowAdam(HostAdam):
+    def __init__(self, parameters, lr, **_):
+        super().__init__(parameters, lr)
+
+    def step(self, step_id=None):
+        super().step()
 
 
 @contextmanager

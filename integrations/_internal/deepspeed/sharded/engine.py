@@ -7,12 +7,10 @@ one collective each. Stage 0 and `BF16_Optimizer` need whole gradients, so they 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
-from torch import Tensor
 
 from decent_opt._private_api import ZERO_ACROSS_HOSTS
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
@@ -30,6 +28,7 @@ from decent_opt.integrations._internal.deepspeed.sharded.stage2_weights import S
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_gradients import Stage3Gradients
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_muon import runs_muon_in_step, send_to_owners
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import cache_weights
+from decent_opt.integrations._internal.deepspeed.sharded.whole_gradients import average_gradients
 
 logger = logging.getLogger(__name__)
 
@@ -57,23 +56,27 @@ class ShardedEngine(IdenticalReplicas):
         is_like_ddp = stage == 0 and process_group.size() == dist.get_world_size() > 1  # compressed on one host too
         self.spans_hosts = group is not None or is_like_ddp
         reduces_whole = stage <= 1 and not hasattr(engine.optimizer, "reduce_gradients")
-        if reduces_whole and self.spans_hosts:
+        # DeepCompile puts its own collectives into the graph, which our module hooks would only break up.
+        compresses = self.spans_hosts and not engine.is_deepcompile_enabled()
+        if reduces_whole and compresses:
             # The option counts the ranks of the world, of which this group may have only some.
             host_size = len(group.hosts[0]) if group is not None and isinstance(config.host_size, int) else None
             self.allreduce = QuantizedAllReduce.from_config(config, process_group, self.monitor, host_size)
-            call_around(engine, "_reduce_non_expert_gradients", self._average)
+            call_around(engine, "_reduce_non_expert_gradients", partial(average_gradients, engine, self.allreduce))
         else:
             self.allreduce = QuantizedAllReduce.of_one_replica(config, self.monitor)
         self._sharded = ShardedCollectives(config, self.allreduce, f"ZeRO-{stage}", _offloaded_bytes(engine))
         if stage:
             self._sharded.over(process_group)
         _check_options(engine, config)
-        if self.spans_hosts and stage == 0:
+        if self.spans_hosts:
             self.monitor.report.is_tunable = False  # The other methods do not support such an engine.
-            call_after(engine, "_reduce_non_expert_gradients", self._end_step)
-            _warn_if_uncompressed("gradients", ["DeepCompile"] if engine.is_deepcompile_enabled() else [])
-        elif self.spans_hosts:
-            self._replace_collectives(stage, reduces_whole)
+            if not compresses:
+                _warn_if_uncompressed("weights and gradients", ["DeepCompile"])
+            elif stage or hasattr(engine.optimizer, "real_dp_process_group"):  # A bf16 pipeline shards in stage 0 too.
+                self._replace_collectives(stage, reduces_whole)
+            else:
+                call_after(engine, "_reduce_non_expert_gradients", self._end_step)
         if engine.basic_optimizer is not None:
             wrap_checkpoints(engine)
         self._install()
@@ -110,16 +113,6 @@ class ShardedEngine(IdenticalReplicas):
             (Stage3Gradients if stage == 3 else Stage2Gradients)(engine, self._sharded)
         send_to_owners(zero, self._sharded)
         call_after(zero, "step", self._end_step)
-
-    @torch.no_grad()
-    def _average(self, plain: Callable[..., None], gradients: list[Any], elements_per_buffer: int) -> None:
-        dense = [gradient for gradient in gradients if isinstance(gradient, Tensor)]
-        plain([gradient for gradient in gradients if not isinstance(gradient, Tensor)], elements_per_buffer)
-        self.allreduce.average_(dense)
-        factor = self.engine.sequence_parallel_size if self.engine.gradient_average else self.allreduce.size
-        if factor != 1:
-            for gradient in dense:
-                gradient.mul_(factor)
 
     def _end_step(self) -> None:
         self.allreduce.step = self.engine.global_steps
@@ -158,7 +151,6 @@ def _obstacles_for_weights(engine: Any) -> list[str]:
         "zero_quantized_weights": zero.zero_quantized_weights,
         "zero_quantized_nontrainable_weights": zero.zero_quantized_nontrainable_weights,
         "stage3_use_all_reduce_for_fetch_params": zero.use_all_reduce_for_fetch_params,
-        "DeepCompile": engine.is_deepcompile_enabled(),
     }
     return [name for name, is_set in settings.items() if is_set and zero.stage == 3]
 
@@ -174,7 +166,6 @@ def _obstacles_for_gradients(engine: Any) -> list[str]:
         "MiCS": getattr(zero, "mics_shard_size", -1) > 0,
         "Reflow": "Reflow" in type(engine.optimizer).__name__,
         "ZenFlow": engine.zenflow,
-        "DeepCompile": engine.is_deepcompile_enabled(),
     }
     return [name for name, is_set in settings.items() if is_set]
 
