@@ -92,6 +92,12 @@ class Checker:
                 self._handler.tensors_accessed.create_tensor(allocation.segments[0], None)
                 self.access("allocation", stream, [], [Range(allocation)])
 
+    def free(self, tensor: Tensor) -> None:
+        """Release a storage that lives on with a size of zero."""
+        with self._updated():
+            if allocation := self._allocations.pop(id(tensor.untyped_storage()), None):
+                self._free(allocation)
+
     def record_stream(self, tensor: Tensor, stream: int) -> None:
         with self._updated(stream):
             if allocation := self._allocations.get(id(tensor.untyped_storage())):

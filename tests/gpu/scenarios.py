@@ -18,6 +18,7 @@ from decent_opt.communication import connect
 from decent_opt.communication.background import Background
 from decent_opt.integrations._internal.deepspeed.gradient_shards import gradient_shards
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import _SideStreamWork
+from decent_opt.integrations._internal.fsdp1.backlog import Backlog
 from decent_opt.native import gpu
 from tests.gpu import sharded_training
 from tests.gpu.checking import checked, run_checked
@@ -81,6 +82,19 @@ def overflow_check_of_zero3() -> None:
             assert not averaged.isinf().any()
 
 
+def backlog_of_fsdp1() -> None:
+    with checked():
+        backlog = Backlog()
+        gradients = to_cuda(torch.ones(2, 4))
+        torch.cuda.synchronize()
+        with torch.cuda.stream(torch.cuda.Stream()):
+            for gradient in gradients:
+                gradient.div_(2)
+                backlog.add(DEVICE)
+        backlog.wait(DEVICE)
+        gradients[0].zero_()  # The next gradient can take its memory.
+
+
 SCENARIOS: dict[str, list[Callable[[], None]]] = {
     "decent_opt/algorithms/sharded/cache.py": [sharded_steps],
     "decent_opt/buckets/host_copy.py": [download_and_upload],
@@ -88,4 +102,5 @@ SCENARIOS: dict[str, list[Callable[[], None]]] = {
     "integrations/_internal/ddp/block_routes.py": [block_hook_in_bf16],
     "integrations/_internal/deepspeed/gradient_shards.py": [overflow_check_of_zero3],
     "integrations/_internal/deepspeed/sharded/stage3_weights.py": [prefetch_of_zero3],
+    "integrations/_internal/fsdp1/backlog.py": [backlog_of_fsdp1],
 }

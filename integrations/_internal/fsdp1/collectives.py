@@ -29,6 +29,7 @@ from decent_opt.algorithms.sharded.fast_path import Sources
 from decent_opt.communication.hosts import consecutive_ranks
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
+from decent_opt.integrations._internal.fsdp1.backlog import Backlog
 from decent_opt.integrations._internal.fsdp1.flat_parameters import gradients_in, matrices_in, next_shard
 
 logger = logging.getLogger(__name__)
@@ -101,6 +102,7 @@ class Adapter:
         for unit in units:
             if unit._handle.uses_sharded_strategy:
                 self.sharded.over(unit.process_group)
+        self._backlog = Backlog()
         self._has_reduced = False  # in this backward pass
         self._is_bypassed = False  # by the latest reduction
 
@@ -115,6 +117,7 @@ class Adapter:
         # Under mixed precision, state dicts gather the master weights, which would triple the cache.
         if collectives is None or output.dtype != handle._fwd_bwd_param_dtype:
             return original(handle, output)
+        self._backlog.wait(output.device)
         gather = partial(_all_gather, collectives, handle, output)
         stand_in = _Distributed(all_gather=gather, all_gather_single=gather, all_gather_into_tensor=gather)
         with replaced(fsdp._flat_param, dist=stand_in):
@@ -160,6 +163,7 @@ class Adapter:
         if gradients := gradients_in(handle, by_rank):
             collectives.gradients.reduce_(gradients, scale=1.0, hold=False)
         output.copy_(by_rank[collectives.group.rank])
+        self._backlog.add(output.device)
 
     def _all_reduce(self, handle: Any, gradient: Tensor, group: dist.ProcessGroup) -> None:
         self._is_bypassed = False

@@ -12,14 +12,17 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.algorithms._comm_hooks import default_hooks
-from torch.distributed.fsdp import CPUOffload, MixedPrecision, ShardingStrategy
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import CPUOffload, MixedPrecision, ShardingStrategy, StateDictType
 from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.utils.checkpoint import checkpoint
 
 from decent_opt._patching import revert_patches
+from decent_opt.algorithms.gradient_allreduce import scratch
 from decent_opt.algorithms.sharded import fast_path
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.errors import ConfigError, Disagreement
@@ -28,6 +31,8 @@ from decent_opt.integrations._internal.fsdp1.collectives import adapter_of
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
+from tests.gpu.cpu_streams import checked_on_cpu
+from tests.gpu.races import RaceError
 
 BF16 = {"mixed_precision": MixedPrecision(torch.bfloat16)}
 FLAT = {"use_orig_params": False}
@@ -261,6 +266,129 @@ def on_the_fast_path(rank):
 
 def test_the_fast_path_sees_replaced_parameters_and_guards_against_late_edits(own_ranks):
     own_ranks.run(on_the_fast_path, 4)
+
+
+def with_moved_shards(rank, settings):
+    def run(moves):
+        model = build(**BF16, **settings)
+        for step in range(3):
+            steps_of(model, [step])
+            with torch.no_grad():
+                loss_of(model, step)
+            model._handle.reshard(True)
+            for handle in model._all_handles if moves else []:  # as verl does around generation
+                before = handle.flat_param.data
+                handle.flat_param_to("cpu", copy=True)
+                handle.flat_param._local_shard = handle.flat_param.data
+                before.fill_(torch.nan)
+        return flat(model.parameters())
+
+    with launcher(strict_cache=True):
+        expected = run(moves=False)
+    with launcher(), mock.patch.object(fast_path, "STRICT_STEPS", 1):
+        assert torch.equal(run(moves=True), expected)
+
+
+@pytest.mark.parametrize("settings", [FLAT, long({})], ids=str)
+def test_a_script_may_offload_and_reload_the_flat_parameters(own_ranks, settings):
+    own_ranks.run(with_moved_shards, 4, (settings,))
+
+
+def resumed_from_shards(rank, folder, has_mesh):
+    settings = {"device_mesh": init_device_mesh("cpu", (4,))} if has_mesh else BF16 | FLAT
+
+    def state_of(model):
+        FSDP.set_state_dict_type(model, StateDictType.SHARDED_STATE_DICT)
+        return model.state_dict()
+
+    def load(model):
+        state = state_of(model)
+        dcp.load(state, checkpoint_id=folder)
+        model.load_state_dict(state)
+        return model
+
+    with launcher(), mock.patch.object(fast_path, "STRICT_STEPS", 1):
+        model = build(**settings)
+        saved = steps_of(model, range(2))
+        dcp.save(state_of(model), checkpoint_id=folder)
+        expected = steps_of(model, range(4, 6))
+        for resumed in (model, build(**settings)):
+            assert torch.equal(steps_of(load(resumed), range(4, 6)), expected)
+    assert torch.equal(flat(load(build(**settings)).parameters()), saved)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_mesh", [False, True])
+def test_a_sharded_state_dict_resumes_bit_exactly(own_ranks, tmp_path, has_mesh):
+    own_ranks.run(resumed_from_shards, 4, (tmp_path, has_mesh))
+
+
+def on_streams(rank, strategy, layers, settings):
+    """Return the largest number of reductions that were queued on the device at once."""
+    reduce = collectives.Adapter.reduce
+    events = []
+    queued = []
+    gradients = []  # FSDP1 orders the reuse of their memory only in its next pass, which the checker cannot foresee.
+
+    def counted(*args):
+        reduce(*args)
+        events.append(torch.cpu.current_stream().record_event())
+        queued.append(sum(not event.query() for event in events))
+
+    with (
+        launcher(host_size=1 if "HYBRID" in strategy else dist.get_world_size() // 2, lossless=True),
+        mock.patch.object(fast_path, "STRICT_STEPS", 1),
+        mock.patch.object(collectives.Adapter, "reduce", counted),
+        checked_on_cpu(),
+    ):
+        torch.manual_seed(0)
+        model = FSDP(
+            nn.Sequential(*(nn.Linear(5, 5) for _ in range(layers)), nn.Tanh()),
+            hybrid_groups(dist.group.WORLD) if "HYBRID" in strategy else None,
+            ShardingStrategy[strategy],
+            auto_wrap_policy=ModuleWrapPolicy({nn.Linear}),
+            device_id=torch.device("cpu"),
+            **settings,
+        )
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        for step in range(3):
+            model(torch.full((2, 5), rank + 1.0)).sum().backward()
+            optimizer.step()
+            gradients += [parameter.grad for parameter in model.parameters()]
+            optimizer.zero_grad()
+            if step == 0:
+                model.state_dict()
+    return max(queued)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("world", "strategy", "settings"),
+    [
+        (4, "FULL_SHARD", BF16 | {"use_orig_params": True, "forward_prefetch": True, "limit_all_gathers": False}),
+        (2, "SHARD_GRAD_OP", {}),
+        (2, "NO_SHARD", {}),
+        (4, "HYBRID_SHARD", BF16),
+    ],
+)
+def test_there_is_no_race_between_fsdp1s_streams(own_ranks, world, strategy, settings):
+    own_ranks.run(on_streams, world, (strategy, 2, settings))
+
+
+def with_one_scratch_for_all_streams(rank):
+    with mock.patch.object(scratch, "gpu"), pytest.raises(RaceError):
+        on_streams(rank, "FULL_SHARD", 2, {})
+
+
+@pytest.mark.long
+def test_the_checker_finds_a_race_between_fsdp1s_streams(own_ranks):
+    own_ranks.run(with_one_scratch_for_all_streams, 4)
+
+
+@pytest.mark.long
+def test_unsharded_gradients_do_not_pile_up_behind_a_slow_network(own_ranks):
+    # Prefetching and FSDP1's rate limiter let the host run a few units ahead.
+    assert max(own_ranks.run(on_streams, 2, ("FULL_SHARD", 10, {}))) <= 6
 
 
 @torch.inference_mode()
