@@ -30,6 +30,8 @@ def started(way, **options):
         mock.patch.dict(os.environ, DECENT_OPT_CONFIG=json.dumps(options)),
         # On CPUs, FSDP1 would free the weights that it offloads for a full state dict.
         mock.patch("torch.distributed.fsdp._flat_param.FlatParamHandle.to_cpu", return_value=nullcontext()),
+        # It also relies on this method to copy, and would otherwise save Adam's second moment as the first too.
+        mock.patch.object(torch.Tensor, "cpu", torch.Tensor.clone),
     ):
         if way == "launcher":
             apply_patches()
@@ -44,10 +46,10 @@ def weights_of(model):
         return {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
 
 
-def trained(root, way, checkpoint=None, **options):
+def trained(root, way, checkpoint=None, files="FULL_STATE_DICT", **options):
     with started(way, **options):
         arguments = {"gradient_accumulation_steps": 2, "eval_on_start": True}
-        settings = {"version": 1, "sync_module_states": False}
+        settings = {"version": 1, "sync_module_states": False, "state_dict_type": files}
         setup = small.Setup("fsdp", {}, "ab", shared_folder=True, arguments=arguments, settings=settings)
         args = TrainingArguments(**small.arguments_of(root / way, setup))
         model = AutoModelForCausalLM.from_pretrained(root / "base")
@@ -65,17 +67,25 @@ def compare_trainers(rank, root):
     plain, plain_loss = trained(root, "plain")
     # A sum of two gradients has only one order.
     assert small.are_equal(trained(root, "launcher", lossless=True)[0], plain)
-    resumed, _ = trained(root, "plain", "plain")
-    assert small.are_equal(trained(root, "plain", "launcher")[0], resumed)
-    assert small.are_equal(trained(root, "launcher", "plain", lossless=True)[0], resumed)
+    assert small.are_equal(trained(root, "plain", "launcher")[0], plain)
+    assert small.are_equal(trained(root, "launcher", "plain", lossless=True)[0], plain)
     quantized, loss = trained(root, "integration")
     assert not small.are_equal(quantized, plain)
+    assert small.are_equal(trained(root, "launcher", "integration")[0], quantized)
     assert loss == pytest.approx(plain_loss, rel=0.02)
 
 
-def test_the_trainer_matches_the_plain_one_and_shares_its_checkpoints(deepspeed_ranks, tmp_path):
+def compare_sharded_files(rank, root):
+    run = partial(trained, root, files="SHARDED_STATE_DICT", lossless=True)
+    assert small.are_equal(run("launcher")[0], run("plain")[0])
+    # Accelerate loads only the state that the new optimizer has, so neither of these equals the uninterrupted run.
+    assert small.are_equal(run("launcher", "plain")[0], run("plain", "launcher")[0])
+
+
+@pytest.mark.parametrize("compare", [compare_trainers, compare_sharded_files])
+def test_the_trainer_matches_the_plain_one_and_shares_its_checkpoints(deepspeed_ranks, tmp_path, compare):
     small.save_base(tmp_path)
-    deepspeed_ranks.run(compare_trainers, 2, (tmp_path,))
+    deepspeed_ranks.run(compare, 2, (tmp_path,))
 
 
 def loop(rank, root, way, use_orig_params):

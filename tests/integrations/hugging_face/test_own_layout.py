@@ -170,8 +170,8 @@ class PackedLinear(nn.Module):
         return inputs @ (self.packed.view(torch.int8) / 512)
 
 
-def quantized_script(kind, library):
-    with small.as_on_gpus(kind), mock.patch.dict("os.environ", ACCELERATE_BYPASS_DEVICE_MAP="true"):
+def quantized_script(kind, library, hosts="aabb", gathers_float8=False):
+    with small.as_on_gpus(kind, hosts), mock.patch.dict("os.environ", ACCELERATE_BYPASS_DEVICE_MAP="true"):
         options = {}
         if kind == "fsdp":
             options["fsdp_plugin"] = FullyShardedDataParallelPlugin(fsdp_version=2)
@@ -183,7 +183,7 @@ def quantized_script(kind, library):
         if library == "torchao":
             from torchao.float8 import Float8LinearConfig
 
-            config = Float8LinearConfig(emulate=True, enable_fsdp_float8_all_gather=False)
+            config = Float8LinearConfig(emulate=True, enable_fsdp_float8_all_gather=gathers_float8)
             recipe = accelerate.utils.AORecipeKwargs(config=config, module_filter_func=lambda *_: True)
             options |= {"mixed_precision": "fp8", "kwargs_handlers": [recipe]}
         elif library == "bitsandbytes":
@@ -204,3 +204,18 @@ def quantized_script(kind, library):
 def test_a_quantized_model_matches_plain_accelerate(deepspeed_ranks, kind, library):
     pytest.importorskip(library)
     deepspeed_ranks.run(compare, 4, (quantized_script, kind, library))
+
+
+def compare_float8(rank, kind, gathers_float8):
+    script = partial(quantized_script, kind, "torchao", "ab", gathers_float8)
+    expected = script()
+    with launcher(lossless=True):
+        torch.testing.assert_close(script(), expected, rtol=0, atol=0)
+    with launcher():
+        assert 1e-3 < (script() - expected).norm() / expected.norm() < 0.15  # as in `compare_updates`
+
+
+@pytest.mark.parametrize(("kind", "gathers_float8"), [("fsdp", False), ("fsdp", True), ("zero3", False)])
+def test_fp8_is_bit_identical_on_two_ranks_whose_sum_has_only_one_order(deepspeed_ranks, kind, gathers_float8):
+    pytest.importorskip("torchao")
+    deepspeed_ranks.run(compare_float8, 2, (kind, gathers_float8))
