@@ -21,6 +21,7 @@ OWN_TRAINER = "integrations/hugging_face/test_own_layout.py::test_the_update_mat
 OWN_ACCELERATE = "integrations/hugging_face/test_own_layout.py::test_the_update_matches_plain_accelerate"
 OWN_QUANTIZED = "integrations/hugging_face/test_own_layout.py::test_a_quantized_model_matches_plain_accelerate"
 OWN_DEEPSPEED = "integrations/deepspeed/test_own_layout.py::test_the_update_matches_plain_deepspeed"
+OWN_REDUCTION = "integrations/deepspeed/test_own_layout.py::test_an_engine_that_keeps_its_own_reduction"
 OWN_SCRIPT = "integrations/launcher/test_own_layout.py::test_the_update_matches_the_plain_script"
 
 # The start of each row -> its tests with the quantized all-reduce and with local steps. Every "yes" needs one.
@@ -88,7 +89,9 @@ TESTS: dict[str, tuple[str | None, str | None]] = {
     "DeepSpeed pipelines": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
     "DeepSpeed with fp16": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
     "DeepSpeed's universal": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
-    "DeepSpeed's `expert_parallel`": (None, DEEPSPEED_REFUSALS),
+    "DeepSpeed's `expert_parallel`": (OWN_DEEPSPEED, DEEPSPEED_REFUSALS),
+    "ZenFlow": (OWN_REDUCTION, DEEPSPEED_REFUSALS),
+    "DeepCompile": (OWN_REDUCTION, DEEPSPEED_REFUSALS),
     "Pipeline stages": (OWN_SCRIPT, "integrations/test_pipeline.py::test_stages_train_as_whole_replicas_do"),
     "QLoRA": (
         OWN_QUANTIZED,
