@@ -13,7 +13,8 @@ def enable(config: Source = None) -> None:
     create a Trainer. The frameworks may already be imported. If the process group already exists, the first call waits
     for all ranks.
 
-    Calling it again, or under `decent-opt run`, changes nothing unless `config` differs. That config then applies.
+    Calling it again, or under `decent-opt run`, changes nothing unless `config` differs. That config then applies
+    to new models. While a distributed model exists, only the all-reduce's options can change.
 
     Args:
         config: A method's name, a dict of options, a JSON or YAML file, JSON text or a `DecentConfig`. Defaults to the

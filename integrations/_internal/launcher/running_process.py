@@ -15,12 +15,13 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from decent_opt.config import VARIABLE, Source
+from decent_opt.config import VARIABLE, DecentConfig, Source
 from decent_opt.config.resolved import tell_if_unheard
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher import environment
 from decent_opt.integrations._internal.launcher.imported_names import updating_imported_names
 from decent_opt.integrations._internal.launcher.install import is_installed
+from decent_opt.integrations._internal.launcher.messages import print_rank0
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.process_group import join_ranks
 from decent_opt.monitoring.activity import ENABLED, MARKER, create_marker
@@ -44,8 +45,8 @@ def enable_here(config: Source) -> None:
     is_first = not is_installed()
     if is_first:
         _require_no_wrapper("decent_opt.enable() must be called")
-    elif launcher_options(options).to_dict() != launcher_options().to_dict():
-        _require_no_wrapper("The config of decent_opt.enable() can only change")
+    else:
+        _check_change(launcher_options(), launcher_options(options))
 
     if os.environ.get(ENABLED) != os.environ.get(VARIABLE):  # Replacing the config of an earlier call is no conflict.
         tell_if_unheard(source)
@@ -63,15 +64,29 @@ def enable_here(config: Source) -> None:
         join_ranks(is_new_group=False)
 
 
-def _require_no_wrapper(rule: str) -> None:
-    if _find_wrapper() is None:
+def _check_change(old: DecentConfig, new: DecentConfig) -> None:
+    """Raise `ConfigError` if existing models could end up with a mixture of two methods, or with none."""
+    if new.to_dict() == old.to_dict():
         return
-    gc.collect()  # It may be left over from an earlier trial or notebook cell.
-    if (wrapper := _find_wrapper()) is not None:
+    if not (old.keeps_sharding and new.keeps_sharding):
+        _require_no_wrapper("The config of decent_opt.enable() can only change")
+    elif (wrapper := _find_live_wrapper()) is not None:  # An earlier trial's DeepSpeed engine outlives `del`.
+        print_rank0(f"the new config applies to new models; {wrapper} already exists and may keep the earlier one")
+
+
+def _require_no_wrapper(rule: str) -> None:
+    if (wrapper := _find_live_wrapper()) is not None:
         raise ConfigError(
             f"{rule} before a model is wrapped or sharded and before a Trainer is created, but {wrapper} already "
-            "exists. Move the call up, or delete that object first."
+            "exists. Move the call up, or start a new process."
         )
+
+
+def _find_live_wrapper() -> str | None:
+    if _find_wrapper() is None:
+        return None
+    gc.collect()  # It may be left over from an earlier trial or notebook cell.
+    return _find_wrapper()
 
 
 def _find_wrapper() -> str | None:

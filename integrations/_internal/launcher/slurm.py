@@ -6,6 +6,8 @@ import os
 import re
 from collections.abc import Mapping
 
+from decent_opt.monitoring.activity import ENABLED
+
 # The job ID selects MASTER_PORT from this range, so that jobs sharing a host are unlikely to collide.
 FIRST_PORT = 20_000
 PORTS = 10_000
@@ -32,9 +34,17 @@ def variables_of_torchrun(srun: Mapping[str, str]) -> dict[str, str]:
 
 def enter_variables() -> None:
     """Set torchrun's variables unless another launcher already has, for example when srun starts torchrun."""
-    if "RANK" not in os.environ:
+    if "RANK" not in os.environ and not _may_start_ranks():
         for name, value in variables_of_torchrun(os.environ).items():
             os.environ.setdefault(name, value)
+
+
+def _may_start_ranks() -> bool:
+    """Return whether Slurm's only task is an interactive shell, or may be a notebook server or a Ray node.
+
+    Its processes must not all become rank 0 of 1. With LOCAL_RANK, Lightning would wait for ranks that nobody starts.
+    """
+    return os.environ.get("SLURM_STEP_NUM_TASKS") == "1" and ("SLURM_PTY_PORT" in os.environ or ENABLED in os.environ)
 
 
 def _first_host(hosts: str) -> str:

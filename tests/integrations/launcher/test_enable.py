@@ -24,6 +24,8 @@ from decent_opt import ConfigError, DecentConfig, Disagreement, enable
 from decent_opt.integrations._internal.launcher import process_group
 from decent_opt.integrations._internal.launcher.install import is_installed
 from decent_opt.integrations._internal.launcher.options import launcher_options
+from decent_opt.integrations._internal.launcher.slurm import enter_variables
+from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.report import launcher_usage
 from decent_opt.testing import RankPool
 from tests.integrations.ddp.small_ddp import batch, flat, net, sgd, train
@@ -132,6 +134,9 @@ def repeated(rank: int, file: Path) -> None:
     with pytest.raises(ConfigError, match=r"can only change .* a DistributedDataParallel model already exists"):
         enable("onebit")
     assert launcher_options().bits == 3
+    with redirect_stderr(StringIO()) as told:
+        enable("lossless")
+    assert ("may keep the earlier one" in told.getvalue()) == (rank == 0)
     del model
     enable("onebit")
     assert barrier is dist.barrier is not dist.distributed_c10d.barrier
@@ -144,6 +149,42 @@ def repeated(rank: int, file: Path) -> None:
 def test_later_calls_keep_or_replace_the_options(new_ranks: RankPool, tmp_path: Path) -> None:
     (tmp_path / "run.json").write_text('{"bits": 2}', "utf-8")
     new_ranks.run(repeated, 2, (tmp_path / "run.json",))
+
+
+def sweep(rank: int, framework: str, folder: Path) -> list[str]:
+    told = []
+    for bits in (3, 2):
+        with mock.patch.dict(OPTIONS, bits=bits):
+            told.append(as_ray_worker(rank, framework, folder))
+    return told
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("framework", ["fsdp", "deepspeed", "accelerate", "transformers"])
+def test_the_next_trial_may_have_other_options(new_ranks: RankPool, framework: str, tmp_path: Path) -> None:
+    if framework != "fsdp" and find_spec(framework) is None:
+        pytest.skip(f"{framework} is not installed")
+    first, second = new_ranks.run(sweep, 2, (framework, tmp_path))[0]
+    assert BANNER.format(3) in first
+    assert BANNER.format(2) in second
+
+
+@pytest.mark.parametrize(
+    ("tasks", "variable", "is_rank"),
+    [
+        ("1", ENABLED, False),
+        ("1", "SLURM_PTY_PORT", False),
+        ("1", "OTHER", True),
+        ("2", ENABLED, True),
+        ("2", "SLURM_PTY_PORT", True),
+    ],
+)
+def test_a_shell_or_a_notebook_under_srun_is_not_a_rank(tasks: str, variable: str, is_rank: bool) -> None:
+    step = dict.fromkeys(["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_JOB_ID", variable], "0")
+    step |= {"SLURM_STEP_NUM_TASKS": tasks, "SLURM_STEP_TASKS_PER_NODE": tasks, "SLURM_STEP_NODELIST": "localhost"}
+    with mock.patch.dict(os.environ, step, clear=True):
+        enter_variables()
+        assert ("LOCAL_RANK" in os.environ) == is_rank
 
 
 def mistakes(rank: int) -> None:
@@ -212,7 +253,9 @@ def test_forked_and_spawned_ranks_inherit_the_call(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_the_import_is_light_and_a_call_without_effect_is_reported(tmp_path: Path) -> None:
-    code = "import sys, decent_opt; assert not any('launcher.install' in name for name in sys.modules);"
+    # After any of these calls, the ranks that a notebook forks could not use CUDA.
+    code = "import torch; torch.cuda.is_available = torch.cuda._lazy_init = torch.accelerator.is_available = None;"
+    code += "import sys, decent_opt; assert not any('launcher.install' in name for name in sys.modules);"
     code += "decent_opt.enable(); assert not {'accelerate', 'deepspeed', 'horovod'} & set(sys.modules)"
     assert "such as Ray's, must call decent_opt.enable() themselves" in python(tmp_path, "-c", code)
 
