@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import weakref
+
 from accelerate import Accelerator
 
 from decent_opt.integrations._internal.hugging_face.round_metrics import AllReduceMetrics, RoundMetrics
@@ -25,9 +27,12 @@ def report_rounds(accelerator: Accelerator, optimizer: Decentralized) -> RoundMe
 def report_allreduce(accelerator: Accelerator, monitor: Monitor) -> RoundMetrics:
     """Log the main process's metrics after every exchange of the quantized all-reduce."""
     metrics = AllReduceMetrics()
+    # The accelerator holds the model, whose C++ reducer holds this sink. Python cannot collect such a cycle.
+    reference = weakref.ref(accelerator)
 
     def log(record: RoundRecord) -> None:
-        if accelerator.is_main_process and accelerator.trackers:
+        accelerator = reference()
+        if accelerator is not None and accelerator.is_main_process and accelerator.trackers:
             accelerator.log(metrics.values(), step=record.step)
 
     metrics.follow(monitor, Usage.CONFIG)

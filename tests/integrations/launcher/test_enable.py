@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 import time
@@ -167,6 +168,19 @@ def test_the_next_trial_may_have_other_options(new_ranks: RankPool, framework: s
     first, second = new_ranks.run(sweep, 2, (framework, tmp_path))[0]
     assert BANNER.format(3) in first
     assert BANNER.format(2) in second
+
+
+def parameters_after_a_trial(rank: int, framework: str, folder: Path) -> int:
+    as_ray_worker(rank, framework, folder)
+    for _ in range(3):  # DDP's reducer and weak tables release their objects only when they are collected themselves.
+        gc.collect()
+    return sum(type(item) in (torch.nn.Parameter, torch.nn.Linear) for item in gc.get_objects())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("framework", ["ddp", "fsdp", "accelerate", "transformers"])
+def test_a_trial_frees_its_model(new_ranks: RankPool, framework: str, tmp_path: Path) -> None:
+    assert new_ranks.run(parameters_after_a_trial, 2, (framework, tmp_path)) == [0, 0]
 
 
 @pytest.mark.parametrize(
