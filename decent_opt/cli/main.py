@@ -108,6 +108,7 @@ def doctor(
         typer.echo(f"decent-opt: {problem}", err=True)
     if problems:
         raise typer.Exit(1)
+    typer.echo("All checks passed.")
 
 
 @app.command()
