@@ -28,6 +28,10 @@ UPDATE_RMS = 0.25  # relative to AdamW's learning rate; 0.2 to 0.3 when fine-tun
 FINE_TUNING_RATE = 2e-5
 PRETRAINING_RATE = 3e-4  # also assumed for LoRA
 
+# What leaves a host per parameter when torch's Muon multiplies DTensors: the smaller figure in docs/support.md. It
+# depends on the shapes, and grows with the mesh.
+PLAIN_MUON_BITS = 111
+
 
 def gradient_bits(job: Job, bits: int, shards: int) -> float:
     """Return the bits per element of quantized gradients with their scales, of which thin shards have many.
@@ -96,9 +100,9 @@ def to_other_hosts(job: Job, bits: float) -> float:
     return (job.hosts - 1) / job.hosts * job.trained * bits / 8
 
 
-def muon_gather(job: Job, hosts: int) -> float:
-    """Return the bytes that leave a host for Muon's updates, if a replica spans this many hosts.
+def muon_gather(job: Job) -> float:
+    """Return the bytes that leave a host for Muon's updates, if the model is sharded over all hosts.
 
     Each shard goes to the one rank that orthogonalizes its matrix, and the result comes back.
     """
-    return 2 * (hosts - 1) / hosts**2 * BFLOAT16 * job.muon_parameters
+    return 2 * (job.hosts - 1) / job.hosts**2 * BFLOAT16 * job.muon_parameters

@@ -26,7 +26,7 @@ from decent_opt.theory.methods import (
     methods,
 )
 from decent_opt.theory.overhead import COUNTED_WORKERS, gpu_cost
-from decent_opt.theory.time import CPU_COPIES, FORWARD, Exchange, Job, Link, Processor, seconds_per_step
+from decent_opt.theory.time import BFLOAT16, CPU_COPIES, FORWARD, Exchange, Job, Link, Processor, seconds_per_step
 
 WORTH_IT = 1.05
 """A method must be this many times faster than a simpler one to be recommended. The same holds for its variants: fewer
@@ -198,7 +198,7 @@ def _row(job: Job, link: Link, processor: Processor, method: Method) -> Row:
     repeated = seconds if method.baseline and method.mixes == "world" else passes.step
 
     # Nothing overlaps with the optimizer's step.
-    gathered = message_sizes.muon_gather(job, job.hosts if method.mixes == "world" else group_hosts)
+    gathered = _muon_bytes(run, method, group_hosts)
     sent += gathered
     seconds += gathered / rate
     if job.offload:  # The step is assumed to take as long as one core per GPU needs to copy what it updates.
@@ -262,6 +262,20 @@ def _with_exchange(job: Job, link: Link, processor: Processor, method: Method, g
         waited = step_with(replace(method.exchange, when="waits", bucket=math.inf))
         seconds = first * waited + (1 - first) * seconds
     return seconds + host_seconds / method.period
+
+
+def _muon_bytes(job: Job, method: Method, group_hosts: int) -> float:
+    """Return the bytes that leave a host in Muon's step."""
+    if not method.sharded or _shards(job, method) == 1:
+        return 0.0
+    if method.baseline:
+        return message_sizes.PLAIN_MUON_BITS / 8 * job.muon_parameters
+    if method.cached:
+        return message_sizes.muon_gather(job)
+    if group_hosts == 1:
+        return 0.0
+    # A shard group all-gathers each update and broadcasts the result, which on rings costs as much as an all-reduce.
+    return 2 * (1 - 1 / job.gpus_per_host) * BFLOAT16 * job.muon_parameters
 
 
 def _wait_for_weights(job: Job, transfer: float, latency: float) -> float:

@@ -91,5 +91,25 @@ def test_muon_has_one_moment_and_gathers_only_across_hosts() -> None:
     assert adamw[DEFAULT].needs - muon[DEFAULT].needs == pytest.approx(4 * 6e9 / 16)
     assert muon[DEFAULT].sent - adamw[DEFAULT].sent == pytest.approx(2 * 6e9 / 2)
     assert muon[DEFAULT].seconds - adamw[DEFAULT].seconds == pytest.approx(6e9 / LINK.rate)
-    assert all(muon[name].sent == adamw[name].sent for name in (SHARDED_DDP, REPLICAS))
+    assert muon[REPLICAS].sent == adamw[REPLICAS].sent
     assert muon["onebit"].estimate is None
+
+
+@pytest.mark.parametrize(
+    ("name", "layout", "bits"),
+    [
+        (FSDP, {}, 111),
+        (SHARDED_DDP, {}, 111),
+        (SHARDED_DDP, {"gpus_per_host": 1}, 0),
+        (REPLICAS, {"workers": 32, "shard_group_size": 16}, 30),
+    ],
+)
+def test_muon_costs_more_without_the_direct_exchange(name: str, layout: dict[str, int], bits: int) -> None:
+    adamw, muon = (rows_of(optimizer=optimizer, **layout)[name] for optimizer in ("adamw", "muon"))
+    assert 8 * (muon.sent - adamw.sent) / JOB.parameters == pytest.approx(bits)
+
+
+def test_a_network_that_hides_gradients_does_not_hide_plain_muon() -> None:
+    link = Link.nominal(100e9, 1e-5, inside=235e9, rdma=True)
+    assert plan(JOB, link, GPU)[0].method.baseline
+    assert plan(replace(JOB, optimizer="muon"), link, GPU)[0].method.quantized
