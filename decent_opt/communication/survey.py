@@ -19,6 +19,7 @@ from decent_opt.monitoring.report import Network
 
 _MIN_LATENCY = 1e-3  # seconds; waking threads takes about this long on any network
 _ATTEMPTS = 3  # to measure the latency; in the first, some rank may be late
+_LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "LOCAL_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE")  # torchrun, deepspeed, mpirun
 
 
 def survey(transport: Transport, intra_node: Transport | None) -> Network:
@@ -57,7 +58,8 @@ def _with_own_host(network: Network, local_workers: int) -> Network:
     """Add what is needed to compare this rank's bytes with its host's."""
     # With HSDP or tensor parallelism, the host's other ranks send through transports of their own.
     world = dist.get_world_size() if dist.is_initialized() else 0
-    launched = int(os.environ.get("LOCAL_WORLD_SIZE") or world * local_workers // network.workers)
+    declared = next(filter(str.isdecimal, (os.environ.get(name, "") for name in _LOCAL_SIZES)), None)
+    launched = int(declared or world * local_workers // network.workers)
     return replace(
         network,
         interfaces=counted_interfaces(),

@@ -8,7 +8,9 @@ from contextlib import contextmanager
 
 import torch
 
-EVERY = 8  # steps per timed step
+# Steps per timed step. A prime, because each micro-batch may count as a step, and only the first includes the weights'
+# differences and Muon's updates.
+EVERY = 7
 
 
 class DeviceTimer:

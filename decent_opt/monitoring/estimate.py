@@ -149,7 +149,7 @@ def foreign_traffic_notice(replicas_option: str | None) -> str:
     notice = (
         "most of this host's traffic is not compressed, so no speedup is estimated. Likely causes are the optimizer's "
         "own collectives, expert or tensor parallelism across hosts, network storage and other programs. Keep expert "
-        "and tensor parallel groups inside hosts."
+        "and tensor parallel groups, and those of shard_group_size, inside hosts."
     )
     if replicas_option is None:
         return notice

@@ -81,7 +81,12 @@ class HostTraffic:
     @property
     def is_mostly_foreign(self) -> bool:
         """Whether most bytes were not decent-opt's, both in total and in most intervals."""
-        if (name := self._interface) is None or self._foreign_intervals < _MIN_INTERVALS:
+        return self._foreign_intervals >= _MIN_INTERVALS and self.seems_mostly_foreign
+
+    @property
+    def seems_mostly_foreign(self) -> bool:
+        """Whether most bytes were not decent-opt's, even if the run is too short to rule out a burst."""
+        if (name := self._interface) is None:
             return False
         is_usual = 2 * self._foreign_intervals > self._times_busiest.total()
         return is_usual and _is_mostly_foreign(self._sent[name], self._start, self._last)

@@ -168,6 +168,7 @@ class RunReport:
         is_tunable: False if the caller knows that the 1-bit sync does not suit the optimizer.
         engine: What would send the same tensors uncompressed, such as "DDP" or "ZeRO-3". None if no engine would.
         plain_scale: The share of their bytes that it would send, if the script casts gradients to a smaller dtype.
+        plain_sends_more: Whether the script would send far more than those bytes, as with torch's Muon on DTensors.
         is_sharded: Whether the model is sharded across hosts.
         sharding_options: The options that are set and need such a model.
         replicas_setting: The framework's own setting for one replica per host, if `shard_group_size` does not apply.
@@ -176,6 +177,7 @@ class RunReport:
     # Reports in older pickles lack these attributes.
     engine: str | None = None
     plain_scale = 1.0
+    plain_sends_more = False
     is_sharded = False
     sharding_options: Sequence[str] = ()
     replicas_setting: str | None = None
@@ -390,8 +392,8 @@ class RunReport:
         return Progress(self._clock(), self._steps, _process.host_bytes)
 
     @property
-    def _is_mostly_foreign(self) -> bool:
-        return self._host is not None and self._host.is_mostly_foreign
+    def _seems_mostly_foreign(self) -> bool:
+        return self._host is not None and self._host.seems_mostly_foreign
 
     def _host_bytes(self) -> str:
         if self._host is None or (sent := self._host.sent(self._progress())) is None:
@@ -403,9 +405,12 @@ class RunReport:
 
     def _note_foreign_traffic(self) -> None:
         # If the engine sends the gradients itself, an earlier warning has named the cause.
-        if not (self._has_noted_traffic or self._has_only_weights) and self._is_mostly_foreign:
-            self._has_noted_traffic = True
-            self.note(foreign_traffic_notice(self.replicas_option if self.is_sharded else None))
+        if self._has_noted_traffic or self._has_only_weights or self._host is None or not self._host.is_mostly_foreign:
+            return
+        self._has_noted_traffic = True
+        # ZeRO's replicas support none of the likely causes: Muon, experts and tensor parallelism.
+        replicas_may_help = self.is_sharded and not (self.engine or "").startswith("ZeRO")
+        self.note(foreign_traffic_notice(self.replicas_option if replicas_may_help else None))
 
     # -- the bandwidth -------------------------------------------------------------------------------------------
 
@@ -438,7 +443,9 @@ class RunReport:
 
     def _speedup(self) -> float | None:
         seconds_per_byte = self._seconds_per_byte()
-        return None if seconds_per_byte is None or self._is_mostly_foreign else speedup(self._timed, seconds_per_byte)
+        return (
+            None if seconds_per_byte is None or self._seems_mostly_foreign else speedup(self._timed, seconds_per_byte)
+        )
 
     def _share_bandwidth(self) -> None:
         """Publish this rank's estimate once, early enough for rank 0's first summary."""
@@ -550,14 +557,15 @@ class RunReport:
         self._summarized_at = self._steps
         line = f"{_counted(self._steps, 'step')} {when}: {self._bytes(self._total)}"
         if self._has_times:
-            awaited = "decent-opt's messages" if self._is_mostly_foreign else "the network"
+            awaited = "decent-opt's messages" if self._seems_mostly_foreign else "the network"
             line += f"; waited for {awaited} {self._timed.wait_share:.0%} of the time"
             if self._waits_for_slower_rank():
                 line += " (mostly for a slower rank)"
             # Before the other ranks' estimates are known, a slow peer would look like a slow network.
             knows_peers = self._is_early_done or self._fastest_peer is not None
             if knows_peers and (ratio := self._speedup()) is not None:
-                line += f"; estimated speed {ratio:.1f}x that of {baseline(self.engine)} on this network"
+                bound = "at least " if self.plain_sends_more else ""
+                line += f"; estimated speed {bound}{ratio:.1f}x that of {baseline(self.engine)} on this network"
             if not self._is_steady:
                 line += " (these first steps block; later ones overlap communication with compute)"
         self.note(line)
@@ -566,16 +574,22 @@ class RunReport:
     def _bytes(self, costs: Costs) -> str:
         sent = format_bytes(costs.sent_bytes) + (" of weights" if self._has_only_weights else "")
         sender = "host" if self._network.turns > 1 else "rank"
-        plain = f"{baseline(self.engine)} sends {format_bytes(costs.plain_bytes)}"
+        verb = "sends at least" if self.plain_sends_more else "sends"
+        plain = f"{baseline(self.engine)} {verb} {format_bytes(costs.plain_bytes)}"
         return f"sent {sent} where {plain}, per {sender}; {self._host_bytes()}"
 
     def _advice(self) -> str | None:
         upper_bound = self._upper_bound()
-        if self._method is None or upper_bound is None or not self._has_times or self._is_mostly_foreign:
+        if self._method is None or upper_bound is None or not self._has_times or self._seems_mostly_foreign:
             return None
         is_steady = self._steady.steps >= _STEADY_STEPS
         costs = self._steady if is_steady else self._timed
-        if (seconds_per_byte := self._seconds_per_byte()) is not None:
+        seconds_per_byte = self._seconds_per_byte()
+        if self.plain_sends_more and (
+            seconds_per_byte is None or plain_ddp_advice(self.usage, costs, seconds_per_byte)
+        ):
+            return None  # The network may not be fast enough for the bytes that were not counted.
+        if seconds_per_byte is not None:
             return advice(self._method, self.usage, costs, seconds_per_byte, is_steady, self.engine)
         # The bandwidth is unknown. Inside a host it is high enough for messages this small; otherwise assume the worst.
         return plain_ddp_advice(self.usage, costs, 0.0 if self._network.hosts == 1 else upper_bound, self.engine)

@@ -46,11 +46,13 @@ class Host:
         rows = [f"{name:>6}:{'7 ' * 8}{count}{' 7' * 7}" for name, count in self.counters.items()]
         host_traffic.COUNTERS.write_text("\n".join(["Inter-|", " face |", *rows]))
 
-    def train(self, steps: int, per_rank: float = 1, **megabytes: float) -> None:
+    def train(
+        self, steps: int, per_rank: float = 1, seconds: float = 0.5, wait: float = 0.2, **megabytes: float
+    ) -> None:
         for _ in range(steps):
-            self.now += 0.5
+            self.now += seconds
             self.send(**megabytes)
-            self.report.add(Costs(wait_seconds=0.2, sent_bytes=round(per_rank * MB), plain_bytes=8 * MB), 0.2)
+            self.report.add(Costs(wait_seconds=wait, sent_bytes=round(per_rank * MB), plain_bytes=8 * MB), wait)
             self.report.end_step(lambda: Method("allreduce", 4))
 
     def finish(self, capsys: pytest.CaptureFixture[str]) -> str:
@@ -70,6 +72,35 @@ def test_foreign_traffic_replaces_the_estimate_and_the_advice(setting, option, c
     assert printed.count(NOTICE) == printed.count(option) == 1
     assert "estimated speed" not in printed and "advice" not in printed
     assert "decent/estimated_speedup" not in host.report.metrics()
+
+
+def test_zero_is_not_told_to_use_replicas_that_it_would_refuse(capsys) -> None:
+    host = Host()
+    host.report.is_sharded = True
+    host.report.engine = "ZeRO-3"
+    host.train(30, eth0=9)
+    printed = host.finish(capsys)
+    assert NOTICE in printed and "fits one host" not in printed
+
+
+@pytest.mark.parametrize("megabytes", [2, 20])
+def test_fast_steps_get_no_estimate_from_a_small_share(megabytes, capsys) -> None:
+    host = Host()
+    host.train(50, seconds=0.03, wait=0.01, eth0=megabytes)
+    printed = host.finish(capsys)
+    assert ("estimated speed" in printed) == (megabytes == 2)
+    assert NOTICE not in printed  # It may have been a burst.
+
+
+@pytest.mark.parametrize("wait", [0.001, 0.003], ids=["unknown bandwidth", "known bandwidth"])
+@pytest.mark.parametrize("has_muon", [False, True])
+def test_the_plain_engine_is_not_advised_if_it_sends_more_than_is_counted(has_muon, wait, capsys) -> None:
+    host = Host(replace(NETWORK, latency=0.001))
+    host.report.plain_sends_more = has_muon
+    host.train(50, wait=wait, eth0=2)
+    printed = host.finish(capsys)
+    assert ("fast enough" in printed) != has_muon
+    assert ("sends at least 400 MB" in printed) == has_muon
 
 
 def test_bursts_count_only_in_the_total(capsys) -> None:
@@ -138,11 +169,12 @@ def test_an_unreadable_counter_does_not_fail_the_run(content, capsys) -> None:
     [("ab", 8, "", 4), ("ab", 16, "4", 4), ("aabb", 4, "2", 4 / 3), ("aaab", 4, "", 1)],
     ids=["HSDP", "pipeline across hosts", "every rank is a worker", "unequal hosts"],
 )
-def test_a_ranks_bytes_are_scaled_to_its_host(hosts, world, launched, factor, monkeypatch) -> None:
+@pytest.mark.parametrize("variable", ["LOCAL_WORLD_SIZE", "LOCAL_SIZE"])
+def test_a_ranks_bytes_are_scaled_to_its_host(variable, hosts, world, launched, factor, monkeypatch) -> None:
     group = SimpleNamespace(is_initialized=lambda: True, get_world_size=lambda: world, get_rank=lambda: 0)
     monkeypatch.setattr(survey, "dist", group)
     monkeypatch.setattr(survey, "_network_identity", lambda: "a")
-    monkeypatch.setenv("LOCAL_WORLD_SIZE", launched)
+    monkeypatch.setattr(survey, "os", SimpleNamespace(environ={variable: launched}))
     transport: Any = SimpleNamespace(rank=0, size=len(hosts), gather=lambda _: list(hosts))
     network = survey.survey(transport, None)
     assert network.ranks_on_host * network.remote_share == pytest.approx(factor)

@@ -159,6 +159,7 @@ class ShardedCollectives:
 
     def count_muon_step(self) -> None:
         """Add Muon's traffic to the report now. It comes after `end_step`, so only the next record has it."""
+        self.allreduce.monitor.report.plain_sends_more = True
         if not self.active:
             return
         self._count_unrecorded()

@@ -9,10 +9,11 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed import fsdp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
-from torch.distributed.tensor import Shard
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from decent_opt import decentralize
@@ -36,7 +37,20 @@ def whole_model(widths=ODD, seed=0):
     return nn.Sequential(*map(nn.Linear, widths, widths[1:]))
 
 
+def shard_with_mesh_dims(model, layout):
+    mesh = mesh_of(dist.group.WORLD, (2, 2))
+    has_tp = layout.endswith("TP first")
+    for index, layer in enumerate(model):
+        for name, parameter in list(layer.named_parameters()):
+            outer = Shard(index % parameter.ndim) if has_tp else Replicate()
+            setattr(layer, name, nn.Parameter(distribute_tensor(parameter.detach(), mesh, [outer, Replicate()])))
+    dimensions = fsdp.DataParallelMeshDims(shard="inner" if has_tp else ("outer", "inner"))
+    return fully_shard(model, mesh=mesh, dp_mesh_dims=dimensions)
+
+
 def shard(model, layout="rows"):
+    if layout.startswith("dp_mesh_dims"):
+        return shard_with_mesh_dims(model, layout)
     shape = (2, 2) if layout.startswith(("HSDP", "TP", "submesh")) else (4,)
     mesh = mesh_of(dist.group.WORLD, (4, 1) if layout == "replicas" else shape)
     options = {}
@@ -119,6 +133,13 @@ def test_muon_steps_as_on_unsharded_matrices(ranks, layout):
         assert all(torch.equal(shards[rank], shards[rank + 2]) for rank in range(2))
 
 
+@pytest.mark.long
+@pytest.mark.skipif(not hasattr(fsdp, "DataParallelMeshDims"), reason="needs a newer torch")
+@pytest.mark.parametrize("layout", ["dp_mesh_dims, flattened", "dp_mesh_dims, TP first"])
+def test_muon_follows_dp_mesh_dims(ranks, layout):
+    ranks.run(like_unsharded, 4, (layout,))
+
+
 def beside_plain(rank, layout, dtype):
     found = []
     for compresses in (True, False):
@@ -161,6 +182,7 @@ def reported_bytes(rank, layout, host_size):
             optimizer = decentralize(model, make(model), algorithm="allreduce", host_size=host_size)
             train(model, [optimizer], range(1))
             optimizer.close()
+        assert optimizer.monitor.report.plain_sends_more == (make is muon_of)
         totals.append(optimizer.monitor.report._total.sent_bytes)
     return totals[0] - totals[1]
 
