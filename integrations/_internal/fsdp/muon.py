@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable, Mapping
 from functools import partial, wraps
 from types import MethodType
-from typing import Any
+from typing import Any, cast
 from weakref import WeakSet
 
 import torch
@@ -44,9 +44,8 @@ def adapt_muon(model: nn.Module, sharded: ShardedCollectives | None = None) -> N
     parameters = fsdp_parameters(fsdp_groups(model))
     is_inside_host = sharded is not None and not sharded.active and sharded.allreduce.size == 1
     # With unequal hosts, a tensor-parallel peer's shard group may span hosts although this rank's does not.
-    has_other_groups = any(
-        max(p.sharded_param.device_mesh.shape) < p.sharded_param.device_mesh.size() for p in parameters
-    )
+    meshes = (cast(DTensor, parameter.sharded_param).device_mesh for parameter in parameters)
+    has_other_groups = any(max(mesh.shape) < mesh.size() for mesh in meshes)
     if is_inside_host and not has_other_groups:
         return
     for parameter in parameters:
