@@ -92,6 +92,9 @@ def on_the_fast_path(rank, zero):
         with mock.patch.object(ShardGroup, "exchange_checksums", side_effect=AssertionError):
             train(fast, rank, range(2, 4))
         assert torch.equal(masters(fast), masters(strict))
+        # DeepSpeed 0.18 prefetches so far ahead that the backward pass would gather nothing after the edit.
+        fast = build(3, {}, zero | {"stage3_prefetch_bucket_size": 0}, **settings)
+        train(fast, rank, range(3))
         loss = fast(rank, 0)
         for parameter in fast.module.parameters():
             parameter.ds_tensor.add_(rank == 1)
