@@ -374,6 +374,12 @@ NAMES: dict[str, dict[str, str]] = {
     "integrations._internal.launcher.trainers": {"watch_trainers": "patch_trainers"},
     "integrations.ddp": {"silence": "disable_grad_sync"},
     "integrations.fsdp": {"Shard": "integrations._internal.fsdp.shards:Shard"},
+    "monitoring.report": {
+        "VARIABLE": "monitoring.announcements:VARIABLE",
+        "introduced_by_launcher": "monitoring.announcements:introduced_by_launcher",
+        "is_enabled": "monitoring.announcements:is_enabled",
+        "say": "monitoring.announcements:say",
+    },
     "native.gpu": {"follow_": "_moved:follow_", "pull_": "_moved:pull_"},
     "native.triton_kernels": {"said": "decoded"},
     "optim": {"POSITIONS": "WEIGHT_LIKE_STATE"},

@@ -15,7 +15,7 @@ from decent_opt.communication.hosts import host_name
 from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.communication.network_interface import counted_interfaces
 from decent_opt.communication.transport import Transport
-from decent_opt.monitoring.report import Network
+from decent_opt.monitoring.bandwidth import Network
 
 _MIN_LATENCY = 1e-3  # seconds; waking threads takes about this long on any network
 _ATTEMPTS = 3  # to measure the latency; in the first, some rank may be late

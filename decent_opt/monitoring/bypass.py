@@ -10,7 +10,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decent_opt.monitoring.activity import connected_optimizers
-from decent_opt.monitoring.report import RunReport, is_awaiting_gradients, warn_nothing_compressed
+from decent_opt.monitoring.announcements import is_awaiting_gradients, warn_nothing_compressed
+from decent_opt.monitoring.report import RunReport
 
 # A step may precede the record of its exchange, and torch calls its hooks twice if a subclass extends `step`.
 CHECKED_STEP = 3

@@ -16,7 +16,8 @@ from decent_opt._compile import untraced
 from decent_opt._patching import add_global_hook, once
 from decent_opt.monitoring import bypass
 from decent_opt.monitoring.activity import connected_optimizers
-from decent_opt.monitoring.report import RunReport, may_be_bypassed, note_compiled_step
+from decent_opt.monitoring.announcements import may_be_bypassed
+from decent_opt.monitoring.report import RunReport, note_compiled_step
 
 _reports: WeakSet[RunReport] = WeakSet()
 

@@ -1,7 +1,7 @@
 """The lines that a run prints about itself: its method at the start, and later what it has cost and gained.
 
 Every `Monitor` has a `RunReport`. The two classes that communicate for all integrations, `QuantizedAllReduce` and
-`Worker`, connect it and pass it their exchanges. No method is named before it has run, not even by the launcher.
+`Worker`, connect it and pass it their exchanges.
 Every rank measures, rank 0 prints, and nothing here is collective. If a process trains several models together, the
 first to communicate reports for all of them.
 """
@@ -9,16 +9,17 @@ first to communicate reports for all of them.
 from __future__ import annotations
 
 import atexit
-import os
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
+from typing import Any
 
 from decent_opt.config.method import TITLES
-from decent_opt.monitoring.activity import ENABLED
+from decent_opt.monitoring import announcements
+from decent_opt.monitoring.bandwidth import BandwidthEstimate, Network
 from decent_opt.monitoring.estimate import (
     SLOW,
     Costs,
@@ -32,69 +33,19 @@ from decent_opt.monitoring.estimate import (
 )
 from decent_opt.monitoring.host_traffic import HostTraffic, Progress
 
-VARIABLE = "DECENT_OPT_REPORT"
 UNTIMED_STEPS = 5  # the first steps allocate, compile and connect
 EARLY_STEPS = 50
-_SAMPLES = 4  # exchanges that an estimate of the bandwidth needs
-_SHARING_STEP = 12
+_SHARING_STEP = 12  # at which ranks publish their bandwidth, early enough for rank 0's first summary
 _TRAFFIC_STEPS = 20  # before the host's traffic is judged, unless the run ends earlier
 _STEADY_STEPS = 40  # overlapped steps that advice on sending less needs
-_RESOLVED = 2  # an exchange must take this many times the latency to reveal the bandwidth
-_SLOWEST_LOOPBACK = 1e-8  # seconds per byte. Inside one host, longer waits are for a CPU core, not for bandwidth.
 _PAUSE_RATIO = 10  # a step that computes this many times longer than usual contains a pause, such as an evaluation
 _MIN_PAUSE_SECONDS = 1.0
 _PATIENCE = 8  # steps after which a model reports by itself if the one that reported for it has not stepped
 
 
-@dataclass(frozen=True)
-class Network:
-    """The workers of a run, as one rank sees them.
-
-    Attributes:
-        ranks_per_worker: The ranks that hold copies or shards of one replica, if they are known.
-        prints: Whether this rank prints the report.
-        latency: The seconds of an exchange that do not depend on its size.
-        turns: The number of ranks that take turns sending this worker's messages.
-        is_timed: Whether the records' seconds measure the network, and not just the launch of kernels.
-        share: Publishes this rank's seconds per byte, without waiting for other ranks.
-        shared: Returns what the ranks have published so far. It may be called only after `share`.
-        has_processes: Whether there are several workers, and they are not threads of one process.
-        interfaces: Those on which the job's traffic may leave this host. Empty if their counters would mislead.
-        ranks_on_host: The job's ranks on this host, each of which sends about as much as this one.
-        remote_share: The share of this rank's counted bytes that go to other hosts.
-    """
-
-    workers: int
-    hosts: int
-    ranks_per_worker: int = 1
-    prints: bool = False
-    latency: float = 0.0
-    turns: int = 1
-    is_timed: bool = True
-    share: Callable[[float], None] | None = None
-    shared: Callable[[], list[float]] = list
-    has_processes: bool = False
-    interfaces: Sequence[str] = ()
-    ranks_on_host: int = 1
-    remote_share: float = 1.0
-
-
-@dataclass(frozen=True)
-class _Announcement:
-    line: str | None
-    method: str
-    report: RunReport | None
-
-
 @dataclass
 class _Process:
     leader: RunReport | None = None  # the report that prints
-    prints: bool = False  # whether any report of this process would
-    is_introduced: bool = False  # whether the launcher has named the method of the next report
-    launcher_reason: str | None = None
-    launcher_method: str | None = None
-    announcements: list[_Announcement] = field(default_factory=list)  # which no report has confirmed yet
-    has_warned: bool = False  # that nothing is compressed
     unrecorded: Costs = field(default_factory=Costs)  # of forward passes, which the next step of any model includes
     host_bytes: int = 0  # that have left this host through decent-opt, for all models
     has_new_compiled_step: bool = False
@@ -104,58 +55,9 @@ class _Process:
 _process = _Process()
 
 
-def is_enabled() -> bool:
-    """Return whether the environment allows the report."""
-    return os.environ.get(VARIABLE, "").strip().lower() not in ("0", "false", "no", "off")
-
-
-def say(sentence: str) -> None:
-    """Print one line to stderr. It bypasses `logging`, which shows no information unless the program configures it."""
-    print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
-
-
-def introduced_by_launcher(reason: str | None, method: str | None = None) -> None:
-    """Note that `decent-opt run` has named the method of the run that starts next, and why if it has chosen it."""
-    _process.is_introduced = True
-    _process.launcher_reason = reason
-    _process.launcher_method = method
-
-
-def announce_when_counted(line: str | None, method: str, report: RunReport | None) -> None:
-    """Hold the launcher's line until its method has run.
-
-    Args:
-        line: None if the report is silenced. The user is still warned if the method does not run.
-        report: The one that must confirm it. Otherwise any can.
-    """
-    if (held := _Announcement(line, method, report)) not in _process.announcements:
-        _process.announcements.append(held)
-
-
-def is_awaiting_gradients() -> bool:
-    """Return whether the launcher has attached a method, and the user has not yet been told whether any has run."""
-    return bool(_process.announcements) and _process.leader is None and not _process.has_warned
-
-
-def may_be_bypassed() -> bool:
-    """Return whether a method is attached, with or without the launcher, and none has run or been warned about."""
-    return _process.leader is None and not _process.has_warned and (_process.prints or is_awaiting_gradients())
-
-
-def warn_nothing_compressed(sentence: str) -> None:
-    """Say that gradients bypass the method, even if the report is silenced."""
-    _process.has_warned = True
-    say(sentence)
-
-
 def note_compiled_step() -> None:
     """Make the reports count an optimizer step later. It reads nothing, so `torch.compile` never has to recompile."""
     _process.has_new_compiled_step = True
-
-
-def launcher_usage() -> Usage:
-    """Return how the user of an unmodified training loop passes options."""
-    return Usage.ENABLE if ENABLED in os.environ else Usage.LAUNCHER
 
 
 class RunReport:
@@ -174,28 +76,20 @@ class RunReport:
         replicas_setting: The framework's own setting for one replica per host, if `shard_group_size` does not apply.
     """
 
-    # Reports in older pickles lack these attributes.
-    engine: str | None = None
-    plain_scale = 1.0
-    plain_sends_more = False
-    is_sharded = False
-    sharding_options: Sequence[str] = ()
-    replicas_setting: str | None = None
-    _host: HostTraffic | None = None
-    _has_noted_traffic = False
-    _compiled_steps = 0
-    _exchanges = 0  # of gradients, since the last step
-    _is_new = True
-    _is_running = False
-    _unrecorded = Costs()  # the part of the next record that is counted already
-
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self.enabled = True
         self.usage = Usage.KEYWORDS
         self.reason: str | None = None
         self.is_tunable = True
+        self.engine: str | None = None
+        self.plain_scale = 1.0
+        self.plain_sends_more = False
+        self.is_sharded = False
+        self.sharding_options: Sequence[str] = ()
+        self.replicas_setting: str | None = None
         self._clock = clock
         self._network = Network(workers=1, hosts=1)
+        self._bandwidth = BandwidthEstimate(self._network)
         self._method: Method | None = None
         self._earlier: RunReport | None = None  # the leader of a run that was under way when this one was connected
         self._leader: RunReport | None = None  # the report that speaks for this one
@@ -207,17 +101,24 @@ class RunReport:
         self._steady = Costs()  # of the timed steps after those that block only at the start of a run
         self._is_steady = True
         self._covered_steps = 0  # those whose plain all-reduce is counted
-        self._turn: list[tuple[int, float]] = []
-        self._samples: deque[float] = deque(maxlen=256)  # seconds per byte
-        self._exchange_bytes = 0
         self._compute_seconds: deque[float] = deque(maxlen=16)  # of the latest steps
         self._steps_alone = 0  # since the last step of the report that speaks for this one
         self._leader_steps = 0
-        self._has_shared = False
-        self._fastest_peer: float | None = None
         self._summarized_at = 0
         self._is_early_done = False
         self._is_advised = False
+        self._host: HostTraffic | None = None
+        self._has_noted_traffic = False
+        self._compiled_steps = 0
+        self._exchanges = 0  # of gradients, since the last step
+        self._is_new = True
+        self._is_running = False
+        self._unrecorded = Costs()  # the part of the next record that is counted already
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        # Reports in older pickles lack some attributes and have others. They measure the bandwidth again.
+        defaults = vars(RunReport()) | {"_bandwidth": BandwidthEstimate(state["_network"])}
+        vars(self).update({name: state.get(name, default) for name, default in defaults.items()})
 
     def connect(self, network: Network) -> None:
         """Set the workers, at the start and whenever they or the method change. The next step prints them."""
@@ -225,12 +126,11 @@ class RunReport:
         self._step_ended = None
         self._is_running = False
         self._network = network
-        self._samples.clear()
-        self._has_shared = False
-        self._fastest_peer = None
+        self._bandwidth = BandwidthEstimate(network)
         leader = _process.leader
         self._earlier = leader if leader is not None and leader._steps > 1 else None
-        _process.prints |= network.prints
+        if network.prints:
+            announcements.note_attached()
         self._host = None
         if network.prints and network.interfaces:
             self._host = HostTraffic(network.interfaces, self._progress())
@@ -250,7 +150,7 @@ class RunReport:
     def announce_resumed(self, title: str, options: str) -> None:
         """Say that a checkpoint has replaced the method, which may have been announced already."""
         self._method = None
-        self._take_announcements()
+        announcements.withdraw(self)
         self.note(f"method changed to {title} with {options} (as in the checkpoint)")
 
     def add(self, costs: Costs, transfer_seconds: float | None, is_round: bool = True) -> None:
@@ -262,7 +162,7 @@ class RunReport:
         """
         self._count_compiled_step()
         if transfer_seconds is not None and self._steps >= UNTIMED_STEPS:
-            self._sample(costs.sent_bytes, transfer_seconds)
+            self._bandwidth.add(costs.sent_bytes, transfer_seconds)
         costs = costs.since(self._unrecorded)
         self._unrecorded = Costs()
         self._count_for_host(costs)
@@ -328,7 +228,8 @@ class RunReport:
                 if is_steady:
                     self._steady.include(step)
         self._step_ended = now
-        self._share_bandwidth()
+        if self._steps >= _SHARING_STEP:
+            self._bandwidth.share()
         if self._host is not None:
             self._host.end_step(self._progress())
             if self._steps >= _TRAFFIC_STEPS:
@@ -351,7 +252,7 @@ class RunReport:
         elif self._steps > self._summarized_at and self._total.sent_bytes:
             if self._exchanges:
                 self._total.include(self._take_step())
-            self._read_peers()
+            self._bandwidth.read_peers()
             self._summarize("in total")
 
     def metrics(self) -> dict[str, float]:
@@ -412,86 +313,32 @@ class RunReport:
         replicas_may_help = self.is_sharded and not (self.engine or "").startswith("ZeRO")
         self.note(foreign_traffic_notice(self.replicas_option if replicas_may_help else None))
 
-    # -- the bandwidth -------------------------------------------------------------------------------------------
-
-    def _sample(self, sent_bytes: int, seconds: float) -> None:
-        self._turn.append((sent_bytes, seconds))
-        if len(self._turn) >= self._network.turns:
-            if sent := sum(nbytes for nbytes, _ in self._turn):
-                seconds = sum(spent for _, spent in self._turn) / self._network.turns
-                self._samples.append(seconds / sent)
-                self._exchange_bytes = sent
-            self._turn = []
-
-    def _upper_bound(self) -> float | None:
-        """Return the seconds per byte, including latency, in a typical exchange of the rank that waits least.
-
-        A wait includes the time by which a peer is late. The last rank to arrive waits only for the network.
-        """
-        if len(self._samples) < _SAMPLES or not self._network.is_timed:
-            return None
-        own = median(self._samples)
-        return own if self._fastest_peer is None else min(own, self._fastest_peer)
-
-    def _seconds_per_byte(self) -> float | None:
-        """Return the inverse bandwidth, or None if the exchanges are too short to separate it from other delays."""
-        upper_bound = self._upper_bound()
-        if upper_bound is None or (self._network.hosts == 1 and upper_bound > _SLOWEST_LOOPBACK):
-            return None
-        latency_per_byte = self._network.latency / self._exchange_bytes
-        return upper_bound - latency_per_byte if upper_bound >= _RESOLVED * latency_per_byte else None
-
-    def _speedup(self) -> float | None:
-        seconds_per_byte = self._seconds_per_byte()
-        return (
-            None if seconds_per_byte is None or self._seems_mostly_foreign else speedup(self._timed, seconds_per_byte)
-        )
-
-    def _share_bandwidth(self) -> None:
-        """Publish this rank's estimate once, early enough for rank 0's first summary."""
-        if self._has_shared or self._network.share is None or len(self._samples) < _SAMPLES:
-            return
-        if self._steps >= _SHARING_STEP and self._network.is_timed:
-            self._network.share(median(self._samples))
-            self._has_shared = True
-
-    def _read_peers(self) -> None:
-        if self._has_shared and self._network.prints and self._fastest_peer is None:
-            self._fastest_peer = min(self._network.shared(), default=None)
-
     # -- the lines -----------------------------------------------------------------------------------------------
-
-    def _take_announcements(self) -> list[_Announcement]:
-        own = [held for held in _process.announcements if held.report in (None, self)]
-        _process.announcements = [held for held in _process.announcements if held not in own]
-        return own
 
     def _confirm(self, method: Method) -> None:
         """Note that this method has run, and print the launcher's lines, unless a checkpoint has outdated them."""
         self._is_new = False
         self._is_running = True
         if method.has_gradients:
-            for held in self._take_announcements():
-                if held.line is not None and held.method == method.algorithm:
-                    say(held.line)
+            announcements.confirm(self, method.algorithm)
 
     def _start(self, method: Method) -> Method:
         reason = self.reason or method.reason
         title = "lossless all-reduce," if method.is_lossless else TITLES[method.algorithm] + ","
         if self._network.prints:
             self._lead_or_follow()
-            if _process.is_introduced:
-                _process.is_introduced = False
-                self.usage = launcher_usage()
-                if _process.launcher_method in (None, method.algorithm):  # A checkpoint may have changed it since.
-                    reason = self.reason or _process.launcher_reason or reason
+            announcements.note_started()
+            if (introduction := announcements.take_introduction()) is not None:
+                self.usage = announcements.launcher_usage()
+                if introduction.method in (None, method.algorithm):  # A checkpoint may have changed it since.
+                    reason = self.reason or introduction.reason or reason
                     title = "this method was"
         self._method = replace(method, reason=reason, is_tunable=method.is_tunable and self.is_tunable)
         self._confirm(method)
         if method.has_gradients:
             self.note(f"{title} chosen because {reason}; {self._describe(method)}")
         elif self._network.prints:
-            warn_nothing_compressed(
+            announcements.warn_nothing_compressed(
                 "gradients are not compressed: the first step quantized none. Most likely they are sparse, or a hook "
                 f"or a setting makes {self.engine or 'the engine'} reduce them in a way of its own."
             )
@@ -544,11 +391,11 @@ class RunReport:
             _process.leader = self
 
     def _report_early(self) -> None:
-        # With a long period, wait for enough rounds. The other ranks have published their estimates a round earlier.
-        if self._steps < EARLY_STEPS or len(self._samples) <= _SAMPLES:
+        # With a long period, wait for enough rounds.
+        if self._steps < EARLY_STEPS or not self._bandwidth.is_settled:
             return
         self._is_early_done = True
-        self._read_peers()
+        self._bandwidth.read_peers()
         self._summarize("so far")
         if self._steady.steps == self._timed.steps or self._advice() is not None:
             self._advise()
@@ -559,10 +406,10 @@ class RunReport:
         if self._has_times:
             awaited = "decent-opt's messages" if self._seems_mostly_foreign else "the network"
             line += f"; waited for {awaited} {self._timed.wait_share:.0%} of the time"
-            if self._waits_for_slower_rank():
+            if self._timed.wait_share >= SLOW and self._bandwidth.waits_for_slower_rank:
                 line += " (mostly for a slower rank)"
             # Before the other ranks' estimates are known, a slow peer would look like a slow network.
-            knows_peers = self._is_early_done or self._fastest_peer is not None
+            knows_peers = self._is_early_done or self._bandwidth.knows_peers
             if knows_peers and (ratio := self._speedup()) is not None:
                 bound = "at least " if self.plain_sends_more else ""
                 line += f"; estimated speed {bound}{ratio:.1f}x that of {baseline(self.engine)} on this network"
@@ -578,13 +425,19 @@ class RunReport:
         plain = f"{baseline(self.engine)} {verb} {format_bytes(costs.plain_bytes)}"
         return f"sent {sent} where {plain}, per {sender}; {self._host_bytes()}"
 
+    def _speedup(self) -> float | None:
+        seconds_per_byte = self._bandwidth.seconds_per_byte()
+        return (
+            None if seconds_per_byte is None or self._seems_mostly_foreign else speedup(self._timed, seconds_per_byte)
+        )
+
     def _advice(self) -> str | None:
-        upper_bound = self._upper_bound()
+        upper_bound = self._bandwidth.upper_bound()
         if self._method is None or upper_bound is None or not self._has_times or self._seems_mostly_foreign:
             return None
         is_steady = self._steady.steps >= _STEADY_STEPS
         costs = self._steady if is_steady else self._timed
-        seconds_per_byte = self._seconds_per_byte()
+        seconds_per_byte = self._bandwidth.seconds_per_byte()
         if self.plain_sends_more and (
             seconds_per_byte is None or plain_ddp_advice(self.usage, costs, seconds_per_byte)
         ):
@@ -593,11 +446,6 @@ class RunReport:
             return advice(self._method, self.usage, costs, seconds_per_byte, is_steady, self.engine)
         # The bandwidth is unknown. Inside a host it is high enough for messages this small; otherwise assume the worst.
         return plain_ddp_advice(self.usage, costs, 0.0 if self._network.hosts == 1 else upper_bound, self.engine)
-
-    def _waits_for_slower_rank(self) -> bool:
-        if self._fastest_peer is None or not self._samples or self._timed.wait_share < SLOW:
-            return False
-        return self._fastest_peer < median(self._samples) / 2
 
     def _advise(self) -> None:
         self._is_advised = True
@@ -615,8 +463,8 @@ class RunReport:
 
     def note(self, sentence: str) -> None:
         """Print a line if this rank and this model print the report."""
-        if self._network.prints and self._leader is None and self.enabled and is_enabled():
-            say(sentence)
+        if self._network.prints and self._leader is None and self.enabled and announcements.is_enabled():
+            announcements.say(sentence)
 
 
 def _counted(count: int, noun: str) -> str:

@@ -10,8 +10,8 @@ from decent_opt.algorithms.base import Algorithm
 from decent_opt.compression.base import Layout
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import RESUMED, OptimizerTraits, resolve_method, running_name, takes_preset
+from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.estimate import Method
-from decent_opt.monitoring.report import Network
 from decent_opt.state.param_groups import period_now
 from decent_opt.state.saved_options import saved_method
 

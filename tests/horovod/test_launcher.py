@@ -27,6 +27,7 @@ from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
 from decent_opt.integrations.horovod import decentralize, gather_compressed, quantize_gradients
 from decent_opt.monitoring import activity, report
+from tests.helpers.reports import fresh_reports
 from tests.horovod.pool import HorovodPool
 from tests.horovod.quantized_checks import TOLERANCE, Worlds, backward, common, error_of
 from tests.horovod.shared_checks import horovod_optimizer, shared, train
@@ -83,7 +84,7 @@ def update_of_script(rank: int, arguments: dict[str, Any]) -> Tensor:
 
 
 def summary(rank: int, arguments: dict[str, Any]) -> str:
-    with mock.patch.object(report, "_process", report._Process()), under_launcher() as told:
+    with fresh_reports(), under_launcher() as told:
         update_of_script(rank, arguments)
         report._finish_at_exit()
     return told.getvalue()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import pickle
 import sys
 from collections.abc import Iterator
 from contextlib import closing, redirect_stderr
@@ -25,10 +26,12 @@ from decent_opt.communication.survey import survey
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
-from decent_opt.monitoring import Monitor, RoundRecord, report
+from decent_opt.monitoring import Monitor, RoundRecord, announcements, report
+from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.estimate import Costs, Method, Usage, advice
-from decent_opt.monitoring.report import Network, RunReport
+from decent_opt.monitoring.report import RunReport
 from decent_opt.testing import RankPool, run_ranks
+from tests.helpers.reports import fresh_reports
 
 NETWORK = Network(workers=2, hosts=2, prints=True)
 ALLREDUCE = Method("allreduce", 4)
@@ -37,7 +40,7 @@ ONEBIT = Method("onebit", 1)
 
 @pytest.fixture(autouse=True)
 def new_process() -> Iterator[None]:
-    with mock.patch.object(report, "_process", report._Process()):
+    with fresh_reports():
         yield
 
 
@@ -151,6 +154,22 @@ def test_a_pause_for_evaluation_changes_no_figure() -> None:
     assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
 
 
+@pytest.mark.parametrize("is_old", [False, True])
+def test_an_unpickled_report_continues(is_old: bool) -> None:
+    run = Simulated()
+    run.train(20, compute=0.3, wait=0.1)
+    state = vars(run.report)
+    clock = state.pop("_clock")
+    if is_old:
+        state["_samples"] = state.pop("_bandwidth")._samples
+        del state["plain_scale"]
+    run.monitor = pickle.loads(pickle.dumps(run.monitor))
+    run.report = run.monitor.report
+    run.report._clock = clock
+    run.train(30, compute=0.3, wait=0.1)
+    assert run.report.metrics() == pytest.approx({"decent/wait_share": 0.25, "decent/estimated_speedup": 2.25})
+
+
 def test_a_short_run_ends_with_an_estimate(capsys: pytest.CaptureFixture[str]) -> None:
     run = Simulated(network=replace(NETWORK, share=lambda _: None, shared=lambda: [1e-7, 1e-7]))
     run.train(20, compute=0.3, wait=0.1)
@@ -212,9 +231,9 @@ def test_advice_names_the_engine(engine: str | None, ending: str, capsys: pytest
 
 def test_only_a_method_that_has_run_is_announced(capsys: pytest.CaptureFixture[str]) -> None:
     run = Simulated()
-    report.announce_when_counted("a reference model", "allreduce", Simulated().report)
-    report.announce_when_counted("replaced by a checkpoint", "onebit", None)
-    report.announce_when_counted("trained", "allreduce", run.report)
+    announcements.announce_when_counted("a reference model", "allreduce", Simulated().report)
+    announcements.announce_when_counted("replaced by a checkpoint", "onebit", None)
+    announcements.announce_when_counted("trained", "allreduce", run.report)
     assert not lines(capsys)
     run.train(2, compute=0.1, wait=0.1)
     assert lines(capsys)[:-1] == ["trained"]
@@ -235,7 +254,7 @@ def accumulated(rank: int, kind: str) -> str:
     module = nn.Sequential(nn.Linear(250, 250, bias=False), nn.Linear(250, 250, bias=False))
     model = module if kind == "plain module" else nn.parallel.DistributedDataParallel(module)
     optimizers: Any = [torch.optim.SGD(layer.parameters(), lr=0.01) for layer in module]
-    with mock.patch.object(report, "_process", report._Process()), redirect_stderr(io.StringIO()) as errors:
+    with fresh_reports(), redirect_stderr(io.StringIO()) as errors:
         if kind == "compiled":
             optimizers = optimizers[:1]
             optimizers[0].step = torch.compile(optimizers[0].step, backend="eager")
@@ -310,8 +329,8 @@ def told(
     model = nn.parallel.DistributedDataParallel(nn.Linear(256, 256, bias=False))
     optimizer: Any = (torch.optim.Adagrad if kind == "Adagrad" else torch.optim.AdamW)(model.parameters())
     with (
-        mock.patch.object(report, "_process", report._Process()),
-        mock.patch.dict(os.environ, {report.VARIABLE: variable}),
+        fresh_reports(),
+        mock.patch.dict(os.environ, {announcements.VARIABLE: variable}),
         redirect_stderr(io.StringIO()) as errors,
     ):
         if kind == "hook":

@@ -50,9 +50,9 @@ from decent_opt.config.fields import SHARDING_OPTIONS
 from decent_opt.config.method import TITLES, ResolvedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring import Monitor
+from decent_opt.monitoring.bandwidth import Network
 from decent_opt.monitoring.estimate import Method, baseline
 from decent_opt.monitoring.optimizer_steps import count_optimizer_steps
-from decent_opt.monitoring.report import Network
 
 logger = logging.getLogger(__name__)
 

@@ -20,8 +20,8 @@ from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.process_group import leave_children_alone
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.activity import MARKER, record_active, report_as_first_rank
+from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.monitoring.estimate import share_in_16_bits
-from decent_opt.monitoring.report import launcher_usage
 
 
 def patch_horovod() -> None:

@@ -10,7 +10,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.method import EntryPoint, resolve_method, running_name
 from decent_opt.integrations._internal.launcher.options import launcher_options
-from decent_opt.monitoring import Monitor, report
+from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active
 
 _ACTIONS = {
@@ -38,7 +38,7 @@ def _is_rank0() -> bool:
 def print_rank0(sentence: str) -> None:
     """Print one line to stderr on rank 0."""
     if _is_rank0():
-        report.say(sentence)
+        announcements.say(sentence)
 
 
 def tell_replaced(
@@ -69,11 +69,13 @@ def tell_replaced(
     rest = f"; left alone: {', '.join(left_alone)}" if left_alone else ""
     name = resolve_method(config).name if running is None else running_name(running)
     default = resolve_method(DecentConfig.load(source), EntryPoint.LAUNCHER)
-    report.introduced_by_launcher(default.reason if default.name == name == "allreduce" else None, name)
+    announcements.introduced_by_launcher(default.reason if default.name == name == "allreduce" else None, name)
     if _is_rank0():
         line = f"{what}: {among} ranks {describe_method(name, config)}{rest}"
-        is_printed = config.report and report.is_enabled()
-        report.announce_when_counted(line if is_printed else None, name, None if monitor is None else monitor.report)
+        is_printed = config.report and announcements.is_enabled()
+        announcements.announce_when_counted(
+            line if is_printed else None, name, None if monitor is None else monitor.report
+        )
 
 
 def describe_method(method: str, config: DecentConfig) -> str:

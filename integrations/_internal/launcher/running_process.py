@@ -25,7 +25,7 @@ from decent_opt.integrations._internal.launcher.messages import print_rank0
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.process_group import join_ranks
 from decent_opt.monitoring.activity import ENABLED, MARKER, create_marker
-from decent_opt.monitoring.report import say
+from decent_opt.monitoring.announcements import say
 
 # The classes whose instances get their method when they are created, as (module, class) -> description.
 _WRAPPERS = {

@@ -14,7 +14,8 @@ from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.outbox import Outbox
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
-from decent_opt.monitoring import report
+from decent_opt.monitoring import announcements
+from tests.helpers.reports import fresh_reports
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.sharded_engines import BF16, build, deepspeed, masters
 from tests.integrations.deepspeed.training import Model, train
@@ -249,9 +250,9 @@ def test_a_reference_model_crosses_once(deepspeed_ranks):
 
 
 def reported(rank, stage, zero):
-    with mock.patch.object(report, "_process", report._Process()), contextlib.redirect_stderr(io.StringIO()) as output:
+    with fresh_reports(), contextlib.redirect_stderr(io.StringIO()) as output:
         engine = build(stage, {}, zero)
-        report.announce_when_counted("announced", "allreduce", None)
+        announcements.announce_when_counted("announced", "allreduce", None)
         train(engine, rank, range(4))
         engine.decent.close()
     return output.getvalue()

@@ -28,8 +28,8 @@ from decent_opt.config import DecentConfig
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.fsdp import collectives
 from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
-from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
+from tests.helpers.reports import fresh_reports
 
 BF16 = {"mp_policy": MixedPrecisionPolicy(torch.bfloat16)}
 
@@ -264,7 +264,7 @@ def test_a_held_overflow_skips_one_step_and_divide_factors_may_change(own_ranks)
 @contextlib.contextmanager
 def own_report():
     """Capture the report. An unfinished run of an earlier test would otherwise report for this one."""
-    with mock.patch.object(report, "_process", report._Process()), contextlib.redirect_stderr(io.StringIO()) as output:
+    with fresh_reports(), contextlib.redirect_stderr(io.StringIO()) as output:
         yield output
 
 

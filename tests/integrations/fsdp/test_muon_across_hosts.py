@@ -20,8 +20,8 @@ from decent_opt import decentralize
 from decent_opt.algorithms.sharded import matrix_exchange
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
-from decent_opt.monitoring import report
 from tests.helpers.combinations import quick
+from tests.helpers.reports import fresh_reports
 
 ODD = (12, 21, 8, 2, 16, 12)  # uneven and empty shards
 EVEN = (16, 32, 16, 32, 16)
@@ -104,7 +104,7 @@ def like_unsharded(rank, layout):
     compress(model, layout)
     with (
         mock.patch.object(matrix_exchange, "_BATCH_ELEMENTS", 1),
-        mock.patch.object(report, "_process", report._Process()),
+        fresh_reports(),
     ):
         stepped(model, optimizer, lambda other: shard(other, layout))
     # A step is about 1e-2. Vectorized loops round their last elements differently.
@@ -147,7 +147,7 @@ def beside_plain(rank, layout, dtype):
         if compresses:
             compress(model, layout)
         optimizer = muon_of(model, nesterov=False)
-        with mock.patch.object(report, "_process", report._Process()):
+        with fresh_reports():
             stepped(model, optimizer, shard, EVEN)
         found.append(
             local(model) if layout == "one host" else optimizer.state[model[1].weight]["momentum_buffer"].to_local()
@@ -178,7 +178,7 @@ def reported_bytes(rank, layout, host_size):
     totals = []
     for make in (muon_of, lambda model: torch.optim.SGD(model.parameters())):
         model = shard(whole_model(EVEN), layout)
-        with mock.patch.object(report, "_process", report._Process()):
+        with fresh_reports():
             optimizer = decentralize(model, make(model), algorithm="allreduce", host_size=host_size)
             train(model, [optimizer], range(1))
             optimizer.close()

@@ -33,6 +33,7 @@ from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 from tests.gpu.cpu_streams import checked_on_cpu
 from tests.gpu.races import RaceError
+from tests.helpers.reports import fresh_reports
 
 BF16 = {"mixed_precision": MixedPrecision(torch.bfloat16)}
 FLAT = {"use_orig_params": False}
@@ -468,7 +469,7 @@ def own_hook(state, gradient):
 
 @as_on_gpus()
 def reported(rank, strategy, hook):
-    with launcher() as output, mock.patch.object(report, "_process", report._Process()):
+    with launcher() as output, fresh_reports():
         evaluated(build(strategy))  # a reference model
         model = build(strategy)
         if hook is not None:

@@ -90,7 +90,7 @@ def test_the_update_matches_the_plain_trainer(deepspeed_ranks, tmp_path, kind, l
 def only_tensor_parallelism(rank, root):
     script = partial(trainer_script, root, "ddp", {"tp_size": 4})
     expected = script()
-    with launcher(), mock.patch("decent_opt.monitoring.report.say") as say:
+    with launcher(), mock.patch("decent_opt.monitoring.announcements.say") as say:
         assert torch.equal(script(), expected)
     assert rank or "no data parallelism across hosts" in str(say.call_args_list)
     with launcher(algorithm="onebit"), pytest.raises(ConfigError, match="its default method"):

@@ -27,7 +27,7 @@ from decent_opt.integrations._internal.launcher.install import is_installed
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.slurm import enter_variables
 from decent_opt.monitoring.activity import ENABLED
-from decent_opt.monitoring.report import launcher_usage
+from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.testing import RankPool
 from tests.integrations.ddp.small_ddp import batch, flat, net, sgd, train
 from tests.recipes.launching import free_port, run

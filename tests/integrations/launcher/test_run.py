@@ -26,7 +26,7 @@ from decent_opt.integrations._internal.launcher.loops import _known
 from decent_opt.integrations._internal.launcher.messages import describe_method
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.integrations._internal.launcher.slurm import variables_of_torchrun
-from decent_opt.monitoring import activity, report
+from decent_opt.monitoring import activity, announcements, report
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.integrations.hugging_face.environment import launched
@@ -56,6 +56,7 @@ def run(rank: int, script: str, flags: Sequence[str], cache: str, config: str = 
 
     activity._process.is_active = False  # Earlier tests have used this process.
     report._process = report._Process()
+    announcements._process = announcements._Process()
     _known.clear()
     averaging.script.averaged_at.clear()
     trainer_accelerators.clear()

@@ -1,0 +1,119 @@
+"""What a process has told its user about its methods, across all its models.
+
+No method is named before it has run, so the launcher's lines are held here until a `RunReport` confirms them.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import dataclass, field
+
+from decent_opt.monitoring.activity import ENABLED
+from decent_opt.monitoring.estimate import Usage
+
+VARIABLE = "DECENT_OPT_REPORT"
+
+
+@dataclass(frozen=True)
+class Introduction:
+    """The method that the launcher has named, and the reason if it has also chosen it."""
+
+    reason: str | None
+    method: str | None
+
+
+@dataclass(frozen=True)
+class _Announcement:
+    line: str | None
+    method: str
+    report: object
+
+
+@dataclass
+class _Process:
+    is_attached: bool = False
+    has_started: bool = False
+    introduction: Introduction | None = None  # for the next report that starts
+    announcements: list[_Announcement] = field(default_factory=list)  # which no report has confirmed yet
+    has_warned: bool = False  # that nothing is compressed
+
+
+_process = _Process()
+
+
+def is_enabled() -> bool:
+    """Return whether the environment allows the report."""
+    return os.environ.get(VARIABLE, "").strip().lower() not in ("0", "false", "no", "off")
+
+
+def say(sentence: str) -> None:
+    """Print one line to stderr. It bypasses `logging`, which shows no information unless the program configures it."""
+    print(f"decent-opt: {sentence}", file=sys.stderr, flush=True)
+
+
+def introduced_by_launcher(reason: str | None, method: str | None = None) -> None:
+    """Note that `decent-opt run` has named the method of the run that starts next, and why if it has chosen it."""
+    _process.introduction = Introduction(reason, method)
+
+
+def take_introduction() -> Introduction | None:
+    """Return what the launcher has said about the run that starts now, if it has said anything."""
+    introduction = _process.introduction
+    _process.introduction = None
+    return introduction
+
+
+def announce_when_counted(line: str | None, method: str, report: object) -> None:
+    """Hold the launcher's line until its method has run.
+
+    Args:
+        line: None if the report is silenced. The user is still warned if the method does not run.
+        report: The one that must confirm it. Otherwise any can.
+    """
+    if (held := _Announcement(line, method, report)) not in _process.announcements:
+        _process.announcements.append(held)
+
+
+def confirm(report: object, method: str) -> None:
+    """Print the lines that were held for a report whose method has run, and drop those that name another method."""
+    for held in _process.announcements:
+        if held.report in (None, report) and held.line is not None and held.method == method:
+            say(held.line)
+    withdraw(report)
+
+
+def withdraw(report: object) -> None:
+    """Drop the lines that this report could confirm."""
+    _process.announcements = [held for held in _process.announcements if held.report not in (None, report)]
+
+
+def note_attached() -> None:
+    """Record that a method is attached whose report this process prints."""
+    _process.is_attached = True
+
+
+def note_started() -> None:
+    """Record that a method has run whose report this process prints."""
+    _process.has_started = True
+
+
+def is_awaiting_gradients() -> bool:
+    """Return whether the launcher has attached a method, and the user has not yet been told whether any has run."""
+    return bool(_process.announcements) and not _process.has_started and not _process.has_warned
+
+
+def may_be_bypassed() -> bool:
+    """Return whether a method is attached, with or without the launcher, and none has run or been warned about."""
+    return not _process.has_started and not _process.has_warned and (_process.is_attached or is_awaiting_gradients())
+
+
+def warn_nothing_compressed(sentence: str) -> None:
+    """Say that gradients bypass the method, even if the report is silenced."""
+    _process.has_warned = True
+    say(sentence)
+
+
+def launcher_usage() -> Usage:
+    """Return how the user of an unmodified training loop passes options."""
+    return Usage.ENABLE if ENABLED in os.environ else Usage.LAUNCHER

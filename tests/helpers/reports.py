@@ -1,0 +1,17 @@
+"""Isolate a test from what earlier runs in its process have reported."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest import mock
+
+from decent_opt.monitoring import announcements, report
+
+
+@contextmanager
+def fresh_reports() -> Iterator[None]:
+    """Report as if no method had been announced or run in this process."""
+    with (
+        mock.patch.object(report, "_process", report._Process()),
+        mock.patch.object(announcements, "_process", announcements._Process()),
+    ):
+        yield
