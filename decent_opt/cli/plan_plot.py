@@ -18,7 +18,7 @@ KINDS = {
     "allreduce": "allreduce",
     "signs": "cpd",
     "common": "onebit",
-    "momentum": "onebit, outer momentum",
+    "momentum": "onebit, owner momentum",
     "sparse": "onebit, sparse",
     "parameters": "pd",
     "average": "pd, exact average",

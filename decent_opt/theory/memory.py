@@ -97,7 +97,7 @@ def with_drift(held: float, workers: int) -> float:
 
 
 def with_momentum(held: float, workers: int) -> float:
-    """Return the bytes of `onebit` with outer momentum: the reducer keeps it, and a residual even with two workers."""
+    """Return the bytes of `onebit` with owner momentum: the reducer keeps it, and a residual even with two workers."""
     return common(held, workers, adam=False) + (1 + (workers == 2)) * held / workers
 
 

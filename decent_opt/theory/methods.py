@@ -36,7 +36,7 @@ LOSSLESS = "allreduce, lossless"
 
 PERIODS = (4, 8, 16, 32, 64, 128, 256)
 PARTS = (1, 2, 3, 4, 8, 16, 32, 64)
-SLOW_FROM = 8  # with fewer parts, outer momentum gives a higher final loss than the default
+SLOW_FROM = 8  # with fewer parts, owner momentum gives a higher final loss than the default
 
 # The fraction of steps spent in warm-up when AdamW pretrains or fine-tunes a model (docs/papers.md).
 WARMUP, WARMUP_PRETRAINED = 0.3, 0.2
@@ -374,7 +374,7 @@ def signs(job: Job, mixes: Mixes, codec: float) -> Iterator[Method]:
         if adam and parts >= SLOW_FROM:
             sent = leaving("common", workers, group) * job.nbytes / 32 * memory.sign_bits(adam=False)
             yield Method(
-                f"onebit{period}, outer momentum",
+                f"onebit{period}, owner momentum",
                 Exchange(sent, 2, codec * held / job.nbytes, "hides", parts, in_step=in_step),
                 memory.with_momentum(held, workers),
                 "momentum",

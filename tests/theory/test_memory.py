@@ -54,7 +54,7 @@ def train(rank: int, local_adamw: bool, options: dict[str, Any]) -> list[object]
             (4, "onebit"),
             (2, "onebit"),
             (4, "onebit, sparse"),
-            (2, "onebit, period 8, outer momentum"),
+            (2, "onebit, period 8, owner momentum"),
             (4, "pd, period 4, LocalAdamW"),
             (4, "pd, period 8, overlapped"),
         ],
