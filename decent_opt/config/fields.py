@@ -23,11 +23,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Set
+from functools import partial
 from typing import Annotated, Any, Literal, TypeAlias
 
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
+from decent_opt.config.hints import value_hint
 from decent_opt.config.sources import as_written, read, short_repr, unknown
 from decent_opt.config.values import (
     COMPRESSOR_SCHEMA,
@@ -418,7 +420,8 @@ class DecentConfig(BaseModel):
             super().__init__(**options)
         except ValidationError as error:
             name = str(error.errors(include_url=False)[0]["loc"][0])
-            raise ConfigError(f"{name} must be {ALLOWED[name]}, got {short_repr(options[name])}") from None
+            hint = value_hint(options[name], partial(self._accepts, name))
+            raise ConfigError(f"{name} must be {ALLOWED[name]}, got {short_repr(options[name])}{hint}") from None
         names = _method_options(options)
         for name in names:
             if self.algorithm != (method := METHOD_OF_OPTION[name]):
@@ -453,6 +456,15 @@ class DecentConfig(BaseModel):
             raise ConfigError("exact_checkpoints must be True with shard_state, got False")
         self._check_reducer_options()
         self._check_algorithm()
+
+    @classmethod
+    def _accepts(cls, name: str, value: object) -> bool:
+        """Return whether a value is valid for a field, regardless of the other options."""
+        try:
+            BaseModel.__init__(cls.__new__(cls), **{name: value})
+        except ValidationError:
+            return False
+        return True
 
     def _check_gradient_options(self) -> None:
         """Reject the options of rounds, which would have no effect on a method that averages gradients."""

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import difflib
 import json
+import logging
 import os
 import re
 import reprlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 
+from decent_opt.config.hints import syntax_hint
 from decent_opt.config.unicode import decode
 from decent_opt.errors import ConfigError
+
+logger = logging.getLogger(__name__)
 
 VARIABLE = "DECENT_OPT_CONFIG"
 ALGORITHMS = ("allreduce", "onebit", "pd", "cpd", "blocks")  # Each of these names is a configuration by itself.
@@ -85,18 +90,12 @@ def _parse_json(field: str, name: str, text: str) -> Mapping[Any, Any]:
     except (ValueError, RecursionError):  # an integer with thousands of digits, or very deep nesting
         reason = "a number is too long or the nesting is too deep"
     else:
-        return _as_mapping(field, name, value, keys)
-    raise ConfigError(f"{field} must be valid JSON, got {name}: {reason}")
+        return _as_mapping(field, name, text, value, keys)
+    raise ConfigError(f"{field} must be valid JSON, got {name}: {reason}{syntax_hint(text)}")
 
 
 def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
-    try:
-        import yaml
-    except ImportError:
-        raise ConfigError(
-            f"{field} must be JSON because PyYAML is not installed, got {name}; "
-            "run `pip install pyyaml` or convert the file to JSON"
-        ) from None
+    import yaml  # only YAML files pay for the import
 
     class Loader(yaml.SafeLoader):
         """Parses 4e-1 as a number, as YAML 1.2 and JSON do. PyYAML would parse it as a string."""
@@ -106,6 +105,7 @@ def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
         loader = Loader(text)
         node = loader.get_single_node()
         if node is None or node.value == "":  # empty, or only comments
+            _warn_empty(name)
             return {}
         pairs = node.value if isinstance(node, yaml.MappingNode) else ()
         keys = [key.value for key, _ in pairs if isinstance(key, yaml.ScalarNode)]
@@ -124,15 +124,22 @@ def _parse_yaml(field: str, name: str, text: str) -> Mapping[Any, Any]:
     ):  # invalid dates, overlong numbers, very deep nesting
         reason = "a number or date is invalid or the nesting is too deep"
     else:
-        return _as_mapping(field, name, value, keys)
-    raise ConfigError(f"{field} must be valid YAML, got {name}: {reason}")
+        return _as_mapping(field, name, text, value, keys)
+    raise ConfigError(f"{field} must be valid YAML, got {name}: {reason}{syntax_hint(text)}")
 
 
-def _as_mapping(field: str, name: str, value: object, keys: Iterable[str]) -> Mapping[Any, Any]:
+@cache  # A run reads its options several times.
+def _warn_empty(name: str) -> None:
+    logger.warning("%s sets no options, so decent-opt uses its defaults. Write {} in it if that is intended.", name)
+
+
+def _as_mapping(field: str, name: str, text: str, value: object, keys: Iterable[str]) -> Mapping[Any, Any]:
     """Return `value` if it is a mapping without duplicate keys, of which the parsers would silently keep the last."""
     if not isinstance(value, Mapping):
         got = as_written(short_repr(value))
-        raise ConfigError(f"{field} must contain a mapping of options at the top level, got {got} in {name}")
+        raise ConfigError(
+            f"{field} must contain a mapping of options at the top level, got {got} in {name}{syntax_hint(text)}"
+        )
     for key, count in Counter(keys).items():
         if count > 1:
             raise ConfigError(f"{field} must set each option only once, got {short_repr(key)} {count} times in {name}")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import pickle
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -279,7 +278,19 @@ FILES: list[tuple[str, str | bytes | None, str]] = [  # name, content, end of th
     ("a.yaml", "just text", "got 'just text' in {name}"),
     ("a.yml", "topology: &a [*a]", "got [[[[[...]]]]] (in {name})"),
     ("a.yml", "1: 2", "got 1 = 2 (in {name})"),
-    ("a.yml", "timeout: '1e3'", "got '1e3' (in {name})"),
+    ("a.yml", "timeout: '1e3'", "got '1e3', which is a string; write 1000.0 (in {name})"),
+    ("a.json", '{"bits": "3"}', "bits must be 2, 3 or 4, got '3', which is a string; write 3 (in {name})"),
+    ("a.json", '{"bits": "8"}', "bits must be 2, 3 or 4, got '8' (in {name})"),
+    ("a.json", '{"lossless": "True"}', "got 'True', which is a string; write true (in {name})"),
+    ("a.yaml", "cache_gb: None", "got 'None', which is a string; write null (in {name})"),
+    ("a.yaml", "warmup_steps: 1e3", "got 1000.0, which is a float; write 1000 (in {name})"),
+    ("a.yaml", "cache_device: GPU", "got 'GPU'; write 'gpu' (in {name})"),
+    ("a.yaml", "dense: '*.bias'", "got '*.bias', which is a string; write ['*.bias'] (in {name})"),
+    ("a.yaml", "#\xa0\nbits:\xa03\ntimeout: 9", "; replace the no-break space (U+00A0) in line 2, column 6"),
+    ("a.yaml", "bits:\xa03", "; replace the no-break space (U+00A0) in line 1, column 6"),
+    ("a.json", "{\u201cbits\u201d: 3}", "; replace the left double quotation mark (U+201C) in line 1, column 2"),
+    ("a.yaml", "bits:3\ntimeout: 9", "; put a colon and a space after bits in line 1"),
+    ("a.yaml", "timeout: 9\nbits = 3", "; put a colon and a space after bits in line 2"),
 ]
 
 
@@ -303,14 +314,6 @@ def test_a_folder_a_null_byte_and_other_sources(tmp_path: Path) -> None:
     for source in (3, ["period"], b"a.json", "", True, object):
         message = sentence_of(lambda source=source: DecentConfig.load(source))  # type: ignore[arg-type, misc]
         assert message.startswith("config must be the path of a JSON or YAML file, JSON text that starts with {, ")
-
-
-def test_yaml_without_pyyaml(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "yaml", None)
-    path = write(tmp_path, "a.yaml", "period: 4")
-    message = sentence_of(lambda: DecentConfig.load(path))
-    assert message.startswith("config must be JSON because PyYAML is not installed, got ") and "a.yaml" in message
-    assert DecentConfig.load(write(tmp_path, "a.json", '{"period": 4}')).period == 4
 
 
 def test_an_environment_variable_that_is_wrong_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -467,9 +470,14 @@ def test_yaml_has_numbers_as_json_has_them(tmp_path: Path) -> None:
         DecentConfig.load(write(tmp_path, "a.yaml", "timeout: '4e1'"))
 
 
-def test_a_yaml_file_of_comments_is_empty_and_a_merge_is_no_repetition(tmp_path: Path) -> None:
-    for text in ("", "# period: 3\n\n  # later\n", "---\n"):
-        assert DecentConfig.load(write(tmp_path, "a.yaml", text)) == DecentConfig()
+@pytest.mark.parametrize("text", ["", "# period: 3\n\n  # later\n", "---\n", "{}"])
+def test_an_empty_yaml_file_warns_once(text: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    path = write(tmp_path, "a.yaml", text)
+    assert DecentConfig.load(path) == DecentConfig.load(path) == DecentConfig()
+    assert caplog.text.count(f"{path} sets no options") == (text != "{}")
+
+
+def test_a_yaml_merge_is_no_repetition(tmp_path: Path) -> None:
     merged = DecentConfig.load(write(tmp_path, "a.yaml", "<<: {period: 3, timeout: 9}\nperiod: 4"))
     assert merged.to_dict() == {"period": 4, "timeout": 9.0}
 
