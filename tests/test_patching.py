@@ -38,7 +38,7 @@ def test_manual_matches_table() -> None:
 def test_doctor_matches_table() -> None:
     from decent_opt.cli import app
 
-    output = CliRunner().invoke(app, ["doctor"], env={"COLUMNS": "300"}).output
+    output = CliRunner().invoke(app, ["doctor", "--patches"], env={"COLUMNS": "300"}).output
     assert re.findall(r"^[│|] (\S+: .*?) +[│|] (.*?) +[│|]$", output, re.MULTILINE) == table_rows()
 
 

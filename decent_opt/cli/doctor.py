@@ -16,6 +16,7 @@ from importlib.util import find_spec
 import torch
 import torch.distributed as dist
 
+from decent_opt._version import __version__
 from decent_opt.communication import connect
 from decent_opt.communication.network_interface import (
     NCCL_VARIABLE,
@@ -73,8 +74,8 @@ def installed_version(distribution: str) -> str | None:
 
 
 def packages() -> list[Finding]:
-    """Return the versions of Python and of the required packages."""
-    findings = [Finding("python", platform.python_version())]
+    """Return the versions of this package, of Python and of the required packages."""
+    findings = [Finding("decent-opt", __version__), Finding("python", platform.python_version())]
     for name, lowest in REQUIRED.items():
         found = installed_version(name)
         problem = None
@@ -152,6 +153,17 @@ def integrations() -> list[Integration]:
         Integration(name, distribution, installed_version(distribution), _ships(name))
         for name, distribution in FRAMEWORKS.items()
     ]
+
+
+def deepspeed_warning() -> str:
+    """Return a warning if the installed DeepSpeed may have bugs that corrupt training, and otherwise ""."""
+    found = installed_version("deepspeed")
+    if found is None or _release(found) != (0, 18):
+        return ""
+    return (
+        f"Warning: DeepSpeed {found} may train incorrectly in stage 0 with bf16 and in stage 3 on CPUs, also without "
+        "decent-opt. Use 0.19.8 or later for these."
+    )
 
 
 def live_check(backend: str) -> Finding:

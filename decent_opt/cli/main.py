@@ -62,12 +62,16 @@ def doctor(
             help="Instead, test the kernels and both methods on one GPU. Under torchrun, also test FSDP2 and ZeRO-3.",
         ),
     ] = False,
+    patches: Annotated[
+        bool, typer.Option("--patches", help="Also list what decent-opt can patch in other packages, and why.")
+    ] = False,
 ) -> None:
     """Check the installed packages, integrations and backends, and test averaging between two workers.
 
-    Also lists what decent-opt patches in other packages.
     Exits with status 1 if a requirement is missing or a check fails.
     """
+    if patches:
+        _print_patches()
     if gpu:
         from decent_opt.cli import doctor_gpu
 
@@ -88,11 +92,6 @@ def doctor(
         "live checks": checks,
     }
     console = plain_console()
-    for when, patches in PATCHES.items():
-        rows = table(f"patches: {when}", "target", "reason")
-        for owner, names, reason in patches:
-            rows.add_row(f"{owner}: {', '.join(names.split())}", reason)
-        console.print(rows)
     for title, findings in sections.items():
         rows = table(title, "check", "result")
         for finding in findings:
@@ -102,6 +101,12 @@ def doctor(
     for one in report.integrations():
         rows.add_row(one.name, one.distribution, one.installed or "no")
     console.print(rows)
+    if not patches:
+        typer.echo(
+            f"decent-opt has {sum(map(len, PATCHES.values()))} patches for other packages; --patches lists them."
+        )
+    if warning := report.deepspeed_warning():
+        typer.echo(warning)
 
     problems = [finding.problem for findings in sections.values() for finding in findings if finding.problem]
     for problem in problems:
@@ -109,6 +114,15 @@ def doctor(
     if problems:
         raise typer.Exit(1)
     typer.echo("All checks passed.")
+
+
+def _print_patches() -> None:
+    console = plain_console()
+    for when, patches in PATCHES.items():
+        rows = table(f"patches: {when}", "target", "reason")
+        for owner, names, reason in patches:
+            rows.add_row(f"{owner}: {', '.join(names.split())}", reason)
+        console.print(rows)
 
 
 @app.command()

@@ -101,6 +101,9 @@ def answer(rows: Sequence[Row], job: Job) -> str:
     """Return the recommendation as one line."""
     best = rows[0]
     name = _spoken(best.method)
+    if best.method.quantized and best.method.mixes == "shards":  # Its name alone reads like the default's.
+        group = "host" if job.shard_group_size in (None, job.gpus_per_host) else f"{job.shard_group_size} GPUs"
+        name += f" with one replica per {group}"
     if best.too_large:
         on_host = f" and {in_bytes(best.host_bytes)} per host" if best.host_bytes else ""
         return f"Nothing fits: even {name} needs an estimated {in_bytes(best.needs)} per GPU{on_host}."
@@ -207,7 +210,8 @@ def ranking(rows: Sequence[Row], show_all: bool = True) -> Table:
         if row in wanted:
             speedup = to_loss(row, baseline, with_range=show_all)
             sizes = in_bytes(row.needs), in_bytes(row.sent)
-            shown.add_row(f"{place}", row.method.name, _layout(row.method), rounded(row.seconds, 3), speedup, *sizes)
+            name = f"{row.method.key} (default)" if row is default_row(rows) else row.method.name
+            shown.add_row(f"{place}", name, _layout(row.method), rounded(row.seconds, 3), speedup, *sizes)
     return shown
 
 

@@ -44,6 +44,16 @@ def test_doctor_reports_what_is_installed_and_that_averaging_works() -> None:
     for word in ("gloo", "nccl", "mpi", "deepspeed", "horovod", "accelerate", "transformers", "C kernels"):
         assert word in result.output
     assert "averaged 0 and 1 to 0.5" in result.output
+    assert "--patches lists them" in result.output and "patches:" not in result.output
+
+
+@pytest.mark.parametrize("found", ["0.18.4", "0.19.8", None])
+def test_doctor_warns_of_deepspeed_0_18(found: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    real = doctor.installed_version
+    monkeypatch.setattr(doctor, "installed_version", lambda name: found if name == "deepspeed" else real(name))
+    result = runner.invoke(app, ["doctor"])
+    assert result.exit_code == 0
+    assert ("Warning: DeepSpeed" in result.output) == (found == "0.18.4")
 
 
 def test_doctor_averages_between_two_processes_over_gloo() -> None:

@@ -18,6 +18,7 @@ from typer.testing import CliRunner, Result
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.cli import app
 from decent_opt.cli.plan_command import command
+from decent_opt.cli.plan_output import wrapped
 from decent_opt.config import DecentConfig
 from decent_opt.run import read_arguments
 from decent_opt.theory.methods import methods
@@ -43,13 +44,15 @@ def asked(line: str) -> tuple[str, dict[str, Any]]:
         for more in ([], ["--all"], ["--json"])
     )
     found = json.loads(data)
-    assert text.splitlines()[0] == found["recommendation"]
+    headline = wrapped(found["recommendation"])
+    assert text.startswith(f"{headline}\n")
+    assert text.count("4 bits (default)") == sum(row["default"] for row in found["rows"])
     assert 3 <= len(re.findall(r"^\d+  +[a-zA-Z]", text, re.MULTILINE)) <= 5
     assert max(map(len, (text + everything).splitlines())) <= 100
     assert not re.search("common model|signs|allowed", text + everything)
     assert "estimate" in found["recommendation"]
     if found["command"] is not None:
-        assert text.splitlines()[1].strip() == found["command"].splitlines()[0]
+        assert text.removeprefix(headline).splitlines()[1].strip() == found["command"].splitlines()[0]
         launched(found["command"])
     return text, found | {"by_name": {row["method"]: row for row in found["rows"]}}
 
@@ -211,7 +214,12 @@ def test_a_slow_link_is_answered_with_onebit_and_all_methods_are_in_the_json() -
 
 @pytest.mark.parametrize(
     ("bandwidth", "answer"),
-    [("1gbit", "cpd (period 4)"), ("3gbit", "onebit"), ("10gbit", "allreduce (4 bits)"), ("100gbit", "plain HSDP")],
+    [
+        ("1gbit", "cpd (period 4)"),
+        ("3gbit", "onebit"),
+        ("10gbit", "allreduce (4 bits) with one replica per host: "),
+        ("100gbit", "plain HSDP"),
+    ],
 )
 def test_a_cluster_gets_an_answer_that_fits(bandwidth: str, answer: str) -> None:
     output = planned("--all", **HOSTS, bandwidth=bandwidth, workers=None).output
