@@ -1,4 +1,4 @@
-"""Verify that all ranks have the same configuration, and raise on every rank before any of them can hang.
+"""Verify that all ranks have the same version and configuration, and raise on every rank before any can hang.
 
 with agreement(transport) as fingerprint:
     fingerprint["period"] = "8"     # compared across ranks when the block ends
@@ -11,8 +11,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import cast
 
+from decent_opt._version import __version__
 from decent_opt.communication.transport import Transport
 from decent_opt.errors import Disagreement
+
+_VERSION = "the version of decent-opt"  # Message formats may change between versions.
 
 
 @contextmanager
@@ -32,13 +35,15 @@ def agreement(transport: Transport, if_missing: str = "") -> Iterator[dict[str, 
     except Exception as error:
         failure = error
     report = f"{type(failure).__name__}: {failure}" if failure else None
-    answers = cast(list[tuple[str | None, dict[str, str]]], transport.gather((report, fingerprint)))
+    own = {_VERSION: __version__} | fingerprint
+    answers = cast(list[tuple[str | None, dict[str, str]]], transport.gather((report, own)))
     if failure is not None:
         raise failure
     for rank, (other_report, other_claims) in enumerate(answers):
         if other_report is not None:
             raise Disagreement(f"rank {rank} rejected its configuration: {other_report}")
-        _compare(fingerprint, other_claims, transport.rank, rank, if_missing)
+        theirs = {_VERSION: "0.1.0"} | other_claims  # That version did not send its number.
+        _compare(own, theirs, transport.rank, rank, if_missing)
 
 
 def _compare(
