@@ -17,11 +17,12 @@ from pathlib import Path
 
 import pytest
 
+from decent_opt import __version__
 from decent_opt.recipes import catalogue
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 TRAINING_SCRIPT = Path(__file__).with_name("train_installed.py")
-BUILD_FILES = ("pyproject.toml", "setup.py", "MANIFEST.in", "LICENSE", "README.md")
+BUILD_FILES = ("pyproject.toml", "setup.py", "MANIFEST.in", "LICENSE", "README.md", "CHANGELOG.md", "SECURITY.md")
 LINKED_FOLDERS = ("integrations", "recipes")
 # Added to the copy: new subpackages and data files must be packaged without a change to the configuration.
 NEW_FILES = (
@@ -157,7 +158,7 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_wheel_contains_the_package_and_nothing_else(installed_wheel: Environment, expected: set[str]) -> None:
     installed_wheel.check_contents(expected)
-    assert list(installed_wheel.site_packages.glob("*.dist-info/licenses/LICENSE"))
+    assert (installed_wheel.site_packages / f"decent_opt-{__version__}.dist-info/licenses/LICENSE").is_file()
 
 
 def test_installed_wheel_trains(installed_wheel: Environment) -> None:
@@ -183,6 +184,7 @@ def test_sdist_contains_each_file_once_despite_a_stale_egg_info(expected: set[st
     source = copy_checkout(tmp_path / "source", symlinks=True)
     stale = ("decent_opt/integrations/ddp.py", "decent_opt/recipes/catalogue.py", "decent_opt/deleted.py")
     write(source / "decent_opt.egg-info/SOURCES.txt", "\n".join(stale))
+    write(source / "tests/test_layout.py")
     with tarfile.open(build_sdist(source, tmp_path)) as archive:
         members = [member for member in archive if not member.isdir()]
     assert all(member.isfile() for member in members)
@@ -190,6 +192,7 @@ def test_sdist_contains_each_file_once_despite_a_stale_egg_info(expected: set[st
     sources = {name for name in names if name.partition("/")[0] in ("decent_opt", *LINKED_FOLDERS)}
     assert sources == {name if name.partition("/")[0] in LINKED_FOLDERS else f"decent_opt/{name}" for name in expected}
     assert names >= set(BUILD_FILES)
+    assert "tests/test_layout.py" not in names
 
 
 @pytest.mark.long
