@@ -70,6 +70,7 @@ nav:
       - docs/configuration.md
       - docs/support.md
       - docs/patches.md
+      - SECURITY.md
   - Development:
       - docs/architecture.md
       - CONTRIBUTING.md

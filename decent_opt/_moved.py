@@ -320,6 +320,11 @@ NAMES: dict[str, dict[str, str]] = {
     "buckets.send_recv": {"Mail": "SendRecv"},
     "checkpoint.collect": {"Given": "SaveRequest"},
     "checkpoint.layout": {"About": "PartMetadata", "Cut": "ShardSpec", "Here": "RankLayout"},
+    "checkpoint.parts": {
+        "latest": "checkpoint.files:latest",
+        "load": "checkpoint.loading:load",
+        "saved_ranks": "checkpoint.files:saved_ranks",
+    },
     "cli.plan": {"answer": "cli.plan_output:answer"},
     "communication": {"in_world": "global_rank"},
     "communication.transport": {"in_world": "global_rank"},

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__all__ = ["ConfigError", "DecentError", "Disagreement", "NotFinite", "PeerLost"]
+
 
 class DecentError(RuntimeError):
     """Base class of all exceptions of decent_opt."""

@@ -1,7 +1,7 @@
 """MkDocs hooks that build the site of `make docs` from README.md, the pages in docs/ and an API reference.
 
 Every page keeps its path in the repository, so relative links work in both places. The reference has a page for each
-module that defines `__all__`, which documents the names in that list.
+public module, which documents the names in its `__all__`. docs/support.md lists these modules.
 """
 
 from __future__ import annotations
@@ -35,10 +35,11 @@ def reference() -> dict[str, str]:
     pages: dict[str, str] = {}
     entries: dict[str, str] = {}  # maps the path of a definition to the path under which it is documented
     for module in modules(package):
-        if module.path == "decent_opt.cli":  # `decent-opt --help` is its reference
+        # `decent-opt --help` is the reference of the command line.
+        if not module.exports or "._" in module.path or module.path == "decent_opt.cli":
             continue
         parts = [f"::: {module.path}\n    options: {WITHOUT_MEMBERS}"]
-        for name in map(str, module.exports or []):
+        for name in map(str, module.exports):
             try:
                 defined = module[name].canonical_path
             except griffe.AliasResolutionError:  # the name belongs to another package
@@ -51,8 +52,7 @@ def reference() -> dict[str, str]:
                 # `Decentralized` inherits part of its interface from classes that have no entry of their own.
                 options = "\n    options: {inherited_members: true}" if name == "Decentralized" else ""
                 parts.append(f"::: {path}{options}")
-        if any(part.startswith(f"::: {module.path}.") for part in parts):
-            pages[module.path] = "\n\n".join([f"# {module.path}", *parts])
+        pages[module.path] = "\n\n".join([f"# {module.path}", *parts])
     return pages
 
 
@@ -66,7 +66,7 @@ def on_files(files: Files, config: Any) -> None:
     """Add the pages and the files that they link to, under their paths in the repository, and the reference pages."""
     for file in [file for file in files if file.src_dir == config.docs_dir]:
         files.remove(file)
-    pages = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", *sorted(ROOT.glob("docs/*.md"))]
+    pages = [*sorted(ROOT.glob("*.md")), *sorted(ROOT.glob("docs/*.md"))]
     linked = {(page.parent / link).resolve() for page in pages for link in LOCAL_LINK.findall(page.read_text("utf-8"))}
     for path in [*pages, *sorted(path for path in linked - set(pages) if path.is_file())]:
         files.append(File(str(path.relative_to(ROOT)), str(ROOT), config.site_dir, config.use_directory_urls))

@@ -20,8 +20,6 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations import ddp
 from decent_opt.optim import Decentralized
 
-__all__ = ["decentralize"]
-
 
 @overload
 def decentralize(

@@ -27,11 +27,8 @@ from torch.distributed.checkpoint.api import CheckpointException
 
 from decent_opt.checkpoint.collect import HasState, SaveRequest, collect, collect_together
 from decent_opt.checkpoint.disk_full import is_full, say_not_saved
-from decent_opt.checkpoint.files import latest, saved_ranks, write
-from decent_opt.checkpoint.loading import load
+from decent_opt.checkpoint.files import write
 from decent_opt.checkpoint.mixture import own_is_wanted
-
-__all__ = ["async_save", "latest", "load", "save", "save_together", "saved_ranks"]
 
 _threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix="decent_opt checkpoint")
 

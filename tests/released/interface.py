@@ -4,18 +4,18 @@
     decent_opt:Decentralized.decent_step
     $ decent-opt doctor --gloo
 
-A default is written as 0, whatever it is. To write the lines of COMMIT:
+A default is written as 0, whatever it is. To write FOLDER/interface.txt for a release:
 
-    git worktree add ../then COMMIT
-    PYTHONPATH=../then:. python tests/released/interface.py tests/released/format_1/interface.txt
+    python -m tests.released.interface tests/released/FOLDER
 
-The list of a later commit keeps only the lines that the earlier lists lack.
+It lists the public API and what the scripts in FOLDER/recipes import, without the lines of the other lists. The lists
+of version 0.1.0, which stated no public API, also have the names of internal modules.
 """
 
 from __future__ import annotations
 
+import ast
 import inspect
-import pkgutil
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,19 +23,13 @@ from importlib import import_module
 from importlib.util import find_spec
 from inspect import Parameter, Signature
 from pathlib import Path
+from pkgutil import resolve_name
 from types import FunctionType, ModuleType
 from typing import Any
 from unittest import mock
 
-import decent_opt
-
-# Of these every argument and every member counts; of all other modules only that they have their names.
-DOCUMENTED = {"", *(f".{name}" for name in (
-    "checkpoint", "communication", "compression", "config", "errors", "monitoring", "optim", "simulation",
-    "sparsification", "testing", "theory", "topology", "integrations.accelerate", "integrations.ddp",
-    "integrations.ddp_blocks", "integrations.ddp_compressed", "integrations.ddp_quantized", "integrations.deepspeed",
-    "integrations.fsdp", "integrations.fsdp_blocks", "integrations.horovod", "integrations.transformers",
-))}  # fmt: skip
+ROOT = Path(__file__).resolve().parents[2]
+LISTS = sorted(ROOT.glob("tests/released/*/interface.txt"))
 
 
 @contextmanager
@@ -52,33 +46,43 @@ def horovod() -> Iterator[None]:
             del sys.modules[name]
 
 
-def interface() -> Iterator[str]:
-    """Every line, of the decent_opt that is imported."""
+def public_modules() -> list[str]:
+    """Return the modules that define `__all__`, except private ones and the command line, as docs/site.py does."""
+    names = set()
+    for folder, package in (("decent_opt", "decent_opt"), ("integrations", "decent_opt.integrations")):
+        for file in (ROOT / folder).rglob("*.py"):
+            if "\n__all__" in file.read_text("utf-8"):
+                parts = file.relative_to(ROOT / folder).with_suffix("").parts
+                names.add(".".join([package, *parts]).removesuffix(".__init__"))
+    return sorted(name for name in names if "._" not in name and name != "decent_opt.cli")
+
+
+def imported_by(script: Path) -> Iterator[str]:
+    """Yield what a script imports from decent_opt, as "module:name"."""
+    for node in ast.walk(ast.parse(script.read_text("utf-8"))):
+        if isinstance(node, ast.ImportFrom) and str(node.module).startswith("decent_opt"):
+            yield from (f"{node.module}:{alias.name}" for alias in node.names)
+
+
+def interface(recipes: Path) -> Iterator[str]:
+    """Yield the lines of the public API, and of what the scripts in a folder import."""
     told: set[int] = set()
     with horovod():
-        found = pkgutil.walk_packages(decent_opt.__path__, "decent_opt.")
-        names = ["decent_opt", *sorted(module.name for module in found)]
-        modules = {name: import_module(name) for name in names if "._" not in name}
-        for name, module in modules.items():
-            documented = name.removeprefix("decent_opt") in DOCUMENTED or name.startswith("decent_opt.recipes.")
-            # Functions of the command line are called by its lines.
-            for own in public_names(module) if name != "decent_opt.cli" else ["app"]:
-                yield from lines_of(f"{name}:{own}", getattr(module, own), told if documented else None)
+        public = [f"{module}:{name}" for module in public_modules() for name in public_names(import_module(module))]
+        imported = {path for script in recipes.glob("*.py") for path in imported_by(script)}
+        for path in [*public, *sorted(imported - set(public))]:
+            yield from lines_of(path, resolve_name(path), told)
     yield from commands()
 
 
 def public_names(module: ModuleType) -> list[str]:
-    """What it exports, or else what it defines itself; base classes first."""
-    found = {name: value for name, value in vars(module).items() if not name.startswith("_")}
-    names = getattr(module, "__all__", None) or [
-        name for name, value in found.items() if getattr(value, "__module__", "") == module.__name__
-    ]
-    return sorted(names, key=lambda name: (len(getattr(getattr(module, name), "__mro__", ())), name))
+    """Return the names that a module exports, base classes first."""
+    return sorted(module.__all__, key=lambda name: (len(getattr(getattr(module, name), "__mro__", ())), name))
 
 
-def lines_of(path: str, thing: Any, told: set[int] | None) -> Iterator[str]:
-    """A name with its arguments, and the members of a class; in short where these were told before, or do not count."""
-    if told is None or id(thing) in told or not (inspect.isclass(thing) or inspect.isroutine(thing)):
+def lines_of(path: str, thing: Any, told: set[int]) -> Iterator[str]:
+    """A name with its arguments, and the members of a class; in short where these were told before."""
+    if id(thing) in told or not (inspect.isclass(thing) or inspect.isroutine(thing)):
         yield path
         return
     told.add(id(thing))
@@ -134,5 +138,12 @@ def commands() -> Iterator[str]:
     yield from walk(typer.main.get_command(app), "$ decent-opt")
 
 
+def write(folder: Path) -> None:
+    """Write the lines that no other release has to the folder's interface.txt."""
+    pinned = {line for file in LISTS if file.parent != folder for line in file.read_text("utf-8").splitlines()}
+    added = [f"{line}\n" for line in interface(folder / "recipes") if line not in pinned]
+    (folder / "interface.txt").write_text("".join(added), "utf-8")
+
+
 if __name__ == "__main__":
-    Path(sys.argv[1]).write_text("\n".join(interface()) + "\n", "utf-8")
+    write(Path(sys.argv[1]).resolve())

@@ -1,13 +1,11 @@
 """Training runs that store something halfway, as the README and the docs of format 1 showed their readers.
 
 A run either trains for STEPS steps, stores, and continues for MORE; or it opens what was stored and continues. Both
-return the parameters that they end with, and these have to be the same. To store what the code of COMMIT writes:
+return the parameters that they end with, and these have to be the same. To store what a release writes:
 
-    git worktree add ../then COMMIT
-    cd ../then  # the ranks import the package from the working directory
-    PYTHONPATH=. python $OLDPWD/tests/released/runs.py $OLDPWD/tests/released/FOLDER [RUN ...]
+    PYTHONPATH=. python tests/released/runs.py tests/released/FOLDER [RUN ...]
 
-`format_1` holds runs of commit cf62263, and `format_1_COMMIT` those of later commits that write the same format.
+`format_1` holds runs of commit cf62263. Later releases that write the same format append their commit or version.
 What stands here stays as it is: later formats add runs.
 """
 
@@ -155,6 +153,11 @@ def allreduce(base: Callable[[nn.Module], Any], **options: Any) -> Callable[[Sto
         return values(model)
 
     return run
+
+
+def saved_options(**options: Any) -> Callable[[Stored], Any]:
+    """A DDP run that resumes without options, and so has to find them in its checkpoint."""
+    return lambda stored: allreduce(rmsprop, **(options if stored.writes else {}))(stored)
 
 
 def pickled_quantized_hook(stored: Stored) -> list[float]:
@@ -445,6 +448,8 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "pickled_allreduce": pickled(lambda m: Decentralized(adamw(m), model=m, bits=3)),
     "pickled_default_rmsprop": pickled(lambda m: Decentralized(rmsprop(m), model=m, choose_method=True)),
     "pickled_quantized_hook": pickled_quantized_hook,
+    "saved_bits": saved_options(bits=2),
+    "blocks": allreduce(sgd, algorithm="blocks"),
 }
 RANKS = {"zero": 4, "fsdp": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
 """Two by default. A sharded replica takes two ranks itself, and reducers keep residuals only with three or more."""

@@ -11,9 +11,7 @@ from pkgutil import resolve_name
 
 import pytest
 
-from tests.released.interface import annotations_of, commands, horovod
-
-LISTS = sorted(Path(__file__).parent.glob("*/interface.txt"))
+from tests.released.interface import LISTS, annotations_of, commands, horovod
 
 
 @pytest.mark.parametrize("file", LISTS, ids=lambda file: file.parent.name)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import importlib.util
 import io
 import shutil
@@ -16,7 +15,7 @@ from decent_opt.testing import RankPool
 from tests.recipes.launching import free_port
 from tests.recipes.launching import run as run_command
 from tests.recipes.toys import pairs, saved, texts, write_csv, write_encoder, write_images, write_text
-from tests.released.interface import horovod
+from tests.released.interface import horovod, imported_by
 
 COPIES = sorted(Path(__file__).parent.glob("format_*/recipes/*.py"))
 
@@ -24,10 +23,8 @@ COPIES = sorted(Path(__file__).parent.glob("format_*/recipes/*.py"))
 @pytest.mark.parametrize("file", COPIES, ids=lambda file: f"{file.parts[-3]}-{file.stem}")
 def test_imports_of_copied_recipes_exist(file: Path) -> None:
     with horovod():
-        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
-            if isinstance(node, ast.ImportFrom) and str(node.module).startswith("decent_opt"):
-                for name in node.names:
-                    resolve_name(f"{node.module}:{name.name}")
+        for path in imported_by(file):
+            resolve_name(path)
 
 
 def plain_loop(rank: int, file: Path, images: str, output: str) -> None:

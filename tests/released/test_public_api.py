@@ -1,0 +1,51 @@
+"""The public API is what docs/support.md states, and the manual teaches nothing else."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from importlib import import_module
+from pathlib import Path
+
+from decent_opt import DecentConfig, __version__
+from tests.released.interface import horovod, public_modules
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
+
+
+def exported() -> dict[str, object]:
+    """Return every public object under its dotted name."""
+    with horovod():
+        modules = [import_module(name) for name in public_modules()]
+        return {f"{module.__name__}.{name}": getattr(module, name) for module in modules for name in module.__all__}
+
+
+def test_stated_modules_are_those_that_define_all() -> None:
+    section = (ROOT / "docs/support.md").read_text("utf-8").partition("\n## Public API\n")[2].partition("\n## ")[0]
+    stated = {"decent_opt"}
+    for package, modules in re.findall(r"^\* In `([\w.]+)`: (.*)$", section, re.MULTILINE):
+        stated |= {f"{package}.{module}" for module in re.findall(r"`(\w+)`", modules)}
+    assert stated == set(public_modules())
+
+
+def test_public_classes_and_functions_have_docstrings() -> None:
+    defined = {name: thing for name, thing in exported().items() if inspect.isclass(thing) or inspect.isfunction(thing)}
+    assert [name for name, thing in defined.items() if not thing.__doc__] == []
+
+
+def test_manual_uses_only_public_names() -> None:
+    text = "\n".join(page.read_text("utf-8") for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
+    text = re.sub(r"-m decent_opt[\w.]+", "", text)  # commands
+    used = set(re.findall(r"\bdecent_opt(?:\.\w+)+", text))
+    for module, names in re.findall(r"from (decent_opt[\w.]*) import (\w+(?:, \w+)*)", text):
+        used |= {f"{module}.{name}" for name in names.split(", ")}
+    # Commands, a package, a file name and paths in DeepSpeed's JSON look like Python names.
+    others = {f"decent_opt.{name}" for name in ("run", "probe", "integrations", "json", *DecentConfig.model_fields)}
+    assert used - others - set(public_modules()) - exported().keys() == set()
+
+
+def test_current_version_is_pinned_and_in_the_changelog() -> None:
+    assert list(HERE.glob(f"format_*_{__version__}/interface.txt"))
+    versions = re.findall(r"^## (\d.*)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
+    assert versions[0] == __version__
