@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Any
 
-from decent_opt.config.method import TITLES
+from decent_opt.config.method import LAUNCHER_DEFAULT, TITLES
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.bandwidth import BandwidthEstimate, Network
 from decent_opt.monitoring.estimate import (
@@ -333,6 +333,8 @@ class RunReport:
                 if introduction.method in (None, method.algorithm):  # A checkpoint may have changed it since.
                     reason = self.reason or introduction.reason or reason
                     title = "this method was"
+        if reason == LAUNCHER_DEFAULT and self.usage is Usage.ENABLE:
+            reason = "it is the default of `decent_opt.enable()`"
         self._method = replace(method, reason=reason, is_tunable=method.is_tunable and self.is_tunable)
         self._confirm(method)
         if method.has_gradients:
