@@ -72,12 +72,14 @@ class _Script:
 
     Attributes:
         averaged_at: The step at which the replicas of each optimizer or engine were last averaged.
+        kept: Those that must not be freed before their next average.
         reads: The models whose replicas are averaged when the script reads them.
         rendezvous: None if there is only one worker, or if training continues after the loss of a peer.
         warned: Whether this rank has reported that it uses its own replica.
     """
 
     averaged_at: WeakKeyDictionary[Any, int] = field(default_factory=WeakKeyDictionary)
+    kept: set[Any] = field(default_factory=set)
     reads: WeakKeyDictionary[nn.Module, _Reads] = field(default_factory=WeakKeyDictionary)
     rendezvous: Rendezvous | None = None
     warned: bool = False
@@ -111,6 +113,18 @@ def register_for_averaging(mixing: Any) -> None:
         before_step()
 
     rounds.before_step = count_step  # type: ignore[method-assign]
+
+
+@untraced
+def keep_until_averaged(mixing: Any) -> None:
+    """Keep a registered optimizer alive while its average is due. Call this whenever its step count changes.
+
+    Ranks collect garbage at different times, so otherwise only some of them might start that collective.
+    """
+    if mixing in _stepped():
+        script.kept.add(mixing)
+    else:
+        script.kept.discard(mixing)
 
 
 def average_before(model: nn.Module, rounds: Worker, *methods: str) -> None:
@@ -187,6 +201,7 @@ def _average() -> None:
     for mixing in _stepped():
         script.averaged_at[mixing] = _rounds(mixing).group[STEP]
         mixing.consensus_()
+        script.kept.discard(mixing)
 
 
 def _meet_if_all_arrive() -> None:

@@ -8,6 +8,7 @@ method with local steps, which `loops.py` continues.
 from __future__ import annotations
 
 import functools
+import gc
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -23,6 +24,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
+from decent_opt.integrations._internal.launcher.averaging import script
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_if_state_is_unsaved, tell_replaced
 from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
@@ -66,6 +68,8 @@ def patch_ddp() -> None:
     @untraced
     def _lazy_init(self: DistributedDataParallel) -> None:
         if torch.is_grad_enabled():  # Otherwise DDP calls this again before the next forward pass.
+            if script.averaged_at:  # An earlier run with local steps, maybe of this module, must be gone on all ranks.
+                gc.collect()
             original_lazy_init(self)
             _register_hook(self)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, proxy
 
 import torch
 from torch import Tensor, nn
@@ -25,6 +25,7 @@ from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_insi
 from decent_opt.integrations._internal.launcher.advice import engines, lines_to_add, why_unserved
 from decent_opt.integrations._internal.launcher.averaging import (
     average_before,
+    keep_until_averaged,
     patch_averaging_points,
     register_for_averaging,
 )
@@ -102,9 +103,15 @@ class LauncherGossipState(GossipState):
             super().__init__(optimizer, ddp=model, **options)
         finally:
             model.find_unused_parameters = find_unused
-        model.register_comm_hook(self, gossip_hook)
+        # The garbage collector cannot see a cycle through DDP's C++ reducer, so only DDP's own list holds this state.
+        model.register_comm_hook(proxy(self), gossip_hook)
+        model._comm_hooks[-1] = (gossip_hook, self)
         self._guard = None if self._hosts is None else DriftGuard(model, self.rounds)
         suggest_hosts(model, self.rounds)
+
+    def _after_load(self, optimizer: Optimizer) -> None:
+        super()._after_load(optimizer)
+        keep_until_averaged(self)
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if self._guard is not None:
@@ -113,6 +120,7 @@ class LauncherGossipState(GossipState):
 
     def _after_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         super()._after_step(optimizer, args, kwargs)
+        keep_until_averaged(self)
         if self.rounds.averages_gradients:
             return
         if self._hosts is not None:

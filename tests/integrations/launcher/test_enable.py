@@ -6,9 +6,11 @@ import gc
 import os
 import sys
 import time
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import redirect_stderr
+from copy import deepcopy
 from importlib.util import find_spec
 from io import StringIO
 from pathlib import Path
@@ -181,6 +183,46 @@ def parameters_after_a_trial(rank: int, framework: str, folder: Path) -> int:
 @pytest.mark.parametrize("framework", ["ddp", "fsdp", "accelerate", "transformers"])
 def test_a_trial_frees_its_model(new_ranks: RankPool, framework: str, tmp_path: Path) -> None:
     assert new_ranks.run(parameters_after_a_trial, 2, (framework, tmp_path)) == [0, 0]
+
+
+def trials_with_local_steps(rank: int) -> None:
+    gc.disable()
+    for options in ({"algorithm": "onebit"}, {"period": 2, "warmup_steps": 2, "overlap_steps": 1}):
+        enable({**options, "timeout": 20})
+        gc.freeze()  # Otherwise each collection visits all of torch.
+        module = net()
+        for ending in ("step", "load", "average"):
+            model = DDP(module)
+            optimizer = sgd(model)
+            train(model, optimizer, rank, range(2))
+            saved = deepcopy(optimizer.state_dict())
+            train(model, optimizer, rank, range(2, 5))
+            if ending != "step":
+                dist.barrier()
+            if ending == "load":
+                optimizer.load_state_dict(saved)
+            del model, optimizer
+            if rank == 0:  # This must not decide whether the barrier averages.
+                gc.collect()
+            dist.barrier()
+            first = flat(module)
+            dist.broadcast(first, 0)
+            assert torch.equal(flat(module), first)
+        weight = weakref.ref(module.first.weight)
+        del module
+        for _ in range(2):
+            gc.collect()
+        assert weight() is None
+    enable({})
+    model = DDP(net())
+    with redirect_stderr(StringIO()) as told:
+        train(model, sgd(model), rank, range(1))
+    assert ("the default of `decent_opt.enable()`" in told.getvalue()) == (rank == 0)
+
+
+@pytest.mark.long
+def test_a_model_with_local_steps_is_freed_after_its_last_average(new_ranks: RankPool) -> None:
+    new_ranks.run(trials_with_local_steps, 2)
 
 
 @pytest.mark.parametrize(

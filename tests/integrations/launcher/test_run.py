@@ -59,6 +59,7 @@ def run(rank: int, script: str, flags: Sequence[str], cache: str, config: str = 
     announcements._process = announcements._Process()
     _known.clear()
     averaging.script.averaged_at.clear()
+    averaging.script.kept.clear()
     trainer_accelerators.clear()
     out, errors = io.StringIO(), io.StringIO()
     datasets = {"HF_DATASETS_CACHE": f"{cache}/{rank}", "HF_HUB_OFFLINE": "1"}  # a rank cannot wait for another's lock
