@@ -8,7 +8,7 @@ attributes up on the real modules, classes and objects, and does not communicate
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from operator import attrgetter
@@ -44,10 +44,18 @@ class PrivateApi:
         Args:
             instances: The objects that the feature is about to use. `Class().name` is looked up on those of that class.
         """
+        for name in self._missing(instances):
+            _raise_missing(name.partition(".")[0], f"{name} for {self.feature}")
+
+    def is_available(self, *instances: object) -> bool:
+        """Return whether `check` would pass, for a feature that some supported versions lack."""
+        return not any(self._missing(instances))
+
+    def _missing(self, instances: Sequence[object]) -> Iterator[str]:
         for module, paths in self.needs.items():
             for path in paths:
                 if not any(_exists(module, option, instances) for option in path.split(" or ")):
-                    _raise_missing(module.partition(".")[0], f"{module}.{path.replace('()', '')} for {self.feature}")
+                    yield f"{module}.{path.replace('()', '')}"
 
 
 def check_instance(package: str, owner: str, instance: object, names: Iterable[str]) -> None:
@@ -381,6 +389,19 @@ ZERO3_GRADIENTS = PrivateApi(
             *_members(_STAGE3, "_get_fp32_grad_state_partition get_fp32_grad_partitions"),
             *_members(_STAGE3, "independent_gradient_partition_epilogue partition_grads"),
             *_members(f"{_STAGE3}()", "ipg_buckets reduce_and_partition_stream reduce_scatter"),
+        ),
+    },
+)
+
+# Without these, as before DeepSpeed 0.20, Muon runs unchanged, with a warning that its gradients are not compressed.
+ZERO3_MUON = PrivateApi(
+    "Muon with ZeRO-3",
+    {
+        "deepspeed.runtime.zero.muon.original_muon": ("muon_update",),
+        "deepspeed.runtime.zero.stage3": (
+            *_members(_STAGE3, "_apply_muon_to_accumulated_grads _create_momentum_buffer"),
+            *_members(f"{_STAGE3}()", "muon_beta muon_ns_method save_muon_momentum_buffer_in_memory"),
+            *_members(f"{_STAGE3}()", "sub_groups_lacking_loss_scale sub_groups_using_muon"),
         ),
     },
 )

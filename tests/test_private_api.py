@@ -35,7 +35,7 @@ EXEMPT = {
     # The code also works where these are absent.
     *("_fill_missing_grad_partitions", "_grad_scale_for_cpu_adam", "_zero_padding"),
     *("_get_compact_grad_partition_slice", "_gradient_averaging_world_size", "_offload_partition_only_param_ids"),
-    *("_create_momentum_buffer", "_reset_iter_state"),
+    "_reset_iter_state",
     *("_foreach_supported_types", "_is_accelerate_prepared", "_load_pretrained_model", "_orig_mod"),
     *("_host_emptyCache", "_post_init_method", "_profiler_enabled", "_step_supports_amp_scaling"),
     # No integration uses these: `decent-opt plan` and a recipe read them as they build their model.
@@ -130,6 +130,8 @@ def test_the_scan_finds_a_new_name(line: str) -> None:
 def test_the_installed_versions_have_all_declared_attributes(name: str) -> None:
     if importlib.util.find_spec(next(iter(APIS[name].needs)).partition(".")[0]) is None:
         pytest.skip("the package is not installed")
+    if name == "ZERO3_MUON" and importlib.import_module("deepspeed").__version__.startswith(("0.18.", "0.19.")):
+        pytest.skip("needs a newer DeepSpeed")
     APIS[name].check()
 
 
@@ -162,6 +164,8 @@ def test_an_instance_attribute_may_be_a_property() -> None:
         needing("Evolving()._stored").check(Evolving())
         needing("Evolving()._computed").check(Evolving(), "an object of another class")
         needing("Evolving()._renamed or Evolving()._stored").check(Evolving())
+        assert needing("Evolving()._stored").is_available(Evolving())
+        assert not needing("Evolving()._renamed").is_available(Evolving())
         with pytest.raises(ConfigError, match=r"torch\.Evolving\._renamed for a test"):
             needing("Evolving()._renamed").check(Evolving())
 

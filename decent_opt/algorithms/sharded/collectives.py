@@ -157,8 +157,13 @@ class ShardedCollectives:
             if device.type == "cuda" and self.memory.device.type == "cpu":
                 self._advise_gpu_memory(device)
 
-    def count_muon_step(self) -> None:
-        """Add Muon's traffic to the report now. It comes after `end_step`, so only the next record has it."""
+    def count_muon_step(self, bits: int, supports_replicas: bool) -> None:
+        """Add Muon's traffic to the report now. If it came after `end_step`, only the next record has it.
+
+        Args:
+            bits: What an element of a matrix takes on the way to its owner, and again on the way back.
+            supports_replicas: Whether this Muon also works with one replica per host.
+        """
         self.allreduce.monitor.report.plain_sends_more = True
         if not self.active:
             return
@@ -166,9 +171,10 @@ class ShardedCollectives:
         if not self._has_noted_muon:
             self._has_noted_muon = True
             hosts = len(self.active[0].group.hosts)
+            more = 2 * bits * (hosts - 1) / hosts**2
+            remedy = "; one replica per host would send none" if supports_replicas else ""
             self.allreduce.monitor.report.note(
-                f"Muon's updates cross hosts uncompressed, at about {32 * (hosts - 1) / hosts**2:.2g} more bits per "
-                "parameter and step; one replica per host would send none"
+                f"Muon's updates cross hosts uncompressed, at about {more:.2g} more bits per parameter and step{remedy}"
             )
 
     def clear(self) -> None:

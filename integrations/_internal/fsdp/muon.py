@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from functools import partial, wraps
+from functools import lru_cache, partial, wraps
 from types import MethodType
 from typing import Any, cast
 from weakref import WeakSet
@@ -85,7 +85,7 @@ def patch_muon() -> None:
         for sharded, parameters in by_model.items():
             _step(parameters, grads, momenta, options, sharded)
             if sharded is not None:
-                sharded.count_muon_step()
+                sharded.count_muon_step(bits=16, supports_replicas=True)
 
     patch("torch.optim._muon", _single_tensor_muon=step)
 
@@ -106,7 +106,8 @@ def _step(
     mu = options["momentum"]
     orthogonalize = _newton_schulz(options)
     # This call also raises for invalid options on ranks that own no matrix.
-    normalizes_momentum = _changes_its_input(orthogonalize) and not options["nesterov"]
+    changes_input = _changes_its_input(tuple(options["ns_coefficients"]), options["ns_steps"], options["eps"])
+    normalizes_momentum = changes_input and not options["nesterov"]
 
     def update_of(index: int) -> Tensor:
         momentum = momenta[index].lerp_(gradients[index], 1 - mu)
@@ -138,10 +139,11 @@ def _newton_schulz(options: Mapping[str, Any]) -> Callable[[Tensor], Tensor]:
     return partial(_zeropower_via_newtonschulz, **{name: options[name] for name in names})
 
 
-def _changes_its_input(orthogonalize: Callable[[Tensor], Tensor]) -> bool:
+@lru_cache
+def _changes_its_input(coefficients: tuple[float, ...], steps: int, eps: float) -> bool:
     """Return whether a bfloat16 matrix is normalized in place, as in torch 2.13. That matrix may be the momentum."""
     probe = torch.full((1, 1), 2.0, dtype=torch.bfloat16, device="cpu")
-    orthogonalize(probe)
+    _newton_schulz({"ns_coefficients": coefficients, "ns_steps": steps, "eps": eps})(probe)
     return probe.item() != 2.0
 
 

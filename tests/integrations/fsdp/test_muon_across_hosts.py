@@ -1,6 +1,7 @@
 """torch's Muon on the DTensors of a model that spans hosts."""
 
 import os
+import sys
 from functools import cache
 from unittest import mock
 
@@ -223,6 +224,19 @@ def with_invalid_option(rank):
 
 def test_invalid_options_also_raise_on_ranks_that_own_no_matrix(ranks):
     ranks.run(with_invalid_option, 4)
+
+
+def count_probes(rank):
+    model = shard(whole_model())
+    compress(model)
+    muon = sys.modules["torch.optim._muon"]
+    with mock.patch.object(muon, "_zeropower_via_newtonschulz", wraps=muon._zeropower_via_newtonschulz) as iteration:
+        stepped(model, muon_of(model, ns_coefficients=[3.0, -4.0, 2.0]), shard)
+    return sum(call.args[0].numel() == 1 for call in iteration.call_args_list)
+
+
+def test_the_iteration_is_probed_once(ranks):
+    assert ranks.run(count_probes, 4) == [1] * 4
 
 
 def compiled(rank):

@@ -111,8 +111,8 @@ class ShardedEngine(IdenticalReplicas):
         _warn_if_uncompressed("gradients", obstacles)
         if not (reduces_whole or obstacles):
             (Stage3Gradients if stage == 3 else Stage2Gradients)(engine, self._sharded)
-        send_to_owners(zero, self._sharded)
         call_after(zero, "step", self._end_step)
+        send_to_owners(engine, self._sharded)  # last, so that its line follows the start of the report
 
     def _end_step(self) -> None:
         self.allreduce.step = self.engine.global_steps
@@ -160,7 +160,7 @@ def _obstacles_for_gradients(engine: Any) -> list[str]:
     zero = engine._config.zero_config
     has_muon = any(group.get("use_muon") for group in engine.basic_optimizer.param_groups)
     settings = {
-        "Muon": has_muon and not runs_muon_in_step(engine.optimizer),
+        "Muon": has_muon and not runs_muon_in_step(engine),
         "zero_quantized_gradients": zero.stage == 3 and zero.zero_quantized_gradients,
         "contiguous_gradients=false": zero.stage < 3 and not engine.optimizer.contiguous_gradients,
         "MiCS": getattr(zero, "mics_shard_size", -1) > 0,

@@ -6,41 +6,41 @@ We call it with the same values, so the step is bit-identical.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from decent_opt._private_api import ZERO3_MUON
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.matrix_exchange import DirectExchange, Split, Transfer, assign_owners
-from decent_opt.integrations._internal.deepspeed.hooks import call_around
-
-_APPLY = "_apply_muon_to_accumulated_grads"
+from decent_opt.integrations._internal.deepspeed.hooks import call_after, call_around
 
 
-def runs_muon_in_step(zero: Any) -> bool:
+def runs_muon_in_step(engine: Any) -> bool:
     """Return whether Muon works on the reduced shards. Other stages and older versions need whole gradients."""
-    names = (_APPLY, "_create_momentum_buffer", "sub_groups_lacking_loss_scale")
-    return all(hasattr(zero, name) for name in names) and bool(zero.use_muon)
+    has_muon = engine.zero_optimization_stage() == 3 and getattr(engine.optimizer, "use_muon", False)
+    return has_muon and ZERO3_MUON.is_available(engine.optimizer)
 
 
-def send_to_owners(zero: Any, sharded: ShardedCollectives) -> None:
-    """Replace the collectives of one optimizer's Muon, unless it keeps the momentum in a place for offloading."""
-    if runs_muon_in_step(zero) and not (zero.offload_optimizer or zero.save_muon_momentum_buffer_in_memory):
-        call_around(zero, _APPLY, partial(_apply, zero, sharded))
+def send_to_owners(engine: Any, sharded: ShardedCollectives) -> None:
+    """Replace the collectives of an engine's Muon, unless it keeps the momentum in a place for offloading."""
+    zero = engine.optimizer
+    if not runs_muon_in_step(engine) or zero.offload_optimizer or zero.save_muon_momentum_buffer_in_memory:
+        return
+    indices = [index for index, members in enumerate(zero.fp16_groups) if members and zero.sub_groups_using_muon[index]]
+    sizes = {parameter.ds_process_group.size() for index in indices for parameter in zero.fp16_groups[index]}
+    # Experts and MiCS have smaller groups, of which only some may span hosts.
+    if indices and sizes | {zero.partition_count} == {sharded.active[0].group.size}:
+        call_around(zero, "_apply_muon_to_accumulated_grads", lambda _: _apply(zero, sharded, indices))
+        bits = 2 * torch.finfo(zero.communication_data_type).bits  # the gradient and the momentum
+        call_after(zero, "step", partial(sharded.count_muon_step, bits, supports_replicas=False))
 
 
 @torch.no_grad()
-def _apply(zero: Any, sharded: ShardedCollectives, plain: Callable[[], None]) -> None:
-    indices = [index for index, members in enumerate(zero.fp16_groups) if members and zero.sub_groups_using_muon[index]]
-    sizes = {parameter.ds_process_group.size() for index in indices for parameter in zero.fp16_groups[index]}
-    group = sharded.active[0].group
-    if sizes | {zero.partition_count} != {group.size}:
-        plain()  # Experts and MiCS have smaller groups, of which only some may span hosts.
-        return
-    exchange = DirectExchange(group, sharded.allreduce.meter)
+def _apply(zero: Any, sharded: ShardedCollectives, indices: list[int]) -> None:
+    exchange = DirectExchange(sharded.active[0].group, sharded.allreduce.meter)
     for index in indices:
         zero.sub_groups_lacking_loss_scale.add(index)
         _update_sub_group(zero, index, exchange)
@@ -82,7 +82,7 @@ def _update_(zero: Any, parameter: Any, pair: Tensor) -> None:
     # Copies, because a compiled function cannot always mutate inputs that share their storage.
     gradient, momentum = (row.view(parameter.ds_shape).clone() for row in pair)
     options = {"beta": zero.muon_beta, "ns_method": zero.muon_ns_method}
-    if hasattr(parameter, "muon_num_heads"):
+    if hasattr(parameter, "muon_num_heads"):  # optional for DeepSpeed too
         options["num_heads"] = parameter.muon_num_heads
     pair[0] = muon_update(gradient, momentum, **options).flatten()
     pair[1] = momentum.flatten()
