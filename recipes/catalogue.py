@@ -62,7 +62,7 @@ RECIPES = {
         "fine-tune a chat model, in full or with LoRA; TRL with DDP, ZeRO-3 or FSDP2",
         [
             f"{SFT} --decent_opt configs/sft_ddp.yaml",
-            f"{SFT} --lora 16 --learning_rate 2e-4 --decent_opt allreduce",
+            f"{SFT} --lora 16 --learning_rate 2e-4",
             f"{SFT} --deepspeed configs/sft_zero3.json",
             f"{SFT} --fsdp --fsdp_config configs/sft_fsdp2.json",
         ],

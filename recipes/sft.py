@@ -2,8 +2,8 @@
 
     torchrun --nproc-per-node 4 -m decent_opt.recipes.sft --data chats.jsonl --output_dir runs/sft
 
-All flags of `SFTConfig` work. The library's default method runs, unless `--decent_opt` names another one. The lines
-that differ from a plain TRL script are marked with (*).
+All flags of `SFTConfig` work. The script communicates as it would under `decent-opt run`, with `--decent_opt` in place
+of `--config`. The lines that differ from a plain TRL script are marked with (*).
 """
 
 from collections.abc import Sequence
@@ -16,8 +16,9 @@ from peft import LoraConfig
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from trl import SFTConfig, SFTTrainer
 
+from decent_opt import DecentConfig, enable  # (*)
 from decent_opt.errors import ConfigError
-from decent_opt.integrations.transformers import DecentArguments, DecentTrainerMixin  # (*)
+from decent_opt.integrations.transformers import DecentTrainerMixin
 from decent_opt.recipes.chats import load_chats
 from decent_opt.recipes.models import pretrained
 from decent_opt.recipes.trainer_report import parse_flags
@@ -44,9 +45,16 @@ class Settings:
 
 
 @dataclass
-class Arguments(DecentArguments, SFTConfig):  # (*) adds --decent_opt
+class Arguments(SFTConfig):
     """TRL's flags, with defaults that also work without a GPU."""
 
+    decent_opt: str | None = field(  # (*)
+        default=None,
+        metadata={
+            "help": "a method (allreduce, lossless, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON "
+            "text; default: DECENT_OPT_CONFIG, or else the 4-bit all-reduce"
+        },
+    )
     report_to: str = "none"
     # Without use_cpu, each process would train alone on a machine without GPUs.
     use_cpu: bool = not torch.cuda.is_available()
@@ -54,8 +62,8 @@ class Arguments(DecentArguments, SFTConfig):  # (*) adds --decent_opt
     bf16: bool | None = None if torch.cuda.is_available() else False  # type: ignore[assignment]
 
 
-class ChatTrainer(DecentTrainerMixin, SFTTrainer):  # (*)
-    """TRL's trainer, with decent-opt's communication."""
+class ChatTrainer(DecentTrainerMixin, SFTTrainer):
+    """TRL's trainer with decent-opt's communication, for scripts that import it instead of calling `enable`."""
 
 
 def train(settings: Settings, arguments: Arguments) -> None:
@@ -65,11 +73,15 @@ def train(settings: Settings, arguments: Arguments) -> None:
     if arguments.use_cpu and (arguments.fsdp or arguments.deepspeed):
         raise ConfigError("--fsdp and --deepspeed need GPUs, because on CPUs the Trainer silently uses DDP. Omit them.")
     with one_first():
+        DecentConfig.load(arguments.decent_opt)  # (*) An options file that one host lacks stops all ranks here.
         tokenizer = pretrained(AutoTokenizer, settings.model)
         train_set, test_set, digests = load_data(settings, arguments, tokenizer)
     # Ranks with different data would take different numbers of steps, and wait for each other forever.
     if len(set(gather_object([digests]))) > 1:
         raise ConfigError("--data and --test must contain the same chats on every host. Copy the same files to all.")
+
+    enable(arguments.decent_opt)  # (*) It must precede `from_pretrained`, which shards the model under ZeRO-3.
+    arguments.decent_opt = None  # (*) Options in the Trainer's own arguments would select one replica per host.
 
     adapters = None
     if settings.lora:
@@ -78,7 +90,7 @@ def train(settings: Settings, arguments: Arguments) -> None:
             task_type="CAUSAL_LM", r=settings.lora, lora_alpha=2 * settings.lora, target_modules=targets
         )
     options = {"dtype": getattr(torch, settings.dtype), "trust_remote_code": arguments.trust_remote_code}
-    trainer: Any = ChatTrainer(
+    trainer: Any = SFTTrainer(
         model=pretrained(AutoModelForCausalLM, settings.model, **options),
         args=arguments,
         train_dataset=train_set,

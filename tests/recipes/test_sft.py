@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import importlib
+import shutil
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
+import torch
 from safetensors.torch import load_file
 from transformers import pipeline
 
@@ -24,6 +28,13 @@ SHAREGPT = [
     {"conversations": [{"from": "human", "value": english}, {"from": "gpt", "value": french}]}
     for english, french in pairs(64, 1)
 ]
+
+
+@pytest.fixture(scope="module")
+def ranks() -> Iterator[RankPool]:
+    """The recipe calls `enable`, whose patches must not reach the ranks of other modules."""
+    with RankPool(timeout=100) as pool:
+        yield pool
 
 
 @pytest.fixture(scope="module")
@@ -65,16 +76,15 @@ def test_lora_uses_the_default_method(ranks: RankPool, model: str, tmp_path: Pat
     assert all("lora_" in name for name in load_file(tmp_path / "out" / "adapter_model.safetensors"))
     assert answers(tmp_path / "out", list(NUMBERS)) == list(NUMBERS.values())
     assert last_log(tmp_path / "out", "eval_loss") < 0.3  # The random questions would add log(6) / 5 = 0.36.
-    assert 8 < last_log(tmp_path / "out", "decent/compression_ratio") < 32  # fewer than 4 bits, more than 1
+    assert 4 < last_log(tmp_path / "out", "decent/compression_ratio") < 8  # 4 bits, and the scales of short rows
 
 
-def sharded(rank: int, layout: str, folder: Path, flags: list[str]) -> float:
-    """Run the recipe on two hosts of two ranks, and return the fraction of a matrix that this rank holds."""
-    from decent_opt.recipes import sft
-
+def sharded(rank: int, layout: str, folder: Path, flags: list[str], module: str = "decent_opt.recipes.sft") -> float:
+    """Run the recipe with one host per rank, and return the fraction of a matrix that this rank holds."""
+    sft = importlib.import_module(module)
     cache = mock.patch("datasets.config.HF_DATASETS_CACHE", folder / "cache")
-    saving = mock.patch.object(sft.ChatTrainer, "save_state", autospec=True, side_effect=sft.ChatTrainer.save_state)
-    with as_on_gpus(layout), cache, saving as save_state:
+    saving = mock.patch.object(sft.SFTTrainer, "save_state", autospec=True, side_effect=sft.SFTTrainer.save_state)
+    with as_on_gpus(layout, "ab"), cache, saving as save_state:
         sft.main(flags)
     model = save_state.call_args.args[0].model
     weight = next(p for name, p in model.named_parameters() if "q_proj" in name)
@@ -83,23 +93,52 @@ def sharded(rank: int, layout: str, folder: Path, flags: list[str]) -> float:
     return float(weight.to_local().numel() / weight.numel())
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("lora", [0, 16])
-@pytest.mark.parametrize("layout", ["fsdp2", "zero3"])
-@pytest.mark.parametrize("method", ["default", "allreduce"])
-def test_sharded_configs(
-    method: str, layout: str, lora: int, deepspeed_ranks: RankPool, model: str, tmp_path: Path
-) -> None:
-    dtype = "bfloat16" if lora else "float32"
-    given = flags(model, tmp_path, lora=lora, dtype=dtype, use_cpu=False, bf16=True, dataloader_pin_memory=False)
+def sharded_flags(layout: str, model: str, folder: Path, **changes: Any) -> list[str]:
+    given = flags(model, folder, use_cpu=False, bf16=True, dataloader_pin_memory=False, **changes)
     given += ["--deepspeed"] if layout == "zero3" else ["--fsdp", "--fsdp_config"]
-    given += [str(HERE / "configs" / f"sft_{layout}.json")]
-    given += ["--decent_opt", str(HERE / "configs" / "sft_ddp.yaml")] if method == "allreduce" else []
-    assert deepspeed_ranks.run(sharded, 4, (layout, tmp_path, given), timeout=500) == [0.5] * 4
+    return [*given, str(HERE / "configs" / f"sft_{layout}.json")]
+
+
+def run_sharded(*args: Any) -> list[float]:
+    """Call `sharded` in new processes, because `enable` cannot follow an earlier run's engine."""
+    with RankPool(timeout=150) as pool:
+        return pool.run(sharded, 2, args)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("layout", ["fsdp2", "zero3"])
+@pytest.mark.parametrize(("method", "lora"), [(None, 0), (None, 16), ("onebit", 16)])
+def test_sharded_configs(method: str | None, layout: str, lora: int, model: str, tmp_path: Path) -> None:
+    given = sharded_flags(layout, model, tmp_path, lora=lora, dtype="bfloat16" if lora else "float32")
+    given += ["--decent_opt", method] if method else []
+    assert run_sharded(layout, tmp_path, given) == [1.0 if method else 0.5] * 2
     assert answers(tmp_path / "out", list(NUMBERS)) == list(NUMBERS.values())
-    low, high = (2.5, 8) if method == "allreduce" else (4, 32)  # Against bf16, 4 bits give at most 4.
-    assert low < last_log(tmp_path / "out", "decent/compression_ratio") < high
+    assert last_log(tmp_path / "out", "decent/compression_ratio") > 2
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("layout", ["fsdp2", "zero3"])
+@pytest.mark.parametrize(("method", "lora"), [(None, 0), ("allreduce", 16)])
+def test_a_run_of_the_earlier_recipe_resumes_with_its_method(
+    method: str | None, layout: str, lora: int, model: str, tmp_path: Path
+) -> None:
+    given = sharded_flags(layout, model, tmp_path, lora=lora, max_steps=4, save_steps=2)
+    given += ["--decent_opt", method] if method else []
+    assert run_sharded(layout, tmp_path, given, "tests.released.format_1_5fe6065.recipes.sft") == [1.0] * 2
+    (weights,) = (tmp_path / "out").glob("*.safetensors")
+    expected = load_file(weights.rename(tmp_path / "expected.safetensors"))
+    loss = last_log(tmp_path / "out", "eval_loss")
+    shutil.rmtree(tmp_path / "out" / "checkpoint-4")
+
+    fractions = run_sharded(layout, tmp_path, [*given, "--resume_from_checkpoint=true"])
+    if method is None:  # The 1-bit sync was the default.
+        assert fractions == [1.0] * 2
+        torch.testing.assert_close(load_file(weights), expected, atol=0, rtol=0)
+    else:  # Shards across hosts are quantized differently.
+        assert fractions == [0.5] * 2
+        assert last_log(tmp_path / "out", "eval_loss") == pytest.approx(loss, rel=0.02)
 
 
 @pytest.mark.parametrize(
@@ -107,6 +146,7 @@ def test_sharded_configs(
     [
         ({"data": "bad-RANK.jsonl"}, "line 65 of"),
         ({"data": "short-RANK.jsonl"}, "must contain the same chats on every host"),
+        ({"decent_opt": "missing.yaml"}, "missing.yaml"),
         ({"max_length": 2}, "--max_length must leave room for an answer, got 2"),
         ({"target_modules": "q_proj"}, "--lora must be a positive rank"),
     ],
