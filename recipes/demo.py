@@ -1,10 +1,10 @@
-"""Compare DDP, the quantized all-reduce and the 1-bit sync on a small GPT-2 with AdamW.
+"""Train small language models with and without decent-opt, first with FSDP2 and then with DDP.
 
-    python -m decent_opt.recipes.demo            # prints a table, and writes runs/demo.png and runs/demo.json
+    python -m decent_opt.recipes.demo            # prints two tables, and writes runs/demo.png and runs/demo.json
     python -m decent_opt.recipes.demo --quick    # a few steps on two workers, as a smoke test
 
-Every row runs the training loop of `recipes.causal_lm` with the same batches and learning rate. The methods use their
-default options.
+The first part is in `demo_sharded`. In the second, every row runs the training loop of `recipes.causal_lm` with the
+same batches and learning rate. The methods use their default options.
 """
 
 import argparse
@@ -22,11 +22,12 @@ from matplotlib.figure import Figure
 from rich import box
 from rich.console import Console
 from rich.table import Table
-from tqdm import tqdm
 
 from decent_opt.errors import ConfigError
+from decent_opt.recipes import demo_sharded
 from decent_opt.recipes.causal_lm import Settings, train
 from decent_opt.recipes.picture import COLOURS, tidy
+from decent_opt.recipes.progress import progress_bar
 from decent_opt.recipes.report import print_whole
 from decent_opt.recipes.text import load_corpus
 from decent_opt.testing import RankPool
@@ -122,7 +123,9 @@ def train_row(
     os.environ["DECENT_OPT_REPORT"] = "0"  # The table replaces the library's report.
     done, steps = (count * settings.steps for count in rows)
     layout = "{desc} {percentage:3.0f}%|{bar:30}| {elapsed}<{remaining}"
-    bar = tqdm(total=steps, initial=done, desc=title, disable=rank > 0, leave=False, smoothing=0, bar_format=layout)
+    bar = progress_bar(
+        total=steps, initial=done, desc=title, disable=rank > 0, leave=False, smoothing=0, bar_format=layout
+    )
     bar.initial, bar.start_t = 0, began or time.time()  # estimate the remaining time of all rows
     result = train(settings, load_corpus(settings.data, settings.vocabulary), progress=bar)
     return {
@@ -167,8 +170,7 @@ def caption(outcomes: Sequence[Outcome]) -> str:
         "allreduce  sends quantized gradients. Replicas stay identical, and any optimizer works.\n"
         "onebit     sends 1-bit updates and corrections of Adam's state. It is decentralize()'s default.\n"
         f"MB sent    is measured from the buffers of all {outcomes[0].settings.steps} steps; "
-        "DDP's is that of a ring all-reduce.\n"
-        "computed   is the measured step plus bytes per step / bandwidth. It ignores latency and overlap."
+        "DDP's is that of a ring all-reduce."
     )
 
 
@@ -213,8 +215,10 @@ def summary(outcomes: Sequence[Outcome], mbit: float = MBIT) -> dict[str, Any]:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the demo from a command line; see `--help`."""
-    parser = argparse.ArgumentParser(prog="demo", description="Compare DDP, allreduce and onebit on a small GPT-2.")
-    parser.add_argument("--steps", type=int, default=STEPS, help=f"optimizer steps per method (default: {STEPS})")
+    parser = argparse.ArgumentParser(prog="demo", description="Train with and without decent-opt: FSDP2, then DDP.")
+    parser.add_argument(
+        "--steps", type=int, default=STEPS, help=f"optimizer steps per DDP run; FSDP2 takes a fifth (default: {STEPS})"
+    )
     parser.add_argument("--quick", action="store_true", help="16 steps on two workers, as a smoke test")
     parser.add_argument("--out", type=Path, default=Path("runs"), help="output folder (default: runs)")
     parser.add_argument("--mbit", type=float, default=MBIT, help=f"bandwidth in Mbit/s (default: {MBIT:g})")
@@ -226,11 +230,21 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if not console.is_terminal:
         console.width = 100
     try:
-        load_corpus()  # trains and caches the tokenizer once, before the workers need it
+        corpus = load_corpus()  # trains and caches the tokenizer once, before the workers need it
     except ConfigError as error:
         raise SystemExit(f"demo: {error}") from error
     workers, steps = (2, 16) if options.quick else (4, options.steps)
-    print(f"{workers} CPU workers train a small GPT-2 with AdamW for {steps} steps, once with each method.", flush=True)
+    sharded_steps = max(2, steps // 5)
+    print(
+        f"1. An unchanged FSDP2 script trains a small transformer in bf16 on {demo_sharded.HOSTS} local hosts,\n"
+        f"   for {sharded_steps} steps of {demo_sharded.MICRO_BATCHES} micro-batches.",
+        flush=True,
+    )
+    sharded = demo_sharded.compare(corpus, sharded_steps)
+    print_whole(demo_sharded.tabulate(sharded, options.mbit), console)
+    print(demo_sharded.CAPTION)
+
+    print(f"\n2. {workers} DDP workers train a small GPT-2 with AdamW for {steps} steps with each method.", flush=True)
     if options.quick:
         rows = [replace(row, settings=replace(row.settings, eval_tokens=4096)) for row in ROWS]
         outcomes = run_rows(rows, workers, steps)
@@ -238,11 +252,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
         outcomes = run_rows(ROWS, workers, steps)
     options.out.mkdir(parents=True, exist_ok=True)
     draw(outcomes, options.out / "demo.png", options.mbit)
-    (options.out / "demo.json").write_text(json.dumps(summary(outcomes, options.mbit), indent=1) + "\n", "utf-8")
+    numbers = summary(outcomes, options.mbit) | {"sharded": [asdict(run) for run in sharded]}
+    (options.out / "demo.json").write_text(json.dumps(numbers, indent=1) + "\n", "utf-8")
     print_whole(tabulate(outcomes, options.mbit), console)
     print(caption(outcomes))
     print(f"\nWrote {options.out / 'demo.png'} and demo.json in {time.perf_counter() - began:.0f} s.")
-    print("Try it on your own script: decent-opt run -- torchrun --nproc-per-node 4 train.py")
+    print("For your own script, put `decent-opt run --` in front of its launch command on every host.")
 
 
 if __name__ == "__main__":

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from dataclasses import Field, field, fields
 from typing import Any, TypeVar
 
+from decent_opt.recipes.progress import hide_library_bars_in_pipes
+
 S = TypeVar("S")
 
 
@@ -18,6 +20,7 @@ def flag(default: Any, help: str, **options: Any) -> Any:
 
 def parse(settings: type[S], program: str, about: str, arguments: Sequence[str] | None = None) -> S:
     """Parse settings from a command line, by default that of this process."""
+    hide_library_bars_in_pipes()  # Every recipe starts here or in `parse_flags`.
     parser = argparse.ArgumentParser(program, None, about, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     items = fields(settings)  # type: ignore[arg-type]
     for item in items:

@@ -19,7 +19,6 @@ from torch import Tensor, nn
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from tqdm import tqdm
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from decent_opt import Decentralized, decentralize
@@ -28,6 +27,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.recipes.flags import flag, parse
 from decent_opt.recipes.methods import compressor_flag, method_flag, name_of, options_of, period_flag, topology_flag
 from decent_opt.recipes.models import new_model, pretrained
+from decent_opt.recipes.progress import progress_bar
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.text import Corpus, batch, load_corpus
 from decent_opt.recipes.workers import device_of, one_first, process_group, world
@@ -95,7 +95,7 @@ def train(settings: Settings, corpus: Corpus, progress: bool = True) -> Run:
 
     # (*) The threshold refers to the mean gradient, whose norm is smaller than a local gradient's.
     clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
-    for step in tqdm(range(settings.steps), desc=run.name, disable=not progress or rank > 0):
+    for step in progress_bar(range(settings.steps), desc=run.name, disable=not progress or rank > 0):
         if settings.eval_every and step % settings.eval_every == 0:
             with optimizer.averaged() if isinstance(optimizer, Decentralized) else nullcontext():  # (*)
                 run.curve.append((step, evaluate(model, sample, device), sent(step)))

@@ -17,7 +17,6 @@ import torch
 from accelerate import Accelerator
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from tqdm import tqdm
 from transformers import ViTImageProcessor
 
 from decent_opt import DecentConfig, Decentralized, Monitor
@@ -39,6 +38,7 @@ from decent_opt.recipes.methods import (
     topology_flag,
 )
 from decent_opt.recipes.models import image_classifier, side_of
+from decent_opt.recipes.progress import progress_bar
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.workers import leave_together, one_first, shards_of, world
 
@@ -107,7 +107,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
     run = Run(f"{len(train_set.names)} classes", name, workers, settings.steps, count_of(model))
     run.warmup_steps = warmup_steps(settings) if wrapped else 0
 
-    bar = tqdm(range(settings.steps), desc=run.name, disable=not progress or rank > 0)
+    bar = progress_bar(range(settings.steps), desc=run.name, disable=not progress or rank > 0)
     for step in bar:
         if settings.eval_every and step % settings.eval_every == 0:
             with averaged(optimizer) if wrapped else nullcontext():  # (*)

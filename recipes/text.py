@@ -25,11 +25,11 @@ import numpy as np
 import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from torch import Tensor
-from tqdm import tqdm
 from transformers import PreTrainedTokenizerFast
 
 from decent_opt.errors import ConfigError
 from decent_opt.recipes.pieces import pieces_of
+from decent_opt.recipes.progress import progress_bar
 
 END_OF_TEXT = "<|endoftext|>"
 VALIDATION_SHARE = 0.05
@@ -192,7 +192,7 @@ def _write_ids(tokenizer: Any, parts: Iterator[tuple[str, str]], length: int, fo
     """Encode the pieces in batches on all cores, and write one file per part."""
     for name in PARTS:
         (folder / f"{name}.bin").touch()
-    bar = tqdm(total=length, desc="encoding", unit="B", unit_scale=True, disable=length < SHOWN, leave=False)
+    bar = progress_bar(total=length, desc="encoding", unit="B", unit_scale=True, disable=length < SHOWN, leave=False)
     for name, group in itertools.groupby(parts, lambda part: part[0]):
         texts = (text for _, text in group)
         begins = True

@@ -18,7 +18,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from tqdm import tqdm
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from decent_opt import Decentralized, Monitor, decentralize
@@ -38,6 +37,7 @@ from decent_opt.recipes.methods import (
     topology_flag,
 )
 from decent_opt.recipes.models import classifier, pretrained, with_padding
+from decent_opt.recipes.progress import progress_bar
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.workers import device_of, one_first, process_group, shards_of, world
 
@@ -106,7 +106,7 @@ def train(settings: Settings, progress: bool = True) -> Run:
 
     # The threshold refers to the mean gradient, whose norm is smaller than a local gradient's.
     clip_grad_norm_ = optimizer.clip_grad_norm_ if isinstance(optimizer, Decentralized) else nn.utils.clip_grad_norm_
-    bar = tqdm(range(settings.steps), desc=run.name, disable=not progress or rank > 0)
+    bar = progress_bar(range(settings.steps), desc=run.name, disable=not progress or rank > 0)
     for step in bar:
         if settings.eval_every and step % settings.eval_every == 0:
             with optimizer.averaged() if isinstance(optimizer, Decentralized) else nullcontext():  # (*)

@@ -1,5 +1,6 @@
 """Parse the command line of a Trainer recipe, and collect the Trainer's measurements for `report`."""
 
+import sys
 from argparse import Namespace
 from collections.abc import Sequence
 from dataclasses import replace
@@ -13,6 +14,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.monitoring import RoundRecord
 from decent_opt.recipes.methods import describe
+from decent_opt.recipes.progress import hide_library_bars_in_pipes
 from decent_opt.recipes.report import Run
 
 ABOUT_CHECKPOINTS = ("save_steps", "save_total_limit", "save_only_model", "load_best_model_at_end")
@@ -34,6 +36,9 @@ def parse_flags(program: str, settings: Any, training: Any, arguments: Sequence[
     Recipes write no checkpoints by default. Any checkpoint flag restores the Trainer's own `save_strategy`, "steps".
     """
     parser = HfArgumentParser((settings, training), prog=program)
+    hide_library_bars_in_pipes()
+    if not sys.stderr.isatty():
+        parser.set_defaults(disable_tqdm=True)  # The Trainer still prints its logs.
     given, _ = parser.parse_known_args(arguments, Namespace(**dict.fromkeys(ABOUT_CHECKPOINTS)))  # None: not given
     if parser.get_default("save_strategy") == "no" and any(getattr(given, name) for name in ABOUT_CHECKPOINTS):
         parser.set_defaults(save_strategy="steps")

@@ -16,9 +16,9 @@ from typing import Any
 
 import numpy as np
 import torch
-from tqdm import tqdm
 
 from decent_opt.errors import ConfigError
+from decent_opt.recipes.progress import progress_bar
 
 Row = dict[str, Any]
 MOST_PROCESSES = 8  # each process holds a copy of the data
@@ -42,7 +42,7 @@ def complete(runs: Sequence[Run], path: Path, label: str) -> list[Row]:
     kept = read(path)
     missing = [run for run in runs if _key(run.name) not in kept]
     path.parent.mkdir(parents=True, exist_ok=True)
-    bar = tqdm(total=len(runs), initial=len(runs) - len(missing), desc=label, unit="run", smoothing=0)
+    bar = progress_bar(total=len(runs), initial=len(runs) - len(missing), desc=label, unit="run", smoothing=0)
     with bar, path.open("a", encoding="utf-8") as file:
         for run, results in _side_by_side(missing):
             kept[_key(run.name)] = results

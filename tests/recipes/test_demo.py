@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from decent_opt.recipes import demo
+from decent_opt.recipes import demo, demo_sharded
 from decent_opt.recipes.causal_lm import Settings
 from decent_opt.recipes.demo import ROWS, Outcome, main, tabulate
 
@@ -59,18 +59,28 @@ def test_rows_of_a_group_share_learning_rate_schedule_and_data() -> None:
 def test_the_quick_demo_writes_everything(
     model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    if model == "small":  # the same in half of the time
+    if model == "small":  # with a smaller model, and without new interpreters
         toy = {"layers": 1, "width": 64, "heads": 2, "context": 16, "batch": 2}
         monkeypatch.setattr(demo, "ROWS", [replace(row, settings=replace(row.settings, **toy)) for row in ROWS])
+        result = {"loss": 7.0, "counted_bytes": None, "step_seconds": 0.1}  # as on macOS
+        report = "decent-opt: 3 steps in total: sent 900 kB where plain FSDP2 sends 12.6 MB, per rank"
+        monkeypatch.setattr(demo_sharded, "_launch", lambda *_: (result, report))
     main(["--quick", "--out", str(tmp_path)])
     printed, errors = capfd.readouterr()
     assert "decent-opt:" not in printed + errors
-    assert len(printed.splitlines()) <= 24
+    assert len(printed.splitlines()) <= 32
+    assert "\r" not in printed + errors
     assert max(map(len, printed.replace(str(tmp_path), "runs").splitlines())) <= 100
-    assert "train a small GPT-2" in printed.partition("\n")[0]
+    assert "An unchanged FSDP2 script" in printed.partition("\n")[0]
     for row in ROWS:
         assert row.name in printed
     assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")
+    plain, compressed = json.loads((tmp_path / "demo.json").read_text("utf-8"))["sharded"]
+    assert compressed["loss"] == pytest.approx(plain["loss"], rel=0.002)
+    assert plain["ring_bytes"] > 8 * compressed["ring_bytes"]  # The first of only three steps sends all weights.
+    if plain["counted_bytes"] is not None:
+        assert plain["ring_bytes"] <= plain["counted_bytes"] < 1.5 * plain["ring_bytes"]
+        assert compressed["counted_bytes"] == pytest.approx(compressed["ring_bytes"], rel=0.1)  # gloo adds headers.
     numbers = json.loads((tmp_path / "demo.json").read_text("utf-8"))["rows"]
     assert [(n["group"], n["name"]) for n in numbers] == [(row.group, row.name) for row in ROWS]
     ddp, allreduce, onebit = numbers
