@@ -18,7 +18,6 @@ from textwrap import dedent
 from unittest import mock
 
 import pytest
-import torch
 import typer
 import yaml
 from typer.testing import CliRunner
@@ -50,6 +49,7 @@ ELSEWHERE = {
     "from accelerate import Accelerator": "tests/integrations/hugging_face/test_accelerate.py",
     'meet="10.0.0.5:29700"': "needs a machine with that address; tests/islands",
     "import HfArgumentParser": "tests/integrations/hugging_face/test_trainer.py",
+    "# train.py": "needs its own processes; tests/docs/test_commands.py",
     "fully_shard(": "tests/integrations/fsdp/test_gossip.py",
     "+ optimizer = decentralize(model, optimizer)": "tests/integrations/ddp/test_docs.py",
 }
@@ -60,8 +60,7 @@ HERE_IT_IS = {
     "run_ranks(work, 8": "run_ranks(work, 2",
     "[[0.5, 0.5, 0.0], [0.5, 0.0, 0.5], [0.0, 0.5, 0.5]]": "[[0.5, 0.5], [0.5, 0.5]]",
     "wheel_graph(3)": "path_graph(2)",
-    'torch.distributed.init_process_group("gloo")': "",  # there is one already, and others go on to use it
-    "torch.distributed.destroy_process_group()": "",
+    "torch.distributed.destroy_process_group()": "",  # other tests use the group
 }
 
 
@@ -108,8 +107,6 @@ def test_a_program_runs(ranks: RankPool, block: Block, tmp_path: Path) -> None:
     for shown, here in HERE_IT_IS.items():
         text = text.replace(shown, here)
     ranks.run(run, 2, (text, str(written(tmp_path))))
-    if text.startswith("# train.py"):  # it learns to add ten numbers
-        assert torch.load(tmp_path / "model.pt", weights_only=True)["weight"].mean() == pytest.approx(1, abs=0.01)
 
 
 def example(name: str) -> str:

@@ -19,6 +19,7 @@ import pytest
 
 from decent_opt import __version__
 from decent_opt.recipes import catalogue
+from tests.docs import quickstart
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 TRAINING_SCRIPT = Path(__file__).with_name("train_installed.py")
@@ -113,6 +114,16 @@ class Environment:
         names = {path.name for path in self.site_packages.iterdir() if path.suffix != ".dist-info"}
         assert names == {"decent_opt", "dependencies.pth"}
 
+    def run_quickstart(self) -> None:
+        # The torchrun of the current environment would start ranks that import the checkout.
+        torchrun = self.python.with_name("torchrun")
+        write(torchrun, f'#!/bin/sh\nexec "{self.python}" -m torch.distributed.run "$@"\n')
+        torchrun.chmod(0o755)
+        path = f"PATH={self.python.parent}{os.pathsep}{os.defpath}"
+        quickstart.check_command(
+            quickstart.LAUNCHED, self.folder, lambda words: run("env", path, *words, cwd=self.folder)
+        )
+
     def train(self, imported_from: Path | None = None) -> None:
         run(self.python, TRAINING_SCRIPT, imported_from or self.site_packages, cwd=self.folder)
 
@@ -163,6 +174,11 @@ def test_wheel_contains_the_package_and_nothing_else(installed_wheel: Environmen
 
 def test_installed_wheel_trains(installed_wheel: Environment) -> None:
     installed_wheel.train()
+
+
+@pytest.mark.long
+def test_installed_wheel_runs_the_quickstart(installed_wheel: Environment) -> None:
+    installed_wheel.run_quickstart()
 
 
 @pytest.mark.long
@@ -234,7 +250,7 @@ def test_sdist_installs_and_trains(
 def test_git_url_installs_and_trains(repository: Path, environment: Environment, expected: set[str]) -> None:
     environment.install(f"git+{repository.as_uri()}")
     environment.check_contents(expected)
-    environment.train()
+    environment.run_quickstart()
 
 
 @pytest.mark.long

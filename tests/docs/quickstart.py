@@ -1,0 +1,37 @@
+"""Run the quickstart's example, and compare its output with the page."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.docs.blocks import BLOCKS
+from tests.recipes.launching import free_port
+
+_BLOCKS = [block for block in BLOCKS if block.page == "quickstart.md"]
+(SCRIPT,) = [block.text for block in _BLOCKS if block.text.startswith("# train.py")]
+(OUTPUT,) = [block.text for block in _BLOCKS if block.language == "text"]
+((PLAIN, LAUNCHED),) = [block.text.splitlines() for block in _BLOCKS if block.text.startswith("torchrun")]
+
+
+def check_command(line: str, folder: Path, run: Callable[[list[str]], str]) -> None:
+    """Run one of the two commands as written, except for its port. `run` starts a program in the folder."""
+    assert "decent" not in SCRIPT
+    (folder / "train.py").write_text(SCRIPT, "utf-8")
+    printed = run(["sh", "-c", f"GLOO_SOCKET_IFNAME=lo {line.replace('29500', str(free_port()))} 2>&1"])
+    # CPUs round bf16 products differently. A step lowers the loss by about 0.03.
+    loss = r"step 10: loss (\S+)"
+    assert _numbers(loss, printed) == pytest.approx(_numbers(loss, OUTPUT), abs=0.003)
+    if line == LAUNCHED:
+        sizes = r"10 steps in total: sent (\S+) MB where plain FSDP2 sends (\S+) MB"
+        assert _numbers(sizes, printed) == pytest.approx(_numbers(sizes, OUTPUT), rel=0.03)
+        assert not re.search("advice|estimated speed|not compressed", printed)  # Loopback says nothing about a network.
+
+
+def _numbers(pattern: str, text: str) -> list[float]:
+    found = re.search(pattern, text)
+    assert found is not None, text
+    return [float(number) for number in found.groups()]
