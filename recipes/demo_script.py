@@ -61,8 +61,9 @@ def main(folder: Path) -> None:
     steps = data["train"][dist.get_rank()]  # (steps, micro-batches, context)
     torch.manual_seed(0)
     model = Transformer(data["vocabulary"], steps.shape[-1])
+    bf16 = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.bfloat16)
     for module in (*model.layers, model):
-        fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+        fully_shard(module, mesh=mesh, mp_policy=bf16)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
     seconds = []
