@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -115,6 +116,15 @@ def test_sharded_configs(method: str | None, layout: str, lora: int, model: str,
     assert run_sharded(layout, tmp_path, given) == [1.0 if method else 0.5] * 2
     assert answers(tmp_path / "out", list(NUMBERS)) == list(NUMBERS.values())
     assert last_log(tmp_path / "out", "decent/compression_ratio") > 2
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_the_flag_overrides_the_block_in_deepspeeds_config(model: str, tmp_path: Path) -> None:
+    *given, shipped = sharded_flags("zero3", model, tmp_path, max_steps=2, decent_opt="allreduce")
+    config = json.loads(Path(shipped).read_text("utf-8")) | {"decent_opt": {"algorithm": "onebit"}}
+    (tmp_path / "zero3.json").write_text(json.dumps(config), "utf-8")
+    assert run_sharded("zero3", tmp_path, [*given, str(tmp_path / "zero3.json")]) == [0.5] * 2
 
 
 @pytest.mark.long
