@@ -33,7 +33,8 @@ CAPTION = (
 
 _OPTIONS = json.dumps({"host_size": 1, "micro_batches": MICRO_BATCHES})
 _LAUNCHER = (sys.executable, "-m", "decent_opt.cli", "run", "--config", _OPTIONS, "--")
-_SUMMARY = re.compile(r"in total: sent (\S+) (\w+) where plain FSDP2 sends (\S+) (\w+)")
+# A run that ends right after the first summary prints no second one.
+_SUMMARY = re.compile(r"(?:so far|in total): sent (\S+) (\w+) where plain FSDP2 sends (\S+) (\w+)")
 _UNITS = {"kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12}
 
 
@@ -62,8 +63,9 @@ def compare(corpus: Corpus, steps: int) -> list[ShardedRun]:
         _write_data(corpus, steps, folder)
         prefixes = progress_bar([(), _LAUNCHER], desc="FSDP2", unit="run", leave=False)
         (plain, _), (compressed, output) = (_launch(prefix, folder) for prefix in prefixes)
-    if (summary := _SUMMARY.search(output)) is None:
+    if not (summaries := list(_SUMMARY.finditer(output))):
         raise SystemExit(f"{output}\ndemo: decent-opt has not reported its bytes; its output is above.")
+    summary = summaries[-1]
     return [
         ShardedRun("plain FSDP2", steps, round(float(summary[3]) * _UNITS[summary[4]]), **plain),
         ShardedRun("decent-opt run", steps, round(float(summary[1]) * _UNITS[summary[2]]), **compressed),
@@ -111,7 +113,13 @@ def _launch(prefix: Sequence[str], folder: Path) -> tuple[dict[str, Any], str]:
     environment = os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "DECENT_OPT_REPORT": "1"}
     environment["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
     environment.pop(VARIABLE, None)
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise SystemExit(f"{done.stderr}\ndemo: the FSDP2 script has failed; its output is above.")
-    return json.loads((folder / "result.json").read_text("utf-8")), done.stderr
+    process = subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+    try:
+        _, output = process.communicate()
+    except BaseException:
+        process.terminate()  # `subprocess.run` would kill torchrun, and so orphan its ranks.
+        process.communicate()
+        raise
+    if process.returncode:
+        raise SystemExit(f"{output}\ndemo: the FSDP2 script has failed; its output is above.")
+    return json.loads((folder / "result.json").read_text("utf-8")), output

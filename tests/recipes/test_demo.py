@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import io
 import json
+import signal
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from rich.console import Console
@@ -91,3 +93,24 @@ def test_the_quick_demo_writes_everything(
     assert 32 / 3 < onebit["allreduce_ratio"] < 32 / 2
     assert (allreduce["rounds"], onebit["rounds"]) == (0, 16)
     assert allreduce["loss"] == pytest.approx(ddp["loss"], rel=0.01)
+
+
+@pytest.mark.parametrize("summaries", [["so far: sent 2"], ["so far: sent 1", "in total: sent 2"]])
+def test_bytes_come_from_the_last_summary(summaries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    report = "".join(f"{summary} MB where plain FSDP2 sends 1 GB, per rank\n" for summary in summaries)
+    result = {"loss": 7.0, "counted_bytes": None, "step_seconds": 0.1}
+    monkeypatch.setattr(demo_sharded, "_launch", lambda *_: (result, report))
+    monkeypatch.setattr(demo_sharded, "_write_data", mock.Mock())
+    assert [run.ring_bytes for run in demo_sharded.compare(mock.Mock(), 50)] == [10**9, 2 * 10**6]
+
+
+def test_an_interrupted_demo_lets_torchrun_stop_its_ranks(tmp_path: Path) -> None:
+    # This stand-in for torchrun interrupts the test, and records the request to stop.
+    script = f"trap 'kill $!; touch {tmp_path}/stopped' TERM; sleep 20 & sleep 0.5; kill -USR1 $PPID; wait"
+    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            demo_sharded._launch(["sh", "-c", script], tmp_path)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert (tmp_path / "stopped").exists()
