@@ -28,7 +28,7 @@ def hide_library_bars_in_pipes() -> None:
         return
     if "transformers" in sys.modules:
         sys.modules["transformers"].logging.disable_progress_bar()
-    if "datasets" in sys.modules:
+    if hasattr(sys.modules.get("datasets"), "disable_progress_bar"):  # A project may have its own datasets.py.
         sys.modules["datasets"].disable_progress_bar()
     else:  # It is imported only for the data that need it.
         os.environ.setdefault("HF_DATASETS_DISABLE_PROGRESS_BARS", "1")

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
+from types import ModuleType
+from unittest import mock
 
 import pytest
 
@@ -29,3 +32,9 @@ def test_a_pipe_gets_whole_lines(capsys: pytest.CaptureFixture[str], monkeypatch
 
 def test_no_recipe_creates_its_own_bar() -> None:
     assert [file.name for file in HERE.rglob("*.py") if "tqdm(" in file.read_text("utf-8")] == ["progress.py"]
+
+
+def test_a_project_may_have_its_own_datasets_module(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "datasets", ModuleType("datasets"))
+    with mock.patch.dict(os.environ):
+        progress.hide_library_bars_in_pipes()
