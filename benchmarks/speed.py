@@ -39,7 +39,7 @@ def link_name(mbit: int) -> str:
 
 
 @contextmanager
-def cluster_of(hosts: int, mbit: int) -> Iterator[Cluster]:
+def cluster_of(hosts: int, mbit: int, has_latency: bool = True) -> Iterator[Cluster]:
     """Create emulated hosts, and remove them after the block.
 
     A lock prevents concurrent measurements, which would disturb each other. A killed run's hosts are removed first.
@@ -50,7 +50,7 @@ def cluster_of(hosts: int, mbit: int) -> Iterator[Cluster]:
         except BlockingIOError:
             raise SystemExit("speed: another measurement is running on this machine") from None
         Cluster(0, name="speed").down()
-        with Cluster(hosts, mbit * 10**6, LINKS[mbit], "speed") as cluster:
+        with Cluster(hosts, mbit * 10**6, LINKS[mbit] if has_latency else 0.0, "speed") as cluster:
             yield cluster
 
 

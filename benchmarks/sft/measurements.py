@@ -1,0 +1,64 @@
+"""A Trainer callback that writes a rank's times, bytes, memory and losses to ./rank<number>.json."""
+
+from __future__ import annotations
+
+import gc
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from transformers import TrainerCallback, TrainerState, TrainingArguments
+
+from benchmarks.sft.ring import RingTraffic
+from decent_opt.algorithms.sharded.all_gather import CachedAllGather
+from decent_opt.algorithms.sharded.memory import pools
+
+UNTIMED_STEPS = 2  # They fill the cache, allocate the optimizer's state and record ZeRO-3's order of parameters.
+SENT = Path("/sys/class/net/eth0/statistics/tx_bytes")
+
+
+class Measurements(TrainerCallback):
+    """Reads the counters at the end of each step from the last untimed one on, and the memory in that step."""
+
+    def __init__(self, ring: RingTraffic) -> None:
+        self._ring = ring
+        self._all_gathers: list[CachedAllGather] = []
+        self._counters: list[dict[str, float]] = []
+        self._results: dict[str, Any] = {}
+
+    def on_optimizer_step(self, args: Any, state: TrainerState, control: Any, model: nn.Module, **kwargs: Any) -> None:
+        if state.global_step + 1 != UNTIMED_STEPS:
+            return
+        self._all_gathers = [value for value in gc.get_objects() if type(value) is CachedAllGather]
+        trained = [param for param in model.parameters() if param.requires_grad]
+        cache = sum(pool.nbytes for pool in pools)
+        self._results["trained"] = sum(getattr(param, "ds_numel", param.numel()) for param in trained)
+        self._results["memory"] = _tensor_bytes(trained) - cache
+        self._results["cache"] = cache
+
+    def on_step_end(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
+        sent = int(SENT.read_text("ascii"))
+        self._results.setdefault("startup_bytes", sent)
+        if state.global_step >= UNTIMED_STEPS:
+            weights = sum(all_gather.sent_bytes for all_gather in self._all_gathers)
+            self._counters.append(
+                {"seconds": time.perf_counter(), "sent": sent, "ring": self._ring.nbytes, "weights": weights}
+            )
+
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, control: Any, **kwargs: Any) -> None:
+        self._results["counters"] = self._counters
+        self._results["losses"] = [entry["loss"] for entry in state.log_history if "loss" in entry]
+        self._results["eval_losses"] = [entry["eval_loss"] for entry in state.log_history if "eval_loss" in entry]
+        Path(f"rank{args.process_index}.json").write_text(json.dumps(self._results), "utf-8")
+
+
+def _tensor_bytes(trained: list[nn.Parameter]) -> int:
+    """Return the memory of all tensors in this process. Views and DTensors add nothing to that of their storage."""
+    gc.collect()
+    gradients = [param.grad for param in trained]  # Until it is accessed, a gradient may have no Python object.
+    tensors = [value for value in (*gradients, *gc.get_objects()) if type(value) in (torch.Tensor, nn.Parameter)]
+    storages = [tensor.untyped_storage() for tensor in tensors if tensor.is_cpu]
+    return sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values())
