@@ -37,7 +37,7 @@ LAYERS: list[set[str]] = [
 ]
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
 INTEGRATION_LAYERS: list[set[str]] = [
-    {"distributed", "divergence", "forward_passes", "memory_advice"},
+    {"distributed", "divergence", "forward_passes", "hooks", "memory_advice"},
     {"ddp", "block_files"},
     {"fsdp", "fsdp1", "deepspeed", "horovod"},
     {"hugging_face", "dispatch"},

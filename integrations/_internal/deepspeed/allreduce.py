@@ -27,10 +27,10 @@ from decent_opt.integrations._internal.deepspeed.equal_start import local_parame
 from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
 from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
 from decent_opt.integrations._internal.deepspeed.gradient_shards import GradientSlice, gradient_shards
-from decent_opt.integrations._internal.deepspeed.hooks import call_before
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.distributed import all_gather_object, connected
 from decent_opt.integrations._internal.divergence import DivergenceCheck
+from decent_opt.integrations._internal.hooks import call_before
 from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
 from decent_opt.state.initial_sync import broadcast_differing_
 

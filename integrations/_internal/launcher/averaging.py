@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from decent_opt._compile import untraced
 from decent_opt._patching import after_import, patch
+from decent_opt.integrations._internal.hooks import call_after, call_before
 from decent_opt.integrations._internal.launcher.rendezvous import Point, Rendezvous
 from decent_opt.state.param_groups import STEP, WARMUP
 from decent_opt.worker.worker import Worker
@@ -97,34 +98,18 @@ def register_for_averaging(mixing: Any) -> None:
     rounds = _rounds(mixing)
     is_new = mixing not in script.averaged_at
     script.averaged_at[mixing] = rounds.group[STEP]
+    _keep_until_averaged()
     if not is_new:
         return
+    for method in ("after_step", "enter_loaded"):  # These change the step count.
+        call_after(rounds, method, _keep_until_averaged)
     if script.rendezvous is not None:
         script.rendezvous.close()
         script.rendezvous = None
     if any(worker.alone or worker.elastic is not None for worker in registered()):
         return
     script.rendezvous = Rendezvous([transport for worker in registered() for transport in worker.transports])
-    before_step = rounds.before_step
-
-    def count_step() -> None:
-        if script.rendezvous is not None:
-            script.rendezvous.count_step()
-        before_step()
-
-    rounds.before_step = count_step  # type: ignore[method-assign]
-
-
-@untraced
-def keep_until_averaged(mixing: Any) -> None:
-    """Keep a registered optimizer alive while its average is due. Call this whenever its step count changes.
-
-    Ranks collect garbage at different times, so otherwise only some of them might start that collective.
-    """
-    if mixing in _stepped():
-        script.kept.add(mixing)
-    else:
-        script.kept.discard(mixing)
+    call_before(rounds, "before_step", _count_step)
 
 
 def average_before(model: nn.Module, rounds: Worker, *methods: str) -> None:
@@ -133,13 +118,7 @@ def average_before(model: nn.Module, rounds: Worker, *methods: str) -> None:
         return
     reads = _Reads(rounds, methods)
     script.reads[model] = reads
-    after_step = rounds.after_step
-
-    def count_step() -> None:
-        after_step()
-        reads.count_step()
-
-    rounds.after_step = count_step  # type: ignore[method-assign]
+    call_after(rounds, "after_step", reads.count_step)
 
 
 def registered() -> list[Worker]:
@@ -192,9 +171,23 @@ def _rounds(mixing: Any) -> Worker:
     return rounds
 
 
+def _count_step() -> None:
+    if script.rendezvous is not None:
+        script.rendezvous.count_step()
+
+
 def _stepped() -> list[Any]:
     """Return the optimizers and engines that have been stepped since their replicas were last averaged."""
     return [mixing for mixing, step in script.averaged_at.items() if _rounds(mixing).group[STEP] != step]
+
+
+@untraced
+def _keep_until_averaged() -> None:
+    """Keep exactly those optimizers and engines alive whose average is due.
+
+    Ranks collect garbage at different times, so otherwise only some of them might start that collective.
+    """
+    script.kept = set(_stepped())
 
 
 def _average() -> None:

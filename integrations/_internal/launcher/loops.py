@@ -25,7 +25,6 @@ from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_insi
 from decent_opt.integrations._internal.launcher.advice import engines, lines_to_add, why_unserved
 from decent_opt.integrations._internal.launcher.averaging import (
     average_before,
-    keep_until_averaged,
     patch_averaging_points,
     register_for_averaging,
 )
@@ -109,10 +108,6 @@ class LauncherGossipState(GossipState):
         self._guard = None if self._hosts is None else DriftGuard(model, self.rounds)
         suggest_hosts(model, self.rounds)
 
-    def _after_load(self, optimizer: Optimizer) -> None:
-        super()._after_load(optimizer)
-        keep_until_averaged(self)
-
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if self._guard is not None:
             self._guard.before_step()
@@ -120,7 +115,6 @@ class LauncherGossipState(GossipState):
 
     def _after_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         super()._after_step(optimizer, args, kwargs)
-        keep_until_averaged(self)
         if self.rounds.averages_gradients:
             return
         if self._hosts is not None:

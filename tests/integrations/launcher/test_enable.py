@@ -225,6 +225,59 @@ def test_a_model_with_local_steps_is_freed_after_its_last_average(new_ranks: Ran
     new_ranks.run(trials_with_local_steps, 2)
 
 
+def accelerate_trial(rank: int, module: torch.nn.Module, cleans_up: bool) -> None:
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True)
+    train(*accelerator.prepare(module, sgd(module)), rank, range(3))
+    if cleans_up:
+        accelerator.free_memory()
+
+
+def deepspeed_trial(rank: int, module: torch.nn.Module, cleans_up: bool, stage: int) -> None:
+    from deepspeed import initialize, ops
+
+    ops.__compatible_ops__["deepspeed_shm_comm"] = False  # Compiling it takes minutes.
+    config = {"train_micro_batch_size_per_gpu": 5, "zero_optimization": {"stage": stage, "reduce_bucket_size": 10_000}}
+    engine = initialize(model=module, optimizer=torch.optim.AdamW(module.parameters()), config=config)[0]
+    for step in range(3):
+        engine.backward(engine(batch(rank, step)).square().mean())
+        engine.step()
+    if cleans_up:
+        engine.destroy()
+
+
+def dropped_before_the_average(rank: int, stage: int | None) -> list[list[float]]:
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    os.environ.update(MASTER_ADDR="127.0.0.1", OMP_NUM_THREADS="1")
+    enable({"period": 2, "timeout": 20} | ({"shard_group_size": 1} if stage else {}))
+    gc.disable()
+    weights = []
+    for cleans_up in (False, True):
+        module = net()
+        if stage is None:
+            accelerate_trial(rank, module, cleans_up)
+        else:
+            deepspeed_trial(rank, module, cleans_up, stage)
+        weight = module.first.weight
+        del module
+        if rank == 0:  # This must not decide whether the barrier averages.
+            gc.collect()
+        dist.barrier()
+        weights.append(getattr(weight, "ds_tensor", weight).flatten().tolist())
+    return weights
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stage", [None, 0, 2, 3], ids=["accelerate", "zero0", "zero2", "zero3"])
+def test_a_barrier_averages_a_dropped_optimizer_or_engine(new_ranks: RankPool, stage: int | None) -> None:
+    framework = "accelerate" if stage is None else "deepspeed"
+    if find_spec(framework) is None:
+        pytest.skip(f"{framework} is not installed")
+    first, second = new_ranks.run(dropped_before_the_average, 2, (stage,))
+    assert first == second
+
+
 @pytest.mark.parametrize(
     ("tasks", "variable", "is_rank"),
     [

@@ -21,12 +21,12 @@ from decent_opt._private_api import ZERO_CHECKPOINTS
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_in, tag_of
-from decent_opt.integrations._internal.deepspeed.hooks import call_around
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import save_on_all_or_none
 from decent_opt.integrations._internal.deepspeed.repartition import load_host_checkpoints
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.deepspeed.saved_files import saved_shards
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
+from decent_opt.integrations._internal.hooks import call_around
 
 
 def wrap_checkpoints(engine: Any) -> None:

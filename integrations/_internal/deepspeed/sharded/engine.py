@@ -21,7 +21,6 @@ from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.checks import check_buffers
 from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
-from decent_opt.integrations._internal.deepspeed.hooks import call_after, call_around
 from decent_opt.integrations._internal.deepspeed.sharded.checkpoint import wrap_checkpoints
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_gradients import Stage2Gradients
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_weights import Stage2Weights
@@ -29,6 +28,7 @@ from decent_opt.integrations._internal.deepspeed.sharded.stage3_gradients import
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_muon import runs_muon_in_step, send_to_owners
 from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import cache_weights
 from decent_opt.integrations._internal.deepspeed.sharded.whole_gradients import average_gradients
+from decent_opt.integrations._internal.hooks import call_after, call_around
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from typing import Any
 
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
-from decent_opt.integrations._internal.deepspeed.hooks import call_before
+from decent_opt.integrations._internal.hooks import call_before
 
 
 class HeldGradients(ABC):

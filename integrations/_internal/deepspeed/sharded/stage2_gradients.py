@@ -18,8 +18,8 @@ from decent_opt._private_api import ZERO2_GRADIENTS
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.reduce_scatter import Gradient
 from decent_opt.communication.network_interface import nccl_may_use_rdma
-from decent_opt.integrations._internal.deepspeed.hooks import call_after, call_around, call_before
 from decent_opt.integrations._internal.deepspeed.sharded.held_gradients import HeldGradients
+from decent_opt.integrations._internal.hooks import call_after, call_around, call_before
 
 
 class Stage2Gradients(HeldGradients):

@@ -14,7 +14,7 @@ from torch import Tensor
 from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO2_WEIGHTS
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
-from decent_opt.integrations._internal.deepspeed.hooks import call_around
+from decent_opt.integrations._internal.hooks import call_around
 
 
 class Stage2Weights:

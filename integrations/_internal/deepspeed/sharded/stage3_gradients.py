@@ -10,8 +10,8 @@ from torch import Tensor
 from decent_opt._private_api import ZERO3_GRADIENTS
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.reduce_scatter import Gradient
-from decent_opt.integrations._internal.deepspeed.hooks import call_around, call_before
 from decent_opt.integrations._internal.deepspeed.sharded.held_gradients import HeldGradients
+from decent_opt.integrations._internal.hooks import call_around, call_before
 
 _REDUCE_SCATTER = "_DeepSpeedZeroOptimizer_Stage3__avg_scatter_grads"
 _REDUCE_BUCKET = "_DeepSpeedZeroOptimizer_Stage3__reduce_and_partition_ipg_grads"

@@ -15,7 +15,7 @@ from torch import Tensor
 from decent_opt._private_api import ZERO3_MUON
 from decent_opt.algorithms.sharded.collectives import ShardedCollectives
 from decent_opt.algorithms.sharded.matrix_exchange import DirectExchange, Split, Transfer, assign_owners
-from decent_opt.integrations._internal.deepspeed.hooks import call_after, call_around
+from decent_opt.integrations._internal.hooks import call_after, call_around
 
 
 def runs_muon_in_step(engine: Any) -> bool:

@@ -21,8 +21,8 @@ from decent_opt.algorithms.gradient_allreduce.batching import batched
 from decent_opt.algorithms.sharded.cache import CHUNK_BYTES
 from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollectives
 from decent_opt.algorithms.sharded.fast_path import Sources
-from decent_opt.integrations._internal.deepspeed.hooks import call_around
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
+from decent_opt.integrations._internal.hooks import call_around
 
 _COLLECTIVES = "decent_collectives"  # An attribute of each parameter, which can be gathered after its engine is gone.
 

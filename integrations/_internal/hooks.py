@@ -1,4 +1,4 @@
-"""Wrap the methods of one DeepSpeed object."""
+"""Wrap the methods of one object, such as a DeepSpeed engine."""
 
 from __future__ import annotations
 
