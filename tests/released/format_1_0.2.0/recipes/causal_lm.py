@@ -39,6 +39,7 @@ from decent_opt.recipes.methods import (
     topology_flag,
 )
 from decent_opt.recipes.models import new_model, pretrained, with_adapters
+from decent_opt.recipes.progress import progress_bar
 from decent_opt.recipes.report import Run, report
 from decent_opt.recipes.text import Corpus, batch, load_corpus
 from decent_opt.recipes.workers import device_of, one_first, process_group, shards_of, world
@@ -166,7 +167,7 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
     if isinstance(progress, tqdm):
         bar = progress
     else:
-        bar = tqdm(total=settings.steps, desc=progress, disable=progress is None or rank > 0)
+        bar = progress_bar(total=settings.steps, desc=progress, disable=progress is None or rank > 0)
 
     def note(step: int) -> None:
         with optimizer.averaged() if isinstance(optimizer, Decentralized) else nullcontext():
