@@ -168,6 +168,9 @@ def plan(
     host_memory: Annotated[
         str | None, _option(CLUSTER, "SIZE", "Free memory per host, for the cache and offloading. Default: enough.")
     ] = None,
+    no_recompute: Annotated[
+        bool, _option(MODEL, None, "The script does not use gradient checkpointing.", "--no-recompute")
+    ] = False,
 ) -> None:
     """Estimate the step time of each method on your cluster and recommend one.
 
@@ -207,6 +210,7 @@ def plan(
             embeddings=shape.embeddings,
             lora_rank=lora_rank,
             width=shape.width,
+            gradient_checkpointing=not no_recompute,
         )
         job = optimizer.applied_to(job)
         _check_combination(job, on_gpu)
@@ -214,8 +218,9 @@ def plan(
         if activations is not None:
             job = replace(job, activations=ask.ACTIVATIONS.read(activations))
         elif model is not None or card is not None:
-            job = replace(job, activations=shape.activation_bytes(micro_tokens))
-            assumptions.append(f"Activations assume gradient checkpointing and {micro_tokens:.0f} tokens per pass.")
+            job = replace(job, activations=shape.activation_bytes(micro_tokens, job.gradient_checkpointing))
+            checkpointing = "no gradient checkpointing" if no_recompute else "gradient checkpointing"
+            assumptions.append(f"Activations assume {checkpointing} and {micro_tokens:.0f} tokens per pass.")
 
         if inside is None:  # `--bandwidth local` alone means PCIe
             inside = card.interconnect if card else "pcie" if bits is None and per_host == 1 else "nvlink"

@@ -25,12 +25,13 @@ BITS_WITH_MASTERS = (0.025, 0.046, 0.103, 0.217, 0.489, 0.958, 1.85, 3.02, 5.07,
 BITS_WITHOUT_MASTERS = (0.010, 0.021, 0.043, 0.096, 0.253, 0.611, 1.54, 2.91, 5.05, 7.61, 11.0, 14.6, 16.0)
 
 UPDATE_RMS = 0.25  # relative to AdamW's learning rate; 0.2 to 0.3 when fine-tuning a block of SmolLM2-135M
+BETA1 = 0.9
 FINE_TUNING_RATE = 2e-5
 PRETRAINING_RATE = 3e-4  # also assumed for LoRA
 
 # What leaves a host per parameter when torch's Muon multiplies DTensors: the smaller figure in docs/support.md. It
 # depends on the shapes, and grows with the mesh.
-PLAIN_MUON_BITS = 111
+PLAIN_MUON_BITS = 73
 
 
 def gradient_bits(job: Job, bits: int, shards: int) -> float:
@@ -65,12 +66,15 @@ def weight_bits(job: Job, scale: float = 1.0) -> float:
     """Return the bits per trained weight of one step's differences, if updates are `scale` times their usual size."""
     if job.precision == "fp32":
         return 32.0
-    update = scale * UPDATE_RMS * learning_rate(job)
+    step = max(1.0, job.steps / 2)  # the middle of the run
+    # Adam's first moment averages fewer noisy gradients in the first steps, so these updates are larger.
+    early = math.sqrt((1 + BETA1**step) / (1 - BETA1**step))
+    update = scale * early * UPDATE_RMS * learning_rate(job)
     if not job.lora_rank:
         return difference_bits(update / job.weight_rms, has_masters=not job.trains_in_bf16)
     # PEFT draws A uniformly within 1 / sqrt(width). B starts at zero, and a random walk takes it to about
-    # sqrt(t) times the learning rate after t steps. We take the middle of the run.
-    spread = learning_rate(job) * math.sqrt(job.steps / 2)
+    # sqrt(t) times the learning rate after t steps.
+    spread = learning_rate(job) * math.sqrt(step)
     sizes = math.hypot(1 / math.sqrt(3 * job.width), spread), spread
     return sum(difference_bits(update / size, has_masters=True) for size in sizes) / 2
 

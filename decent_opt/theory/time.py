@@ -82,6 +82,7 @@ class Job:
         embeddings: The parameters of the input embedding and the output layer, or 0 if they are unknown.
         lora_rank: The adapters' rank, or 0 if it is unknown. It needs `width`.
         width: The model's hidden size, or 0 if it is unknown.
+        gradient_checkpointing: Whether the backward pass recomputes each layer's activations.
     """
 
     workers: int
@@ -106,6 +107,7 @@ class Job:
     embeddings: float = 0.0
     lora_rank: int = 0
     width: float = 0.0
+    gradient_checkpointing: bool = True
 
     @property
     def must_shard(self) -> bool:
@@ -176,7 +178,8 @@ class Job:
         if self.engine == "zero2":
             return self.scattered_bytes
         per_micro_batch = 2 * self.gathered_bytes - self.reused_bytes
-        if self.uses_zero and self.adapters:  # DeepSpeed 0.20 releases frozen layers after recomputing them.
+        if self.uses_zero and self.adapters and self.gradient_checkpointing:
+            # DeepSpeed 0.20 releases frozen layers after recomputing them.
             per_micro_batch += (self.gathered_bytes - self.scattered_bytes) * (1 - self.embeddings / self.parameters)
         return self.accumulation * per_micro_batch
 

@@ -5,7 +5,8 @@
 
 P is the number of parameters that a token passes through, t the tokens of a micro-batch, d the hidden size, L the
 number of layers and V the vocabulary size. The activations assume gradient checkpointing and flash attention: each
-layer's bf16 input, one recomputed layer, and the logits in bf16 and float32 with their float32 gradient.
+layer's bf16 input, one recomputed layer, and the logits in bf16 and float32 with their float32 gradient. Without
+checkpointing, all L layers take 34 d.
 """
 
 from __future__ import annotations
@@ -84,9 +85,10 @@ class ModelShape:
         # Four attention projections of d x d and three MLP projections of d x 8d/3.
         return cls(parameters, parameters, width, layers, TYPICAL_VOCABULARY, 19 * width * layers)
 
-    def activation_bytes(self, tokens: float) -> float:
+    def activation_bytes(self, tokens: float, gradient_checkpointing: bool = True) -> float:
         """Return the peak activation memory for a micro-batch of this many tokens."""
-        return tokens * (2 * self.width * self.layers + 34 * self.width + 10 * self.vocabulary)
+        per_hidden_unit = 2 * self.layers + 34 if gradient_checkpointing else 34 * self.layers
+        return tokens * (per_hidden_unit * self.width + 10 * self.vocabulary)
 
     def step_seconds(self, gpu: Gpu, tokens: float, frozen: bool) -> float:
         """Return the time that one GPU computes on this many tokens. Frozen weights need no weight gradients."""

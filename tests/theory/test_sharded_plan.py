@@ -98,8 +98,8 @@ def test_muon_has_one_moment_and_gathers_only_across_hosts() -> None:
 @pytest.mark.parametrize(
     ("name", "layout", "bits"),
     [
-        (FSDP, {}, 111),
-        (SHARDED_DDP, {}, 111),
+        (FSDP, {}, 73),
+        (SHARDED_DDP, {}, 73),
         (SHARDED_DDP, {"gpus_per_host": 1}, 0),
         (REPLICAS, {"workers": 32, "shard_group_size": 16}, 30),
     ],
