@@ -39,8 +39,7 @@ demo: $(STAMP)  ## train small FSDP2 and DDP models with and without decent-opt,
 RESULTS ?= benchmarks/results
 
 bench: $(STAMP)  ## print the README's benchmark; with RESULTS=FOLDER, measure it (needs root and about two hours)
-	$(BIN)/python -m benchmarks.time_to_loss --results $(RESULTS)
-	$(BIN)/python -m benchmarks.sharded_trainer --output $(RESULTS)/sharded_trainer.jsonl
+	$(BIN)/python -m benchmarks.sft --output $(RESULTS)/sft.jsonl
 
 # Many tests spend their time waiting, so three pytest workers share two cores. Each has its own pool of ranks.
 PYTEST := -m pytest -n 3 --dist loadfile --ignore tests/horovod --ignore tests/programs

@@ -1,4 +1,4 @@
-"""Time until each method reaches DDP's loss with AdamW, at 100 Mbit/s and 1 Gbit/s. This is the README's benchmark.
+"""Time until each method reaches DDP's loss with AdamW, at 100 Mbit/s and 1 Gbit/s.
 
     python -m benchmarks.time_to_loss                         print the stored results, and measure what is missing
     python -m benchmarks.time_to_loss --results runs/bench    measure everything again, which takes about 90 minutes
@@ -110,7 +110,7 @@ def target_loss(results: Results) -> float:
 
 
 def table(results: Results) -> list[str]:
-    """Return the README's table: final losses, step times, and times to the target with their speedups over DDP."""
+    """Return the manual's table: final losses, step times, and times to the target with their speedups over DDP."""
     links = LINKS.values()
     header = ["Method", "Final loss vs. DDP", "MB per step"]
     header += [f"Step, {link}" for link in links] + [f"Time to DDP's loss, {link}" for link in links]

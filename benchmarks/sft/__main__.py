@@ -1,6 +1,6 @@
 """Fine-tune SmolLM2-135M with one TRL script on two emulated hosts, with and without `decent-opt run`.
 
-    python -m benchmarks.sft                                 all studies
+    python -m benchmarks.sft                                 print the stored results of all studies
     python -m benchmarks.sft full --output runs/sft.jsonl    measure one of them on this machine
 
 Each job appends a row to the output, and jobs that are there are not measured again. Measuring needs root, iproute2,
@@ -19,6 +19,7 @@ from benchmarks import jsonl
 from benchmarks.cluster import why_not
 from benchmarks.sft.job import measure
 from benchmarks.sft.studies import RESULTS, STUDIES
+from benchmarks.sft.tables import table
 
 
 def main() -> None:
@@ -39,6 +40,9 @@ def main() -> None:
             if (reason := why_not()) is not None:
                 raise SystemExit(f"sft: {reason}")
             jsonl.append(options.output, asdict(job) | measure(job))
+    rows = jsonl.read(options.output)
+    for name in options.studies:
+        print(f"\n{name}:\n\n{table(name, rows)}")
 
 
 if __name__ == "__main__":

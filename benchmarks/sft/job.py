@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
-import sys
 import tempfile
-import time
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -16,9 +13,9 @@ from typing import Any
 
 import yaml
 
-from benchmarks import jsonl
+from benchmarks import jsonl, torchrun
 from benchmarks.cluster import Cluster
-from benchmarks.speed import ROOT, cluster_of
+from benchmarks.speed import cluster_of
 
 HOSTS = 2
 PLAIN = "plain"
@@ -75,7 +72,7 @@ def measure(job: Job) -> jsonl.Row:
         (folder / "sft.yaml").write_text(yaml.safe_dump(_trl_config(job)), "utf-8")
         hosts = [_start(job, cluster, host, folder) for host in range(HOSTS)]
         limit = SECONDS_PER_STEP * job.steps
-        if not _succeed(hosts, limit):
+        if not torchrun.succeed(hosts, limit):
             raise SystemExit(f"sft: {job} has failed, or has taken longer than {limit} s")
         ranks = [json.loads((folder / f"rank{rank}.json").read_text("utf-8")) for rank in range(job.ranks_per_host)]
     return about_model | _summarize(ranks)
@@ -148,43 +145,22 @@ def _deepspeed_config(job: Job) -> dict[str, Any]:
 
 def _start(job: Job, cluster: Cluster, host: int, folder: Path) -> subprocess.Popen[bytes]:
     """Start a host's command. Only the launcher in front differs between the methods."""
-    # The cluster's variables describe one rank per host, and here torchrun sets them.
-    command = ["env", "--chdir", str(folder), "-u", "RANK", "-u", "LOCAL_RANK", "-u", "WORLD_SIZE"]
-    command += ["chrt", "--batch", "0"]  # gloo's threads would otherwise preempt the ranks, which share their cores.
+    prefix = ["chrt", "--batch", "0"]  # gloo's threads would otherwise preempt the ranks, which share their cores.
     if job.method != PLAIN:
         options = ["--config", config] if (config := CONFIGS[job.method]) else []
-        command += [sys.executable, "-m", "decent_opt.cli", "run", *options, "--"]
-    command += [sys.executable, "-m", "torch.distributed.run", f"--nnodes={HOSTS}", f"--node-rank={host}"]
-    command += [f"--nproc-per-node={job.ranks_per_host}", f"--master-addr={cluster.address(0)}"]
-    command += ["-m", "benchmarks.sft.rank", "--config", "sft.yaml"]
+        prefix += [*torchrun.LAUNCHER, *options, "--"]
     variables = {
-        "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")])),
-        "CUDA_VISIBLE_DEVICES": "",
         "GLIBC_TUNABLES": MALLOC,
         "HF_HOME": str(folder / f"cache{host}"),
         "HF_HUB_OFFLINE": "1",
+        "PYTHONWARNINGS": "ignore::FutureWarning",  # torch would print one for each of DeepSpeed's collectives.
     }
     if job.layout == "HSDP":  # as `accelerate launch` would set them
         variables["ACCELERATE_USE_PARALLELISM_CONFIG"] = "true"
         variables["PARALLELISM_CONFIG_DP_REPLICATE_SIZE"] = str(HOSTS)
         variables["PARALLELISM_CONFIG_DP_SHARD_SIZE"] = str(job.ranks_per_host)
-    return cluster.start(host, command, **variables)
-
-
-def _succeed(hosts: list[subprocess.Popen[bytes]], limit: float) -> bool:
-    """Wait until all hosts have ended, one has failed or `limit` seconds have passed, and leave no process behind."""
-    deadline = time.monotonic() + limit
-    codes: list[int | None] = [None]
-    try:
-        while None in codes and not any(codes) and time.monotonic() < deadline:
-            time.sleep(0.5)
-            codes = [host.poll() for host in hosts]
-    finally:
-        for host in hosts:
-            host.terminate()  # Killing torchrun would orphan its ranks, which run in sessions of their own.
-        for host in hosts:
-            host.wait()
-    return all(code == 0 for code in codes)
+    arguments = [f"--nproc-per-node={job.ranks_per_host}", "-m", "benchmarks.sft.rank", "--config", "sft.yaml"]
+    return torchrun.start(cluster, host, folder, prefix, arguments, **variables)
 
 
 def _summarize(ranks: list[jsonl.Row]) -> jsonl.Row:

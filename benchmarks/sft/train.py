@@ -1,4 +1,4 @@
-"""An ordinary TRL script, which is the same in every run. It fine-tunes on ./train.json and evaluates on ./eval.json."""
+"""An ordinary TRL script, the same in every run. It fine-tunes on ./train.json and evaluates on ./eval.json."""
 
 from datasets import Dataset
 from transformers import AutoModelForCausalLM

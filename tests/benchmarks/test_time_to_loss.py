@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import jsonl, sharded_trainer, time_to_loss
+from benchmarks import jsonl, time_to_loss
 from benchmarks.time_to_loss import LABELS, LINKS, elapsed, speed_cells, time_to
 
 
@@ -41,8 +41,7 @@ def test_tables_and_plot(tmp_path: Path) -> None:
         time_to_loss.combine(losses, speeds[1:])
 
 
-def test_the_readme_shows_the_stored_results() -> None:
-    readme = (jsonl.RESULTS.parents[1] / "README.md").read_text("utf-8")
+def test_the_manual_shows_the_stored_results() -> None:
+    manual = (jsonl.RESULTS.parents[1] / "docs" / "benchmarks.md").read_text("utf-8")
     losses, speeds = (jsonl.read(jsonl.RESULTS / f"{name}.jsonl") for name in ("real_models", "time_to_loss"))
-    assert "\n".join(time_to_loss.table(time_to_loss.combine(losses, speeds))) in readme
-    assert "\n".join(sharded_trainer.table(jsonl.read(sharded_trainer.RESULTS))) in readme
+    assert "\n".join(time_to_loss.table(time_to_loss.combine(losses, speeds))) in manual

@@ -1,0 +1,82 @@
+"""The Markdown tables of the README and the manual, from stored rows."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict
+from statistics import median
+
+from benchmarks import jsonl
+from benchmarks.sft.job import HOSTS, PLAIN
+from benchmarks.sft.studies import STUDIES
+
+
+def table(study: str, rows: Sequence[jsonl.Row]) -> str:
+    """Return the table of a study."""
+    found = [jsonl.find(rows, asdict(job)) for job in STUDIES[study]]
+    if study == "headline":
+        return _markdown([_headline(*pair) for pair in zip(found[::2], found[1::2], strict=True)])
+    if study == "loss":
+        return _markdown([_loss(row, plain=found[0]) for row in found])
+    return _markdown([_details(row) for row in found])
+
+
+def _headline(slow: jsonl.Row, fast: jsonl.Row) -> dict[str, str]:
+    return {
+        "Setup": _setup(fast),
+        **_traffic(fast),
+        "Step, 100 Mbit/s": f"{median(slow['seconds']):.0f} s",
+        "Step, 1 Gbit/s": f"{median(fast['seconds']):.0f} s",
+        "Model memory per rank (MB)": _memory(fast),
+    }
+
+
+def _details(row: jsonl.Row) -> dict[str, str]:
+    seconds = row["seconds"]
+    return {
+        "Setup": _setup(row),
+        **_traffic(row),
+        "Bits per weight": _weight_bits(row),
+        "Step (s)": f"{median(seconds):.1f} ({min(seconds):.1f}-{max(seconds):.1f})",
+        "Model memory (MB)": _memory(row),
+        "Start-up (MB)": _megabytes(row["startup_bytes"]),
+    }
+
+
+def _loss(row: jsonl.Row, plain: jsonl.Row) -> dict[str, str]:
+    before, after = row["eval_losses"]
+    return {
+        "Setup": _setup(row),
+        "Loss before": f"{before:.4f}",
+        "Loss after": f"{after:.4f}",
+        "vs. plain": "" if row is plain else f"{after / plain['eval_losses'][-1] - 1:+.2%}",
+        "Bits per weight": _weight_bits(row),
+        "Learning rate / weight RMS": f"{row['lr'] / row['weight_rms']:.5f}",
+    }
+
+
+def _setup(row: jsonl.Row) -> str:
+    return row["layout"] if row["method"] == PLAIN else f"{row['layout']} + **decent-opt**, {row['method']}"
+
+
+def _traffic(row: jsonl.Row) -> dict[str, str]:
+    on_ring = _megabytes(row["ring_bytes"]) if row["method"] == PLAIN else ""
+    return {"MB per step": _megabytes(row["bytes"]), "On a ring": on_ring}
+
+
+def _weight_bits(row: jsonl.Row) -> str:
+    sent_weights = row["trained"] * (HOSTS - 1) / HOSTS
+    return f"{8 * row['weight_bytes'] / sent_weights:.2f}" if row["weight_bytes"] else ""
+
+
+def _memory(row: jsonl.Row) -> str:
+    return _megabytes(row["memory"]) + (f" + {_megabytes(row['cache'])}" if row["cache"] else "")
+
+
+def _megabytes(nbytes: int) -> str:
+    return f"{nbytes / 1e6:,.0f}" if nbytes >= 1e7 else f"{nbytes / 1e6:.1f}"
+
+
+def _markdown(rows: Sequence[dict[str, str]]) -> str:
+    header, *lines = (f"| {' | '.join(cells)} |" for cells in (rows[0], *(row.values() for row in rows)))
+    return "\n".join([header, "|---" * len(rows[0]) + "|", *lines])

@@ -1,0 +1,96 @@
+"""The fine-tuning benchmark counts what is sent, and the manual and the planner agree with its stored results."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import pytest
+
+from benchmarks import jsonl
+from benchmarks.cluster import why_not
+from benchmarks.sft.job import HOSTS, PLAIN, Job, measure
+from benchmarks.sft.studies import RESULTS, STUDIES
+from benchmarks.sft.tables import table
+from benchmarks.speed import ROOT
+from decent_opt.theory import time
+from decent_opt.theory.methods import FSDP, SHARDED_DDP
+from decent_opt.theory.plan import plan
+
+WIDTH = 576
+VOCABULARY = 49152
+PLANNED_AS = {
+    PLAIN: FSDP,
+    "lossless": "allreduce, lossless, host cache",
+    "4 bits": "allreduce, 4 bits, host cache",
+    "2 bits": "allreduce, 2 bits, host cache",
+    "one replica per host": "allreduce, 4 bits",
+}
+PLANNED = [job for study in ("full", "lora") for job in STUDIES[study] if job.layout != "ZeRO++ hpZ"]
+
+
+@pytest.mark.parametrize("study", STUDIES)
+def test_the_manual_shows_the_stored_results(study: str) -> None:
+    page = ROOT / ("README.md" if study == "headline" else "docs/benchmarks.md")
+    assert table(study, jsonl.read(RESULTS)) in page.read_text("utf-8")
+
+
+@pytest.mark.parametrize("job", PLANNED, ids=lambda job: f"{job.layout}-{job.method}-r{job.lora_rank}-{job.steps}")
+def test_the_planner_predicts_the_bytes_within_15_percent(job: Job) -> None:
+    stored = jsonl.find(jsonl.read(RESULTS), asdict(job))
+    described = time.Job(
+        workers=HOSTS * job.ranks_per_host,
+        gpus_per_host=job.ranks_per_host,
+        parameters=stored["parameters"],
+        embeddings=VOCABULARY * WIDTH,
+        width=WIDTH,
+        weight_rms=stored["weight_rms"],
+        adapters=stored["trained"] if job.lora_rank else 0,
+        lora_rank=job.lora_rank,
+        step=1.0,
+        steps=job.steps,
+        accumulation=job.micro_batches,
+        learning_rate=job.lr,
+        engine="zero3" if job.layout == "ZeRO-3" else "fsdp2",
+        precision="bf16",
+        pretrained=True,
+        trainer=True,
+        gradient_checkpointing=False,
+    )
+    rows = plan(described, time.Link.nominal(1e9, 1e-5, inside=1e11), time.Processor(1e12, memory=80e9))
+    name = SHARDED_DDP if job.layout == "HSDP" else PLANNED_AS[job.method]
+    (planned,) = (row.sent for row in rows if row.method.name == name)
+    assert planned == pytest.approx(stored["ring_bytes" if job.method == PLAIN else "bytes"], rel=0.15)
+
+
+def save_small_model(folder: Path) -> None:
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    from decent_opt.recipes.text import load_corpus
+    from decent_opt.testing import seeded
+
+    tokenizer = load_corpus().tokenizer
+    tokenizer.save_pretrained(folder)
+    sizes = {"hidden_size": 256, "intermediate_size": 512, "num_hidden_layers": 1, "num_attention_heads": 4}
+    with seeded(0):
+        LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), **sizes)).save_pretrained(folder)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_the_counters_match_the_size_of_a_small_model(tmp_path: Path) -> None:
+    pytest.importorskip("trl")
+    if (reason := why_not()) is not None:
+        pytest.skip(reason)
+    save_small_model(tmp_path)
+    job = Job("HSDP", steps=3, model=str(tmp_path))
+    plain = measure(job)
+    ours = measure(replace(job, layout="ZeRO-3", method="4 bits"))
+    parameters = plain["parameters"]
+    # The tolerances cover TRL's metrics, packet headers and small buffers.
+    assert plain["ring_bytes"] == pytest.approx(2 * parameters, rel=0.001)
+    assert plain["bytes"] == pytest.approx(plain["ring_bytes"], rel=0.05)
+    assert plain["memory"] == pytest.approx(16 * parameters / job.ranks_per_host, rel=0.01)
+    assert ours["losses"][0] == plain["losses"][0]
+    gradient_bits = 8 * (ours["bytes"] - ours["weight_bytes"]) / (parameters / HOSTS)
+    assert 4 < gradient_bits < 6  # Scales and checksums weigh more in a small model.
