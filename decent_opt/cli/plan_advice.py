@@ -43,7 +43,7 @@ def host_costs(row: Row) -> str:
     text = f"Each host needs {in_bytes(row.host_bytes)} of memory"
     if row.cache_bytes:
         share = "for the cache" if row.cache_bytes == row.host_bytes else f"({in_bytes(row.cache_bytes)} for the cache)"
-        text += f" {share}; set cache_gb if the cache exceeds half of what is free"
+        text += f" {share}; set cache_gb (per rank) if the cache exceeds half of what is free"
     return f"{text}. PCIe copies take {rounded(row.pcie_seconds)} s per step." if row.pcie_seconds else f"{text}."
 
 

@@ -190,6 +190,14 @@ def test_advice_when_nothing_fits() -> None:
         assert asked(f"{line} {change}")[0].startswith("Use ") == fits
 
 
+def test_a_job_without_checkpointing_keeps_activations_and_gathers_frozen_layers_less_often() -> None:
+    line = f"{TWO_PCS} --engine zero3 --lora 16"
+    plans = [asked(f"{line} {flag}")[1] for flag in ("", "--no-recompute")]
+    recomputed, kept = (next(row for row in found["rows"] if row["method"] == "FSDP/ZeRO-3") for found in plans)
+    assert kept["gpu_memory_bytes"] > 1.5 * recomputed["gpu_memory_bytes"]
+    assert kept["bytes_per_step"] < 0.7 * recomputed["bytes_per_step"]
+
+
 @pytest.mark.parametrize("trainer", [False, True])
 def test_every_command_selects_its_method_and_fits_the_screen(trainer: bool) -> None:
     job = Job(64, 1e9, 1.0, 8, trainer=trainer)
