@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from benchmarks import jsonl
-from benchmarks.sft.job import CONFIGS, Job
+from benchmarks.sft.job import CONFIGS, PLAIN, Job
 
 RESULTS = jsonl.RESULTS / "sft.jsonl"
 
@@ -21,4 +21,8 @@ STUDIES = {
         *(Job("FSDP2", method) for method in CONFIGS),
     ],
     "lora": [replace(job, lora_rank=16, lr=2e-4) for job in _MAIN],
+    "loss": [
+        Job("FSDP2", method, ranks_per_host=1, micro_batches=2, tokens=64, steps=100, evaluates=True)
+        for method in (PLAIN, "4 bits", "2 bits")
+    ],
 }

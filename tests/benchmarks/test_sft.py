@@ -26,7 +26,7 @@ PLANNED_AS = {
     "2 bits": "allreduce, 2 bits, host cache",
     "one replica per host": "allreduce, 4 bits",
 }
-PLANNED = [job for study in ("full", "lora") for job in STUDIES[study] if job.layout != "ZeRO++ hpZ"]
+PLANNED = [job for study in ("full", "lora", "loss") for job in STUDIES[study] if job.layout != "ZeRO++ hpZ"]
 
 
 @pytest.mark.parametrize("study", STUDIES)
