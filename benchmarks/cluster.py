@@ -240,6 +240,11 @@ class Cluster:
             return None
 
 
+def sent_by_this_host() -> int:
+    """Return the bytes that the emulated host of this process has sent, including headers."""
+    return int(Path("/sys/class/net/eth0/statistics/tx_bytes").read_text("ascii"))
+
+
 def wait_for(processes: list[subprocess.Popen[bytes]], timeout: float) -> list[int]:
     """Wait for the processes and return their exit codes. Those that exceed the timeout are killed and get -9."""
     end = time.monotonic() + timeout

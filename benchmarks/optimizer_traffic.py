@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks import torchrun
-from benchmarks.cluster import Cluster, why_not
+from benchmarks.cluster import Cluster, sent_by_this_host, why_not
 
 HOSTS = 2
 RANKS_PER_HOST = 2
@@ -28,7 +28,6 @@ WIDTH = 256
 SHAPES = [(WIDTH, 4 * WIDTH), (4 * WIDTH, WIDTH)]
 LR = 1e-3
 CALLS = 4
-SENT = Path("/sys/class/net/eth0/statistics/tx_bytes")
 Row = tuple[str, str, float]  # the call, the sharding and the bits
 
 
@@ -44,7 +43,7 @@ def bits_of(call: Callable[[], object]) -> float:
         for _ in range(CALLS):
             call()
         dist.barrier()
-        sent.append(int(SENT.read_text("ascii")))
+        sent.append(sent_by_this_host())
         dist.barrier()
     return 8 * (sent[1] - sent[0]) / CALLS / sum(map(math.prod, SHAPES))
 

@@ -12,12 +12,12 @@ import torch
 from torch import nn
 from transformers import TrainerCallback, TrainerState, TrainingArguments
 
+from benchmarks.cluster import sent_by_this_host
 from benchmarks.sft.ring import RingTraffic
 from decent_opt.algorithms.sharded.all_gather import CachedAllGather
 from decent_opt.algorithms.sharded.memory import pools
 
 UNTIMED_STEPS = 2  # They fill the cache, allocate the optimizer's state and record ZeRO-3's order of parameters.
-SENT = Path("/sys/class/net/eth0/statistics/tx_bytes")
 
 
 class Measurements(TrainerCallback):
@@ -40,7 +40,7 @@ class Measurements(TrainerCallback):
         self._results["cache"] = cache
 
     def on_step_end(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
-        sent = int(SENT.read_text("ascii"))
+        sent = sent_by_this_host()
         self._results.setdefault("startup_bytes", sent)
         if state.global_step >= UNTIMED_STEPS:
             weights = sum(all_gather.sent_bytes for all_gather in self._all_gathers)
