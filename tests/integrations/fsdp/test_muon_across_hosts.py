@@ -138,6 +138,8 @@ def test_muon_steps_as_on_unsharded_matrices(ranks, layout):
 @pytest.mark.skipif(not hasattr(fsdp, "DataParallelMeshDims"), reason="needs a newer torch")
 @pytest.mark.parametrize("layout", ["dp_mesh_dims, flattened", "dp_mesh_dims, TP first"])
 def test_muon_follows_dp_mesh_dims(ranks, layout):
+    # dp_mesh_dims compares meshes by identity, but DTensor's cache may return an equal mesh from an earlier test.
+    ranks.release_groups()
     ranks.run(like_unsharded, 4, (layout,))
 
 
