@@ -67,7 +67,7 @@ def show(
     elif job.eight_bit:
         legend.append("onebit, cpd and pd cannot correct 8-bit Adam's moments, so they are not recommended.")
     elif job.optimizer == "muon":
-        legend.append("With Muon, local steps raise the loss, and plain FSDP and HSDP may send more than shown.")
+        legend.append("With Muon, local steps raise the loss, and plain FSDP and HSDP may send far more or less.")
     if not best.too_large and any(not row.too_large for row in _faster(rows, job)):
         legend.append(f"A choice with other costs is recommended only if it is {CLEARLY_FASTER:g}x as fast.")
     if job.shard_group_size not in (None, job.gpus_per_host):
