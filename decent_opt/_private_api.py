@@ -192,6 +192,7 @@ FSDP = PrivateApi(
 FSDP_ALLREDUCE = PrivateApi(
     "the quantized all-reduce with FSDP2",
     {
+        f"{_FULLY_SHARD}._fsdp_collectives": ("dist",),
         f"{_FULLY_SHARD}._fsdp_common": ("DDPMeshInfo().replicate_process_group",),
         f"{_FULLY_SHARD}._fsdp_param": ("FSDPParam().padded_sharded_param_size", "FSDPParam().sharded_size"),
         f"{_FULLY_SHARD}._fsdp_param_group": ("foreach_reduce",),

@@ -51,8 +51,6 @@ class RingTraffic:
 def _remote_share(group: dist.ProcessGroup | None) -> float:
     """Return the share of a full tensor that leaves this rank's host through this rank in one pass."""
     group = group or dist.group.WORLD
-    if not isinstance(group, dist.ProcessGroup):  # decent-opt's stand-in for HSDP's group, which uses no ring
-        return 0.0
     ranks = dist.get_process_group_ranks(group)
     successor = ranks[(dist.get_rank(group) + 1) % len(ranks)]
     per_host = int(os.environ["LOCAL_WORLD_SIZE"])

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from typing import Any
 
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
@@ -13,6 +14,16 @@ from decent_opt.communication.groups import set_time_limit
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+
+
+class DistributedProxy:
+    """Stands in for `torch.distributed` in one of a framework's modules, with some functions replaced."""
+
+    def __init__(self, **functions: Callable[..., None]) -> None:
+        vars(self).update(functions)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(dist, name)
 
 
 def connected(process_group: dist.ProcessGroup | None = None, *, cpu_only: bool = False) -> closing[Transport]:

@@ -9,7 +9,6 @@ from unittest import mock
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
@@ -81,11 +80,10 @@ def test_ddp_hook(kernels: None, hosts: int, host_size: int) -> None:
 def test_hsdp(kernels: None) -> None:
     """The streams and the lifetime of the buffers are those of FSDP2's `foreach_reduce`."""
     parameter = mock.Mock(sharded_size=SHAPE, padded_sharded_param_size=SHAPE, sharded_param=torch.empty(0))
-    options = mock.Mock(reduceOp=dist.ReduceOp.AVG)
 
     def work(rank: int) -> Tensor:
         allreduce = QuantizedAllReduce(connect())
-        group = QuantizedReplicateGroup(allreduce)
+        group = QuantizedReplicateGroup(allreduce, mock.Mock())
         reduce_scatter_stream = torch.cuda.Stream()
         all_reduce_stream = torch.cuda.Stream()
 
@@ -95,7 +93,7 @@ def test_hsdp(kernels: None) -> None:
                 shard = unsharded.clone()
             all_reduce_stream.wait_stream(reduce_scatter_stream)
             with torch.cuda.stream(all_reduce_stream):
-                group.allreduce([shard], options)
+                group.average_(shard)
             return shard
 
         for step in range(2):

@@ -112,7 +112,7 @@ def quantize_all_reduce(
     managed = {parameter.sharded_param: parameter for parameter in fsdp_parameters(groups)}
     allreduce.index(managed.get(parameter, parameter) for parameter in model.parameters())
     check = _divergence_check(model, groups, replicas, allreduce) if allreduce.size > 1 else None
-    QuantizedReplicateGroup(allreduce, check).install(groups, fsdp_states(model))
+    QuantizedReplicateGroup(allreduce, replicas, check).install(groups, fsdp_states(model))
     if settings.keeps_sharding:
         compress_collectives(model, settings, allreduce)
     else:
@@ -131,7 +131,7 @@ def compress_as_sharded(model: nn.Module, config: DecentConfig, monitor: Monitor
         replicas = info.mesh.get_group(info.replicate_mesh_dim)
         host_size = _replicas_per_host(config, dist.get_world_size() // replicas.size())
         allreduce = QuantizedAllReduce.from_config(config, replicas, monitor, host_size)
-        QuantizedReplicateGroup(allreduce).install(groups, fsdp_states(model))
+        QuantizedReplicateGroup(allreduce, replicas).install(groups, fsdp_states(model))
     else:
         allreduce = QuantizedAllReduce.of_one_replica(config, monitor)
     compress_collectives(model, config, allreduce)

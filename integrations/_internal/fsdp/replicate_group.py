@@ -1,8 +1,9 @@
 """A stand-in for HSDP's replicate process group, which averages gradients with the quantized all-reduce.
 
-FSDP2 has no public way to replace HSDP's all-reduce: `set_all_reduce_hook` runs after it, and on a one-dimensional mesh
-it ignores `set_requires_all_reduce(False)`. We therefore replace the process group that FSDP2 passes to
-`dist.all_reduce`. Everything else remains HSDP's own code: gradient accumulation, divide factors, CPU offloading, the
+Only the newest torch has a public way to replace HSDP's all-reduce. `set_all_reduce_hook` runs after it, and on a
+one-dimensional mesh it ignores `set_requires_all_reduce(False)`. We therefore replace FSDP2's process group, and during
+a reduction also the `all_reduce` that its module sees, so that a script's wrapper of `dist.all_reduce` never receives
+the stand-in. Everything else remains HSDP's own code: gradient accumulation, divide factors, CPU offloading, the
 lifetime of the buffers, and the side stream on which the all-reduce overlaps with the backward pass on a GPU.
 
 The codec must know where each gradient lies in the flat buffer. Which parameters FSDP2 packs, and in what order,
@@ -18,13 +19,15 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed.fsdp._fully_shard import _fsdp_param_group
+from torch.distributed.fsdp._fully_shard import _fsdp_collectives, _fsdp_param_group
 
-from decent_opt._patching import once, patch
+from decent_opt._patching import once, patch, replaced
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.errors import DecentError
+from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.divergence import DivergenceCheck
+from decent_opt.integrations._internal.fsdp.collectives import is_torchs_own
 from decent_opt.integrations._internal.fsdp.private_api import (
     FSDPMeshInfo,
     FSDPParam,
@@ -36,13 +39,15 @@ from decent_opt.state.ddp_ignored import is_ddp_ignored
 
 
 class QuantizedReplicateGroup:
-    """Implements the two methods that FSDP2 calls on its replicate group, `size` and `allreduce`."""
+    """Takes the place of FSDP2's replicate group, of which FSDP2 itself calls only `size`."""
 
-    def __init__(self, allreduce: QuantizedAllReduce, check: DivergenceCheck | None = None) -> None:
+    def __init__(
+        self, allreduce: QuantizedAllReduce, replicas: dist.ProcessGroup, check: DivergenceCheck | None = None
+    ) -> None:
         self._allreduce = allreduce
+        self._replicas = replicas
         self._check = check
         self._parameters: list[FSDPParam] = []  # those whose gradients are in the buffer that FSDP2 is reducing
-        self._error: Exception | None = None
         self._has_averaged = False
 
     def install(self, groups: Sequence[FSDPParamGroup], states: Sequence[FSDPState]) -> None:
@@ -63,33 +68,26 @@ class QuantizedReplicateGroup:
         """Return the number of replicas."""
         return self._allreduce.size
 
-    def allreduce(self, tensors: list[Tensor], options: dist.AllreduceOptions) -> None:
-        """Reduce a flat buffer of gradient shards across the replicas, in place and on the current stream."""
-        (buffer,) = tensors
-        try:
-            for run in _runs_of_matrices(self._parameters, buffer):
-                self._allreduce.average_flat_(buffer, list(run), list(run.values()))
-        except Exception as error:
-            # `dist.all_reduce` would look up this object to log the error, and raise a ValueError in its place.
-            self._error = error
-            return
+    def average_(self, buffer: Tensor) -> None:
+        """Average a flat buffer of gradient shards across the replicas, in place and on the current stream."""
+        for run in _runs_of_matrices(self._parameters, buffer):
+            self._allreduce.average_flat_(buffer, list(run), list(run.values()))
         self._has_averaged = True
-        operation: Any = options.reduceOp  # torch's annotations do not allow this comparison
-        if operation == dist.ReduceOp.SUM:  # FSDP2 divides by itself in float16 or with a custom factor
-            buffer.mul_(self.size())
 
     @torch.compiler.disable
     def reduce_gradients(
         self, reduce: Callable[..., Any], fsdp_params: list[FSDPParam], *args: Any, **kwargs: Any
     ) -> Any:
-        """Run FSDP2's reduction of these parameters' gradients, which calls `allreduce` unless they are accumulated."""
+        """Run FSDP2's reduction of these parameters' gradients, which calls `average_` unless they are accumulated."""
+        communication = kwargs.get("all_reduce_comm")
+        if communication is not None and not is_torchs_own(communication.__class__):
+            # The script's own all-reduce (`set_custom_all_reduce`) needs the real process group.
+            args = tuple(self._replicas if argument is self else argument for argument in args)
+            kwargs = {name: self._replicas if argument is self else argument for name, argument in kwargs.items()}
+            return reduce(fsdp_params, *args, **kwargs)
         self._parameters = fsdp_params
-        result = reduce(fsdp_params, *args, **kwargs)
-        error = self._error
-        if error is not None:
-            self._error = None
-            raise error
-        return result
+        with replaced(_fsdp_collectives, dist=DistributedProxy(all_reduce=_all_reduce)):
+            return reduce(fsdp_params, *args, **kwargs)
 
     @torch.compiler.disable
     def _end_backward(self, state: FSDPState) -> None:
@@ -101,6 +99,16 @@ class QuantizedReplicateGroup:
             self._allreduce.end_step()
             if self._check is not None:
                 self._check.after_exchange()
+
+
+def _all_reduce(tensor: Tensor, *, group: Any, op: Any, **options: Any) -> None:
+    """Run FSDP2's call of `dist.all_reduce`, which is never asynchronous."""
+    if not isinstance(group, QuantizedReplicateGroup):  # A gradient hook may start another reduction inside ours.
+        dist.all_reduce(tensor, group=group, op=op, **options)
+        return
+    group.average_(tensor)
+    if op == dist.ReduceOp.SUM:  # FSDP2 divides by itself in float16 or with a custom factor
+        tensor.mul_(group.size())
 
 
 @once

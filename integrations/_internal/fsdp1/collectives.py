@@ -28,6 +28,7 @@ from decent_opt.algorithms.sharded.collectives import Collectives, ShardedCollec
 from decent_opt.algorithms.sharded.fast_path import Sources
 from decent_opt.communication.hosts import consecutive_ranks
 from decent_opt.config import DecentConfig
+from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
 from decent_opt.integrations._internal.fsdp1.flat_parameters import gradients_in, matrices_in, next_shard
@@ -119,7 +120,7 @@ class Adapter:
             return original(handle, output)
         self._backlog.wait(output.device)
         gather = partial(_all_gather, collectives, handle, output)
-        stand_in = _Distributed(all_gather=gather, all_gather_single=gather, all_gather_into_tensor=gather)
+        stand_in = DistributedProxy(all_gather=gather, all_gather_single=gather, all_gather_into_tensor=gather)
         with replaced(fsdp._flat_param, dist=stand_in):
             return original(handle, output)
 
@@ -127,7 +128,7 @@ class Adapter:
         """Run a unit's reduction. torch's own hooks, which only cast and average, use our collectives too."""
         scatter = partial(self._reduce_scatter, handle)
         all_reduce = partial(self._all_reduce, handle)
-        stand_in = _Distributed(reduce_scatter_single=scatter, reduce_scatter_tensor=scatter, all_reduce=all_reduce)
+        stand_in = DistributedProxy(reduce_scatter_single=scatter, reduce_scatter_tensor=scatter, all_reduce=all_reduce)
         self._has_reduced = True
         self._is_bypassed = True
         with replaced(fsdp._runtime_utils if unit._comm_hook is None else _default_hooks(), dist=stand_in):
@@ -174,16 +175,6 @@ class Adapter:
         if group.size() > 1:
             _warn_of_plain(f"FSDP1's all-reduce over ranks {list(_ranks_of(group))}")
         dist.all_reduce(gradient, group=group)
-
-
-class _Distributed:
-    """Stands in for `torch.distributed`, with some functions replaced."""
-
-    def __init__(self, **functions: Callable[..., None]) -> None:
-        vars(self).update(functions)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(dist, name)
 
 
 def _all_gather(collectives: Collectives, handle: Any, output: Tensor, *_: Any, **__: Any) -> None:

@@ -272,6 +272,60 @@ def test_quantized_messages_replace_the_all_reduce_of_hsdp(ranks: RankPool, bits
         assert calls == [3, 0]
 
 
+def with_logged_collectives(rank: int) -> tuple[tuple[dict[str, Tensor], dict[str, Tensor]], list[list[int]]]:
+    all_reduce = dist.all_reduce
+    groups = []
+
+    def logged(tensor: Tensor, op: Any = dist.ReduceOp.SUM, group: Any = None, async_op: bool = False) -> Any:
+        groups.append(dist.get_process_group_ranks(group or dist.group.WORLD))
+        return all_reduce(tensor, op, group, async_op)
+
+    with mock.patch.object(dist, "all_reduce", logged):
+        return one_backward(rank, "plain", hybrid=True), groups
+
+
+def test_a_wrapper_of_all_reduce_receives_only_real_process_groups(ranks: RankPool) -> None:
+    """Profilers and traffic counters wrap `dist.all_reduce`, and look up the ranks of its group."""
+    results = ranks.run(with_logged_collectives, 4)
+    assert_like_hsdp([pair for pair, _ in results])
+    assert [0, 2] in results[0][1]  # the plain model's all-reduce
+
+
+class CustomAllReduce:
+    """Records the ranks of each group that FSDP2 passes."""
+
+    def __init__(self) -> None:
+        self.groups: list[list[int]] = []
+
+    def allocate(self, size: Any, *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(self, tensor: Tensor, group: dist.ProcessGroup, op: Any, async_op: bool = False) -> Any:
+        self.groups.append(dist.get_process_group_ranks(group))
+        return dist.all_reduce(tensor, op, group, async_op)
+
+
+def with_custom_all_reduce(rank: int) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+    ours, plain = (shard(Model(), shared_mesh()) for _ in range(2))
+    allreduce = quantize_all_reduce(ours)
+    for model in (ours, plain):
+        custom = CustomAllReduce()
+        model.blocks[0].set_custom_all_reduce(custom)
+        model(batch(rank, 0)).backward()
+        assert custom.groups == [[rank % 2, rank % 2 + 2]]
+    allreduce.close()
+    return gradients(ours), gradients(plain)
+
+
+def test_a_custom_all_reduce_gets_the_real_group_and_is_not_quantized(ranks: RankPool) -> None:
+    if not hasattr(FSDPModule, "set_custom_all_reduce"):
+        pytest.skip("needs a newer version of torch")
+    results = ranks.run(with_custom_all_reduce, 4)
+    assert_like_hsdp(results)
+    for found, exact in results:
+        assert torch.equal(found["blocks.0.up.weight"], exact["blocks.0.up.weight"])
+
+
 def overflow(rank: int, fused: bool) -> tuple[list[Tensor], float]:
     model = shard(Model(), shared_mesh())
     optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), lr=0.01, fused=fused), bits=4)
