@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
@@ -87,13 +88,13 @@ def test_hsdp(kernels: None) -> None:
         reduce_scatter_stream = torch.cuda.Stream()
         all_reduce_stream = torch.cuda.Stream()
 
-        def reduce(parameters: object, unsharded: Tensor) -> Tensor:
+        def reduce(parameters: Any, unsharded: Tensor) -> Tensor:
             reduce_scatter_stream.wait_stream(torch.cuda.current_stream())
             with torch.cuda.stream(reduce_scatter_stream):
                 shard = unsharded.clone()
             all_reduce_stream.wait_stream(reduce_scatter_stream)
             with torch.cuda.stream(all_reduce_stream):
-                group.average_(shard)
+                group.all_reduce(parameters, shard, group=group, op=dist.ReduceOp.AVG)
             return shard
 
         for step in range(2):

@@ -65,7 +65,8 @@ def quantize_all_reduce(
 
     The model then behaves as under HSDP, and works with any optimizer. A later call replaces an earlier one. Where
     shards are on several hosts, as in a model without replicas, their all-gathers and reduce-scatters are compressed.
-    If the replicas' parameters diverge, a later backward pass raises `Disagreement` on every rank.
+    If the replicas' parameters diverge, a later backward pass raises `Disagreement` on every rank. A module's
+    custom all-reduce (`set_custom_all_reduce`) runs as under HSDP, and neither triggers this check nor is recorded.
 
     Args:
         model: A model after `fully_shard`, with its weights loaded or initialized.

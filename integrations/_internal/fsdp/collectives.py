@@ -119,7 +119,7 @@ class _Adapter:
     def all_gather(self, original: Callable[..., Any], arguments: Arguments) -> Any:
         """Run `foreach_all_gather`. The whole input is one segment, because extensions may pack anything into it."""
         collectives = self._sharded.over(arguments["group"])
-        if collectives is not None and is_torchs_own(arguments["all_gather_comm"].__class__):
+        if collectives is not None and _is_torchs_own(arguments["all_gather_comm"].__class__):
             gather = partial(_all_gather, collectives, arguments["fsdp_params"])
             arguments["all_gather_comm"] = _Communication(arguments["all_gather_comm"], gather)
         return original(**arguments)
@@ -127,7 +127,7 @@ class _Adapter:
     def reduce(self, original: Callable[..., Any], arguments: Arguments) -> Any:
         """Run `foreach_reduce`."""
         collectives = self._sharded.over(arguments["reduce_scatter_group"])
-        if collectives is None or not is_torchs_own(arguments["reduce_scatter_comm"].__class__):
+        if collectives is None or not _is_torchs_own(arguments["reduce_scatter_comm"].__class__):
             return original(**arguments)
         parameters = arguments["fsdp_params"]
         earlier = [self._incomplete[p].arguments for p in parameters if p in self._incomplete]
@@ -307,7 +307,7 @@ def _reduce_scatter(
 
 
 @cache  # to warn only once
-def is_torchs_own(communication: type) -> bool:
+def _is_torchs_own(communication: type) -> bool:
     """Return False for a script's custom collective, which may compute something else."""
     is_own = communication.__module__.startswith("torch.")
     if not is_own and dist.get_rank() == 0:
@@ -315,10 +315,15 @@ def is_torchs_own(communication: type) -> bool:
     return is_own
 
 
+def has_custom_all_reduce(arguments: Arguments) -> bool:
+    """Return whether the arguments of `foreach_reduce` include a script's own all-reduce (`set_custom_all_reduce`)."""
+    return "all_reduce_comm" in arguments and not _is_torchs_own(arguments["all_reduce_comm"].__class__)
+
+
 def _has_hooks(arguments: Arguments) -> bool:
     """Return whether the script sees the result of this reduction at once."""
     hooks = (parameter.sharded_param._post_accumulate_grad_hooks for parameter in arguments["fsdp_params"])
-    return arguments["all_reduce_hook"] is not None or any(hooks)
+    return arguments["all_reduce_hook"] is not None or has_custom_all_reduce(arguments) or any(hooks)
 
 
 @once

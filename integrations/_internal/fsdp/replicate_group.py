@@ -27,7 +27,7 @@ from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.errors import DecentError
 from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.divergence import DivergenceCheck
-from decent_opt.integrations._internal.fsdp.collectives import is_torchs_own
+from decent_opt.integrations._internal.fsdp.collectives import has_custom_all_reduce
 from decent_opt.integrations._internal.fsdp.private_api import (
     FSDPMeshInfo,
     FSDPParam,
@@ -47,7 +47,6 @@ class QuantizedReplicateGroup:
         self._allreduce = allreduce
         self._replicas = replicas
         self._check = check
-        self._parameters: list[FSDPParam] = []  # those whose gradients are in the buffer that FSDP2 is reducing
         self._has_averaged = False
 
     def install(self, groups: Sequence[FSDPParamGroup], states: Sequence[FSDPState]) -> None:
@@ -68,25 +67,29 @@ class QuantizedReplicateGroup:
         """Return the number of replicas."""
         return self._allreduce.size
 
-    def average_(self, buffer: Tensor) -> None:
-        """Average a flat buffer of gradient shards across the replicas, in place and on the current stream."""
-        for run in _runs_of_matrices(self._parameters, buffer):
+    def all_reduce(
+        self, parameters: Sequence[FSDPParam], buffer: Tensor, *, group: Any, op: Any, **options: Any
+    ) -> None:
+        """Reduce the flat buffer of these parameters' gradient shards, in place and on the current stream."""
+        if group is not self:  # A gradient hook may start another reduction inside ours.
+            dist.all_reduce(buffer, group=group, op=op, **options)
+            return
+        for run in _runs_of_matrices(parameters, buffer):
             self._allreduce.average_flat_(buffer, list(run), list(run.values()))
         self._has_averaged = True
+        if op == dist.ReduceOp.SUM:  # FSDP2 divides by itself in float16 or with a custom factor
+            buffer.mul_(self.size())
 
     @torch.compiler.disable
     def reduce_gradients(
         self, reduce: Callable[..., Any], fsdp_params: list[FSDPParam], *args: Any, **kwargs: Any
     ) -> Any:
-        """Run FSDP2's reduction of these parameters' gradients, which calls `average_` unless they are accumulated."""
-        communication = kwargs.get("all_reduce_comm")
-        if communication is not None and not is_torchs_own(communication.__class__):
-            # The script's own all-reduce (`set_custom_all_reduce`) needs the real process group.
+        """Run FSDP2's reduction of these parameters' gradients, which calls `all_reduce` unless they accumulate."""
+        if has_custom_all_reduce(kwargs):  # The script's code needs the real process group.
             args = tuple(self._replicas if argument is self else argument for argument in args)
             kwargs = {name: self._replicas if argument is self else argument for name, argument in kwargs.items()}
             return reduce(fsdp_params, *args, **kwargs)
-        self._parameters = fsdp_params
-        with replaced(_fsdp_collectives, dist=DistributedProxy(all_reduce=_all_reduce)):
+        with replaced(_fsdp_collectives, dist=DistributedProxy(all_reduce=partial(self.all_reduce, fsdp_params))):
             return reduce(fsdp_params, *args, **kwargs)
 
     @torch.compiler.disable
@@ -99,16 +102,6 @@ class QuantizedReplicateGroup:
             self._allreduce.end_step()
             if self._check is not None:
                 self._check.after_exchange()
-
-
-def _all_reduce(tensor: Tensor, *, group: Any, op: Any, **options: Any) -> None:
-    """Run FSDP2's call of `dist.all_reduce`, which is never asynchronous."""
-    if not isinstance(group, QuantizedReplicateGroup):  # A gradient hook may start another reduction inside ours.
-        dist.all_reduce(tensor, group=group, op=op, **options)
-        return
-    group.average_(tensor)
-    if op == dist.ReduceOp.SUM:  # FSDP2 divides by itself in float16 or with a custom factor
-        tensor.mul_(group.size())
 
 
 @once

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed._composable import checkpoint as recompute
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
@@ -232,6 +232,45 @@ def hsdp_with_marks(rank):
 
 def test_hsdp_across_hosts_sends_only_with_its_all_reduce(own_ranks):
     own_ranks.run(hsdp_with_marks, 4)
+
+
+def hsdp_with_a_new_divide_factor(rank):
+    compress(build())  # Now HSDP's patch is the outer one, so held gradients are completed inside its reduction.
+    ours, plain = build("HSDP"), build("HSDP")
+    compress(ours, host_size=1, lossless=True, micro_batches=3)
+    for model in (ours, plain):
+        loss_of(model, 0).backward()
+        for module in (model.body, model.optional, model):
+            module.set_gradient_divide_factor(2.0)
+            module.set_force_sum_reduction_for_comms(True)  # gloo has no PREMUL_SUM
+        loss_of(model, 1).backward()
+    torch.testing.assert_close(*(local(p.grad for p in model.parameters()) for model in (ours, plain)))
+
+
+@pytest.mark.long
+def test_hsdp_completes_held_gradients_inside_another_reduction():
+    with RankPool(timeout=150) as pool:  # The order of the patches needs new processes.
+        pool.run(hsdp_with_a_new_divide_factor, 4)
+
+
+def hsdp_with_a_nonlinear_all_reduce(rank):
+    class Clamping:
+        def __call__(self, tensor, group, op):
+            dist.all_reduce(tensor.clamp_(-1e-3, 1e-3), op, group)
+
+    ours, plain = build("HSDP"), build("HSDP")
+    compress(ours, host_size=1, lossless=True, micro_batches=3)
+    for model in (ours, plain):
+        model.body.set_custom_all_reduce(Clamping())
+        for micro in range(2):
+            loss_of(model, micro).backward()
+    torch.testing.assert_close(*(local(p.grad for p in model.parameters()) for model in (ours, plain)))
+
+
+def test_gradients_are_not_held_before_a_custom_all_reduce(own_ranks):
+    if not hasattr(FSDPModule, "set_custom_all_reduce"):
+        pytest.skip("needs a newer version of torch")
+    own_ranks.run(hsdp_with_a_nonlinear_all_reduce, 4)
 
 
 def scaled_steps(model):
