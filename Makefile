@@ -11,7 +11,7 @@ HOROVOD := $(VENV)/.horovod
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help venv demo bench test test-all test-long test-oldest test-newest programs test-programs test-gpu horovod horovod-wheel test-horovod lint docs clean
+.PHONY: help venv demo bench test test-all test-long test-oldest test-newest programs test-programs test-gpu test-emulated horovod horovod-wheel test-horovod lint docs clean
 
 help:  ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -42,14 +42,19 @@ bench: $(STAMP)  ## print the README's benchmark; with RESULTS=FOLDER, measure i
 	$(BIN)/python -m benchmarks.sft --output $(RESULTS)/sft.jsonl
 
 # Many tests spend their time waiting, so three pytest workers share two cores. Each has its own pool of ranks.
-PYTEST := -m pytest -n 3 --dist loadfile --ignore tests/horovod --ignore tests/programs
+PARALLEL := -m pytest -n 3 --dist loadfile
+PYTEST := $(PARALLEL) --ignore tests/gpu --ignore tests/horovod --ignore tests/programs
+# A process cannot remove the emulated GPU, so tests/gpu has a session of its own.
+EMULATED := PYTHONPATH="$(CURDIR)/tests/emulator"
 
 test: $(STAMP)  ## run all tests except the long ones and the Horovod tests
-	$(BIN)/python $(PYTEST)
+	$(BIN)/python $(PYTEST); status=$$?; $(EMULATED) $(BIN)/python $(PARALLEL) -rsfE tests/gpu && exit $$status
 
 # Horovod's tests run even if others have failed, so that one run shows every failure.
 test-long: $(HOROVOD)  ## run the long tests, including Horovod's
-	$(BIN)/python $(PYTEST) -m long; status=$$?; $(BIN)/python -m pytest -m long tests/horovod && exit $$status
+	$(BIN)/python $(PYTEST) -m long; status=$$?; \
+	$(EMULATED) $(BIN)/python $(PARALLEL) -m long tests/gpu || status=1; \
+	$(BIN)/python -m pytest -m long tests/horovod && exit $$status
 
 test-all: test test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs
 
@@ -66,7 +71,7 @@ test-newest:  ## run the tests of make test with the newest releases of torch an
 	$(MAKE) venv VENV=.venv-newest CONSTRAINTS=requirements-newest.txt
 	.venv-newest/bin/python -m pip --disable-pip-version-check install --quiet --upgrade -r requirements-newest.txt
 	@.venv-newest/bin/python -m pip --disable-pip-version-check list | grep -E '^(torch|accelerate|deepspeed|peft|transformers|trl) '
-	.venv-newest/bin/python $(PYTEST)
+	$(MAKE) test VENV=.venv-newest CONSTRAINTS=requirements-newest.txt
 
 # The programs require conflicting versions of transformers and other packages. Each gets a folder that its test puts
 # before .venv on PYTHONPATH, so torch and DeepSpeed are installed only once. TRL is in .venv.
@@ -101,9 +106,12 @@ horovod-wheel: $(STAMP)  ## build the Horovod wheel without installing it; make 
 test-horovod: $(HOROVOD)  ## run the Horovod tests except the long ones, on local processes
 	$(BIN)/python -m pytest tests/horovod
 
-# No other target needs a GPU. The other tests in this folder simulate one on the CPU.
-test-gpu: $(STAMP)  ## run the tests that need a CUDA device (one GPU is enough)
-	$(BIN)/python -m pytest -m "" -rs tests/gpu
+# No other target needs a GPU.
+test-gpu: $(STAMP)  ## run the CUDA tests on a real GPU (one is enough)
+	$(BIN)/python -m pytest -m "not emulated" -rs tests/gpu
+
+test-emulated: $(STAMP)  ## run all CUDA tests, including the long ones, on the emulated GPU
+	$(EMULATED) $(BIN)/python $(PARALLEL) -m "" -rsfE tests/gpu
 
 lint: $(STAMP)  ## check formatting, style and types
 	$(BIN)/ruff format --check .

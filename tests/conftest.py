@@ -14,6 +14,7 @@ from unittest import mock
 
 import pytest
 import torch
+from emulated_gpu import activation, build
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
@@ -134,6 +135,10 @@ def pytest_sessionfinish() -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    needs_emulation = item.get_closest_marker("emulated") is not None
+    lacks_device = item.get_closest_marker("gpu") is not None and not torch.cuda.is_available()
+    if lacks_device or (needs_emulation and not activation.is_active()):
+        pytest.skip(f"needs the emulated GPU, but {build.why_unavailable() or 'tests/emulator is not on PYTHONPATH'}")
     cell = item.callspec.params.get("cell") if hasattr(item, "callspec") else None
     is_stage_0_in_bf16 = (getattr(cell, "stage", None), getattr(cell, "dtype", None)) == (0, "bf16")
     is_stage_0_in_bf16 |= item.get_closest_marker("stage_0_in_bf16") is not None
@@ -143,10 +148,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(trylast=True)  # after `-m` has deselected tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not torch.cuda.is_available():
-        for item in items:
-            if item.get_closest_marker("gpu"):
-                item.add_marker(pytest.mark.skip(reason="needs a CUDA device"))
     if hasattr(config, "workerinput"):
         # xdist hands out whole files. Start the slow ones first, so that no core is idle while the last one runs.
         sizes = Counter(item.path for item in items)

@@ -22,6 +22,7 @@ from typing import Any
 
 import pytest
 import torch
+from emulated_gpu import activation
 
 from tests.recipes.launching import ROOT, free_port, marked
 
@@ -98,7 +99,9 @@ def _run_together(commands: Sequence[Sequence[str | Path]], folder: Path, record
     """Run the hosts' commands until all have ended or one has failed, and return their output."""
     token = str(uuid.uuid4())
     environment = os.environ | {"DECENT_OPT_TEST": token, "RESULTS": str(records), "HF_HOME": str(folder / "hf")}
-    environment |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
+    environment |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    if not activation.is_active():  # Only the emulated GPU has a device for every rank.
+        environment["CUDA_VISIBLE_DEVICES"] = ""
     logs = [records / f"host{host}.log" for host in range(len(commands))]
     processes = []
     try:

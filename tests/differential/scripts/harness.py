@@ -15,10 +15,12 @@ STEPS = 8
 SAVED_STEP = 4
 
 
-def main(scenarios):
+def main(scenarios, backend="gloo"):
     """Run `SCRIPT train|resume SCENARIO...`. Each scenario is a function of its folder and of whether it resumes."""
     mode, *names = sys.argv[1:]
-    dist.init_process_group("gloo")
+    if "nccl" in backend:
+        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group(backend)
     for name in names:
         with mock.patch.dict(os.environ):  # The frameworks export their settings.
             report(name, **scenarios[name](Path(name), mode == "resume"))
@@ -36,7 +38,7 @@ def report(scenario, **values):
 
 def weights_of(model):
     """Return all parameters as one float32 vector, however they are sharded. Collective."""
-    return torch.cat([_whole(parameter).float().flatten() for parameter in model.parameters()])
+    return torch.cat([_whole(parameter).float().flatten().cpu() for parameter in model.parameters()])
 
 
 def _whole(parameter):
@@ -47,8 +49,8 @@ def _whole(parameter):
 
 
 def import_deepspeed():
-    """Import DeepSpeed for the CPU."""
-    os.environ["DS_ACCELERATOR"] = "cpu"
+    """Import DeepSpeed, for the CPU unless there is a GPU."""
+    os.environ["DS_ACCELERATOR"] = "cuda" if torch.cuda.is_available() else "cpu"
     import deepspeed
 
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would compile for minutes.

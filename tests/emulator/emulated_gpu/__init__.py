@@ -1,0 +1,13 @@
+"""An emulated CUDA device for CPU builds of torch, with an `nccl` backend and a race checker.
+
+    PYTHONPATH=$PWD/tests/emulator decent-opt run -- torchrun --nproc-per-node 2 train.py
+
+That one setting activates it in every process. `docs/multi-node.md` says what it covers, and `CONTRIBUTING.md` how to
+test with it. These variables adjust it:
+
+    EMULATED_GPU_TRITON=interpreter   Run the real Triton kernels instead of their stand-ins (`kernels.py`).
+    EMULATED_GPU_LOG=FILE             Append the findings to a file. By default they are printed, and the process fails.
+    CUDA_VISIBLE_DEVICES=             Hide the device from a process, as with CUDA.
+
+Tests use `checks.py` and `kernels.triton`. Importing this package imports nothing, since every Python process does so.
+"""

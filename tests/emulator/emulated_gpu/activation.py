@@ -1,0 +1,74 @@
+"""Install the emulated GPU right after `import torch`, before any other package can ask for a device."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
+
+_is_active = False
+
+
+def is_active() -> bool:
+    """Return whether this process has the emulated GPU. It must have imported torch."""
+    return _is_active
+
+
+def activate_with_torch() -> None:
+    if os.environ.get("CUDA_VISIBLE_DEVICES") != "":
+        after_import("torch", _install)
+
+
+def after_import(name: str, change: Callable[[ModuleType], None]) -> None:
+    """Call `change(module)` when a module has been imported, before the import hooks of decent-opt see it."""
+    if name in sys.modules:
+        change(sys.modules[name])
+    else:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder(name, change))
+
+
+class _Finder:
+    def __init__(self, name: str, change: Callable[[ModuleType], None]) -> None:
+        self._name = name
+        self._change = change
+
+    def find_spec(self, name: str, path: list[str] | None = None, target: object = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name == self._name else None
+        if spec is not None:
+            load = spec.loader.exec_module
+
+            def load_and_change(module: ModuleType) -> None:
+                load(module)
+                self._change(module)
+
+            spec.loader.exec_module = load_and_change
+        return spec
+
+
+def _install(torch: ModuleType) -> None:
+    global _is_active
+    from emulated_gpu import build
+
+    if reason := build.why_unavailable():
+        print(f"The emulated GPU is not active, because {reason}.", file=sys.stderr)
+        return
+    from emulated_gpu import cuda, kernels, nccl, pinned_memory
+
+    os.environ.setdefault("TRITON_INTERPRET", "1")
+    os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")  # It would generate CUDA code.
+    os.environ.setdefault("DS_ACCELERATOR", "cuda")  # DeepSpeed would ask NVIDIA's driver.
+    build.native().install()
+    for part in (cuda, nccl, pinned_memory, kernels):
+        part.install()
+    atexit.register(_fail_after_findings, build.native())
+    _is_active = True
+
+
+def _fail_after_findings(native: ModuleType) -> None:
+    if count := native.printed_findings():
+        print(f"emulated GPU: this process fails because of the {count} findings above.", file=sys.stderr, flush=True)
+        sys.stdout.flush()
+        os._exit(1)  # An exit handler cannot set the status otherwise.

@@ -1,0 +1,183 @@
+"""Choose between decent-opt's real Triton kernels, which the interpreter runs slowly, and their stand-ins.
+
+The stand-ins of the default method are its C kernels, each reported as one launch with the synchronizations of the real
+launcher. The other methods use their torch equivalents, as they do where Triton is missing.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial, wraps
+from types import ModuleType, SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import torch
+from torch import Tensor
+
+from emulated_gpu.activation import after_import
+from emulated_gpu.build import native
+
+_MODES = ("stand-ins", "interpreter")
+_HAVE_STAND_INS = ("compression.hadamard", "compression.lossless", "algorithms.gradient_allreduce.intra_node")
+_setting = SimpleNamespace(is_real=False, runs_self_tests=False)
+
+
+@contextmanager
+def triton(self_tests: bool = False) -> Iterator[None]:
+    """Run the real kernels in all threads of this process. This changes nothing without the emulated GPU.
+
+    Args:
+        self_tests: Whether a kernel is first compared with torch, as on a GPU. That is slow, and its host
+            synchronizations can hide a race.
+    """
+    with mock.patch.multiple(_setting, is_real=True, runs_self_tests=self_tests):
+        yield
+
+
+def install() -> None:
+    mode = os.environ.get("EMULATED_GPU_TRITON", "stand-ins")
+    if mode not in _MODES:
+        raise ValueError(f"EMULATED_GPU_TRITON must be one of {_MODES}, got {mode!r}.")
+    _setting.is_real = mode == "interpreter"
+    after_import("triton.runtime.interpreter", _patch_interpreter)
+    after_import("decent_opt.native.gpu", _patch_usable)
+    after_import("decent_opt.cli.doctor_checks", _patch_doctor)
+    hadamard = {"encode": _quantize, "decode_mean": _dequantize, "mean_in_order_": _mean_in_order_}
+    after_import("decent_opt.native.hadamard_gpu", partial(_add_stand_ins, hadamard))
+    lossless = {"checksum": _checksum, "encode": _encode, "encode_padded": _encode_padded, "decode_": _decode_}
+    after_import("decent_opt.native.lossless_gpu", partial(_add_stand_ins, lossless | {"body_bytes": _body_bytes}))
+
+
+def _patch_interpreter(module: ModuleType) -> None:
+    from emulated_gpu import interpreter
+
+    interpreter.install(module)
+
+
+def _patch_usable(gpu: ModuleType) -> None:
+    tested = gpu.usable
+
+    @wraps(tested)
+    def usable(device: torch.device, self_test: Callable[[torch.device], bool]) -> bool:
+        if _setting.runs_self_tests or device.type != "cuda":
+            return tested(device, self_test)
+        return _setting.is_real or self_test.__module__.endswith(_HAVE_STAND_INS)
+
+    usable.cache_clear = tested.cache_clear
+    gpu.usable = usable
+
+
+def _patch_doctor(checks: ModuleType) -> None:
+    """Let `decent-opt doctor --gpu` always test the real kernels, since that is what it reports."""
+    checks._check_kernels = triton(self_tests=True)(checks._check_kernels)
+
+
+def _add_stand_ins(stand_ins: dict[str, Callable[..., Any]], module: ModuleType) -> None:
+    for name, stand_in in stand_ins.items():
+        setattr(module, name, partial(_choose, getattr(module, name), stand_in))
+
+
+def _choose(real: Callable[..., Any], stand_in: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    return (real if _setting.is_real else stand_in)(*arguments, **options)
+
+
+def _on_cpu(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function with CPU aliases of its tensors, which must all be on one device."""
+    tensors = [value for value in arguments if isinstance(value, Tensor)]
+    for tensor in tensors:
+        if tensor.device != tensors[0].device or not tensor.is_cuda:
+            native().fail_on_mismatch(function.__name__, tensors[0].device, tensor.device)
+    return function(*(native().alias_on_cpu(value) if isinstance(value, Tensor) else value for value in arguments))
+
+
+def _launch(name: str, reads: list[Tensor], writes: list[Tensor]) -> None:
+    with torch.cuda.device(writes[0].device):
+        native().launch(name, reads, writes)
+
+
+def _result(name: str, reads: list[Tensor], values: Tensor) -> Tensor:
+    """Return a new device tensor with these values, as the result of one launch."""
+    result = reads[0].new_empty(values.shape, dtype=values.dtype)
+    native().alias_on_cpu(result).copy_(values)
+    _launch(name, reads, [result])
+    return result
+
+
+def _tiles(buffer: Tensor, table: Tensor) -> list[Tensor]:
+    """Return the parts of a buffer that a table of tiles covers. Other streams may be working on the rest."""
+    rows = native().alias_on_cpu(table).tolist()
+    return [buffer[offset : offset + (height - 1) * stride + width] for offset, height, width, stride, *_ in rows]
+
+
+def _quantize(buffer: Tensor, table: Tensor, levels: Sequence[int], message: Tensor, sender: int) -> None:
+    from decent_opt.native import hadamard_cpu
+
+    def encode(values: Tensor, table: Tensor, message: Tensor) -> None:
+        hadamard_cpu.encode(_for_c(values), table, len(levels).bit_length(), message, sender)
+
+    _on_cpu(encode, buffer, table, message)
+    _launch("quantize", [*_tiles(buffer, table), table], [message])
+
+
+def _dequantize(messages: Tensor, table: Tensor, levels: Sequence[int], buffer: Tensor) -> None:
+    from decent_opt.native import hadamard_cpu
+
+    def decode_mean(messages: Tensor, table: Tensor, values: Tensor) -> None:
+        decoded = _for_c(values)
+        hadamard_cpu.decode_mean(messages, table, len(levels).bit_length(), decoded)
+        values.copy_(decoded)
+
+    _on_cpu(decode_mean, messages, table, buffer)
+    _launch("dequantize", [messages, table], _tiles(buffer, table))
+    torch.autograd.graph.increment_version(buffer)
+
+
+def _for_c(values: Tensor) -> Tensor:
+    return values.float() if values.dtype == torch.float16 else values
+
+
+def _mean_in_order_(own: Tensor, others: Tensor, rank: int) -> None:
+    from decent_opt.algorithms.gradient_allreduce import intra_node
+
+    _on_cpu(intra_node._mean_in_order_, own, others, rank)
+    _launch("mean_in_order", [others], [own])
+    torch.autograd.graph.increment_version(own)
+
+
+def _checksum(data: Tensor) -> Tensor:
+    from decent_opt.native import lossless_cpu
+
+    return _result("checksum", [data], _on_cpu(lossless_cpu.checksum, data))
+
+
+def _body(new: Tensor, old: Tensor, is_half: bool) -> Tensor:
+    from decent_opt.native import lossless_cpu
+
+    return _on_cpu(lossless_cpu.encode, new, old, is_half)
+
+
+def _body_bytes(new: Tensor, old: Tensor, is_half: bool) -> Tensor:
+    return _result("measure", [new, old], torch.tensor(len(_body(new, old, is_half)), device="cpu"))
+
+
+def _encode(new: Tensor, old: Tensor, is_half: bool) -> Tensor:
+    _body_bytes(new, old, is_half).item()
+    return _result("encode", [new, old], _body(new, old, is_half))
+
+
+def _encode_padded(new: Tensor, old: Tensor, is_half: bool) -> Tensor:
+    from decent_opt.native import lossless_gpu
+
+    body = _body(new, old, is_half)
+    padding = len(new) + 3 * lossless_gpu._blocks(new) - len(body)
+    return _result("encode", [new, old], torch.nn.functional.pad(body, (0, padding)))
+
+
+def _decode_(body: Tensor, base: Tensor, is_half: bool) -> None:
+    from decent_opt.native import lossless_cpu
+
+    _on_cpu(lossless_cpu.decode_, body, base, is_half)
+    _launch("decode", [body], [base])

@@ -1,0 +1,240 @@
+// The c10d backend "nccl", which orders streams and keeps memory alive as torch's does. `nccl.py` moves the data.
+#pragma once
+
+#include <pybind11/chrono.h>
+
+#include <torch/csrc/distributed/c10d/Backend.hpp>
+#include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
+
+#include "operators.h"
+
+namespace emulated {
+
+using WorkPtr = c10::intrusive_ptr<c10d::Work>;
+
+// An operation that has just been launched on the current stream.
+struct Work final : c10d::Work {
+  c10::Device device = resolve(c10::kCUDA);
+  int stream = current_stream();
+  Clock end = clock_of(stream);
+  Tensors kept;  // so that the allocator cannot reuse them before `wait`
+  bool is_barrier;
+  c10::intrusive_ptr<c10::ivalue::Future> future;
+
+  Work(const Tensors& outputs, Tensors kept, bool is_barrier) : kept(std::move(kept)), is_barrier(is_barrier) {
+    // The future is complete at once. It records an event here, and whoever uses its value waits for that.
+    future = c10::make_intrusive<c10::ivalue::Future>(c10::ListType::ofTensors(), std::vector{device});
+    future->markCompleted(outputs);
+  }
+
+  // If nobody waits, torch's watchdog keeps the tensors until the operation has ended.
+  ~Work() override {
+    for (auto& tensor : kept) record_stream(tensor.storage().data(), stream);
+  }
+
+  bool wait(std::chrono::milliseconds timeout) override {
+    synchronize();
+    if (is_barrier || timeout != kNoTimeout) host_waits("Work.wait", end);
+    return true;
+  }
+
+  void synchronize() override {
+    stream_waits(index_of(DeviceGuard().getStream(device)), end);
+    kept.clear();
+  }
+
+  bool isCompleted() override { return query(end); }
+  Tensors result() override { return future->value().toTensorVector(); }
+  c10::intrusive_ptr<c10::ivalue::Future> getFuture() override { return future; }
+};
+
+struct Operation {
+  std::string name;  // of a method of `Communicator` in `nccl.py`
+  Tensors outputs;
+  Tensors inputs;
+  int64_t peer = 0;  // or root
+  c10d::ReduceOp reduction = c10d::ReduceOp::SUM;
+};
+
+struct Nccl final : c10d::Backend {
+  py::object communicator;
+  std::map<c10::DeviceIndex, c10::Stream> streams;
+  std::optional<std::vector<Operation>> batch;
+
+  Nccl(int rank, int size, py::object communicator) : Backend(rank, size), communicator(std::move(communicator)) {}
+
+  ~Nccl() override {
+    py::handle handle = communicator.release();
+    if (!Py_IsInitialized()) return;
+    py::gil_scoped_acquire gil;
+    handle.dec_ref();
+  }
+
+  WorkPtr run(Operation operation, bool is_async) {
+    if (!batch) return run_together({std::move(operation)}, is_async, false);
+    batch->push_back(std::move(operation));
+    return {};
+  }
+
+  WorkPtr run_together(const std::vector<Operation>& operations, bool is_async, bool is_batch) {
+    Tensors inputs, outputs;
+    for (auto& operation : operations) {
+      inputs.insert(inputs.end(), operation.inputs.begin(), operation.inputs.end());
+      outputs.insert(outputs.end(), operation.outputs.begin(), operation.outputs.end());
+    }
+    Tensors all = inputs;
+    all.insert(all.end(), outputs.begin(), outputs.end());
+    std::string name = "nccl " + (is_batch ? "batch" : operations[0].name);
+    c10::Device device = device_of({all});
+    for (auto& tensor : all) {
+      if (tensor.device() != device) fail_on_mismatch(name, device, tensor.device());
+    }
+    move_data(operations, is_batch);
+
+    c10::DeviceGuard device_guard(device);
+    if (!is_async) {  // It runs on the caller's stream, and returns no work.
+      launch(name, current_stream(), ranges_of(inputs, outputs));
+      return {};
+    }
+    if (!streams.contains(device.index())) streams.emplace(device.index(), new_stream(device));
+    c10::Stream own = streams.at(device.index());
+    stream_waits(index_of(own), clock_of(current_stream()));
+    c10::StreamGuard stream_guard(own);
+    launch(name, current_stream(), ranges_of(inputs, outputs));
+    if (std::ranges::all_of(operations, [](auto& one) { return one.name == "send" || one.name == "recv"; })) {
+      for (auto& tensor : std::exchange(all, {})) record_stream(tensor.storage().data(), current_stream());
+    }
+    return c10::make_intrusive<Work>(outputs, std::move(all), name == "nccl barrier");
+  }
+
+  void move_data(const std::vector<Operation>& operations, bool is_batch) {
+    Hidden hidden;
+    py::gil_scoped_acquire gil;
+    py::list calls;
+    for (auto& [name, outputs, inputs, peer, reduction] : operations) {
+      calls.append(py::make_tuple(name, c10::fmap(outputs, alias_on_cpu), c10::fmap(inputs, alias_on_cpu), peer, reduction));
+    }
+    communicator.attr("run")(calls, is_batch);
+  }
+
+  void startCoalescing() override { batch.emplace(); }
+  WorkPtr endCoalescing() override { return run_together(*std::exchange(batch, {}), true, true); }
+
+  WorkPtr send(Tensors& tensors, int peer, int) override { return run({"send", {}, tensors, peer}, true); }
+  WorkPtr recv(Tensors& tensors, int peer, int) override { return run({"recv", tensors, {}, peer}, true); }
+
+  WorkPtr barrier(const c10d::BarrierOptions& options) override {
+    WorkPtr work = run({"barrier"}, true);
+    if (!options.asyncOp) work->wait();
+    return work;
+  }
+
+  WorkPtr broadcast(Tensors& tensors, const c10d::BroadcastOptions& options) override {
+    bool is_root = options.rootRank == rank_;
+    WorkPtr work = run({"broadcast", is_root ? Tensors{} : tensors, tensors, options.rootRank}, options.asyncOp);
+    return with_result(work, tensors);
+  }
+
+  WorkPtr allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) override {
+    return run({"all_reduce", tensors, tensors, 0, options.reduceOp}, options.asyncOp);
+  }
+
+  WorkPtr allreduce_coalesced(Tensors& tensors, const c10d::AllreduceCoalescedOptions& options) override {
+    return allreduce(tensors, options);
+  }
+
+  WorkPtr reduce(Tensors& tensors, const c10d::ReduceOptions& options) override {
+    Tensors outputs = options.rootRank == rank_ ? tensors : Tensors{};
+    return with_result(run({"reduce", outputs, tensors, options.rootRank, options.reduceOp}, options.asyncOp), tensors);
+  }
+
+  WorkPtr allgather(std::vector<Tensors>& outputs, Tensors& inputs, const c10d::AllgatherOptions& options) override {
+    return run({"all_to_all", outputs[0], Tensors(size_, inputs[0])}, options.asyncOp);
+  }
+
+  WorkPtr _allgather_base(Tensor& output, Tensor& input, const c10d::AllgatherOptions& options) override {
+    return run({"all_gather", {output}, {input}}, options.asyncOp);
+  }
+
+  WorkPtr allgather_into_tensor_coalesced(Tensors& outputs, Tensors& inputs, const c10d::AllgatherOptions& options) override {
+    return run({"all_gather", outputs, inputs}, options.asyncOp);
+  }
+
+  WorkPtr reduce_scatter(Tensors& outputs, std::vector<Tensors>& inputs, const c10d::ReduceScatterOptions& options) override {
+    return run({"reduce_scatter_list", outputs, inputs[0], 0, options.reduceOp}, options.asyncOp);
+  }
+
+  WorkPtr _reduce_scatter_base(Tensor& output, Tensor& input, const c10d::ReduceScatterOptions& options) override {
+    return run({"reduce_scatter", {output}, {input}, 0, options.reduceOp}, options.asyncOp);
+  }
+
+  WorkPtr reduce_scatter_tensor_coalesced(Tensors& outputs, Tensors& inputs, const c10d::ReduceScatterOptions& options) override {
+    return run({"reduce_scatter", outputs, inputs, 0, options.reduceOp}, options.asyncOp);
+  }
+
+  WorkPtr gather(std::vector<Tensors>& outputs, Tensors& inputs, const c10d::GatherOptions& options) override {
+    return run({"gather", outputs.empty() ? Tensors{} : outputs[0], inputs, options.rootRank}, options.asyncOp);
+  }
+
+  WorkPtr scatter(Tensors& outputs, std::vector<Tensors>& inputs, const c10d::ScatterOptions& options) override {
+    return run({"scatter", outputs, inputs.empty() ? Tensors{} : inputs[0], options.rootRank}, options.asyncOp);
+  }
+
+  WorkPtr alltoall(Tensors& outputs, Tensors& inputs, const c10d::AllToAllOptions& options) override {
+    return run({"all_to_all", outputs, inputs}, options.asyncOp);
+  }
+
+  WorkPtr alltoall_base(Tensor& output, Tensor& input, std::vector<int64_t>& output_sizes,
+                        std::vector<int64_t>& input_sizes, const c10d::AllToAllOptions& options) override {
+    auto split = [&](const Tensor& tensor, auto& sizes) { return sizes.empty() ? tensor.tensor_split(size_) : tensor.split(sizes); };
+    return with_result(run({"all_to_all", split(output, output_sizes), split(input, input_sizes)}, options.asyncOp), {output});
+  }
+
+  // Give a work's future a value other than the tensors that the operation has written.
+  WorkPtr with_result(const WorkPtr& work, const Tensors& result) {
+    if (!work) return work;
+    auto& done = static_cast<Work&>(*work);
+    c10::StreamGuard guard(streams.at(done.device.index()));
+    return c10::make_intrusive<Work>(result, std::exchange(done.kept, {}), false);
+  }
+
+  void call(const char* method, auto... arguments) {
+    py::gil_scoped_acquire gil;
+    communicator.attr(method)(arguments...);
+  }
+
+  void setTimeout(std::chrono::milliseconds timeout) override { call("set_timeout", timeout); }
+  void shutdown() override { call("close"); }
+  void abort() override { call("close"); }
+  const std::string getBackendName() const override { return "nccl"; }
+  bool supportsCoalescing() const override { return true; }
+  void setSequenceNumberForGroup() override {}
+  uint64_t getSequenceNumberForGroup() override { return 0; }
+};
+
+// Of gloo's collectives, only the all-reduce lacks its CUDA version in a CPU build. It stages in host memory.
+inline void all_reduce_with_gloo(const c10::OperatorHandle& op, c10::DispatchKeySet keys, torch::jit::Stack* stack) {
+  size_t first = stack->size() - op.schema().arguments().size();
+  Tensors tensors = (*stack)[first].toTensorVector();
+  auto group = (*stack)[first + 1].toCustomClass<c10d::ProcessGroup>();
+  if (!tensors[0].is_cuda() || group->getBackend(c10::kCUDA)->getBackendName() != "gloo") {
+    op.redispatchBoxed(keys & c10::DispatchKeySet(c10::DispatchKeySet::FULL_AFTER, c10::DispatchKey::BackendSelect), stack);
+    return;
+  }
+  Hidden hidden;
+  c10::DeviceGuard guard(tensors[0].device());
+  c10d::AllreduceOptions options;
+  options.reduceOp = *(*stack)[first + 2].toCustomClass<c10d::ReduceOp>();
+  Tensors staged{tensors[0].cpu()};
+  group->getBackend(c10::kCUDA)->allreduce(staged, options)->wait();
+  tensors[0].copy_(staged[0], true);
+  stack->resize(first);
+  torch::jit::push(*stack, tensors, WorkPtr(c10::make_intrusive<Work>(tensors, tensors, false)));
+}
+
+inline void install_backends() {
+  auto& library = *new torch::Library(torch::Library::IMPL, "c10d", c10::DispatchKey::BackendSelect, __FILE__, __LINE__);
+  library.impl("allreduce_", torch::CppFunction::makeFromBoxedFunction<&all_reduce_with_gloo>());
+}
+
+}  // namespace emulated

@@ -1,0 +1,56 @@
+// The Python module. It is the only translation unit, because parsing torch's headers takes most of the build time.
+#include "backends.h"
+
+using namespace emulated;
+using Addresses = std::vector<std::pair<uintptr_t, uintptr_t>>;
+
+PYBIND11_MODULE(_emulated_gpu, module) {
+  module.attr("MAX_DEVICES") = MAX_DEVICES;
+  module.attr("DEVICE_BYTES") = DEVICE_BYTES;
+  module.def("install", [] {
+    install_device();
+    install_operators();
+    install_backends();
+  });
+
+  module.def("device_count", [] { return int(device_count()); });
+  module.def("current_device", [] { return int(current_device); });
+  module.def("set_device", [](int index) { DeviceGuard().setDevice({c10::kCUDA, c10::DeviceIndex(index)}); });
+  module.def("default_generator", [](int index) { return default_generator(index); });
+  module.def("sync_debug_mode", [] { return sync_debug_mode.load(); });
+  module.def("set_sync_debug_mode", [](int mode) { sync_debug_mode = mode; });
+  module.def("priority", [](const c10::Stream& stream) {
+    LOCK;
+    return state.streams[index_of(stream)].priority;
+  });
+  module.def("resize_storage", &resize_storage);
+
+  module.def("alias_on_cpu", &alias_on_cpu);
+  module.def("is_pinned", [](const Tensor& tensor) { return emulated::is_pinned(tensor); });
+  module.def("access_from_host", &access_from_host);
+  module.def("fail_on_mismatch", &fail_on_mismatch);
+  module.def("launch", [](const std::string& name, const Tensors& reads, const Tensors& writes) {
+    launch(name, current_stream(), ranges_of(reads, writes));
+  });
+  module.def("launch_at", [](const std::string& name, const Addresses& reads, const Addresses& writes) {
+    std::vector<Range> ranges;
+    for (auto [begin, end] : reads) ranges.push_back({(char*)begin, (char*)end, false});
+    for (auto [begin, end] : writes) ranges.push_back({(char*)begin, (char*)end, true});
+    launch(name, current_stream(), ranges);
+  });
+  module.def("counts", [] {
+    std::unique_lock lock(state.mutex);
+    return state.counts;
+  });
+  module.def("printed_findings", [] { return state.printed.size(); });
+
+  py::class_<Nccl, c10d::Backend, c10::intrusive_ptr<Nccl>>(module, "ProcessGroupNCCL")
+      .def(py::init([](py::object store, int rank, int size, py::object options) {
+        auto communicator = py::module_::import("emulated_gpu.nccl").attr("Communicator")(store, rank, size, options);
+        return c10::make_intrusive<Nccl>(rank, size, communicator);
+      }))
+      .def_property_readonly("options", [](Nccl& self) { return self.communicator.attr("options"); })
+      .def("_set_default_timeout", &Nccl::setTimeout)
+      .def("_group_start", [](Nccl&) {})
+      .def("_group_end", [](Nccl&) {});
+}
