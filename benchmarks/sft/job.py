@@ -68,8 +68,8 @@ def measure(job: Job) -> jsonl.Row:
     # No latency, because emulating it can take CPU time for every packet, which would penalize the baselines.
     with tempfile.TemporaryDirectory() as name, cluster_of(HOSTS, job.mbit, has_latency=False) as cluster:
         folder = Path(name)
-        about_model = _write_model_and_data(job, folder)
-        (folder / "sft.yaml").write_text(yaml.safe_dump(_trl_config(job)), "utf-8")
+        about_model = write_model_and_data(job, folder)
+        (folder / "sft.yaml").write_text(yaml.safe_dump(trl_config(job)), "utf-8")
         hosts = [_start(job, cluster, host, folder) for host in range(HOSTS)]
         limit = SECONDS_PER_STEP * job.steps
         if not torchrun.succeed(hosts, limit):
@@ -78,7 +78,7 @@ def measure(job: Job) -> jsonl.Row:
     return about_model | _summarize(ranks)
 
 
-def _write_model_and_data(job: Job, folder: Path) -> jsonl.Row:
+def write_model_and_data(job: Job, folder: Path) -> jsonl.Row:
     """Write what the hosts cannot download, and return the number of weights and their RMS."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -97,7 +97,7 @@ def _write_model_and_data(job: Job, folder: Path) -> jsonl.Row:
     return {"parameters": model.num_parameters(), "weight_rms": (squares / model.num_parameters()) ** 0.5}
 
 
-def _trl_config(job: Job) -> dict[str, Any]:
+def trl_config(job: Job) -> dict[str, Any]:
     config: dict[str, Any] = {
         "model_name_or_path": "base",
         "dtype": "bfloat16",

@@ -39,12 +39,16 @@ class Launch:
 
 
 def launch(
-    script: str, folder: Path, arguments: Sequence[str], options: Sequence[str] | None, hosts: Sequence[int] = (2, 2)
+    script: str | Path,
+    folder: Path,
+    arguments: Sequence[str],
+    options: Sequence[str] | None,
+    hosts: Sequence[int] = (2, 2),
 ) -> Launch:
     """Run a script once on all hosts, and fail the test unless all succeed and leave no process behind.
 
     Args:
-        script: The name of a file in `SCRIPTS`.
+        script: The name of a file in `SCRIPTS`, or an absolute path.
         options: The options of `decent-opt run`, or None to run without it.
         hosts: The number of ranks on each host.
     """

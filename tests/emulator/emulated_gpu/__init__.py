@@ -7,7 +7,7 @@ test with it. These variables adjust it:
 
     EMULATED_GPU_TRITON=interpreter   Run the real Triton kernels instead of their stand-ins (`kernels.py`).
     EMULATED_GPU_LOG=FILE             Append the findings to a file. By default they are printed, and the process fails.
-    CUDA_VISIBLE_DEVICES=             Hide the device from a process, as with CUDA.
+    CUDA_VISIBLE_DEVICES=0,1          Set the number of devices. By default, each rank of a host has one.
 
 Tests use `checks.py` and `kernels.triton`. Importing this package imports nothing, since every Python process does so.
 """

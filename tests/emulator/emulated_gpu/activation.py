@@ -60,6 +60,7 @@ def _install(torch: ModuleType) -> None:
     os.environ.setdefault("TRITON_INTERPRET", "1")
     os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")  # It would generate CUDA code.
     os.environ.setdefault("DS_ACCELERATOR", "cuda")  # DeepSpeed would ask NVIDIA's driver.
+    os.environ.setdefault("USE_HUB_KERNELS", "0")  # transformers would download compiled CUDA kernels.
     build.native().install()
     for part in (cuda, nccl, pinned_memory, kernels):
         part.install()

@@ -7,7 +7,6 @@ order. NCCL needs that too, but may get away without it. Like NCCL, a communicat
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import reduce
 from types import SimpleNamespace
@@ -32,11 +31,17 @@ _COMBINE = {
 Messages = Iterable[tuple[int, Tensor]]  # with their peers
 
 
-@dataclass
-class Options:
-    is_high_priority_stream: bool = False
-    config: SimpleNamespace = field(default_factory=SimpleNamespace)
-    _timeout: timedelta = _DEFAULT_TIMEOUT
+class Options(torch._C._distributed_c10d.Backend.Options):
+    def __init__(self, is_high_priority_stream: bool = False) -> None:
+        super().__init__("nccl", _DEFAULT_TIMEOUT)
+        self.is_high_priority_stream = is_high_priority_stream
+        self.config = SimpleNamespace()
+
+    def __deepcopy__(self, memo: object) -> Options:
+        copy = Options(self.is_high_priority_stream)
+        copy.config = SimpleNamespace(**vars(self.config))
+        copy._timeout = self._timeout
+        return copy
 
 
 class Operation(NamedTuple):

@@ -61,7 +61,9 @@ struct Nccl final : c10d::Backend {
   std::map<c10::DeviceIndex, c10::Stream> streams;
   std::optional<std::vector<Operation>> batch;
 
-  Nccl(int rank, int size, py::object communicator) : Backend(rank, size), communicator(std::move(communicator)) {}
+  Nccl(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, py::object options) : Backend(rank, size) {
+    communicator = py::module_::import("emulated_gpu.nccl").attr("Communicator")(store, rank, size, options);
+  }
 
   ~Nccl() override {
     py::handle handle = communicator.release();
@@ -198,6 +200,19 @@ struct Nccl final : c10d::Backend {
     return c10::make_intrusive<Work>(result, std::exchange(done.kept, {}), false);
   }
 
+  c10::intrusive_ptr<Backend> split(const c10::intrusive_ptr<c10d::Store>& store, const std::vector<int>& ranks,
+                                    const c10::intrusive_ptr<Options>& options) override {
+    auto own = std::ranges::find(ranks, rank_);
+    if (own == ranks.end()) return {};
+    py::gil_scoped_acquire gil;
+    return c10::make_intrusive<Nccl>(store, own - ranks.begin(), ranks.size(), py::cast(options));
+  }
+
+  c10::intrusive_ptr<Options> getBackendOptions() override {
+    py::gil_scoped_acquire gil;
+    return communicator.attr("options").cast<c10::intrusive_ptr<Options>>();
+  }
+
   void call(const char* method, auto... arguments) {
     py::gil_scoped_acquire gil;
     communicator.attr(method)(arguments...);
@@ -207,6 +222,7 @@ struct Nccl final : c10d::Backend {
   void shutdown() override { call("close"); }
   void abort() override { call("close"); }
   const std::string getBackendName() const override { return "nccl"; }
+  bool supportsSplitting() const override { return true; }
   bool supportsCoalescing() const override { return true; }
   void setSequenceNumberForGroup() override {}
   uint64_t getSequenceNumberForGroup() override { return 0; }

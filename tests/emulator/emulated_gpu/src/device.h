@@ -19,8 +19,11 @@ inline thread_local c10::DeviceIndex current_device = 0;
 inline thread_local std::array<int, MAX_DEVICES> current_stream_ids{};
 inline std::atomic<int> sync_debug_mode = 0;
 
-// Each rank of a host has its own device, as under torchrun on a real one.
+// Unless the devices are listed, each rank of a host has its own, as under torchrun on a real one.
 inline c10::DeviceIndex device_count() {
+  if (const char* listed = getenv("CUDA_VISIBLE_DEVICES")) {
+    return std::min<int>(1 + std::ranges::count(std::string_view(listed), ','), MAX_DEVICES);
+  }
   const char* ranks = getenv("LOCAL_WORLD_SIZE");
   return std::clamp(ranks ? atoi(ranks) : 1, 1, MAX_DEVICES);
 }

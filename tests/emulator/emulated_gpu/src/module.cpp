@@ -45,12 +45,12 @@ PYBIND11_MODULE(_emulated_gpu, module) {
   module.def("printed_findings", [] { return state.printed.size(); });
 
   py::class_<Nccl, c10d::Backend, c10::intrusive_ptr<Nccl>>(module, "ProcessGroupNCCL")
-      .def(py::init([](py::object store, int rank, int size, py::object options) {
-        auto communicator = py::module_::import("emulated_gpu.nccl").attr("Communicator")(store, rank, size, options);
-        return c10::make_intrusive<Nccl>(rank, size, communicator);
+      .def(py::init([](const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, py::object options) {
+        return c10::make_intrusive<Nccl>(store, rank, size, options);
       }))
       .def_property_readonly("options", [](Nccl& self) { return self.communicator.attr("options"); })
       .def("_set_default_timeout", &Nccl::setTimeout)
+      .def("perform_nocolor_split", [](Nccl&, c10::Device) {})
       .def("_group_start", [](Nccl&) {})
       .def("_group_end", [](Nccl&) {});
 }
