@@ -1,27 +1,56 @@
-"""Gradient hooks on the fake CUDA device, with collectives that behave like NCCL's."""
+"""The gradient hooks that decode in a future's callback, with DDP over NCCL."""
 
-from __future__ import annotations
+from functools import partial
+from unittest import mock
 
 import pytest
 import torch
+from emulated_gpu.activation import is_active
+from emulated_gpu.checks import counted
 
-from tests.gpu.checking import checked
-from tests.gpu.fake import fake_cuda, fake_triton
-from tests.gpu.hook_training import HOOKS, gradients
+from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_hook
+from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
+from decent_opt.native import gpu
+from tests.gpu.frameworks import HostRunsAhead, ddp, on_hosts
 from tests.helpers.combinations import quick
 
+HOOKS = {
+    "signs": (lambda model: CompressedState("sign", model=model), compressed_hook),
+    "int8": (lambda model: CompressedState("int8", model=model), compressed_hook),
+    "top k": (lambda model: CompressedState("topk:share=0.1", model=model), compressed_hook),
+    "blocks": (lambda model: BlockSparseState(0.25, "error_feedback", model=model), block_sparse_hook),
+    "server": (lambda model: BlockSparseState(0.25, aggregation="server", model=model), block_sparse_hook),
+}
 
+
+def with_hook(kind, **settings):
+    return ddp(*HOOKS[kind], **settings)
+
+
+@pytest.mark.gpu
 @pytest.mark.parametrize("kind", quick(["blocks"], HOOKS))
-def test_gradients_match_cpu_and_memory_is_not_freed_early(kind: str) -> None:
-    expected, _ = gradients(kind, "cpu", 4)
-    with fake_cuda(), checked():
-        found, log = gradients(kind, "cuda", 4)
-    assert all(torch.allclose(x, same, atol=1e-6) for x, same in zip(found, expected, strict=True))
-    assert not log.stops
+def test_gradients_match_cpu_and_the_host_does_not_wait(ranks, kind):
+    found = on_hosts(ranks, partial(with_hook, kind, around=HostRunsAhead()), (0, 1, 2))
+    expected = on_hosts(ranks, partial(with_hook, kind, device="cpu"), (0, 1, 2), "gloo")
+    # A real GPU rounds the backward pass differently.
+    torch.testing.assert_close(found, expected, rtol=1e-5, atol=1e-6 if is_active() else 1e-4)
 
 
-def test_signs_take_as_many_kernels_for_many_parameters_as_for_few() -> None:
+def launches_of_signs(layers):
+    launches = []
+
+    def hook(state, bucket):
+        with counted() as counts, mock.patch.object(gpu, "kernel") as kernel:  # Interpreting them would be slow.
+            future = compressed_hook(state, bucket)
+        launches.append(counts.launches + kernel.call_count)
+        return future
+
+    ddp(HOOKS["signs"][0], hook, layers=layers, bucket_cap_mb=1)
+    return launches[-1]
+
+
+@pytest.mark.emulated
+def test_signs_take_as_many_launches_for_many_parameters_as_for_few(ranks):
     pytest.importorskip("triton")
-    with fake_cuda(), fake_triton(run=False), checked():
-        logs = [gradients("signs", "cuda", layers)[1] for layers in (2, 20)]
-    assert logs[0].kernels == logs[1].kernels < 100
+    few, many = (on_hosts(ranks, partial(launches_of_signs, layers), kernels="triton")[0] for layers in (2, 20))
+    assert few == many < 100

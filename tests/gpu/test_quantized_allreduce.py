@@ -1,183 +1,197 @@
-"""The quantized all-reduce on the fake CUDA device: values, launches, host synchronization and the order of streams."""
-
-from __future__ import annotations
+"""The quantized all-reduce on CUDA: values, launches, host synchronizations and the order of streams."""
 
 import threading
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from typing import Any, TypeVar
+from contextlib import nullcontext
+from functools import partial
 from unittest import mock
 
 import pytest
 import torch
-from torch import Tensor
+import torch.distributed as dist
+from emulated_gpu.checks import counted
+from emulated_gpu.kernels import triton
 
+from decent_opt import QuantizedState, quantized_hook
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.communication import Traffic
 from decent_opt.communication.background import Background
 from decent_opt.communication.distributed import DistributedTransport
-from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
 from decent_opt.compression import hadamard
-from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.tiles import Matrix, tiles_of
-from decent_opt.native import hadamard_gpu
-from decent_opt.testing import run_ranks
-from tests.gpu import fake
-from tests.gpu.fake import DEVICE, Log, fake_cuda, fake_triton, to_cuda
-from tests.helpers.combinations import quick
+from decent_opt.native import gpu, hadamard_gpu
+from tests.gpu.frameworks import HostRunsAhead, ddp, fsdp2, launched, on_hosts, relative_error
+from tests.helpers.combinations import each_once, quick
 
 pytest.importorskip("triton")
-pytestmark = [
-    pytest.mark.skipif(torch.cuda.is_available(), reason="test_quantized_cuda.py uses the real device"),
-    pytest.mark.filterwarnings("ignore:(divide by zero|invalid value|overflow) encountered"),  # Triton's interpreter
-]
-T = TypeVar("T")
+pytestmark = pytest.mark.filterwarnings("ignore:(divide by zero|invalid value|overflow) encountered")  # the interpreter
 
 
-class AsNCCL(DistributedTransport):
-    """Rank 0 of a stream-ordered group whose other ranks always agree. It only records what is posted."""
-
-    def __init__(self, size: int) -> None:
-        self.rank = 0
-        self.size = size
-        self.session = "session"
-        self.streams: list[object] = []
-        self.received: list[Tensor] = []
-
-    def is_stream_ordered(self, device: torch.device) -> bool:
-        return True
-
-    def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> Any:
-        self.streams.append(torch.cuda.current_stream())
-        self.received += receives.values()
-        return mock.Mock(wait=Traffic)
-
-    def average_(self, tensors: Sequence[Tensor]) -> int:
-        return 0
-
-    def gather(self, item: object) -> list[object]:
-        return [item] * self.size
+def matrices_of(count):
+    """Return `count` matrices of 16 rows, each followed by its bias."""
+    return [m for i in range(count) for m in (Matrix(i * 17 * 64, 16, 64), Matrix((i * 17 + 16) * 64, 1, 64))]
 
 
-@pytest.fixture(autouse=True)
-def future_devices() -> Iterator[list[Any]]:
-    """Run on the fake device, and collect the `devices` of the futures, which a build without CUDA would refuse."""
-    seen = []
-
-    class Future(torch.futures.Future[T]):
-        def __init__(self, devices: list[torch.device]) -> None:
-            seen.append(devices)
-            super().__init__()
-
-    with fake_cuda(), mock.patch.object(torch.futures, "Future", Future):
-        yield seen
-
-
-@contextmanager
-def logged() -> Iterator[Log]:
-    with fake.Mode():
-        yield Log.begin()
-
-
-def matrices_of(count: int, rows: int) -> list[Matrix]:
-    """Return `count` matrices, each followed by its bias."""
-    size = rows * 64 + 64
-    return [m for i in range(count) for m in (Matrix(i * size, rows, 64), Matrix(i * size + rows * 64, 1, 64))]
-
-
-def gradient(matrices: list[Matrix], seed: int = 0) -> Tensor:
+def gradient(matrices, seed=0):
     return torch.randn(sum(matrix.numel for matrix in matrices), generator=torch.Generator().manual_seed(seed))
 
 
-@pytest.mark.parametrize(("workers", "host_size", "launches"), [(2, 1, 2), (4, 1, 5), (2, 4, 3), (4, 2, 6)])
-@pytest.mark.parametrize("count", [16, 100])
-def test_a_bucket_takes_a_fixed_number_of_launches_and_never_blocks_the_host(
-    workers: int, host_size: int, launches: int, count: int, future_devices: list[Any]
-) -> None:
-    transport = AsNCCL(workers)
-    allreduce = QuantizedAllReduce(transport, intra_node=AsNCCL(host_size))
-    matrices = matrices_of(count, rows=32)
-    buffer = to_cuda(gradient(matrices))
-    with fake_triton(run=False):
-        for _ in range(workers + 1):  # each step uploads the table of one more share
-            with logged() as log:
+def ddp_with_hook(around):
+    return ddp(lambda _: QuantizedState(), quantized_hook, around=around)
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize(("hosts", "backend"), each_once([(0, 0, 1, 1), (0, 1, 2)], ["nccl", "gloo"]), ids=str)
+def test_the_ddp_hook_gives_all_ranks_the_mean(ranks, hosts, backend):
+    found = on_hosts(
+        ranks, partial(ddp_with_hook, HostRunsAhead() if backend == "nccl" else nullcontext), hosts, backend
+    )
+    assert all(torch.equal(result, found[0]) for result in found)
+    assert relative_error(found[0], on_hosts(ranks, ddp, hosts)[0]) < 0.2  # Each quantization's error is about 0.1.
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("kernels", quick(["default"], ["default", "torch", "triton"]))
+@pytest.mark.parametrize("train", [ddp, partial(fsdp2, replicas=2)], ids=["ddp", "hsdp"])
+def test_replicas_get_the_mean_under_the_launcher(ranks, train, kernels):
+    first, second = on_hosts(ranks, partial(launched, train), kernels=kernels)
+    assert torch.equal(first, second)
+    assert 0.01 < relative_error(first, on_hosts(ranks, train)[0]) < 0.2  # as above
+
+
+def average_buckets(counts):
+    """Return the last mean, and the launches that a bucket of each size takes once all tables are uploaded."""
+    allreduce = QuantizedAllReduce.connect()
+    launches = []
+    for matrices in map(matrices_of, counts):
+        for step in range(allreduce.transport.size + 1):  # Each step uploads the table of one more share.
+            buffer = gradient(matrices, dist.get_rank()).cuda()
+            with counted() as work:
                 assert allreduce.start(buffer, matrices).wait() is buffer
-                allreduce.end_step()
-            assert not log.stops
-    assert log.kernels == launches
-    assert future_devices[-1] == [DEVICE]
-    assert torch.cuda.current_stream() not in transport.streams
+            mean = buffer.cpu()  # The future alone must order this.
+            assert not (step and work.syncs), work.syncs
+        launches.append(work.launches)
+    return mean, launches
 
 
-def test_buckets_share_their_scratch_memory() -> None:
-    transport = AsNCCL(2)
-    host = AsNCCL(2)
-    allreduce = QuantizedAllReduce(transport, intra_node=host)
-    matrices = matrices_of(4, rows=32)
-    buffers = [to_cuda(gradient(matrices)) for _ in range(3)]
-    with fake_triton(run=False), fake.Mode():
+# Two hosts need 2 kernels and 1 exchange, and more need 5 and 2. Averaging inside a host adds 1 and 2.
+LAUNCHES = {(0, 1): 3, (0, 1, 2): 7, (0, 0, 1, 1): 6, (0, 0, 1, 1, 2, 2): 10}
+
+
+@pytest.mark.emulated
+@pytest.mark.parametrize(
+    ("hosts", "kernels"),
+    quick(
+        [((0, 1), "triton"), ((0, 1, 2), "default"), ((0, 0, 1, 1), "default")],
+        [(hosts, kernels) for hosts in LAUNCHES for kernels in ("default", "triton")],
+    ),
+    ids=str,
+)
+def test_a_bucket_takes_a_fixed_number_of_launches_and_never_blocks_the_host(ranks, hosts, kernels):
+    counts = (1, 2) if kernels == "triton" else (16, 100)
+    means, launches = zip(*on_hosts(ranks, partial(average_buckets, counts), hosts, kernels=kernels), strict=True)
+    assert launches[0] == [LAUNCHES[hosts]] * 2
+    assert all(torch.equal(mean, means[0]) for mean in means)
+    exact = sum(gradient(matrices_of(counts[-1]), rank) for rank in range(len(hosts))) / len(hosts)
+    assert relative_error(means[0], exact) < 0.16  # two quantizations, each with an error of about 0.1
+
+
+def post_three_buckets():
+    allreduce = QuantizedAllReduce.connect()
+    matrices = matrices_of(4)
+    buffers = [gradient(matrices).cuda() for _ in range(3)]
+    post = DistributedTransport.post
+    received = []
+
+    def record(transport, sends, receives, round):
+        assert torch.cuda.current_stream() != torch.cuda.default_stream()
+        received.extend(tensor for tensor in receives.values() if tensor.is_cuda)
+        return post(transport, sends, receives, round)
+
+    with mock.patch.object(DistributedTransport, "post", record):
         for buffer in buffers:
             allreduce.start(buffer, matrices)
-    received = transport.received + host.received[::2]  # the all-gather receives into the bucket
-    assert len(received) == 6
-    assert len({tensor.inner.untyped_storage().data_ptr() for tensor in received}) == 1
+    assert len(received) == 9
+    # The all-gather inside the host receives into the bucket.
+    assert len({tensor.untyped_storage().data_ptr() for tensor in received + buffers}) == len(buffers) + 1
 
 
-def test_each_stream_has_its_own_table() -> None:
-    layout = MessageLayout(list(tiles_of(Matrix(0, 16, 16))), 4, torch.float32)
-    table = layout.table(DEVICE)
+@pytest.mark.gpu
+def test_buckets_share_their_scratch_memory_on_a_side_stream(ranks):
+    on_hosts(ranks, post_three_buckets, (0, 0, 1, 1))
+
+
+def time_steps():
+    allreduce = QuantizedAllReduce.connect()
+    matrices = matrices_of(2)
+    buffer = gradient(matrices).cuda()
+    for step in range(12):
+        with counted() as work:
+            allreduce.start(buffer, matrices)
+            allreduce.end_step()
+        assert not (step and work.syncs), work.syncs
+        if step == 8:
+            torch.cuda.synchronize()  # The device catches up.
+    first, *_, last = allreduce.monitor.records
+    assert not first.wait_seconds
+    assert (last.encode_seconds, last.wait_seconds, last.decode_seconds) == (0.001, {-1: 0.001}, 0.001)
+
+
+@pytest.mark.emulated
+def test_records_have_the_times_of_the_device_without_a_synchronization(ranks):
+    on_hosts(ranks, time_steps)
+
+
+@pytest.mark.gpu
+def test_each_stream_has_its_own_table():
+    layout = hadamard.MessageLayout(list(tiles_of(Matrix(0, 16, 16))), 4, torch.float32)
+    device = torch.device("cuda", 0)
+    table = layout.table(device)
     with torch.cuda.stream(torch.cuda.Stream()):
-        assert layout.table(DEVICE) is not table
-    assert layout.table(DEVICE) is table
+        assert layout.table(device) is not table
+    assert layout.table(device) is table
 
 
-def test_an_exchange_on_the_thread_waits_for_its_own_buffer_and_not_for_later_ones() -> None:
+@pytest.mark.emulated
+def test_an_exchange_on_the_thread_waits_for_its_own_buffer_and_not_for_later_ones():
     background = Background(mock.Mock())
-    buffer = to_cuda(torch.zeros(1))
-    computed: list[int] = []
-    seen: list[list[int]] = []
+    buffer = torch.zeros(1, device="cuda")
+    computed = []
+    seen = []
+
+    def exchange():
+        torch.cuda.current_stream().synchronize()
+        seen.append(sum(event.query() for event in computed))
+
     submitted = threading.Event()
     background.run(lambda: submitted.wait(10), buffer)
-    for bucket in range(3):
-        torch.cuda.current_stream().put(lambda bucket=bucket: computed.append(bucket))
-        background.run(lambda: seen.append(list(computed)), buffer)
+    for _ in range(3):
+        buffer.add_(1)
+        computed.append(torch.cuda.current_stream().record_event())
+        background.run(exchange, buffer)
     submitted.set()
     background.wait()
     background.close()
-    assert seen == [[0], [0, 1], [0, 1, 2]]
+    assert seen == [1, 2, 3]
 
 
-def averaged(rank: int, matrices: list[Matrix], across: list[LoopbackWorld], hosts: list[LoopbackWorld]) -> Tensor:
-    host, local_rank = divmod(rank, len(across))
-    transport = LoopbackTransport(across[local_rank], host)
-    allreduce = QuantizedAllReduce(transport, intra_node=LoopbackTransport(hosts[host], local_rank))
-    buffer = to_cuda(gradient(matrices, seed=rank))
-    with fake.Mode():
-        allreduce.average_flat_(buffer, matrices)
-    return buffer.cpu()
+@pytest.fixture
+def self_tests():
+    gpu.usable.cache_clear()
+    with triton(self_tests=True):
+        yield
+    gpu.usable.cache_clear()
 
 
-@pytest.mark.parametrize(("workers", "host_size"), quick([(2, 2)], [(2, 2), (3, 1), (3, 2)]))
-def test_ranks_get_the_same_mean_from_the_kernels(
-    workers: int, host_size: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    ranks = workers * host_size
-    matrices = matrices_of(2, rows=16)
-    across = [LoopbackWorld(workers) for _ in range(host_size)]
-    hosts = [LoopbackWorld(host_size) for _ in range(workers)]
-    with fake_triton(), mock.patch.object(hadamard_gpu, "encode", wraps=hadamard_gpu.encode) as encode:
-        assert hadamard._uses_triton(to_cuda(torch.zeros(1)), 4)  # once, instead of in every thread
-        encode.reset_mock()
-        results = run_ranks(averaged, ranks, "loopback", (matrices, across, hosts))
-    assert not caplog.records
-    assert encode.call_count >= ranks
-    assert all(torch.equal(result, results[0]) for result in results)
-    mean = sum(gradient(matrices, seed) for seed in range(ranks)) / ranks
-    assert (results[0] - mean).norm() < 0.16 * mean.norm()  # two quantizations, each with an error of about 0.1
+@pytest.mark.gpu
+@pytest.mark.long
+@pytest.mark.parametrize("dtype", hadamard_gpu.DTYPES, ids=str)
+@pytest.mark.parametrize("bits", hadamard.BITS)
+def test_the_kernels_pass_their_self_test(self_tests, bits, dtype):
+    assert hadamard._uses_triton(torch.empty(1, dtype=dtype, device="cuda"), bits)
 
 
+@pytest.mark.gpu
 @pytest.mark.parametrize("fault", quick(["raises"], ["raises", "other seeds", "other rounding"]))
-def test_faulty_kernels_are_replaced_by_torch_with_one_warning(fault: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_faulty_kernels_are_replaced_by_torch_with_one_warning(self_tests, fault, caplog):
     encode = hadamard_gpu.encode
     decode_mean = hadamard_gpu.decode_mean
     name, replacement = {
@@ -185,29 +199,15 @@ def test_faulty_kernels_are_replaced_by_torch_with_one_warning(fault: str, caplo
         "other seeds": ("encode", lambda *args: encode(*args[:-1], 99)),
         "other rounding": ("decode_mean", lambda *args: (decode_mean(*args), args[-1].mul_(1 + 2**-23))),
     }[fault]
-    matrices = matrices_of(1, rows=16)
-    layout = MessageLayout([tile for matrix in matrices for tile in tiles_of(matrix)], 4, torch.float32)
+    matrices = matrices_of(1)
+    layout = hadamard.MessageLayout([tile for matrix in matrices for tile in tiles_of(matrix)], 4, torch.float32)
     expected = torch.empty(layout.nbytes, dtype=torch.uint8)
     hadamard.encode_in_torch(gradient(matrices), layout, expected, 0)
-    message = to_cuda(torch.zeros_like(expected))
+    message = torch.zeros_like(expected, device="cuda")
     random_state = torch.get_rng_state()
-    with fake_triton(), fake.Mode(), mock.patch.object(hadamard_gpu, name, replacement):
+    with mock.patch.object(hadamard_gpu, name, replacement):
         for _ in range(2):
-            hadamard.encode(to_cuda(gradient(matrices)), layout, message, 0)
+            hadamard.encode(gradient(matrices).cuda(), layout, message, 0)
     assert torch.equal(message.cpu(), expected)
     assert ["Triton" in record.message for record in caplog.records] == [True]
     assert torch.equal(torch.get_rng_state(), random_state)
-
-
-def test_records_have_the_times_of_the_device_without_a_synchronization() -> None:
-    allreduce = QuantizedAllReduce(AsNCCL(2))
-    matrices = matrices_of(2, rows=32)
-    buffer = to_cuda(gradient(matrices))
-    with fake_triton(run=False), logged() as log:
-        for _ in range(12):
-            allreduce.start(buffer, matrices)
-            allreduce.end_step()
-    assert not log.stops
-    first, *_, last = allreduce.monitor.records
-    assert not first.wait_seconds
-    assert (last.encode_seconds, last.wait_seconds, last.decode_seconds) == (0.001, {-1: 0.001}, 0.001)

@@ -1,50 +1,138 @@
-"""The sharded collectives on the fake CUDA device: their memory, stream order and host synchronizations."""
+"""The sharded collectives under the real frameworks on CUDA: values, memory, streams and host synchronizations."""
+
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from unittest import mock
 
 import pytest
 import torch
+from emulated_gpu.checks import counted, take_findings
+from torch.distributed.fsdp import MixedPrecision
 
-from decent_opt.algorithms.sharded.reduce_scatter import Gradient
-from decent_opt.native import gpu
-from tests.algorithms.sharded.connected import TWO_BY_TWO, on_hosts
-from tests.gpu import fake
-from tests.gpu.fake import fake_cuda, to_cuda
-from tests.gpu.sharded_training import train
+from decent_opt.algorithms.gradient_allreduce import scratch
+from decent_opt.algorithms.sharded.memory import MemoryPool
+from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
+from decent_opt.integrations._internal.fsdp1.collectives import Adapter
+from tests.gpu.frameworks import fsdp1, fsdp2, launched, on_hosts, relative_error, zero
+from tests.helpers.combinations import quick
 
-pytestmark = pytest.mark.skipif(torch.cuda.is_available(), reason="needs the fake device")
-
-
-def two_steps(rank, collectives, sent):
-    expected = torch.rand(4, 3001, generator=torch.Generator().manual_seed(0)).bfloat16()
-    with fake.Mode():
-        for hold in (True, False):
-            expected[:, 0] += 1
-            output = to_cuda(expected * (torch.arange(4) == rank)[:, None])
-            collectives.weights.gather_(output.view(-1), [("a", 1), ("b", 3000)])
-            assert torch.equal(output.cpu(), expected)
-            shards = to_cuda(torch.ones(4, 1024)).unbind()
-            collectives.gradients.reduce_([Gradient(0, (128, 32), shards, torch.bfloat16)], 1.0, hold)
-        # Two ranks of this host in the last micro-batch, and two of the other in both.
-        assert shards[rank].cpu().mean().item() == pytest.approx(6, rel=0.02)
-        buffers = [*collectives.weights._cache._buffers.values(), *collectives.gradients._buffers.values()]
-        return {buffer.device.type for buffer in buffers}
+pytestmark = pytest.mark.emulated
+TWO_BY_TWO = (0, 0, 1, 1)
+UNEQUAL = (0, 0, 1)
+BF16 = {"mixed_precision": MixedPrecision(torch.bfloat16)}
 
 
-@pytest.mark.parametrize(("cache_device", "expected"), [(None, "cpu"), ("gpu", "cuda")])
-def test_lasting_buffers_are_in_host_memory_by_default(monkeypatch, cache_device, expected):
-    monkeypatch.setattr(gpu, "usable", lambda *_: False)  # The kernels have their own tests.
-    with fake_cuda():
-        assert on_hosts(TWO_BY_TWO, two_steps, lambda rank: {"cache_device": cache_device}) == [{expected}] * 4
+def with_lasting_buffers(cache_device):
+    allocate = MemoryPool.allocate
+    buffers = []
+
+    def record(*args):
+        buffers.append(allocate(*args))
+        return buffers[-1]
+
+    with mock.patch.object(MemoryPool, "allocate", record):
+        gradients = launched(fsdp2, cache_device=cache_device)
+    return gradients, {"pinned" if buffer.is_pinned() else buffer.device.type for buffer in buffers}
 
 
-@pytest.mark.parametrize("options", [{}, {"posts": True}, {"cache_device": "gpu"}], ids=str)
-def test_there_is_no_race(monkeypatch, options):
-    monkeypatch.setattr(gpu, "usable", lambda *_: False)
-    with fake_cuda():
-        train([[0, 1], [2]], lossless=True, **options)
+@pytest.mark.parametrize(("cache_device", "expected"), [(None, "pinned"), ("gpu", "cuda")])
+def test_lasting_buffers_are_in_host_memory_by_default(ranks, cache_device, expected):
+    gradients, places = zip(*on_hosts(ranks, partial(with_lasting_buffers, cache_device), TWO_BY_TWO), strict=True)
+    assert places == ({expected},) * 4
+    plain = on_hosts(ranks, fsdp2, TWO_BY_TWO)
+    assert 0.01 < relative_error(torch.cat(gradients, 1), torch.cat(plain, 1)) < 0.12  # The codec's error is 0.1.
 
 
-@pytest.mark.parametrize("layers", [1, pytest.param(3, marks=pytest.mark.long)])
-def test_host_synchronizations_do_not_grow_with_the_model(layers):
-    pytest.importorskip("triton")
-    with fake_cuda(), fake.fake_triton(self_test=False):
-        assert train([[0], [1]], layers) == [[3, 2]] * 2
+@pytest.mark.parametrize(
+    ("cache_device", "kernels"), quick([(None, "torch")], [(None, "torch"), ("gpu", "torch"), (None, "triton")])
+)
+def test_fsdp2_on_unequal_hosts_equals_the_plain_run(ranks, cache_device, kernels):
+    train = partial(launched, fsdp2, lossless=True, cache_device=cache_device)
+    # Only the order of the sums differs.
+    torch.testing.assert_close(on_hosts(ranks, train, UNEQUAL, kernels=kernels), on_hosts(ranks, fsdp2, UNEQUAL))
+
+
+def zero2_with_posted_gradients():
+    post_held = QuantizedReduceScatter.post_held
+    with mock.patch.object(QuantizedReduceScatter, "post_held", autospec=True, side_effect=post_held) as spy:
+        launched(partial(zero, 2))
+    assert spy.called
+
+
+@pytest.mark.long
+def test_zero2_sends_during_the_backward_pass_without_a_race(ranks):
+    on_hosts(ranks, zero2_with_posted_gradients, UNEQUAL)
+
+
+def synchronizations_of_last_step(layers):
+    micro_batches = []
+
+    @contextmanager
+    def count():
+        with counted(all_threads=True) as counts:
+            yield
+        micro_batches.append(counts.syncs)
+
+    launched(partial(fsdp2, layers, around=count))
+    return micro_batches[-2:]
+
+
+@pytest.mark.parametrize(
+    ("layers", "kernels"), quick([(1, "default"), (6, "default")], [(1, "default"), (6, "default"), (2, "triton")])
+)
+def test_host_synchronizations_do_not_grow_with_the_model(ranks, layers, kernels):
+    for syncs in on_hosts(ranks, partial(synchronizations_of_last_step, layers), kernels=kernels):
+        assert [of_micro_batch.total() for of_micro_batch in syncs] == [3, 2], syncs
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("hosts", "strategy", "settings"),
+    [
+        (
+            TWO_BY_TWO,
+            "FULL_SHARD",
+            BF16 | {"use_orig_params": True, "forward_prefetch": True, "limit_all_gathers": False},
+        ),
+        ((0, 1), "SHARD_GRAD_OP", {}),
+        ((0, 1), "NO_SHARD", {}),
+        ((0, 1, 2, 3), "HYBRID_SHARD", BF16),
+    ],
+)
+def test_there_is_no_race_between_fsdp1s_streams(ranks, hosts, strategy, settings):
+    on_hosts(ranks, partial(launched, partial(fsdp1, strategy, **settings), lossless=True), hosts)
+
+
+def without_cache(shares_scratch):
+    """With several ranks per host, all-gathers and reduce-scatters use staging memory at the same time."""
+    with mock.patch.object(scratch, "gpu") if shares_scratch else nullcontext():
+        launched(partial(fsdp1, layers=4), cache_gb=1e-9)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shares_scratch", [False, True])
+def test_each_of_fsdp1s_streams_needs_its_own_scratch_memory(ranks, shares_scratch):
+    on_hosts(ranks, partial(without_cache, shares_scratch), TWO_BY_TWO)
+    findings = take_findings()
+    assert bool(findings) == shares_scratch, findings
+
+
+def most_queued_reductions():
+    reduce = Adapter.reduce
+    events = []
+    queued = []
+
+    def record(*args):
+        reduce(*args)
+        events.append(torch.cuda.current_stream().record_event())
+        queued.append(sum(not event.query() for event in events))
+
+    with mock.patch.object(Adapter, "reduce", record):
+        launched(partial(fsdp1, layers=10), lossless=True)
+    return max(queued)
+
+
+@pytest.mark.long
+def test_fsdp1s_unsharded_gradients_do_not_pile_up_behind_a_slow_network(ranks):
+    # Prefetching and FSDP1's rate limiter let the host run a few units ahead.
+    assert max(on_hosts(ranks, most_queued_reductions)) <= 6

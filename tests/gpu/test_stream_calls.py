@@ -1,23 +1,22 @@
 """Every `wait_stream`, `wait_event` and `record_stream` in the source is needed: without it, a scenario has a race."""
 
-from __future__ import annotations
-
 import ast
 import sys
-from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from unittest import mock
 
 import pytest
+import torch
+from emulated_gpu.checks import take_findings
 
-from tests.gpu.fake import Cuda, fake_cuda
-from tests.gpu.races import RaceError
+from tests.gpu.frameworks import on_hosts
 from tests.gpu.scenarios import SCENARIOS
-from tests.gpu.streams import Stream
 from tests.helpers.sources import PACKAGE, sources
 
-OWNERS = {"wait_stream": Stream, "wait_event": Stream, "record_stream": Cuda}
+pytestmark = pytest.mark.emulated
+OWNERS = {"wait_stream": torch.cuda.Stream, "wait_event": torch.cuda.Stream, "record_stream": torch.Tensor}
 
 
 class Call(NamedTuple):
@@ -26,7 +25,7 @@ class Call(NamedTuple):
     method: str
 
 
-def find_calls() -> Iterator[Call]:
+def find_calls():
     for path in sorted(sources().values()):
         text = path.read_text("utf-8")
         if not any(method in text for method in OWNERS):
@@ -37,36 +36,35 @@ def find_calls() -> Iterator[Call]:
                 yield Call(file, range(node.lineno, node.end_lineno + 1), node.attr)
 
 
-def ignoring(call: Call) -> Any:
+def run_without(call, scenario):
     plain = getattr(OWNERS[call.method], call.method)
 
-    def method(*args: Any, **kwargs: Any) -> None:
+    def method(*args, **kwargs):
         caller = sys._getframe(1)
         if caller.f_lineno not in call.lines or Path(caller.f_code.co_filename).resolve() != PACKAGE.parent / call.file:
             plain(*args, **kwargs)
 
-    return mock.patch.object(OWNERS[call.method], call.method, method)
-
-
-CALLS = list(find_calls())
-
-
-def test_exactly_the_files_that_order_streams_have_scenarios() -> None:
-    assert {call.file for call in CALLS} == set(SCENARIOS)
-
-
-@pytest.mark.parametrize("scenario", list(dict.fromkeys(s for of_file in SCENARIOS.values() for s in of_file)))
-def test_scenario_has_no_race(scenario: Callable[[], None]) -> None:
-    with fake_cuda():
+    with mock.patch.object(OWNERS[call.method], call.method, method):
         scenario()
 
 
-@pytest.mark.parametrize("call", CALLS, ids=lambda call: f"{call.file}:{call.lines[0]}")
-def test_a_scenario_has_a_race_without_the_call(call: Call) -> None:
+def pytest_generate_tests(metafunc):
+    if "call" in metafunc.fixturenames:  # Ranks import this module too, and need not parse the source.
+        metafunc.parametrize("call", list(find_calls()), ids=lambda call: f"{call.file}:{call.lines[0]}")
+
+
+def test_exactly_the_files_that_order_streams_have_scenarios():
+    assert {call.file for call in find_calls()} == set(SCENARIOS)
+
+
+@pytest.mark.parametrize("scenario", list(dict.fromkeys(one for of_file in SCENARIOS.values() for one in of_file)))
+def test_scenario_has_no_race(ranks, scenario):
+    on_hosts(ranks, scenario)
+
+
+def test_a_scenario_has_a_race_without_the_call(ranks, call):
     for scenario in SCENARIOS.get(call.file, []):
-        with fake_cuda(), ignoring(call):
-            try:
-                scenario()
-            except RaceError:
-                return
+        on_hosts(ranks, partial(run_without, call, scenario))
+        if any(finding.startswith(("race", "use after free")) for finding in take_findings()):
+            return
     pytest.fail(f"No scenario needs this {call.method}. Delete it, or add a scenario to tests/gpu/scenarios.py.")

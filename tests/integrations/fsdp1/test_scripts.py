@@ -22,7 +22,6 @@ from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.utils.checkpoint import checkpoint
 
 from decent_opt._patching import revert_patches
-from decent_opt.algorithms.gradient_allreduce import scratch
 from decent_opt.algorithms.sharded import fast_path
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.errors import ConfigError, Disagreement
@@ -31,8 +30,6 @@ from decent_opt.integrations._internal.fsdp1.collectives import adapter_of
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
-from tests.gpu.cpu_streams import checked_on_cpu
-from tests.gpu.races import RaceError
 from tests.helpers.reports import fresh_reports
 
 BF16 = {"mixed_precision": MixedPrecision(torch.bfloat16)}
@@ -322,74 +319,6 @@ def resumed_from_shards(rank, folder, has_mesh):
 @pytest.mark.parametrize("has_mesh", [False, True])
 def test_a_sharded_state_dict_resumes_bit_exactly(own_ranks, tmp_path, has_mesh):
     own_ranks.run(resumed_from_shards, 4, (tmp_path, has_mesh))
-
-
-def on_streams(rank, strategy, layers, settings):
-    """Return the largest number of reductions that were queued on the device at once."""
-    reduce = collectives.Adapter.reduce
-    events = []
-    queued = []
-    gradients = []  # FSDP1 orders the reuse of their memory only in its next pass, which the checker cannot foresee.
-
-    def counted(*args):
-        reduce(*args)
-        events.append(torch.cpu.current_stream().record_event())
-        queued.append(sum(not event.query() for event in events))
-
-    with (
-        launcher(host_size=1 if "HYBRID" in strategy else dist.get_world_size() // 2, lossless=True),
-        mock.patch.object(fast_path, "STRICT_STEPS", 1),
-        mock.patch.object(collectives.Adapter, "reduce", counted),
-        checked_on_cpu(),
-    ):
-        torch.manual_seed(0)
-        model = FSDP(
-            nn.Sequential(*(nn.Linear(5, 5) for _ in range(layers)), nn.Tanh()),
-            hybrid_groups(dist.group.WORLD) if "HYBRID" in strategy else None,
-            ShardingStrategy[strategy],
-            auto_wrap_policy=ModuleWrapPolicy({nn.Linear}),
-            device_id=torch.device("cpu"),
-            **settings,
-        )
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        for step in range(3):
-            model(torch.full((2, 5), rank + 1.0)).sum().backward()
-            optimizer.step()
-            gradients += [parameter.grad for parameter in model.parameters()]
-            optimizer.zero_grad()
-            if step == 0:
-                model.state_dict()
-    return max(queued)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("world", "strategy", "settings"),
-    [
-        (4, "FULL_SHARD", BF16 | {"use_orig_params": True, "forward_prefetch": True, "limit_all_gathers": False}),
-        (2, "SHARD_GRAD_OP", {}),
-        (2, "NO_SHARD", {}),
-        (4, "HYBRID_SHARD", BF16),
-    ],
-)
-def test_there_is_no_race_between_fsdp1s_streams(own_ranks, world, strategy, settings):
-    own_ranks.run(on_streams, world, (strategy, 2, settings))
-
-
-def with_one_scratch_for_all_streams(rank):
-    with mock.patch.object(scratch, "gpu"), pytest.raises(RaceError):
-        on_streams(rank, "FULL_SHARD", 2, {})
-
-
-@pytest.mark.long
-def test_the_checker_finds_a_race_between_fsdp1s_streams(own_ranks):
-    own_ranks.run(with_one_scratch_for_all_streams, 4)
-
-
-@pytest.mark.long
-def test_unsharded_gradients_do_not_pile_up_behind_a_slow_network(own_ranks):
-    # Prefetching and FSDP1's rate limiter let the host run a few units ahead.
-    assert max(own_ranks.run(on_streams, 2, ("FULL_SHARD", 10, {}))) <= 6
 
 
 @torch.inference_mode()

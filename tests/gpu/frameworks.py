@@ -1,0 +1,182 @@
+"""Short training loops with the real frameworks on CUDA, and the ranks that run them over NCCL."""
+
+import json
+import os
+import tempfile
+from contextlib import contextmanager, nullcontext
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from emulated_gpu.checks import counted
+from emulated_gpu.kernels import triton
+from torch import nn
+from torch.distributed import fsdp
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp.wrap import ModuleWrapPolicy
+
+from decent_opt._patching import revert_patches
+from decent_opt.algorithms.sharded import fast_path
+from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.native import gpu
+from decent_opt.testing import RankFailed, _clear_dtensor_cache
+from tests.gpu.backends import start
+from tests.gpu.small_cuda import no_waits
+from tests.integrations.deepspeed import small_deepspeed
+
+WIDTH = 32
+STEPS = 3  # The last one is on the fast path, and has DDP's final buckets.
+KERNELS = {
+    "default": nullcontext,
+    "triton": triton,
+    "torch": lambda: mock.patch.object(gpu, "usable", return_value=False),
+}
+
+
+def on_hosts(pool, function, hosts=(0, 1), backend="nccl", kernels="default"):
+    """Return `function()` of every rank in a new world. `hosts` has the host of each rank."""
+    with tempfile.TemporaryDirectory() as folder:
+        try:
+            return pool.run(_in_new_world, len(hosts), (function, hosts, backend, kernels, f"{folder}/store"))
+        except RankFailed as error:
+            if "Duplicate GPU" in str(error):
+                pytest.skip("this version of NCCL takes one rank per GPU")
+            raise
+
+
+def _in_new_world(rank, function, hosts, backend, kernels, store):
+    variables = {"GROUP_RANK": str(hosts[rank]), "LOCAL_RANK": "0", "NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
+    with mock.patch.dict(os.environ, variables), KERNELS[kernels]():
+        start(rank, len(hosts), backend, store)
+        _clear_dtensor_cache()
+        result = function()
+        torch.cuda.synchronize()  # so that the next call cannot race with this one
+        return result
+
+
+def launched(train, **options):
+    """Return `train()` as under `decent-opt run` with these options, but with a single strict step."""
+    with (
+        mock.patch.dict(os.environ, DECENT_OPT_CONFIG=json.dumps(options)),
+        mock.patch.object(fast_path, "STRICT_STEPS", 1),
+    ):
+        apply_patches()
+        try:
+            return train()
+        finally:
+            revert_patches()
+
+
+class HostRunsAhead:
+    """A context for micro-batches in which the host reuses memory early. In the last step, it must not wait."""
+
+    def __init__(self):
+        self._count = 0
+
+    @contextmanager
+    def __call__(self):
+        self._count += 1
+        is_late = self._count > 2 * (STEPS - 1)
+        torch.cuda._sleep(10_000_000)
+        with counted(all_threads=True) as counts, no_waits() if is_late else nullcontext():
+            yield
+        assert not (is_late and counts.syncs), counts.syncs
+        for numel in (1 << 10, 1 << 14, 1 << 18):
+            torch.full((numel,), torch.nan, device="cuda")
+
+
+def relative_error(found, expected):
+    """Return the largest one of all steps."""
+    return ((found - expected).norm(dim=-1) / expected.norm(dim=-1)).max()
+
+
+def network(layers=2):
+    torch.manual_seed(0)
+    return nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(layers)), nn.Tanh())
+
+
+def batches(like):
+    """Return two micro-batches for each step. They are uploaded at once, since that blocks the host."""
+    generator = torch.Generator().manual_seed(dist.get_rank())
+    return torch.randn(STEPS, 2, 8, WIDTH, generator=generator).to(like.device, like.dtype)
+
+
+def flat(tensors):
+    return torch.cat([getattr(tensor, "_local_tensor", tensor).detach().flatten() for tensor in tensors])
+
+
+def train(model, around=nullcontext, steps=STEPS, optimizer=None):
+    """Return this rank's gradients, of shape (steps, numel). Each micro-batch runs inside `around()`."""
+    optimizer = optimizer or torch.optim.SGD(model.parameters(), lr=0.1)
+    gradients = []
+    for batch in batches(next(model.parameters()))[:steps]:
+        for x in batch:
+            with around():
+                model(x).float().square().mean().backward()
+        optimizer.step()
+        gradients.append(flat(parameter.grad for parameter in model.parameters() if parameter.grad is not None))
+        optimizer.zero_grad()
+    return torch.stack(gradients).cpu()
+
+
+def ddp(make_state=None, hook=None, device="cuda", dtype=None, layers=2, bucket_cap_mb=0.002, around=nullcontext):
+    """Train with DDP, by default with one bucket per layer. `make_state(model)` returns the hook's state."""
+    model = nn.parallel.DistributedDataParallel(network(layers).to(device, dtype), bucket_cap_mb=bucket_cap_mb)
+    if hook is not None:
+        model.register_comm_hook(make_state(model), hook)
+    return train(model, around)
+
+
+def _mesh(replicas):
+    if replicas == 1:
+        return init_device_mesh("cuda", (dist.get_world_size(),))
+    return init_device_mesh(
+        "cuda", (replicas, dist.get_world_size() // replicas), mesh_dim_names=("replicas", "shards")
+    )
+
+
+def fsdp2(layers=2, replicas=1, around=nullcontext):
+    model = network(layers)
+    options = {"mesh": _mesh(replicas), "mp_policy": fsdp.MixedPrecisionPolicy(torch.bfloat16, torch.float32)}
+    for module in (*model[:-1], model):
+        fsdp.fully_shard(module, **options)
+    gradients = train(model, around)
+    model[0].unshard()  # on the compute stream
+    return gradients
+
+
+def fsdp1(strategy="FULL_SHARD", layers=2, **settings):
+    model = fsdp.FullyShardedDataParallel(
+        network(layers),
+        sharding_strategy=fsdp.ShardingStrategy[strategy],
+        auto_wrap_policy=ModuleWrapPolicy({nn.Linear}),
+        device_id=0,
+        device_mesh=_mesh(2) if strategy == "HYBRID_SHARD" else None,
+        **settings,
+    )
+    gradients = train(model)
+    model.state_dict()  # gathers on the compute stream
+    return torch.cat([gradients, train(model, steps=1)])
+
+
+def zero(stage, dtype="bf16", after_step=lambda model: None):
+    """Train with ZeRO. As in a large model, stage 3 gathers and prefetches in each pass."""
+    import deepspeed
+
+    small_deepspeed.ready()
+    # Without persistent parameters, DeepSpeed's own all-gathers do not wait for its optimizer's step.
+    sizes = {"stage3_param_persistence_threshold": WIDTH, "stage3_max_reuse_distance": 0}
+    sizes |= {"stage3_prefetch_bucket_size": WIDTH**2, "reduce_bucket_size": WIDTH**2 + WIDTH}  # one layer
+    config = {
+        "train_micro_batch_size_per_gpu": 8,
+        "gradient_accumulation_steps": 2,
+        dtype: {"enabled": True},
+        "zero_optimization": {"stage": stage, "overlap_comm": True, **sizes},
+    }
+    model = network()
+    engine, *_ = deepspeed.initialize(model=model, optimizer=torch.optim.AdamW(model.parameters()), config=config)
+    for x in batches(model[0].weight).flatten(0, 1):
+        engine.backward(engine(x).float().square().mean())
+        engine.step()
+        after_step(model)
