@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
@@ -12,40 +12,17 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from torch import Tensor
 
-from decent_opt import PeerLost, checkpoint
-from decent_opt.algorithms.sharded.group import shard_group
+from decent_opt import PeerLost
 from decent_opt.communication import DistributedTransport, groups, network_interface
-from decent_opt.communication.two_levels import connect_two_levels
-from decent_opt.config import DecentConfig
 from decent_opt.errors import DecentError
 from decent_opt.integrations._internal.ddp.block_routes import ThroughServer
-from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks, shard_ranks
-from decent_opt.testing import RankPool
-from tests.gpu.backends import CUDA, accelerator, start
-from tests.gpu.fake import Cuda, to_cuda
+from tests.communication.late_rank import late, mean_of
+from tests.gpu.backends import RunWith
+from tests.gpu.backends import own_ranks as own_ranks
+from tests.gpu.backends import run_with as run_with
 
-
-@pytest.fixture(scope="module")
-def own_ranks() -> Iterator[RankPool]:
-    """Yield a pool of ranks whose default process group each test reinitializes."""
-    with RankPool(timeout=100, patience=5) as pool:
-        yield pool
-
-
-def in_world(rank: int, size: int, way: str, store: str, function: Callable[..., Any], *args: Any) -> Any:
-    """Call a function in a world that was started in this way."""
-    with accelerator():
-        start(rank, size, way, store)
-        return function(rank, *args)
-
-
-def mean_of(transport: DistributedTransport, value: float) -> float:
-    mean = torch.tensor([float(value)])
-    transport.average_([mean])
-    transport.close()
-    return mean.item()
+CUDA = torch.device("cuda", 0)
 
 
 def in_parts(rank: int) -> list[float]:
@@ -61,9 +38,8 @@ def in_parts(rank: int) -> list[float]:
     return found
 
 
-def test_members_of_unequal_numbers_of_groups_find_each_other(own_ranks: RankPool, tmp_path: Any) -> None:
-    args = (3, "cpu:gloo", str(tmp_path / "store"), in_parts)
-    assert own_ranks.run(in_world, 3, args) == [[1.0] * 4, [1.0] * 2, [1.0] * 4]
+def test_members_of_unequal_numbers_of_groups_find_each_other(run_with: RunWith) -> None:
+    assert run_with("cpu:gloo", in_parts, 3) == [[1.0] * 4, [1.0] * 2, [1.0] * 4]
 
 
 def bound(rank: int) -> tuple[float, int]:
@@ -77,29 +53,14 @@ def bound(rank: int) -> tuple[float, int]:
     return mean, split.call_count
 
 
-def test_subgroup_does_not_involve_other_ranks(own_ranks: RankPool, tmp_path: Any) -> None:
+def test_subgroup_does_not_involve_other_ranks(run_with: RunWith) -> None:
     """NCCL splits a communicator only with all of its ranks, and the others do not come."""
-    args = (3, "gloo", str(tmp_path / "store"), bound)
-    assert own_ranks.run(in_world, 3, args) == [(1.0, 0), (0.0, 0), (1.0, 0)]
+    assert run_with("gloo", bound, 3) == [(1.0, 0), (0.0, 0), (1.0, 0)]
 
 
-def late(rank: int) -> tuple[float, float]:
-    time.sleep(1.5 * rank)
-
-    def slowly(*args: Any) -> None:
-        time.sleep(1.0 * rank)
-        groups.end_dropped_groups(*args)
-
-    with mock.patch("decent_opt.communication.distributed.end_dropped_groups", slowly):
-        transport = DistributedTransport(timeout=0.5)
-    timeout = transport.timeout
-    transport.wait_up_to(60)  # on a busy machine a rank may lag by more than half a second
-    return timeout, mean_of(transport, rank)
-
-
-@pytest.mark.parametrize("way", ["gloo", "cpu:gloo", "far"])
-def test_waits_for_late_rank(own_ranks: RankPool, tmp_path: Any, way: str) -> None:
-    assert own_ranks.run(in_world, 2, (2, way, str(tmp_path / "store"), late)) == [(0.5, 0.5)] * 2
+@pytest.mark.parametrize("backend", ["gloo", "cpu:gloo"])
+def test_waits_for_late_rank(run_with: RunWith, backend: str) -> None:
+    assert run_with(backend, late, 2) == [(0.5, 0.5)] * 2
 
 
 def missed(rank: int) -> tuple[int | None, str]:
@@ -112,81 +73,11 @@ def missed(rank: int) -> tuple[int | None, str]:
     return None, ""
 
 
-def test_missing_rank_is_named(own_ranks: RankPool, tmp_path: Any) -> None:
-    found = own_ranks.run(in_world, 3, (3, "cpu:gloo", str(tmp_path / "store"), missed))
+def test_missing_rank_is_named(run_with: RunWith) -> None:
+    found = run_with("cpu:gloo", missed, 3)
     for rank in (0, 2):
         assert found[rank][0] == 1
         assert found[rank][1].startswith(f"rank {rank}: rank 1 did not arrive within 0.5 s")
-
-
-def in_both_memories(rank: int) -> list[Tensor]:
-    """A mean and rank 1's values, in host memory and in the accelerator's."""
-    transport, found = DistributedTransport(timeout=20), []
-    for place in (Tensor.clone, to_cuda):
-        mean, of_one = place(torch.tensor([float(rank)])), place(torch.tensor([float(rank)]))
-        transport.average_([mean])
-        transport.broadcast_([of_one], source=1)
-        found += [x.inner if isinstance(x, Cuda) else x for x in (mean, of_one)]
-    transport.close()
-    return found
-
-
-def test_cpu_tensors_work_without_cpu_backend(own_ranks: RankPool, tmp_path: Any) -> None:
-    for found in own_ranks.run(in_world, 2, (2, "far", str(tmp_path / "store"), in_both_memories)):
-        assert torch.cat(found).tolist() == [0.5, 1.0] * 2
-
-
-def after_a_loss(rank: int) -> list[str]:
-    """How a group ends when the other rank has answered, and when it has not."""
-    ends = []
-    for answers in (True, False):
-        transport = DistributedTransport(timeout=60 if answers else 0.5)
-        if answers or rank == 0:
-            try:
-                transport.gather(rank)
-            except PeerLost:
-                assert not answers
-        ended = {name: mock.patch.object(dist.ProcessGroup, name) for name in ("shutdown", "abort")}
-        with ended["shutdown"] as shutdown, ended["abort"] as abort:
-            transport.close()
-        ends.append(f"{shutdown.call_count} {abort.call_count}")
-    return ends
-
-
-def test_close_does_not_wait_for_lost_peer(own_ranks: RankPool, tmp_path: Any) -> None:
-    """NCCL's regular end needs all ranks."""
-    found = own_ranks.run(in_world, 2, (2, "far", str(tmp_path / "store"), after_a_loss))
-    assert found == [["1 0", "0 1"], ["1 0", "1 0"]]
-
-
-def communicators(rank: int, folder: str) -> dict[str, int]:
-    """Count the groups with the accelerator's backend that each operation creates."""
-
-    def agree() -> None:
-        with raise_on_all_ranks():
-            all_gather_object(shard_ranks(1))
-
-    model = torch.nn.Linear(2, 2)
-    operations: dict[str, Callable[[], object]] = {
-        "objects": agree,
-        "save": lambda: checkpoint.save(folder, model=model),
-        "load": lambda: checkpoint.load(folder, model=model),
-        "all-reduce": lambda: connect_two_levels(None, 1, 60)[0].close(),
-        "shards": lambda: shard_group(None, DecentConfig(host_size=1)),
-        "different callers": lambda: DistributedTransport(cpu_only=rank == 0).close(),
-    }
-    counts = {}
-    create = dist.distributed_c10d._new_process_group_helper
-    for name, operation in operations.items():
-        with mock.patch.object(dist.distributed_c10d, "_new_process_group_helper", wraps=create) as spy:
-            operation()
-        counts[name] = sum("far" in call.args[3] for call in spy.call_args_list)
-    return counts
-
-
-def test_only_groups_for_device_tensors_get_a_communicator(own_ranks: RankPool, tmp_path: Any) -> None:
-    found = own_ranks.run(in_world, 2, (2, "far", str(tmp_path / "store"), communicators, str(tmp_path / "saved")))
-    assert found == [{"objects": 0, "save": 0, "load": 0, "all-reduce": 1, "shards": 2, "different callers": 1}] * 2
 
 
 def known_peers(rank: int) -> set[str]:
@@ -198,8 +89,8 @@ def known_peers(rank: int) -> set[str]:
     return peers
 
 
-def test_members_learn_the_addresses_of_other_machines(own_ranks: RankPool, tmp_path: Any) -> None:
-    assert own_ranks.run(in_world, 2, (2, "gloo", str(tmp_path / "store"), known_peers)) == [{"10.1.0.5"}, set()]
+def test_members_learn_the_addresses_of_other_machines(run_with: RunWith) -> None:
+    assert run_with("gloo", known_peers, 2) == [{"10.1.0.5"}, set()]
 
 
 @pytest.fixture

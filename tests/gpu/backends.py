@@ -1,59 +1,54 @@
-"""Initialize the default process group with different backends, including a stand-in for NCCL."""
+"""Run ranks in a default process group with a given backend."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
 from typing import Any
-from unittest import mock
 
-import torch
+import pytest
 import torch.distributed as dist
-from torch import Tensor
 from torch.distributed.device_mesh import init_device_mesh
 
-from tests.gpu.fake import Cuda
+from decent_opt.testing import RankFailed, RankPool
 
-CUDA = torch.device("cuda", 0)
+RunWith = Callable[..., list[Any]]
 
 
-def start(rank: int, size: int, way: str, store: str) -> None:
-    """End the world that there is, and start another one."""
+@pytest.fixture(scope="module")
+def own_ranks() -> Iterator[RankPool]:
+    """Yield a pool of ranks whose default process group each test reinitializes."""
+    with RankPool(timeout=100, patience=5) as pool:
+        yield pool
+
+
+@pytest.fixture
+def run_with(own_ranks: RankPool, tmp_path: Path) -> RunWith:
+    """Return `run(backend, function, size, *args)`, which calls `function(rank, *args)` in a new world, once."""
+    return partial(_run, own_ranks, str(tmp_path / "store"))
+
+
+def start(rank: int, size: int, backend: str, store: str) -> None:
+    """Replace the default process group. With "default" and "device mesh", torch chooses the backend."""
+    os.environ["NCCL_MULTI_RANK_GPU_ENABLE"] = "1"  # From NCCL 2.30, ranks can share a GPU.
     dist.destroy_process_group()
-    options: dict[str, Any] = {"store": dist.FileStore(store, size), "rank": rank, "world_size": size}
-    if way in ("no name", "a mesh"):
-        dist.init_process_group(**options)
-    else:
-        dist.init_process_group(way, **options)
-    if way == "a mesh":
+    name = None if backend in ("default", "device mesh") else backend
+    dist.init_process_group(name, store=dist.FileStore(store, size), rank=rank, world_size=size)
+    if backend == "device mesh":
         init_device_mesh("cuda", (size,))
 
 
-@contextmanager
-def accelerator() -> Iterator[None]:
-    """What torch sees where there is a GPU."""
-    if "FAR" not in dist.Backend._plugins:
-        dist.Backend.register_backend("far", dist.ProcessGroupGloo, devices=["cuda"])
-    with (
-        mock.patch.object(torch._C, "_get_accelerator", return_value=torch.device("cuda")),
-        mock.patch.object(torch.cuda, "set_device"),
-        mock.patch.dict(dist.Backend.default_device_backend_map, {"cuda": "far"}),
-        collective("all_reduce"),
-        collective("broadcast"),
-    ):
-        yield
+def _run(pool: RankPool, store: str, backend: str, function: Callable[..., Any], size: int, *args: Any) -> list[Any]:
+    try:
+        return pool.run(_start_and_call, size, (size, backend, store, function, *args))
+    except RankFailed as error:
+        if "Duplicate GPU" in str(error):
+            pytest.skip("this version of NCCL needs a GPU per rank")
+        raise
 
 
-def collective(name: str) -> Any:
-    """One of torch's, for the accelerator's memory as well."""
-    real = getattr(dist, name)
-
-    def call(tensor: Tensor, *args: Any, group: dist.ProcessGroup, group_src: int = 0) -> None:
-        if isinstance(tensor, Cuda):
-            backend = group._get_backend(CUDA)
-            reduces = name == "all_reduce"
-            (backend.allreduce([tensor.inner]) if reduces else backend.broadcast(tensor.inner, group_src)).wait()
-        else:
-            real(tensor, *args, group=group, **({"group_src": group_src} if name == "broadcast" else {}))
-
-    return mock.patch.object(dist, name, call)
+def _start_and_call(rank: int, size: int, backend: str, store: str, function: Callable[..., Any], *args: Any) -> Any:
+    start(rank, size, backend, store)
+    return function(rank, *args)

@@ -1,4 +1,4 @@
-"""A small model for tests on a real GPU, and a guard against host synchronization."""
+"""A small model for tests on a GPU, and a guard against host synchronization."""
 
 from __future__ import annotations
 

@@ -89,8 +89,6 @@ MOST = 0.5
 
 Numbers = tuple[float, float, Tensor | None, float, float]  # The fields of `Moments` after m and v.
 
-_PLAIN = (Tensor,)
-
 
 def max_reducer_gain(workers: int) -> float:
     """Return the upper limit on the gain that reducers apply to their sign-compressed messages.
@@ -264,7 +262,7 @@ def corrected_groups(replica: Replica) -> list[dict[str, Any]]:
 
 def is_like(moment: Any, parameter: Tensor) -> bool:
     """Return whether `moment` is a plain, real tensor with the dtype, device, shape and layout of `parameter`."""
-    if type(moment) not in _PLAIN or moment.dtype != parameter.dtype or moment.dtype.is_complex:
+    if type(moment) is not Tensor or moment.dtype != parameter.dtype or moment.dtype.is_complex:
         return False
     if moment.shape != parameter.shape or moment.device != parameter.device:
         return False

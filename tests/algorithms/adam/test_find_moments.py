@@ -14,7 +14,6 @@ from decent_opt import Decentralized
 from decent_opt.algorithms.adam.local_correction import correct_second_moment_, note_before_step
 from decent_opt.state.nonfinite import clean_state_
 from decent_opt.testing import run_ranks
-from tests.gpu.fake import Log, Mode, catch_up, fake_cuda, to_cuda
 
 BETA1, BETA2 = 0.8, 0.95
 SIZE = 6
@@ -266,32 +265,3 @@ def test_nonfinite_8_bit_moments_are_cleaned() -> None:
     optimizer.state[x] = {"state2": codes}
     clean_state_(optimizer, x)
     assert codes.scale.tolist() == [0.0, 2.0]
-
-
-def kernels(parameters: int) -> tuple[list[int], list[Tensor]]:
-    """Of the corrections of six steps, on a device where the counts lie there too, as with fused AdamW."""
-    with fake_cuda(), Mode():
-        ps = [torch.nn.Parameter(to_cuda(torch.ones(SIZE))) for _ in range(parameters)]
-        optimizer = torch.optim.AdamW(ps, lr=to_cuda(torch.tensor(1e-3)), betas=(BETA1, BETA2), capturable=True)
-        found = []
-        for step, g in enumerate(drawn(6).float()):
-            for p in ps:
-                p.grad = to_cuda(g)
-            note_before_step(optimizer)
-            optimizer.step()
-            catch_up()
-            log = Log.begin()
-            overflow = to_cuda(torch.tensor(0.0)) if step == 5 else None
-            correct_second_moment_(optimizer, 3, overflow)
-            assert not log.stops
-            found.append(log.kernels)
-        return found, [optimizer.state[p]["exp_avg_sq"].inner for p in ps]
-
-
-def test_the_kernels_do_not_grow_with_the_parameters() -> None:
-    """And the host does not wait. In the first steps it does not know yet that all have taken equally many."""
-    (two, _), (nine, moments_of_nine) = kernels(2), kernels(9)
-    assert two[2:] == nine[2:]
-    assert nine[4] < 20
-    for v in moments_of_nine:
-        torch.testing.assert_close(v, by_the_formula(drawn(6), 3).float())

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import copy
 import threading
-from collections import Counter
 from collections.abc import Callable
-from contextlib import nullcontext
 from typing import Any
 from unittest import mock
 
@@ -24,8 +22,6 @@ from decent_opt.integrations.ddp import decentralize
 from decent_opt.native.cpu import available
 from decent_opt.state.optimizer_state import COPY
 from decent_opt.testing import RankPool, run_ranks
-from tests.gpu.fake import Log, Mode, catch_up, to_cuda
-from tests.gpu.fake_training import path as path
 from tests.helpers.combinations import quick
 
 LR, AT, STEPS = 1e-3, 8, 13
@@ -247,33 +243,3 @@ def test_the_ranks_of_a_host_stay_identical(ranks: RankPool, shard_state: bool) 
     assert torch.equal(found[0], found[1])
     assert torch.equal(found[2], found[3])
     torch.testing.assert_close(found[0], torch.stack([NEW, drawn(1002)]), rtol=0, atol=NEAR)
-
-
-def on_device(rank: int, device: str) -> tuple[Tensor, list[int]]:
-    """Return the parameter, and the overlapped steps in which the host waited for the device."""
-    move = to_cuda if device == "cuda" else torch.clone
-    stops = Counter[int]()
-    with Mode() if device == "cuda" else nullcontext():
-        x = nn.Parameter(move(drawn(1001)))
-        optimizer = Decentralized(torch.optim.AdamW([x], LR), waiting_rounds=2)
-        for step in range(STEPS):
-            x.grad = move(drawn(10 * step + rank))
-            catch_up()
-            log = Log.begin()
-            optimizer.step()
-            stops[step] = log.stops.total()
-            optimizer.before_change()
-            if step == AT:
-                x.detach().copy_(move(NEW))
-        optimizer.close()
-        return x.detach().cpu(), [step for step in +stops if step > 2]
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("path", ["host"], indirect=True)
-def test_on_an_accelerator_the_host_waits_only_for_the_restart(path: str) -> None:
-    expected, found = (run_ranks(on_device, 3, "loopback", (device,), timeout=60) for device in ("cpu", "cuda"))
-    for (x, stops), (same, _) in zip(found, expected, strict=True):
-        assert stops == [AT + 2]
-        torch.testing.assert_close(x, NEW, rtol=0, atol=NEAR)
-        assert float((x - same).abs().mean()) < LR / 1000  # single values may be quantized to another level

@@ -12,6 +12,7 @@ from emulated_gpu.build import native
 
 _CUDA = 1  # c10::DeviceType
 _resize = torch.UntypedStorage.resize_
+_gloo_allreduce = torch.distributed.ProcessGroupGloo.allreduce
 
 
 class Stream(torch.Stream):
@@ -47,7 +48,10 @@ class Event(torch.Event):
         pass
 
     def elapsed_time(self, end: Event) -> float:
-        return torch.Event.elapsed_time(self, end)
+        """Time is not modeled, so every span takes one millisecond."""
+        if not (self.query() and end.query()):
+            raise RuntimeError("Both events must be completed before calculating elapsed time.")
+        return 1.0
 
 
 def install() -> None:
@@ -72,6 +76,7 @@ def install() -> None:
         "_cuda_emptyCache": _do_nothing,
         "_cuda_ipc_collect": _do_nothing,
         "_host_emptyCache": _do_nothing,
+        "_accelerator_emptyHostCache": _do_nothing,
         "_nccl_version": lambda: 2 << 32 | 29 << 16 | 7,
         "_nccl_version_suffix": lambda: b"",
     }
@@ -95,6 +100,7 @@ def install() -> None:
     torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
     torch.cuda.nvtx._nvtx = SimpleNamespace(rangePushA=_do_nothing, rangePop=_do_nothing, markA=_do_nothing)
     torch.UntypedStorage.resize_ = _resize_storage
+    torch.distributed.ProcessGroupGloo.allreduce = _staged_allreduce
 
 
 def _index_of(device: Any) -> int:
@@ -114,6 +120,18 @@ def _resize_storage(storage: torch.UntypedStorage, size: int) -> torch.UntypedSt
         return _resize(storage, size)
     native().resize_storage(storage, size)
     return storage
+
+
+def _staged_allreduce(gloo: Any, tensors: Any, *arguments: Any, **options: Any) -> torch.distributed.Work:
+    """Stage CUDA tensors in host memory. A bare gloo backend bypasses the operator that `src/backends.h` replaces."""
+    tensor = tensors if isinstance(tensors, torch.Tensor) else tensors[0]
+    if not tensor.is_cuda:
+        return _gloo_allreduce(gloo, tensors, *arguments, **options)
+    staged = tensor.cpu()
+    work = _gloo_allreduce(gloo, [staged], *arguments, **options)
+    work.wait()
+    tensor.copy_(staged, non_blocking=True)
+    return work
 
 
 def _do_nothing(*_: object) -> None:
