@@ -27,7 +27,7 @@ def own_ranks() -> Iterator[RankPool]:
 @pytest.fixture
 def run_with(own_ranks: RankPool, tmp_path: Path) -> RunWith:
     """Return `run(backend, function, size, *args)`, which calls `function(rank, *args)` in a new world, once."""
-    return partial(_run, own_ranks, str(tmp_path / "store"))
+    return partial(run_in_new_world, own_ranks, str(tmp_path / "store"))
 
 
 def start(rank: int, size: int, backend: str, store: str) -> None:
@@ -40,7 +40,9 @@ def start(rank: int, size: int, backend: str, store: str) -> None:
         init_device_mesh("cuda", (size,))
 
 
-def _run(pool: RankPool, store: str, backend: str, function: Callable[..., Any], size: int, *args: Any) -> list[Any]:
+def run_in_new_world(
+    pool: RankPool, store: str, backend: str, function: Callable[..., Any], size: int, *args: Any
+) -> list[Any]:
     try:
         return pool.run(_start_and_call, size, (size, backend, store, function, *args))
     except RankFailed as error:

@@ -6,7 +6,6 @@ import tempfile
 from contextlib import contextmanager, nullcontext
 from unittest import mock
 
-import pytest
 import torch
 import torch.distributed as dist
 from emulated_gpu.checks import counted
@@ -20,9 +19,8 @@ from decent_opt._patching import revert_patches
 from decent_opt.algorithms.sharded import fast_path
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.native import gpu
-from decent_opt.testing import RankFailed, _clear_dtensor_cache
-from tests.gpu.backends import start
-from tests.gpu.small_cuda import no_waits
+from decent_opt.testing import _clear_dtensor_cache
+from tests.gpu.backends import run_in_new_world
 from tests.integrations.deepspeed import small_deepspeed
 
 WIDTH = 32
@@ -37,18 +35,12 @@ KERNELS = {
 def on_hosts(pool, function, hosts=(0, 1), backend="nccl", kernels="default"):
     """Return `function()` of every rank in a new world. `hosts` has the host of each rank."""
     with tempfile.TemporaryDirectory() as folder:
-        try:
-            return pool.run(_in_new_world, len(hosts), (function, hosts, backend, kernels, f"{folder}/store"))
-        except RankFailed as error:
-            if "Duplicate GPU" in str(error):
-                pytest.skip("this version of NCCL takes one rank per GPU")
-            raise
+        return run_in_new_world(pool, f"{folder}/store", backend, _on_host, len(hosts), function, hosts, kernels)
 
 
-def _in_new_world(rank, function, hosts, backend, kernels, store):
+def _on_host(rank, function, hosts, kernels):
     variables = {"GROUP_RANK": str(hosts[rank]), "LOCAL_RANK": "0", "NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
     with mock.patch.dict(os.environ, variables), KERNELS[kernels]():
-        start(rank, len(hosts), backend, store)
         _clear_dtensor_cache()
         result = function()
         torch.cuda.synchronize()  # so that the next call cannot race with this one
@@ -66,6 +58,15 @@ def launched(train, **options):
             return train()
         finally:
             revert_patches()
+
+
+@contextmanager
+def no_waits():
+    torch.cuda.set_sync_debug_mode("error")
+    try:
+        yield
+    finally:
+        torch.cuda.set_sync_debug_mode("default")
 
 
 class HostRunsAhead:

@@ -13,7 +13,9 @@ import torch
 import torch.distributed as dist
 from emulated_gpu import build
 from emulated_gpu.checks import counted, take_findings
+from torch.distributed.device_mesh import init_device_mesh
 
+from decent_opt.testing import run_ranks
 from tests.helpers.sources import PACKAGE
 
 emulated = pytest.mark.emulated
@@ -232,10 +234,10 @@ def test_launches_host_synchronizations_and_pcie_bytes_are_counted():
     assert (counts.launches, counts.syncs.total(), counts.bytes_to_device, counts.bytes_to_host) == (6, 3, 40, 52)
 
 
-def collectives(rank, backend):
+def collectives(rank, backend, device):
     """Return the results of all kinds of collectives, on small integers so that their sums are exact."""
     group = dist.new_group(backend=backend)
-    x = torch.arange(6.0, device="cuda" if backend == "nccl" else "cpu") + 10 * rank
+    x = torch.arange(6.0, device=device) + 10 * rank
     results = [x.clone() for _ in range(5)] + [x.new_empty(18), x.new_empty(2), x.new_empty(2)]
     dist.all_reduce(results[0], group=group)
     dist.all_reduce(results[1], dist.ReduceOp.MAX, group=group)
@@ -250,8 +252,23 @@ def collectives(rank, backend):
 
 
 @emulated
-def test_nccl_computes_what_gloo_does(ranks):
-    assert ranks.run(collectives, 3, ("nccl",)) == ranks.run(collectives, 3, ("gloo",))
+@pytest.mark.parametrize("backend", ["nccl", "gloo"])
+def test_collectives_compute_what_they_do_on_the_cpu(ranks, backend):
+    assert ranks.run(collectives, 3, (backend, "cuda")) == ranks.run(collectives, 3, ("gloo", "cpu"))
+
+
+def split_sums(rank, store):
+    dist.destroy_process_group()
+    dist.init_process_group("nccl", f"file://{store}", rank=rank, world_size=4, device_id=torch.device("cuda", 0))
+    sums = [torch.tensor(rank, device="cuda") for _ in range(2)]
+    for total, group in zip(sums, init_device_mesh("cuda", (2, 2)).get_all_groups(), strict=True):
+        dist.all_reduce(total, group=group)
+    return [total.item() for total in sums]
+
+
+@emulated
+def test_a_mesh_splits_a_communicator_that_is_bound_to_a_device(tmp_path):
+    assert run_ranks(split_sums, 4, args=(tmp_path / "store",)) == [[2, 1], [4, 1], [2, 5], [4, 5]]
 
 
 @emulated

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 from emulated_gpu.build import native
 
 _CUDA = 1  # c10::DeviceType
+_operators = torch.library.Library("aten", "IMPL")
 _resize = torch.UntypedStorage.resize_
 _gloo_allreduce = torch.distributed.ProcessGroupGloo.allreduce
 
@@ -100,6 +102,9 @@ def install() -> None:
     torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
     torch.cuda.nvtx._nvtx = SimpleNamespace(rangePushA=_do_nothing, rangePop=_do_nothing, markA=_do_nothing)
     torch.UntypedStorage.resize_ = _resize_storage
+    for name in ("mm", "addmm", "bmm", "baddbmm"):
+        for overload in ("dtype", "dtype_out"):
+            _operators.impl(f"{name}.{overload}", partial(_product_in_dtype, getattr(torch, name)), "CUDA")
     torch.distributed.ProcessGroupGloo.allreduce = _staged_allreduce
 
 
@@ -132,6 +137,12 @@ def _staged_allreduce(gloo: Any, tensors: Any, *arguments: Any, **options: Any) 
     work.wait()
     tensor.copy_(staged, non_blocking=True)
     return work
+
+
+def _product_in_dtype(product: Callable[..., torch.Tensor], *arguments: Any, **options: Any) -> torch.Tensor:
+    """Multiply matrices with `out_dtype`, for which the CPU has no kernel."""
+    *tensors, dtype = arguments
+    return product(*(tensor.to(dtype) for tensor in tensors), **options)
 
 
 def _do_nothing(*_: object) -> None:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed import ReduceOp, device_mesh, distributed_c10d
+from torch.distributed import ReduceOp, distributed_c10d
 
 from emulated_gpu.build import native
 
@@ -156,28 +156,6 @@ def install() -> None:
     distributed_c10d.default_pg_nccl_timeout = _DEFAULT_TIMEOUT
     dist.constants.default_pg_nccl_timeout = _DEFAULT_TIMEOUT
     dist.Logger.set_runtime_stats_and_log = lambda logger: None  # DDP's timer exists only in CUDA builds.
-    for module in (dist, distributed_c10d, device_mesh):
-        module.split_group = _split_group
-
-
-def _split_group(
-    parent_pg: dist.ProcessGroup | None = None,
-    split_ranks: Sequence[Sequence[int]] = (),
-    timeout: timedelta | None = None,
-    pg_options: Options | None = None,
-    group_desc: str | None = None,
-) -> dist.ProcessGroup | None:
-    """Create the groups one by one. A device mesh splits the default group if that has a `device_id`."""
-    members = dist.get_process_group_ranks(parent_pg)
-    backend = dist.get_backend(parent_pg)
-    is_local = len(members) < dist.get_world_size()
-    own = None
-    for part in split_ranks:
-        ranks = [members[rank] for rank in part]
-        group = dist.new_group(ranks, timeout, backend, pg_options, is_local, group_desc)
-        if dist.get_rank() in ranks:
-            own = group
-    return own
 
 
 def _reduced(parts: list[Tensor], reduction: ReduceOp) -> Tensor:

@@ -56,6 +56,20 @@ struct Operation {
   c10d::ReduceOp reduction = c10d::ReduceOp::SUM;
 };
 
+// An all-gather in place does not change this rank's part.
+inline std::vector<Range> ranges_of_all_gather(const Tensors& inputs, const Tensors& outputs) {
+  std::vector<Range> ranges = ranges_of(inputs, {});
+  for (size_t i = 0; i < inputs.size(); i++) {
+    auto* own = (char*)inputs[i].const_data_ptr();
+    auto* begin = (char*)outputs[i].const_data_ptr();
+    char* end = begin + outputs[i].nbytes();
+    bool is_in_place = begin <= own && own < end;
+    ranges.push_back({begin, is_in_place ? own : end, true});
+    if (is_in_place) ranges.push_back({own + inputs[i].nbytes(), end, true});
+  }
+  return ranges;
+}
+
 struct Nccl final : c10d::Backend {
   py::object communicator;
   std::map<c10::DeviceIndex, c10::Stream> streams;
@@ -93,16 +107,17 @@ struct Nccl final : c10d::Backend {
     }
     move_data(operations, is_batch);
 
+    std::vector<Range> ranges = name == "nccl all_gather" ? ranges_of_all_gather(inputs, outputs) : ranges_of(inputs, outputs);
     c10::DeviceGuard device_guard(device);
     if (!is_async) {  // It runs on the caller's stream, and returns no work.
-      launch(name, current_stream(), ranges_of(inputs, outputs));
+      launch(name, current_stream(), ranges);
       return {};
     }
     if (!streams.contains(device.index())) streams.emplace(device.index(), new_stream(device));
     c10::Stream own = streams.at(device.index());
     stream_waits(index_of(own), clock_of(current_stream()));
     c10::StreamGuard stream_guard(own);
-    launch(name, current_stream(), ranges_of(inputs, outputs));
+    launch(name, current_stream(), ranges);
     if (std::ranges::all_of(operations, [](auto& one) { return one.name == "send" || one.name == "recv"; })) {
       for (auto& tensor : std::exchange(all, {})) record_stream(tensor.storage().data(), current_stream());
     }
@@ -228,29 +243,34 @@ struct Nccl final : c10d::Backend {
   uint64_t getSequenceNumberForGroup() override { return 0; }
 };
 
-// Of gloo's collectives, only the all-reduce lacks its CUDA version in a CPU build. It stages in host memory.
-inline void all_reduce_with_gloo(const c10::OperatorHandle& op, c10::DispatchKeySet keys, torch::jit::Stack* stack) {
-  size_t first = stack->size() - op.schema().arguments().size();
-  Tensors tensors = (*stack)[first].toTensorVector();
-  auto group = (*stack)[first + 1].toCustomClass<c10d::ProcessGroup>();
-  if (!tensors[0].is_cuda() || group->getBackend(c10::kCUDA)->getBackendName() != "gloo") {
+// A CPU build lacks gloo's all-reduce of CUDA tensors, which its reduce-scatters use too. It stages in host memory.
+inline void reduce_with_gloo(const c10::OperatorHandle& op, c10::DispatchKeySet keys, torch::jit::Stack* stack) {
+  auto arguments = std::span(*stack).last(op.schema().arguments().size());
+  auto group = arguments[*op.schema().argumentIndexWithName("process_group")].toCustomClass<c10d::ProcessGroup>();
+  c10::IValue result = arguments[0];
+  Tensors outputs, staged;
+  for_each_tensor(result, [&](const Tensor& tensor) { outputs.push_back(tensor); });
+  if (outputs.empty() || !outputs[0].is_cuda() || group->getBackend(c10::kCUDA)->getBackendName() != "gloo") {
     op.redispatchBoxed(keys & c10::DispatchKeySet(c10::DispatchKeySet::FULL_AFTER, c10::DispatchKey::BackendSelect), stack);
     return;
   }
   Hidden hidden;
-  c10::DeviceGuard guard(tensors[0].device());
-  c10d::AllreduceOptions options;
-  options.reduceOp = *(*stack)[first + 2].toCustomClass<c10d::ReduceOp>();
-  Tensors staged{tensors[0].cpu()};
-  group->getBackend(c10::kCUDA)->allreduce(staged, options)->wait();
-  tensors[0].copy_(staged[0], true);
-  stack->resize(first);
-  torch::jit::push(*stack, tensors, WorkPtr(c10::make_intrusive<Work>(tensors, tensors, false)));
+  c10::DeviceGuard guard(outputs[0].device());
+  for (auto& value : arguments) value = map_tensors(value, [](const Tensor& tensor) { return tensor.cpu(); });
+  for_each_tensor(arguments[0], [&](const Tensor& tensor) { staged.push_back(tensor); });
+  op.redispatchBoxed(CPU_KEY, stack);
+  stack->back().toCustomClass<c10d::Work>()->wait();
+  for (size_t i = 0; i < outputs.size(); i++) outputs[i].copy_(staged[i], true);
+  stack->back() = WorkPtr(c10::make_intrusive<Work>(outputs, outputs, false));
+  if (op.schema().returns().size() == 2) stack->rbegin()[1] = result;
 }
 
 inline void install_backends() {
   auto& library = *new torch::Library(torch::Library::IMPL, "c10d", c10::DispatchKey::BackendSelect, __FILE__, __LINE__);
-  library.impl("allreduce_", torch::CppFunction::makeFromBoxedFunction<&all_reduce_with_gloo>());
+  for (auto name : {"allreduce_", "allreduce_coalesced_", "reduce_scatter_", "_reduce_scatter_base_",
+                    "reduce_scatter_tensor_coalesced_"}) {
+    library.impl(name, torch::CppFunction::makeFromBoxedFunction<&reduce_with_gloo>());
+  }
 }
 
 }  // namespace emulated

@@ -67,7 +67,9 @@ inline void for_each_tensor(const c10::IValue& value, const std::function<void(c
 
 inline c10::IValue map_tensors(const c10::IValue& value, const std::function<Tensor(const Tensor&)>& convert) {
   if (value.isTensor() && value.toTensor().defined()) return convert(value.toTensor());
-  if (!value.isTensorList() && !value.isOptionalTensorList()) return value;
+  if (!value.isList()) return value;
+  bool is_nested = value.toList().elementType()->kind() == c10::TypeKind::ListType;
+  if (!value.isTensorList() && !value.isOptionalTensorList() && !is_nested) return value;
   c10::impl::GenericList list(value.toList().elementType());
   for (auto& item : value.toListRef()) list.push_back(map_tensors(item, convert));
   return list;
@@ -158,6 +160,12 @@ inline void run_kernel(const c10::OperatorHandle& op, torch::jit::Stack* stack) 
     });
   }
   compute(op, name, stack);
+
+  if (name.starts_with("_foreach_")) {  // Their kernels do this, and not autograd's.
+    for (auto& tensor : writes) {
+      if (!tensor.is_inference()) tensor.unsafeGetTensorImpl()->bump_version();
+    }
+  }
 
   // Move the results to the device. The kernel has allocated new memory for an `out` argument that was empty.
   for (size_t i = 0; i < aliases.size(); i++) {
