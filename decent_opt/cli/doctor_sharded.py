@@ -94,6 +94,10 @@ def train_zero3(device: torch.device, config: DecentConfig | None) -> Run:
         for inputs in _batches(device).flatten(0, 1):
             engine.backward(engine(inputs))
             engine.step()
+            # DeepSpeed's all-gather stream does not wait for the optimizer, and could gather stale weights. Its
+            # throughput timer hides that by synchronizing, but only from the second step on.
+            if device.type == "cuda" and engine.micro_steps == MICRO_BATCHES:
+                torch.cuda.synchronize(device)
         result = model.result(0 if config is None else engine.decent.monitor.bytes_sent)
         engine.destroy()
     return result
