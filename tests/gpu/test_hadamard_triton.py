@@ -1,12 +1,8 @@
-"""The Triton kernels of the quantized all-reduce against the reference: on a GPU, or else in Triton's interpreter."""
+"""The Triton kernels of the quantized all-reduce match the reference implementation."""
 
 from __future__ import annotations
 
-import functools
 import math
-from collections.abc import Callable
-from itertools import product
-from typing import Any
 
 import pytest
 import torch
@@ -18,14 +14,11 @@ from decent_opt.compression.hadamard import BITS, MessageLayout
 from decent_opt.compression.hadamard_reference import LEVELS
 from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.native import hadamard_gpu
-from tests.gpu.compilation import compile_variants
+from tests.gpu.real_kernels import DEVICE
+from tests.gpu.real_kernels import real_kernels as real_kernels
 from tests.helpers.combinations import each_once, quick
 
-pytest.importorskip("triton")
-pytestmark = pytest.mark.filterwarnings("ignore:(divide by zero|invalid value|overflow) encountered")  # the interpreter
-DEVICE = torch.device("cuda", 0) if torch.cuda.is_available() else torch.device("cpu")
 DTYPES = hadamard_gpu.DTYPES
-Compiler = Callable[[int], list[dict[str, Any]]]
 
 # Aligned and wide, narrow with an incomplete block, a scalar, a gap, wide but not aligned, one column, two columns.
 EDGES = [Matrix(0, 17, 280), Matrix(4760, 1, 1), Matrix(4763, 2, 257), Matrix(5277, 1, 4101), Matrix(9378, 131, 2)]
@@ -178,33 +171,3 @@ def test_the_mean_inside_a_host_is_summed_in_rank_order(dtype: torch.dtype) -> N
         own = values[rank].clone()
         hadamard_gpu.mean_in_order_(own, torch.cat([values[:rank], values[rank + 1 :]]), rank)
         assert float(own) == 1.0
-
-
-@pytest.fixture(scope="module")
-def compiled_for(request: pytest.FixtureRequest) -> Compiler:
-    """Return a function that compiles all selected cases of an architecture, once and in a single process."""
-    selected = [item.callspec.params for item in request.session.items if "compiled_for" in item.fixturenames]
-
-    @functools.cache
-    def compile_cases(architecture: int) -> list[dict[str, Any]]:
-        cases = [f"{architecture}:{p['dtype']}:{p['bits']}" for p in selected if p["architecture"] == architecture]
-        return compile_variants("compile_hadamard", *cases)
-
-    return compile_cases
-
-
-@pytest.mark.timeout(1200)  # The first case of an architecture compiles all nine.
-@pytest.mark.parametrize(
-    ("architecture", "dtype", "bits"),
-    list(product((80, 90), ("float32", "bfloat16", "float16"), BITS)),
-)
-def test_the_kernels_compile_for_nvidia_gpus(architecture: int, dtype: str, bits: int, compiled_for: Compiler) -> None:
-    case = f"{architecture}:{dtype}:{bits}"
-    variants = [variant for variant in compiled_for(architecture) if variant["case"] == case]
-    # One variant each, so the kernels that the self-test has checked are those that training runs.
-    assert [variant["kernel"] for variant in variants] == ["encode", "decode_mean", "mean_in_order"]
-    encoder, decoder, _ = variants
-    assert decoder["inexact_instructions"] == 0
-    assert encoder["vector_accesses"] > 0
-    assert decoder["vector_accesses"] > 0
-    assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor

@@ -1,4 +1,4 @@
-"""The Triton kernels of the lossless codec against the reference: on a GPU, or else in Triton's interpreter."""
+"""The Triton kernels of the lossless codec match the reference implementation."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from unittest import mock
 
 import pytest
 import torch
+from emulated_gpu.checks import counted
 from torch import Tensor
 
 from decent_opt.compression import lossless, lossless_reference
+from decent_opt.compression.lossless import _implementation as select_implementation
 from decent_opt.native import lossless_gpu
-from tests.gpu.compilation import compile_variants
-from tests.gpu.fake import Log, Mode, fake_cuda, fake_triton, to_cuda
+from tests.gpu.real_kernels import DEVICE
+from tests.gpu.real_kernels import real_kernels as real_kernels
 from tests.helpers.weights import BLOCK, damaged, mixed, random_bytes, same_bytes, shifted, stepped
 
-pytest.importorskip("triton")
-DEVICE = torch.device("cuda", 0) if torch.cuda.is_available() else torch.device("cpu")
 
-
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def in_triton() -> Iterator[None]:
+    """Select the kernels for CPU tensors too."""
     with mock.patch.object(lossless, "_implementation", return_value=lossless_gpu):
         yield
 
@@ -44,14 +44,12 @@ def test_the_self_test_accepts_only_correct_kernels() -> None:
         assert not lossless._self_test(DEVICE)
 
 
-@pytest.mark.usefixtures("in_triton")
 def test_all_kinds_of_blocks_share_an_unaligned_message() -> None:
     new, old = mixed()
     round_trip(new, old, offset=1)
     round_trip(new.view(torch.uint8).repeat(2)[:-1], old.view(torch.uint8).repeat(2)[:-1], offset=3)
 
 
-@pytest.mark.usefixtures("in_triton")
 @pytest.mark.parametrize("numel", [0, 1, 9])
 def test_tiny_tensors_round_trip(numel: int) -> None:
     new, old = stepped(numel, 1e-3)
@@ -59,7 +57,6 @@ def test_tiny_tensors_round_trip(numel: int) -> None:
     round_trip(old, old)
 
 
-@pytest.mark.usefixtures("in_triton")
 @pytest.mark.parametrize("step", [61, pytest.param(1, marks=pytest.mark.long)])
 def test_differences_of_every_width_are_coded(step: int) -> None:
     differences = torch.arange(-(2**15), 2**15, step).short()
@@ -69,14 +66,12 @@ def test_differences_of_every_width_are_coded(step: int) -> None:
     round_trip(new, old)
 
 
-@pytest.mark.usefixtures("in_triton")
 def test_a_unary_part_may_have_more_bits_than_int16_counts() -> None:
     new, old = torch.zeros(2, BLOCK, dtype=torch.bfloat16)
     new.view(torch.int16).fill_(64)[:1000] = 128
     round_trip(new, old)
 
 
-@pytest.mark.usefixtures("in_triton")
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.uint8], ids=str)
 def test_a_body_of_a_known_size_equals_that_of_a_message(dtype: torch.dtype) -> None:
     new, old = (tensor.view(dtype).to(DEVICE) for tensor in mixed())
@@ -95,7 +90,6 @@ def test_more_blocks_than_a_chunk_are_located() -> None:
     assert torch.equal(spans.cpu(), torch.stack([len(bitmap) + sizes.cumsum(0) - sizes, sizes], 1))
 
 
-@pytest.mark.usefixtures("in_triton")
 def test_a_damaged_message_writes_only_to_the_base() -> None:
     new, old = stepped(900)
     intact = encode_in_torch(new, old)
@@ -107,38 +101,25 @@ def test_a_damaged_message_writes_only_to_the_base() -> None:
         assert same_bytes(after, old)
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="uses a fake GPU")
+@pytest.mark.emulated
 def test_the_host_waits_once_per_message_and_launches_do_not_grow() -> None:
     launches = set()
-    with fake_cuda(), fake_triton():
-        for numel in (100, 2 * BLOCK):
-            new, base = map(to_cuda, stepped(numel))
-            assert lossless.has_kernels(new.device)
-            log = Log.begin()
+    for numel in (100, 2 * BLOCK):
+        new, base = (tensor.to(DEVICE) for tensor in stepped(numel))
+        with counted() as without_base:
             lossless.checksum(new)
             lossless.encode(new, None)
-            assert not log.stops
+        with counted() as encoding:
             message = lossless.encode(new, base)
-            assert log.stops.total() == 1
+        with counted() as decoding:
             lossless.decode_(message, base)
-            assert log.stops.total() == 2
-            launches.add(log.kernels)
+        assert [counts.syncs.total() for counts in (without_base, encoding, decoding)] == [0, 1, 1]
+        launches.add((without_base.launches, encoding.launches, decoding.launches))
     assert len(launches) == 1
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="uses a fake GPU")
+@pytest.mark.gpu
 def test_a_gpu_without_triton_runs_the_torch_code() -> None:
-    new, old = mixed()
-    with fake_cuda(), Mode(), mock.patch.object(lossless, "has_kernels", return_value=False):
-        base = to_cuda(old)
-        lossless.decode_(lossless.encode(to_cuda(new), base), base)
-        assert same_bytes(base, new)
-
-
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("architecture", ["80", "90"])
-def test_the_kernels_compile_for_nvidia_gpus(architecture: str) -> None:
-    variants = compile_variants("compile_lossless", architecture)
-    # One variant each, so the kernels that the self-test has checked are those that training runs.
-    assert len(variants) == len({variant["kernel"] for variant in variants}) == 8
-    assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor
+    with mock.patch.multiple(lossless, _implementation=select_implementation, has_kernels=lambda device: False):
+        assert select_implementation(DEVICE) is lossless_reference
+        round_trip(*mixed())

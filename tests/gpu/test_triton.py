@@ -1,4 +1,4 @@
-"""Triton's kernels against the same steps in torch: on a GPU, or else in Triton's interpreter, on the CPU."""
+"""The Triton kernels of the fused compressors match the same steps in torch."""
 
 from __future__ import annotations
 
@@ -19,15 +19,10 @@ from decent_opt.buckets.message import HEADER_BYTES, is_empty, payload, stamp
 from decent_opt.compression import PHILOX, Int2, Int4, Int8, Key, Layout, Sign, chunks, fused, philox, row_of
 from decent_opt.compression.fused import Kernels
 from decent_opt.native import gpu
-from decent_opt.testing import run_ranks
-from tests.gpu.compilation import compile_variants
-from tests.gpu.fake import fake_cuda, fake_triton
-from tests.gpu.fake_training import train
+from tests.gpu.real_kernels import DEVICE
+from tests.gpu.real_kernels import real_kernels as real_kernels
 from tests.helpers.combinations import quick
 
-pytest.importorskip("triton", reason="there is none for this machine")
-pytestmark = pytest.mark.filterwarnings("ignore:(divide by zero|invalid value) encountered")  # numpy's, fake_triton
-DEVICE = torch.device("cuda", 0) if torch.cuda.is_available() else torch.device("cpu")
 KEY = Key(1, 2, 3, 4, PHILOX)
 # A matrix of several segments with rows of its own, tiny tensors that share chunks, lengths that are no multiple of 8.
 SHAPES: list[tuple[int, ...]] = [(7, 1001), (35, 129), (3,), (), (1,), (5000,), (2, 2), (17,)]
@@ -47,18 +42,18 @@ def short_segments(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 class Part:
-    """Pieces of x, copies and pulls, a message, and the same as one vector each."""
+    """Pieces of x, copies and corrections, a message, and the same as one vector each."""
 
-    def __init__(self, compressor: Any, shapes: list[tuple[int, ...]], sick: float = 0.5) -> None:
+    def __init__(self, compressor: Any, shapes: list[tuple[int, ...]], special: float = 0.5) -> None:
         self.compressor, self.layout = compressor, Layout.join((math.prod(s), row_of(s)) for s in shapes)
         generator = torch.Generator().manual_seed(0)
         flat = [torch.randn(self.layout.numel, generator=generator) for _ in range(3)]
         flat[1][100:260] = flat[0][100:260]  # chunks that are zero, where they are short
-        flat[0][self.layout.numel // 2] = sick
-        self.x, self.copy, self.pull = (tensor.to(DEVICE) for tensor in flat)
+        flat[0][self.layout.numel // 2] = special
+        self.x, self.copy, self.correction = (tensor.to(DEVICE) for tensor in flat)
         # Each piece has memory of its own, as parameters have.
         self.pieces = [
-            [p.clone() for p in t.split([math.prod(s) for s in shapes])] for t in (self.x, self.copy, self.pull)
+            [p.clone() for p in t.split([math.prod(s) for s in shapes])] for t in (self.x, self.copy, self.correction)
         ]
         nbytes = HEADER_BYTES + compressor.nbytes(self.layout, torch.float32)
         self.message = torch.full((nbytes,), 0xA5, dtype=torch.uint8, device=DEVICE)
@@ -69,8 +64,8 @@ class Part:
         return kind(self.compressor, self.layout, Kernels(self.compressor, self.layout, DEVICE))
 
     def send(self, gamma: float) -> Tensor:
-        x, copies, pulls = self.pieces
-        return self.ops().encode(x, pulls, gamma, copies, self.message, KEY)
+        x, copies, corrections = self.pieces
+        return self.ops().encode(x, corrections, gamma, copies, self.message, KEY)
 
     def receive(self, weights: list[float]) -> Tensor:
         return self.ops().accumulate(self.pieces[2], [self.message] * len(weights), weights)
@@ -100,15 +95,15 @@ def test_a_round_is_the_same_as_in_torch(compressor: Any, shapes: list[tuple[int
     ours, theirs = (body[:scales].view(torch.float32) for body in (payload(part.message), expected))
     assert torch.allclose(ours, theirs, rtol=1e-6)
     # Next to a level, and only there, rounding decides.
-    unlike = payload(part.message)[scales:] != expected[scales:]
-    assert int(unlike.sum()) <= (0 if isinstance(compressor, Sign) else 2 + len(unlike) // 10_000)
-    x, copies, pulls = (torch.cat(pieces) for pieces in part.pieces)
-    assert torch.equal(x, part.x) and torch.equal(pulls, part.pull)
+    different = payload(part.message)[scales:] != expected[scales:]
+    assert int(different.sum()) <= (0 if isinstance(compressor, Sign) else 2 + len(different) // 10_000)
+    x, copies, corrections = (torch.cat(pieces) for pieces in part.pieces)
+    assert torch.equal(x, part.x) and torch.equal(corrections, part.correction)
     assert torch.allclose(copies, part.copy + part.decoded(payload(part.message), 1.0), atol=1e-6)
     norm = part.receive([-0.5, 0.25, 0.75, 0.5])
-    pulls = torch.cat(part.pieces[2])
-    assert torch.allclose(pulls, part.pull + part.decoded(payload(part.message), 1.0), atol=1e-6)
-    assert float(norm) == pytest.approx(float(pulls.norm()), rel=1e-5)
+    corrections = torch.cat(part.pieces[2])
+    assert torch.allclose(corrections, part.correction + part.decoded(payload(part.message), 1.0), atol=1e-6)
+    assert float(norm) == pytest.approx(float(corrections.norm()), rel=1e-5)
 
 
 @pytest.mark.parametrize("compressor", [Sign(512), Int4(50)], ids=lambda compressor: compressor.name)
@@ -157,18 +152,18 @@ def test_signs_are_encoded_and_applied_across_segments_and_pieces(dtype: torch.d
 def test_fused_parameter_mixing() -> None:
     part = Part(Int8(), SHAPES)
     part.send(0.5)
-    assert torch.allclose(torch.cat(part.pieces[0]), part.x + 0.5 * part.pull, atol=1e-6)
+    assert torch.allclose(torch.cat(part.pieces[0]), part.x + 0.5 * part.correction, atol=1e-6)
 
 
 @pytest.mark.parametrize("compressor", [Sign(), Int8()], ids=lambda compressor: compressor.name)
-@pytest.mark.parametrize("sick", [math.nan, math.inf])
-def test_nonfinite_values_are_not_sent(compressor: Any, sick: float) -> None:
-    part = Part(compressor, TINY, sick)
+@pytest.mark.parametrize("special", [math.nan, math.inf])
+def test_nonfinite_values_are_not_sent(compressor: Any, special: float) -> None:
+    part = Part(compressor, TINY, special)
     assert not part.send(0.0)[0].isfinite()
     assert torch.equal(torch.cat(part.pieces[1]), part.copy)
     assert is_empty(part.message.cpu())
     part.receive([1.0])
-    assert torch.equal(torch.cat(part.pieces[2]), part.pull)
+    assert torch.equal(torch.cat(part.pieces[2]), part.correction)
 
 
 def test_the_self_test_of_the_sign_kernels_passes() -> None:
@@ -186,36 +181,8 @@ def test_random_numbers_are_device_independent() -> None:
     assert philox._alike(DEVICE)
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="there is a real one")
-@pytest.mark.parametrize("compressor", quick(["int8"], ["sign", "int8"]))
-def test_training_uses_kernels(compressor: str, caplog: pytest.LogCaptureFixture) -> None:
-    # With this seed no element comes next to a level, where rounding would decide by which of two it is sent.
-    options = {"period": 2, "algorithm": "cpd", "compressor": compressor, "bucket_mb": 1.0, "seed": 2}
-    expected = run_ranks(train, 2, "loopback", ("cpu", options))
-    with fake_cuda(), fake_triton():
-        found = run_ranks(train, 2, "loopback", ("cuda", options))
-    assert not caplog.records
-    for (x, _), (same, _) in zip(found, expected, strict=True):
-        assert torch.allclose(x, same, atol=1e-6)
-
-
 @pytest.mark.long
 def test_a_kernel_that_fails_is_not_used() -> None:
     with mock.patch.object(Int8, "slope", 100.0):
         assert not Int8._alike(DEVICE)
     assert all(compressor._alike(DEVICE) for compressor in (Sign, Int8, Int4, Int2))
-
-
-KERNELS = {
-    "sign": "signs pack add correct reduce_signs add_squares logs_largest logs_encode average_squares logs_mean "
-    "guard_squares products totals",
-    "int": "uniform measure encode add encode add encode add",
-}
-
-
-@pytest.mark.parametrize("kind", KERNELS)
-def test_kernels_cross_compile(kind: str) -> None:
-    variants = compile_variants("compile_kernels", kind, "80", "90")
-    for architecture in (80, 90):  # one variant of each kernel per code width
-        assert [v["kernel"] for v in variants if v["architecture"] == architecture] == KERNELS[kind].split()
-    assert max(variant["spilled_bytes"] for variant in variants) <= 64  # a few scalars, but no tensor

@@ -1,7 +1,8 @@
 """Choose between decent-opt's real Triton kernels, which the interpreter runs slowly, and their stand-ins.
 
 The stand-ins of the default method are its C kernels, each reported as one launch with the synchronizations of the real
-launcher. The other methods use their torch equivalents, as they do where Triton is missing.
+launcher. They give the same bytes, except that the Hadamard encoders round a few elements to different levels
+(`tests/gpu/test_emulated_kernels.py`). The other methods use their torch equivalents, as where Triton is missing.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial, wraps
+from functools import partial, reduce, wraps
 from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -140,9 +141,11 @@ def _for_c(values: Tensor) -> Tensor:
 
 
 def _mean_in_order_(own: Tensor, others: Tensor, rank: int) -> None:
-    from decent_opt.algorithms.gradient_allreduce import intra_node
+    def mean_in_order_(own: Tensor, others: Tensor) -> None:
+        parts = [part.float() for part in (*others[:rank], own, *others[rank:])]
+        own.copy_(reduce(torch.add, parts) * (1 / len(parts)))  # A division would round differently from the kernel.
 
-    _on_cpu(intra_node._mean_in_order_, own, others, rank)
+    _on_cpu(mean_in_order_, own, others)
     _launch("mean_in_order", [others], [own])
     torch.autograd.graph.increment_version(own)
 

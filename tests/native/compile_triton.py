@@ -1,8 +1,9 @@
-"""Compile the Triton kernels of the quantized all-reduce through their launchers, for GPUs that are not here.
+"""Compile the Triton kernels through their launchers, for GPUs that are not here.
 
-    TRITON_INTERPRET=0 python -m tests.gpu.compile_hadamard 80:float32:4 90:bfloat16:3
+    TRITON_INTERPRET=0 python -m tests.native.compile_triton 80 sign int lossless float32:4 bfloat16:3
 
-Prints one line of JSON per compiled variant. Triton's own binder specializes the arguments, and nothing is launched.
+The arguments are an architecture and cases; a dtype with a bit width selects the quantized all-reduce. Prints one line
+of JSON per compiled variant. Triton's own binder specializes the arguments, and nothing is launched.
 """
 
 from __future__ import annotations
@@ -12,8 +13,7 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
-from functools import partial
+from itertools import product
 from typing import Any
 from unittest import mock
 
@@ -22,8 +22,21 @@ import triton
 from triton.backends.compiler import GPUTarget
 from triton.runtime.jit import JITFunction
 
+from decent_opt.algorithms.onebit import (
+    first_moment,
+    grad_noise,
+    guarded_estimate,
+    second_moment,
+    second_moment_sync,
+    sgd_momentum,
+)
+from decent_opt.buckets import fused_ops
+from decent_opt.compression import Int2, Int4, Int8, Sign, philox
 from decent_opt.compression.hadamard_reference import LEVELS
-from decent_opt.native import hadamard_gpu
+from decent_opt.native import hadamard_gpu, lossless_gpu
+
+MOMENTS = first_moment, sgd_momentum, second_moment, second_moment_sync, guarded_estimate, grad_noise
+SELF_TESTS = {"sign": (Sign, fused_ops, *MOMENTS), "int": (philox, Int8, Int4, Int2)}
 
 
 class Driver:
@@ -35,7 +48,7 @@ class Driver:
         self.get_current_target = lambda: GPUTarget("cuda", architecture, 32)
 
 
-def launch_all(dtype: torch.dtype, bits: int) -> None:
+def launch_hadamard(dtype: torch.dtype, bits: int) -> None:
     """Call the launchers with arguments that Triton would specialize by default: 1, multiples of 16, alignment."""
     table = torch.empty(1, 6, dtype=torch.int64)
     for number, message_bytes in ((1, 16), (3, 2**31), (16, 4096)):
@@ -46,7 +59,30 @@ def launch_all(dtype: torch.dtype, bits: int) -> None:
         hadamard_gpu.mean_in_order_(buffer, buffer.expand(number, -1), number)
 
 
-def compile_all(architecture: int, launch: Callable[[], None]) -> list[Any]:
+def launch_lossless() -> None:
+    """Call the launchers with arguments that Triton would specialize by default: 1, multiples of 16, alignment."""
+    with mock.patch.object(torch.Tensor, "new_empty", torch.Tensor.new_zeros):  # no kernel runs to fill in the sizes
+        for number, is_half in product((1, 6, 2**14), (False, True)):
+            data = torch.empty(2 * number, dtype=torch.uint8)[number:]
+            lossless_gpu.checksum(data)
+            lossless_gpu.encode(data, data, is_half)
+            lossless_gpu.decode_(data, data, is_half)
+
+
+def launch(case: str) -> None:
+    if case in SELF_TESTS:
+        # They launch every variant that training uses (`tests/gpu/test_triton_training.py`), and must not end early.
+        with mock.patch.object(torch, "allclose", return_value=True):
+            for owner in SELF_TESTS[case]:
+                owner._alike(torch.device("cpu"))
+    elif case == "lossless":
+        launch_lossless()
+    else:
+        dtype, bits = case.split(":")
+        launch_hadamard(getattr(torch, dtype), int(bits))
+
+
+def compile_all(case: str) -> list[Any]:
     variants = {}
     run = JITFunction.run
 
@@ -54,9 +90,8 @@ def compile_all(architecture: int, launch: Callable[[], None]) -> list[Any]:
         compiled = run(kernel, *args, warmup=True, **kwargs)
         variants[compiled.hash] = compiled
 
-    triton.runtime.driver.set_active(Driver(architecture))
     with mock.patch.object(JITFunction, "run", compile_only):
-        launch()
+        launch(case)
     return list(variants.values())
 
 
@@ -79,7 +114,7 @@ def describe(compiled: Any) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    for case in sys.argv[1:]:
-        architecture, dtype, bits = case.split(":")
-        for variant in compile_all(int(architecture), partial(launch_all, getattr(torch, dtype), int(bits))):
+    triton.runtime.driver.set_active(Driver(int(sys.argv[1])))
+    for case in sys.argv[2:]:
+        for variant in compile_all(case):
             print(json.dumps({"case": case, **describe(variant)}), flush=True)

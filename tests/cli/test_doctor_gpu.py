@@ -1,0 +1,147 @@
+"""The parts of `decent-opt doctor --gpu` that need no GPU. Its path under torchrun runs on CPU ranks."""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from contextlib import redirect_stdout
+from importlib.util import find_spec
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from decent_opt.cli import app, doctor_checks, doctor_gpu, doctor_sharded
+from decent_opt.native import gpu
+from decent_opt.testing import RankPool
+from tests.helpers.doctor import results_in
+from tests.helpers.sources import sources
+from tests.integrations.deepspeed.small_deepspeed import ready
+
+PROPERTIES = SimpleNamespace(name="Fake H100", total_memory=80 * 2**30, major=9, minor=0)
+
+
+@mock.patch.object(torch.cuda, "is_available", mock.Mock(return_value=False))
+def test_missing_gpu_is_reported() -> None:
+    result = CliRunner().invoke(app, ["doctor", "--gpu"])
+    assert result.exit_code == 1
+    assert result.output == f"decent-opt: doctor --gpu needs a GPU, but torch {torch.__version__} finds none.\n"
+
+
+def test_every_module_with_a_self_test_is_checked() -> None:
+    callers = set()
+
+    def usable(*args: Any) -> bool:
+        callers.add(sys._getframe(1).f_globals["__name__"].removeprefix("decent_opt."))
+        return False
+
+    with mock.patch.object(gpu, "usable", usable):
+        for _, self_test in doctor_checks._self_tests():
+            self_test(torch.device("cuda"))
+    assert callers == {module for module, file in sources().items() if "gpu.usable(" in file.read_text("utf-8")}
+
+
+def report_of_a_rank(rank: int) -> tuple[bool, str]:
+    def fails_on_rank_1(device: torch.device) -> str:
+        if rank == 1:
+            raise RuntimeError("out of memory")
+        return "fine"
+
+    checks = [("first", fails_on_rank_1), *(item for item in doctor_checks.all_checks() if "training" in item[0])]
+    with (
+        mock.patch.object(doctor_checks, "all_checks", return_value=checks),
+        mock.patch.object(torch.cuda, "get_device_properties", return_value=PROPERTIES),
+        redirect_stdout(io.StringIO()) as output,
+    ):
+        return doctor_gpu.report(torch.device("cpu")), output.getvalue()
+
+
+def test_ranks_train_under_ddp_and_all_learn_of_one_ranks_failure(ranks: RankPool) -> None:
+    (passed, output), *others = ranks.run(report_of_a_rank, 4)
+    results = results_in(output)
+    assert not passed and others == [(False, "")] * 3
+    assert "4 x Fake H100" in output and "4 ranks on 1 host, over gloo" in output
+    assert results["first"] == ("FAILED", "rank 1: RuntimeError: out of memory")
+    assert results["training: allreduce"][0] == results["training: onebit"][0] == "ok", output
+
+
+def train_with_a_deviating_replica(rank: int) -> tuple[bool | None, str]:
+    step = torch.optim.AdamW.step
+
+    def deviate(self: torch.optim.AdamW, *args: Any) -> None:
+        step(self, *args)
+        self.param_groups[0]["params"][0].data[0, 0] += 1e-6 * rank
+
+    with mock.patch.object(torch.optim.AdamW, "step", deviate):
+        return doctor_gpu._attempt(dict(doctor_checks.all_checks())["training: allreduce"], torch.device("cpu"))
+
+
+def test_replicas_that_differ_fail_the_check(ranks: RankPool) -> None:
+    for passed, found in ranks.run(train_with_a_deviating_replica, 2):
+        assert not passed and found.startswith("the replicas should be bit-identical at the end, but differ")
+
+
+def check_sharding(rank: int, engine: str, nodes: str) -> tuple[bool | None, str]:
+    if engine == "ZeRO-3":
+        ready()
+    with mock.patch.dict(os.environ, GROUP_RANK=nodes[rank]):
+        return doctor_gpu._attempt(dict(doctor_checks.all_checks())[f"sharding: {engine}"], torch.device("cpu"))
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("engine", ["FSDP2", "ZeRO-3"])
+@pytest.mark.parametrize(
+    ("nodes", "layout"),
+    [
+        ("00", "2 emulated hosts"),
+        pytest.param("001", "2 hosts", marks=pytest.mark.long),
+        pytest.param("0000", "2 emulated hosts", marks=pytest.mark.long),
+    ],
+)
+def test_sharding_matches_the_plain_run(deepspeed_ranks: RankPool, engine: str, nodes: str, layout: str) -> None:
+    if engine == "ZeRO-3" and find_spec("deepspeed") is None:
+        pytest.skip("needs DeepSpeed")
+    for passed, found in deepspeed_ranks.run(check_sharding, len(nodes), (engine, nodes)):
+        assert passed and found.startswith(f"{layout}; loss "), found
+
+
+def check_sharding_with_a_fault(rank: int, fault: str) -> tuple[bool | None, str]:
+    quantize = doctor_sharded.quantize_all_reduce
+
+    def damage(layer: Any, inputs: Any) -> None:
+        if rank == 1 and len(layer.seen) == 2:
+            layer.weight.data[0, 0] += 0.01
+
+    def quantize_badly(model: Any, config: Any) -> Any:
+        if fault == "weights":
+            model.layers[1].register_forward_pre_hook(damage)
+        elif fault == "gradients":
+            model.register_forward_hook(lambda module, inputs, loss: loss / 2)
+        elif fault == "inactive":
+            return None
+        return quantize(model, config=config)
+
+    with mock.patch.multiple(doctor_sharded, STEPS=3, quantize_all_reduce=quantize_badly):
+        return check_sharding(rank, "FSDP2", "00")
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [("weights", "should be bit-identical"), ("gradients", "of the distance moved"), ("inactive", "were not replaced")],
+)
+def test_faulty_sharding_fails_the_check(ranks: RankPool, fault: str, message: str) -> None:
+    for passed, found in ranks.run(check_sharding_with_a_fault, 2, (fault,)):
+        assert passed is False and message in found
+
+
+def check_with_deepspeed_on_rank_0(rank: int) -> tuple[bool | None, str]:
+    with mock.patch.object(doctor_checks, "find_spec", return_value=None if rank else object()):
+        return doctor_gpu._attempt(dict(doctor_checks.all_checks())["sharding: ZeRO-3"], torch.device("cpu"))
+
+
+def test_all_ranks_skip_zero_sharding_if_one_lacks_deepspeed(ranks: RankPool) -> None:
+    assert ranks.run(check_with_deepspeed_on_rank_0, 2) == [(None, "needs deepspeed on every host")] * 2

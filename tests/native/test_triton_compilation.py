@@ -1,0 +1,62 @@
+"""The Triton kernels compile for NVIDIA GPUs, in one variant each, so that training runs what the self-tests checked.
+
+Triton's own cache (`~/.triton` or `TRITON_CACHE_DIR`) keeps the results between runs. Its key covers the source of a
+kernel and of the functions that it calls, the specialization, the target and the compiler.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from decent_opt.compression.hadamard import BITS
+
+pytest.importorskip("triton")
+pytestmark = pytest.mark.timeout(1800)  # The first test of an architecture compiles all kernels.
+HADAMARD = [f"{dtype}:{bits}" for dtype in ("float32", "bfloat16", "float16") for bits in BITS]
+COMPRESSORS = {
+    "sign": "signs pack add correct reduce_signs add_squares logs_largest logs_encode average_squares logs_mean "
+    "guard_squares products totals",
+    "int": "uniform measure encode add encode add encode add",  # one variant per code width
+}
+Variants = dict[str, list[dict[str, Any]]]
+
+
+@pytest.fixture(scope="module", params=["80", "90"])
+def compiled(request: pytest.FixtureRequest) -> Variants:
+    """Compile in a new process, since this one may have imported Triton in its interpreter mode."""
+    cases = [*COMPRESSORS, "lossless", *HADAMARD]
+    command = [sys.executable, "-m", "tests.native.compile_triton", request.param, *cases]
+    env = os.environ | {"TRITON_INTERPRET": "0"}
+    done = subprocess.run(command, env=env, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=1700)
+    assert done.returncode == 0, done.stderr[-2000:]
+    variants = [json.loads(line) for line in done.stdout.splitlines()]
+    return {case: [variant for variant in variants if variant["case"] == case] for case in cases}
+
+
+@pytest.mark.parametrize("case", COMPRESSORS)
+def test_compressor_kernels_compile(compiled: Variants, case: str) -> None:
+    assert [variant["kernel"] for variant in compiled[case]] == COMPRESSORS[case].split()
+    assert max(variant["spilled_bytes"] for variant in compiled[case]) <= 64  # a few scalars, but no tensor
+
+
+def test_lossless_kernels_compile(compiled: Variants) -> None:
+    variants = compiled["lossless"]
+    assert len(variants) == len({variant["kernel"] for variant in variants}) == 8
+    assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor
+
+
+@pytest.mark.parametrize("case", HADAMARD)
+def test_hadamard_kernels_compile(compiled: Variants, case: str) -> None:
+    encoder, decoder, _ = variants = compiled[case]
+    assert [variant["kernel"] for variant in variants] == ["encode", "decode_mean", "mean_in_order"]
+    assert decoder["inexact_instructions"] == 0
+    assert encoder["vector_accesses"] > 0
+    assert decoder["vector_accesses"] > 0
+    assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor
