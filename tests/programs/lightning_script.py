@@ -46,7 +46,7 @@ class ParallelAutoencoder(Autoencoder):
 def fit(model, steps, checkpoint=None, **options):
     points = torch.randn(4096, WIDTH, generator=torch.Generator().manual_seed(0)) + 1
     trainer = lightning.Trainer(
-        accelerator="cpu",
+        accelerator="cuda",
         num_nodes=int(os.environ["NNODES"]),
         devices=int(os.environ["NPROC_PER_NODE"]),
         max_steps=steps,

@@ -104,7 +104,9 @@ def test_trl_dpo(tmp_path: Path, config: str) -> None:
     command = (
         f"trl dpo --model_name_or_path {model} --dataset_name {data} {FLAGS} --per_device_train_batch_size 2 "
         f"--report_to none --accelerate_config {config} --num_machines $NNODES --machine_rank $NODE_RANK "
-        "--num_processes $((NNODES * NPROC_PER_NODE)) --main_process_ip $MASTER_ADDR --main_process_port $MASTER_PORT"
+        "--num_processes $((NNODES * NPROC_PER_NODE)) --main_process_ip $MASTER_ADDR --main_process_port $MASTER_PORT "
+        # With FSDP, TRL would spread each rank's reference model over all GPUs of the host.
+        """--model_init_kwargs '{"device_map": null}'"""
     )
     plain, ours = train_both(tmp_path, command)
     check_same_training(plain, ours)

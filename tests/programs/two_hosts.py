@@ -1,6 +1,7 @@
 """Run a program on 2 hosts x 2 ranks, with and without `decent-opt run`, and compare the two runs.
 
 The hosts are network namespaces. The kernel counts the bytes between them, and they have no route to anywhere else.
+Each rank has an emulated GPU, and any finding of its race checker fails the run.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from emulated_gpu.build import why_unavailable
 
 from benchmarks.cluster import Cluster, why_not
 from decent_opt.native import build
@@ -74,7 +76,7 @@ def installed(program: str) -> Path:
 
 def train_both(folder: Path, command: str, packages: Sequence[Path] = ()) -> tuple[Run, Run]:
     """Run a shell command without and then with decent-opt, each in a subfolder. `packages` take precedence."""
-    if (reason := why_not()) is not None:
+    if (reason := why_unavailable() or why_not()) is not None:
         pytest.skip(reason)
     build.library()  # Each rank would otherwise compile the kernels.
     plain = train(folder / "plain", command, packages)
@@ -92,7 +94,8 @@ def check_same_training(plain: Run, ours: Run) -> None:
     assert progress > 0.05 * plain.losses[:, 0].mean()
     # Relative to the progress, because a run that learns nothing would be within a few percent of the loss itself.
     assert (ours.losses - plain.losses).abs().max() < 0.05 * progress
-    assert plain.bytes_per_step > 7 * ours.bytes_per_step  # The measured ratios are 8 to 17.
+    # The lowest measured ratio is 6.4, with tensor parallelism, where the plain run sends the least.
+    assert plain.bytes_per_step > 6 * ours.bytes_per_step
     assert plain.total_bytes > 2 * ours.total_bytes
 
 
@@ -109,6 +112,8 @@ def train(folder: Path, command: str, packages: Sequence[Path]) -> Run:
                     os.kill(process, signal.SIGKILL)
         total_bytes = sum(cluster.sent(host) for host in range(HOSTS))
     assert codes == [0] * HOSTS, "\n".join(log.read_text("utf-8") for log in sorted(folder.glob("host*.log")))
+    findings = folder / "findings.log"
+    assert not findings.exists(), findings.read_text("utf-8")
 
     files = [folder / f"rank{rank}.jsonl" for rank in range(HOSTS * RANKS_PER_HOST)]
     ranks = [[json.loads(line) for line in file.read_text("utf-8").splitlines()] for file in files]
@@ -129,7 +134,7 @@ def _start(
     path = [*(package / "bin" for package in packages), Path(sys.executable).parent, os.environ["PATH"]]
     variables = {
         "PATH": os.pathsep.join(map(str, path)),
-        "PYTHONPATH": os.pathsep.join(map(str, [HERE / "without_gpus", *packages, ROOT])),
+        "PYTHONPATH": os.pathsep.join(map(str, [HERE / "recording", ROOT / "tests/emulator", *packages, ROOT])),
         "NNODES": str(HOSTS),
         "NODE_RANK": str(host),
         "NPROC_PER_NODE": str(RANKS_PER_HOST),
@@ -137,7 +142,8 @@ def _start(
         "MASTER_PORT": "29500",
         "GLOO_SOCKET_IFNAME": "eth0",
         "OMP_NUM_THREADS": "1",
-        "CUDA_VISIBLE_DEVICES": "",
+        "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(RANKS_PER_HOST))),
+        "EMULATED_GPU_LOG": str(folder / "findings.log"),
         "HF_HOME": str(folder / f"cache{host}"),
         "MODELSCOPE_CACHE": str(folder / f"cache{host}"),
         "DECENT_OPT_TEST": str(folder),

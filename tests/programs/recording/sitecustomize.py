@@ -1,0 +1,26 @@
+"""Activate the emulated GPU, whose own `sitecustomize` this one hides, and record the steps that a Trainer logs.
+
+Nothing is imported ahead of time, so that the program and the launcher see their usual order of imports.
+"""
+
+from typing import Any
+
+from emulated_gpu.activation import activate_with_torch, after_import
+
+
+def record_logs(callbacks: Any) -> None:
+    from step_records import record_step
+
+    on_log = callbacks.CallbackHandler.on_log
+
+    def record(self: Any, args: Any, state: Any, control: Any, logs: dict[str, float], **kwargs: Any) -> Any:
+        if "loss" in logs:
+            record_step(self.model, logs["loss"])
+        return on_log(self, args, state, control, logs, **kwargs)
+
+    callbacks.CallbackHandler.on_log = record
+
+
+if __name__ == "sitecustomize":
+    activate_with_torch()
+    after_import("transformers.trainer_callback", record_logs)
