@@ -101,6 +101,7 @@ def install() -> None:
     torch.cuda.random.device_count = torch.cuda.device_count
     torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
     torch.cuda.nvtx._nvtx = SimpleNamespace(rangePushA=_do_nothing, rangePop=_do_nothing, markA=_do_nothing)
+    torch.UntypedStorage.__new__ = _new_storage
     torch.UntypedStorage.resize_ = _resize_storage
     for name in ("mm", "addmm", "bmm", "baddbmm"):
         for overload in ("dtype", "dtype_out"):
@@ -118,6 +119,12 @@ def _exchange_device(index: int) -> int:
     before = native().current_device()
     native().set_device(index)
     return before
+
+
+def _new_storage(cls: type, *arguments: Any, **options: Any) -> torch.UntypedStorage:
+    if torch.device(options.get("device") or "cpu").type != "cuda":
+        return torch._C.StorageBase.__new__(cls, *arguments, **options)
+    return torch.empty(arguments or 0, dtype=torch.uint8, device=options["device"]).untyped_storage()
 
 
 def _resize_storage(storage: torch.UntypedStorage, size: int) -> torch.UntypedStorage:
