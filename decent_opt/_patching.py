@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from functools import partial
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
 DDP = "torch.nn.parallel.DistributedDataParallel"
 _FULLY_SHARD = "torch.distributed.fsdp._fully_shard"
@@ -250,15 +250,28 @@ class _ImportHook:
         finally:
             self._searching.remove(name)
         if spec is not None and spec.loader is not None:
-            load = spec.loader.exec_module
-
-            def load_and_change(module: ModuleType) -> None:
-                load(module)
-                for change in list(self.changes[name]):
-                    change(module)
-
-            spec.loader.exec_module = load_and_change  # type: ignore[method-assign]
+            spec.loader = cast(Any, _ChangingLoader(spec, self.changes[name]))
         return spec
+
+
+class _ChangingLoader:
+    """Wraps the loader of one spec until its module runs. The loader may serve other modules too, as in a zip file."""
+
+    def __init__(self, spec: ModuleSpec, changes: list[Callable[[Any], None]]) -> None:
+        self._spec = spec
+        self._loader: Any = spec.loader
+        self._changes = changes
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_loader"), name)  # A copy has no attributes at first.
+
+    def exec_module(self, module: ModuleType) -> None:
+        # Packages find their resources by the type of their loader.
+        self._spec.loader = self._loader
+        module.__loader__ = self._loader
+        self._loader.exec_module(module)
+        for change in list(self._changes):
+            change(module)
 
 
 import_hook = _ImportHook()

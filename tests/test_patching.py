@@ -6,6 +6,7 @@ import importlib.util
 import re
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 from pkgutil import resolve_name
 
@@ -65,6 +66,34 @@ def test_temporary_patches_end_after_an_error() -> None:
         model(1)
     assert model(1) == 1
     assert torch.distributed.get_rank is get_rank
+
+
+@pytest.mark.parametrize("then", ["a sibling", "a watched sibling", "a reload", "nothing"])
+def test_import_callback_leaves_a_shared_loader_alone(
+    then: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from decent_opt._patching import import_hook
+
+    with zipfile.ZipFile(tmp_path / "both.zip", "w") as archive:
+        archive.writestr("zipped_first.py", "")
+        archive.writestr("zipped_second.py", "")
+    monkeypatch.syspath_prepend(tmp_path / "both.zip")
+    seen: list[str] = []
+    monkeypatch.setitem(import_hook.changes, "zipped_first", [lambda module: seen.append(module.__name__)])
+    if then == "a watched sibling":
+        monkeypatch.setitem(import_hook.changes, "zipped_second", [lambda module: None])
+    try:
+        importlib.util.find_spec("zipped_first")  # Libraries probe for a package before they import it.
+        first = importlib.import_module("zipped_first")
+        if "sibling" in then:
+            importlib.import_module("zipped_second")
+        if then == "a reload":
+            importlib.reload(first)
+    finally:
+        sys.modules.pop("zipped_first", None)
+        sys.modules.pop("zipped_second", None)
+    assert seen == ["zipped_first"] * (2 if then == "a reload" else 1)
+    assert first.__loader__ is first.__spec__.loader is sys.path_importer_cache[str(tmp_path / "both.zip")]
 
 
 @pytest.mark.parametrize("scenario", ["apply_and_revert", "revert_before_import"])

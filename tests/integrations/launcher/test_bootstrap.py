@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -58,6 +59,14 @@ def python(folder: Path, *words: str, **variables: str) -> tuple[list[str], str]
 )
 def test_activates_once_when_torch_and_its_importers_are_complete(folder: Path, code: str, order: str) -> None:
     assert python(folder, "-c", code) == (order.split(), "")
+
+
+def test_other_modules_of_a_zip_file_do_not_delay_activation(folder: Path) -> None:
+    with zipfile.ZipFile(folder / "job.zip", "w") as archive:
+        archive.writestr("accelerate.py", "")
+        archive.writestr("train.py", "import torch\nprint('training')")
+    code = "import sys; sys.path.insert(0, 'job.zip'); import accelerate, train; print(accelerate.__loader__)"
+    assert python(folder, "-c", code)[0][:5] == ["torch", "decent_opt", "active", "training", "<zipimporter"]
 
 
 def test_a_helper_process_imports_nothing_more(folder: Path) -> None:

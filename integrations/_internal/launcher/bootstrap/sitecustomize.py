@@ -43,18 +43,16 @@ class _Finder:
         import importlib.util
 
         spec = self._undisturbed(importlib.util.find_spec, name)
-        if spec is not None and spec.loader is not None:
-            load = spec.loader.exec_module
-
-            def load_and_activate(module: "Any") -> None:
-                is_outermost = not self._is_busy
-                self._undisturbed(load, module)
-                if is_outermost and "torch" in sys.modules and self in sys.meta_path:
-                    sys.meta_path.remove(self)
-                    _activate()
-
-            spec.loader.exec_module = load_and_activate
+        if spec is not None and hasattr(spec.loader, "exec_module"):  # A zip importer lacks it before Python 3.10.
+            spec.loader = _Loader(spec, self)
         return spec
+
+    def load_and_activate(self, loader: "Any", module: "Any") -> None:
+        is_outermost = not self._is_busy
+        self._undisturbed(loader.exec_module, module)
+        if is_outermost and "torch" in sys.modules and self in sys.meta_path:
+            sys.meta_path.remove(self)
+            _activate()
 
     def _undisturbed(self, function: "Any", argument: "Any") -> "Any":
         was_busy = self._is_busy
@@ -63,6 +61,24 @@ class _Finder:
             return function(argument)
         finally:
             self._is_busy = was_busy
+
+
+class _Loader:
+    """Wraps the loader of one spec until its module runs. The loader may serve other modules too, as in a zip file."""
+
+    def __init__(self, spec: "Any", finder: _Finder) -> None:
+        self._spec = spec
+        self._loader = spec.loader
+        self._finder = finder
+
+    def __getattr__(self, name: str) -> "Any":
+        return getattr(vars(self).get("_loader"), name)  # A copy has no attributes at first.
+
+    def exec_module(self, module: "Any") -> None:
+        # Packages find their resources by the type of their loader.
+        self._spec.loader = self._loader
+        module.__loader__ = self._loader
+        self._finder.load_and_activate(self._loader, module)
 
 
 def _activate() -> None:
