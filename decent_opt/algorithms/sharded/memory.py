@@ -109,15 +109,51 @@ def available_host_bytes(root: Path = Path("/")) -> int:
 
 
 def _cgroup_headrooms(root: Path) -> Iterator[int]:
-    """Yield what each enclosing cgroup still allows. The page cache counts as free, because it can be reclaimed."""
+    """Yield what each limit of each enclosing cgroup still allows. Memory that can be reclaimed counts as free."""
     for line in (root / "proc/self/cgroup").read_text("utf-8").splitlines():
         _, controllers, name = line.split(":", 2)
-        limit_file, used = ("memory.limit_in_bytes", "total_rss") if controllers else ("memory.max", "anon")
         path = Path(name.lstrip("/"))
         for level in (path, *path.parents):
             folder = root / "sys/fs/cgroup" / controllers / level
-            with suppress(OSError, KeyError, ValueError):  # another controller, or a limit of "max"
-                yield int((folder / limit_file).read_text("utf-8")) - _counters(folder / "memory.stat")[used]
+            with suppress(OSError):  # another controller, or a level that the container does not mount
+                limits, used = _cgroup_v1(folder) if controllers else _cgroup_v2(folder)
+                yield from (max(0, limit - used) for limit in limits if limit is not None)
+
+
+def _cgroup_v1(folder: Path) -> tuple[list[int | None], int]:
+    """Return the limits of a cgroup of version 1, and its memory that cannot be reclaimed."""
+    stat = _counters(folder / "memory.stat")
+    mapped = _total(stat, "total_rss total_shmem")
+    listed = _total(stat, "total_active_anon total_inactive_anon total_unevictable")
+    kernel = _number(folder / "memory.kmem.usage_in_bytes") or 0  # Its reclaimable part is not reported.
+    # The second limit includes those of the ancestors, which a container cannot see.
+    limits = [_number(folder / "memory.limit_in_bytes"), stat.get("hierarchical_memory_limit")]
+    return limits, max(mapped, listed) + kernel
+
+
+def _cgroup_v2(folder: Path) -> tuple[list[int | None], int]:
+    """Return the limits of a cgroup of version 2, and its memory that cannot be reclaimed."""
+    stat = _counters(folder / "memory.stat")
+    mapped = _total(stat, "anon shmem")  # CUDA's pinned memory and /dev/shm are shmem.
+    # The kernel's page lists hold the same memory and also locked files, so the two sums must not be added.
+    listed = _total(stat, "active_anon inactive_anon unevictable")
+    if "kernel" in stat:
+        kernel = stat["kernel"] - stat.get("slab_reclaimable", 0)
+    else:  # before Linux 5.18
+        kernel = _total(stat, "kernel_stack pagetables percpu slab_unreclaimable")
+    limits = [_number(folder / "memory.max"), _number(folder / "memory.high")]  # Above the latter, the job stalls.
+    return limits, max(mapped, listed) + kernel + _total(stat, "sock hugetlb")
+
+
+def _total(counters: dict[str, int], names: str) -> int:
+    return sum(counters.get(name, 0) for name in names.split())
+
+
+def _number(file: Path) -> int | None:
+    try:
+        return int(file.read_text("utf-8"))
+    except (OSError, ValueError):  # an older kernel, or a limit of "max"
+        return None
 
 
 def _counters(file: Path) -> dict[str, int]:

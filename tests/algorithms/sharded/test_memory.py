@@ -13,16 +13,47 @@ VERSION_1 = {"memory/memory.limit_in_bytes": "5000", "memory/memory.stat": "cach
 VERSION_2 = {"job/memory.max": "5000", "job/memory.stat": "anon 2000\nfile 3000", "job/step/memory.max": "max"}
 
 
-@pytest.mark.parametrize(
-    ("cgroups", "files", "expected"),
-    [("0::/", {}, 10240), ("0::/job/step", VERSION_2, 3000), ("3:cpu:/\n2:memory:/docker/abc", VERSION_1, 4000)],
-)
-def test_available_memory_respects_every_enclosing_cgroup(tmp_path, cgroups, files, expected):
+def available(tmp_path, cgroups, files):
     files = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
     for name, text in {**files, "proc/meminfo": "MemAvailable:  10 kB", "proc/self/cgroup": cgroups}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
-    assert memory.available_host_bytes(tmp_path) == expected
+    return memory.available_host_bytes(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("cgroups", "files", "expected"),
+    [
+        ("0::/", {}, 10240),
+        ("0::/job/step", VERSION_2, 3000),
+        ("0::/job/step", VERSION_2 | {"job/memory.high": "4000"}, 2000),
+        ("0::/job/step", VERSION_2 | {"job/memory.max": "max", "job/memory.high": "1000"}, 0),
+        ("3:cpu:/\n2:memory:/docker/abc", VERSION_1, 4000),
+        ("2:memory:/", VERSION_1 | {"memory/memory.stat": "total_rss 1000\nhierarchical_memory_limit 3000"}, 2000),
+        ("2:memory:/", VERSION_1 | {"memory/memory.kmem.usage_in_bytes": "500"}, 3500),
+    ],
+)
+def test_available_memory_respects_every_enclosing_cgroup(tmp_path, cgroups, files, expected):
+    assert available(tmp_path, cgroups, files) == expected
+
+
+@pytest.mark.parametrize(
+    ("version", "counters"),
+    [
+        pytest.param(2, "anon 1000, file 3000, shmem 2000", id="pinned"),
+        pytest.param(1, "total_rss 1000, total_cache 3000, total_shmem 2000", id="pinned in version 1"),
+        pytest.param(2, "anon 1000, file 3000, inactive_anon 1000, unevictable 2000", id="locked files"),
+        pytest.param(1, "total_rss 1000, total_active_anon 1000, total_unevictable 2000", id="locked in version 1"),
+        pytest.param(2, "anon 3000, active_anon 1000, unevictable 2000", id="locked memory counts once"),
+        pytest.param(2, "anon 1000, hugetlb 2000", id="huge pages"),
+        pytest.param(2, "anon 1000, kernel 2500, slab_reclaimable 1000, pagetables 700, sock 500", id="kernel"),
+        pytest.param(2, "anon 1000, slab_unreclaimable 1300, pagetables 700", id="kernel before Linux 5.18"),
+    ],
+)
+def test_memory_that_a_cgroup_cannot_reclaim_is_not_available(tmp_path, version, counters):
+    stat = counters.replace(", ", "\n")
+    files = {**VERSION_1, **VERSION_2, "memory/memory.stat": stat, "job/memory.stat": stat}
+    assert available(tmp_path, "0::/job" if version == 2 else "2:memory:/", files) == 2000
 
 
 def test_models_share_half_of_what_the_ranks_and_offloading_leave(monkeypatch):
