@@ -10,6 +10,8 @@ import hashlib
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from difflib import get_close_matches
+from functools import lru_cache
 from textwrap import shorten
 from typing import Any
 
@@ -125,6 +127,7 @@ def to_chat(row: dict[str, Any]) -> Chat:
     fields = _fields(row)
     if media := [key for key in MEDIA if fields.get(key)]:
         raise ValueError(f"a chat must contain only text, got {media[0]!r}")
+    _check_spelling(fields, ("system", "tools"))
     completion = None
     if key := next((key for key in ("messages", "conversations", "conversation") if key in fields), None):
         prompt = _messages(fields, key)
@@ -133,6 +136,7 @@ def to_chat(row: dict[str, Any]) -> Chat:
         completion = _side(fields, "response" if "response" in fields else "output", "assistant")
     elif "prompt" in fields or "completion" in fields:
         prompt = _side(fields, "prompt", "user")
+        _check_prompt_is_whole(fields, prompt)
         completion = _side(fields, "response" if "response" in fields else "completion", "assistant")
     else:
         raise ValueError(
@@ -154,6 +158,30 @@ def _fields(entry: Any) -> dict[str, Any]:
     if not isinstance(entry, dict):
         raise ValueError(f"expected a JSON object, got {entry!r:.60}")
     return {key.strip().lower(): value for key, value in entry.items() if value is not None}
+
+
+def _check_spelling(fields: dict[str, Any], optional: tuple[str, ...]) -> None:
+    """Raise `ValueError` if an optional key is missing and a similar one has content, which would be ignored."""
+    for key, value in fields.items():
+        meant = _closest(key, optional)
+        if meant is not None and meant not in fields and isinstance(value, str | list | dict) and value:
+            raise ValueError(f"the key must be spelled {meant!r}, got {key!r}")
+
+
+@lru_cache(maxsize=1024)  # Every row has the same keys.
+def _closest(key: str, names: tuple[str, ...]) -> str | None:
+    return next(iter(get_close_matches(key, names, n=1, cutoff=0.8)), None)  # "inputs", but not "input_ids"
+
+
+def _check_prompt_is_whole(fields: dict[str, Any], prompt: list[Message]) -> None:
+    """Raise `ValueError` if a prompt/completion row has a part of an Alpaca prompt, which would be ignored."""
+    advice = f"must have 'instruction' and 'output' (Alpaca), got the keys {list(fields)}"
+    if fields.get("history") not in (None, "", "[]", []):
+        raise ValueError(f"a row with 'history' {advice}")
+    # Converted datasets often keep the column from which their prompt was made.
+    text = _text(fields, "input").strip() if isinstance(fields.get("input"), str) else ""
+    if not any(text in message["content"] for message in prompt):
+        raise ValueError(f"a row with 'input' {advice}")
 
 
 def _decoded(value: Any, key: str) -> Any:
@@ -193,6 +221,10 @@ def _side(fields: dict[str, Any], key: str, role: str) -> list[Message]:
 
 
 def _alpaca_prompt(fields: dict[str, Any]) -> list[Message]:
+    if "instruction" not in fields:
+        allowed = "a text, which may be empty if 'input' is the whole prompt"
+        raise ValueError(f"'instruction' must be {allowed}, got None; the keys are {list(fields)}")
+    _check_spelling(fields, ("input", "history"))
     messages = []
     for pair in _list(fields, "history") if fields.get("history") else []:
         if not isinstance(pair, list) or len(pair) != 2:
@@ -218,6 +250,8 @@ def _message(fields: dict[str, Any]) -> Message:
     name = str(speaker).strip().lower()
     if name not in ROLES:
         raise ValueError(f"'role' or 'from' must be one of {', '.join(ROLES)}, got {speaker!r}")
+    if ROLES[name] == "assistant" and "tool_call_id" not in fields:  # This valid key is similar too.
+        _check_spelling(fields, ("tool_calls",))
     for key in WEIGHTS:
         if (weight := fields.pop(key, 1)) != 1 and ROLES[name] == "assistant":
             raise ValueError(
@@ -245,6 +279,9 @@ def _tool_call(entry: Any) -> dict[str, Any]:
     function = _fields(call.get("function", call))
     if "name" not in function:
         raise ValueError(f"a tool call must have a 'name', got {entry!r:.60}")
+    others = [key for key, value in function.items() if value and key not in ("name", "id", "type", "index")]
+    if others and "arguments" not in function:
+        raise ValueError(f"a tool call must have its arguments in 'arguments', got {others[0]!r}")
     arguments = _decoded(function.get("arguments") or {}, "arguments")
     identifier = {"id": call["id"]} if "id" in call else {}
     return identifier | {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
