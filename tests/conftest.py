@@ -89,7 +89,7 @@ def deepspeed_ranks() -> Iterator[RankPool]:
 def limit_leaked_groups(request: pytest.FixtureRequest) -> Iterator[None]:
     """Replace the ranks of a test's pools afterwards if they have accumulated many process groups."""
     yield
-    for value in request.node.funcargs.values():
+    for value in (request.node.funcargs or {}).values():
         if isinstance(value, RankPool):
             _replace_leaking_ranks(value, MAX_THREADS_BETWEEN_TESTS)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import subprocess
 import sys
 import threading
@@ -111,6 +112,22 @@ def collective_without_wait(x, side, is_correct):
     x.sum()
 
 
+def gloo_collective_without_wait(x, side, is_correct):
+    work = dist.all_reduce(x, group=dist.new_group(backend="gloo"), async_op=True)
+    if is_correct:
+        work.wait()
+    x.sum()
+
+
+def growing_tensor(x, side, is_correct):
+    with torch.cuda.stream(side):
+        x.add_(1)
+    x.record_stream(side)
+    if is_correct:
+        torch.cuda.current_stream().wait_stream(side)
+    x.resize_(100)
+
+
 def collective_on_another_stream(x, side, is_correct):
     with torch.cuda.stream(side):
         dist.all_reduce(x)
@@ -154,8 +171,8 @@ def nccl():
 
 RACES = [overlapping_rows, overlapping_columns, early_event, reused_allocation, early_host_write_in_a_thread]
 RACES += [future_without_devices, collective_without_wait, collective_on_another_stream, buffer_of_a_send]
-RACES += [future_of_a_collective]
-HOST_ACCESSES = [torch.sum, torch.clone, torch.Tensor.tolist, torch.Tensor.numpy, torch.Tensor.data_ptr]
+RACES += [future_of_a_collective, gloo_collective_without_wait, growing_tensor]
+HOST_ACCESSES = [torch.sum, torch.clone, torch.Tensor.tolist, torch.Tensor.numpy, torch.Tensor.data_ptr, pickle.dumps]
 
 
 @emulated
@@ -203,6 +220,7 @@ def test_gloo_uses_pinned_memory_until_the_wait(ranks):
         lambda x: x + torch.ones(4, device="cuda:1"),
         lambda x: x.normal_(generator=torch.Generator()),
         lambda x: torch.ones(()).add_(x[0]),
+        lambda x: x.masked_fill(torch.tensor(True), 0),
     ],
 )
 def test_devices_do_not_mix(monkeypatch, mix):
@@ -211,6 +229,27 @@ def test_devices_do_not_mix(monkeypatch, mix):
     with pytest.raises(RuntimeError, match="same device"):
         mix(x)
     assert take_findings()[0].startswith("device mismatch")
+
+
+@emulated
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        (lambda x: dist.all_reduce(x[::2]), "must be contiguous"),
+        (lambda x: dist.broadcast(x.short(), 0), "not supported for NCCL"),
+        (lambda x: x[1:].copy_(x[:-1]), "single memory location"),
+        (lambda x: x[1:].add_(x[:-1]), "single memory location"),
+    ],
+)
+def test_what_cuda_rejects_is_rejected(nccl, fault, message):
+    with pytest.raises(Exception, match=message):
+        fault(torch.ones(4, device="cuda"))
+
+
+@emulated
+def test_conjugate_views_keep_their_meaning():
+    z = torch.tensor([1 + 2j], device="cuda")
+    assert ((z * z.conj()).item(), z.conj().imag.item()) == (5, -2)
 
 
 @emulated

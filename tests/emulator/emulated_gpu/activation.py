@@ -18,7 +18,7 @@ def is_active() -> bool:
 
 
 def activate_with_torch() -> None:
-    if os.environ.get("CUDA_VISIBLE_DEVICES") != "":
+    if os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1"):
         after_import("torch", _install)
 
 

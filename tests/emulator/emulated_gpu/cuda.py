@@ -44,6 +44,7 @@ class Event(torch.Event):
     def __new__(cls, enable_timing: bool = False, blocking: bool = False, interprocess: bool = False) -> Event:
         event = super().__new__(cls, "cuda", enable_timing=enable_timing)
         event.blocking = blocking
+        event.is_timed = enable_timing
         return event
 
     def __init__(self, *_: object, **__: object) -> None:
@@ -51,6 +52,8 @@ class Event(torch.Event):
 
     def elapsed_time(self, end: Event) -> float:
         """Time is not modeled, so every span takes one millisecond."""
+        if not (self.is_timed and end.is_timed):
+            raise ValueError("Both events must be created with argument 'enable_timing=True'.")
         if not (self.query() and end.query()):
             raise RuntimeError("Both events must be completed before calculating elapsed time.")
         return 1.0

@@ -16,7 +16,8 @@ _messages: weakref.WeakKeyDictionary[dist.Work, tuple[str, list[Tensor], list[Te
 
 
 def install() -> None:
-    for name in ("tolist", "numpy", "data_ptr"):  # C kernels get their memory from `data_ptr`.
+    # C kernels get their memory from `data_ptr`, and pickling calls `__reduce_ex__`.
+    for name in ("tolist", "numpy", "data_ptr", "__reduce_ex__"):
         setattr(Tensor, name, _as_read(getattr(Tensor, name)))
     for name in ("send", "recv"):
         setattr(dist.ProcessGroup, name, _remembering(name, getattr(dist.ProcessGroup, name)))
@@ -27,10 +28,10 @@ def _as_read(method: Callable[..., Any]) -> Callable[..., Any]:
     module = native()
 
     @wraps(method)
-    def read(tensor: Tensor, **options: Any) -> Any:
+    def read(tensor: Tensor, *arguments: Any, **options: Any) -> Any:
         if module.is_pinned(tensor):
             module.access_from_host(method.__name__, [tensor], [])
-        return method(tensor, **options)
+        return method(tensor, *arguments, **options)
 
     return read
 

@@ -18,10 +18,10 @@ struct Work final : c10d::Work {
   int stream = current_stream();
   Clock end = clock_of(stream);
   Tensors kept;  // so that the allocator cannot reuse them before `wait`
-  bool is_barrier;
+  bool blocks_host;
   c10::intrusive_ptr<c10::ivalue::Future> future;
 
-  Work(const Tensors& outputs, Tensors kept, bool is_barrier) : kept(std::move(kept)), is_barrier(is_barrier) {
+  Work(const Tensors& outputs, Tensors kept, bool blocks_host) : kept(std::move(kept)), blocks_host(blocks_host) {
     // The future is complete at once. It records an event here, and whoever uses its value waits for that.
     future = c10::make_intrusive<c10::ivalue::Future>(c10::ListType::ofTensors(), std::vector{device});
     future->markCompleted(outputs);
@@ -34,7 +34,7 @@ struct Work final : c10d::Work {
 
   bool wait(std::chrono::milliseconds timeout) override {
     synchronize();
-    if (is_barrier || timeout != kNoTimeout) host_waits("Work.wait", end);
+    if (blocks_host || timeout != kNoTimeout) host_waits("Work.wait", end);
     return true;
   }
 
@@ -54,6 +54,19 @@ struct Operation {
   Tensors inputs;
   int64_t peer = 0;  // or root
   c10d::ReduceOp reduction = c10d::ReduceOp::SUM;
+
+  // Reject what torch's backend rejects. It copies a list with one tensor per rank, which may then have any strides.
+  void check() const {
+    for (auto* tensors : {&inputs, &outputs}) {
+      for (auto& tensor : *tensors) {
+        bool is_supported = tensor.is_floating_point() || tensor.is_complex() || tensor.itemsize() == 1 ||
+                            tensor.scalar_type() == c10::kInt || tensor.scalar_type() == c10::kLong;
+        TORCH_CHECK_TYPE(is_supported, "Data type is not supported for NCCL process group: ", tensor.scalar_type());
+        bool is_dense = tensors->size() > 1 || tensor.is_contiguous(tensor.suggest_memory_format());
+        TORCH_CHECK_VALUE(is_dense, "Tensors must be contiguous");
+      }
+    }
+  }
 };
 
 // An all-gather in place does not change this rank's part.
@@ -105,6 +118,7 @@ struct Nccl final : c10d::Backend {
     for (auto& tensor : all) {
       if (tensor.device() != device) fail_on_mismatch(name, device, tensor.device());
     }
+    for (auto& operation : operations) operation.check();
     move_data(operations, is_batch);
 
     std::vector<Range> ranges = name == "nccl all_gather" ? ranges_of_all_gather(inputs, outputs) : ranges_of(inputs, outputs);
@@ -243,12 +257,12 @@ struct Nccl final : c10d::Backend {
   uint64_t getSequenceNumberForGroup() override { return 0; }
 };
 
-// A CPU build lacks gloo's all-reduce of CUDA tensors, which its reduce-scatters use too. It stages in host memory.
+// A CPU build lacks gloo's all-reduce of CUDA tensors, which its reduce-scatters use too. It has streams of its own.
 inline void reduce_with_gloo(const c10::OperatorHandle& op, c10::DispatchKeySet keys, torch::jit::Stack* stack) {
   auto arguments = std::span(*stack).last(op.schema().arguments().size());
   auto group = arguments[*op.schema().argumentIndexWithName("process_group")].toCustomClass<c10d::ProcessGroup>();
   c10::IValue result = arguments[0];
-  Tensors outputs, staged;
+  Tensors outputs, all;
   for_each_tensor(result, [&](const Tensor& tensor) { outputs.push_back(tensor); });
   if (outputs.empty() || !outputs[0].is_cuda() || group->getBackend(c10::kCUDA)->getBackendName() != "gloo") {
     op.redispatchBoxed(keys & c10::DispatchKeySet(c10::DispatchKeySet::FULL_AFTER, c10::DispatchKey::BackendSelect), stack);
@@ -256,12 +270,17 @@ inline void reduce_with_gloo(const c10::OperatorHandle& op, c10::DispatchKeySet 
   }
   Hidden hidden;
   c10::DeviceGuard guard(outputs[0].device());
-  for (auto& value : arguments) value = map_tensors(value, [](const Tensor& tensor) { return tensor.cpu(); });
-  for_each_tensor(arguments[0], [&](const Tensor& tensor) { staged.push_back(tensor); });
+  for (auto& value : arguments) {
+    for_each_tensor(value, [&](const Tensor& tensor) { all.push_back(tensor); });
+    value = map_tensors(value, alias_on_cpu);
+  }
   op.redispatchBoxed(CPU_KEY, stack);
   stack->back().toCustomClass<c10d::Work>()->wait();
-  for (size_t i = 0; i < outputs.size(); i++) outputs[i].copy_(staged[i], true);
-  stack->back() = WorkPtr(c10::make_intrusive<Work>(outputs, outputs, false));
+  c10::Stream own = DeviceGuard().getStreamFromGlobalPool(outputs[0].device(), true);
+  stream_waits(index_of(own), clock_of(current_stream()));
+  c10::StreamGuard stream_guard(own);
+  launch("gloo " + name_of(op), current_stream(), ranges_of(all, outputs));
+  stack->back() = WorkPtr(c10::make_intrusive<Work>(outputs, all, true));
   if (op.schema().returns().size() == 2) stack->rbegin()[1] = result;
 }
 

@@ -117,7 +117,10 @@ inline void report(const std::string& finding) {
     close(file);
     if (is_logged) return;
   }
-  if (state.printed.insert(finding).second) fprintf(stderr, "emulated GPU: %s\n", finding.c_str());
+  // One missing wait makes many later accesses race with the same earlier one, which ends the finding.
+  if (state.printed.insert(finding.substr(finding.rfind(']') + 1)).second) {
+    fprintf(stderr, "emulated GPU, rank %s: %s\n", getenv("RANK") ?: "0", finding.c_str());
+  }
 }
 
 // Return the folder and name of a code object's file, or null if it only passes calls on. Needs the GIL.
@@ -200,10 +203,12 @@ inline bool conflict(const Range& a, const Range& b) {
   return a.begin < b.end && b.begin < a.end && (a.is_write || b.is_write);
 }
 
+inline std::string stream_name(int stream) { return stream < MAX_DEVICES ? "default stream" : "stream " + std::to_string(stream); }
+
 inline std::string race(const Origin& later, const std::string& where, const Access& earlier) {
   std::string kind = earlier.is_to_freed_memory ? "use after free: " : "race: ";
   std::string relation = earlier.is_to_freed_memory ? " may get memory that is still used by " : " does not wait for ";
-  return kind + "[" + where + "] " + later.describe() + relation + "[stream " + std::to_string(earlier.stream) + "] " +
+  return kind + "[" + where + "] " + later.describe() + relation + "[" + stream_name(earlier.stream) + "] " +
          earlier.origin->describe();
 }
 
@@ -225,7 +230,7 @@ inline void launch(const std::string& name, int stream, const std::vector<Range>
       Range part{range.begin, std::min(range.end, start + block->size), range.is_write};
       std::erase_if(block->accesses, [&](const Access& earlier) {
         if (!is_after(stream, earlier)) {
-          if (conflict(part, earlier.range)) findings.insert(race(*origin, "stream " + std::to_string(stream), earlier));
+          if (conflict(part, earlier.range)) findings.insert(race(*origin, stream_name(stream), earlier));
           return false;
         }
         bool is_covered = part.begin <= earlier.range.begin && earlier.range.end <= part.end;

@@ -2,6 +2,8 @@
 #pragma once
 
 #include <ATen/EmptyTensor.h>
+#include <ATen/ops/resize_cpu_dispatch.h>
+#include <ATen/MemoryOverlap.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/record_function.h>
 #include <torch/library.h>
@@ -17,6 +19,8 @@ inline const c10::DispatchKeySet CUDA_KEY(c10::DispatchKey::CUDA);
 // Their CPU kernels work on any device, because they change only metadata or call other operators.
 inline const Names& GENERIC = *new Names{"as_strided", "view", "_reshape_alias", "unfold", "view_as_real",
                                          "view_as_complex", "resize_", "set_", "is_set_to", "native_dropout"};
+// Arguments that, unlike other scalars, kernels read on the device.
+inline const Names& NEVER_ON_HOST = *new Names{"mask", "index", "state_steps", "inv_scale", "grad_scale", "found_inf"};
 inline const Names& PRODUCTS = *new Names{"mm", "addmm", "bmm", "baddbmm"};
 
 inline std::string name_of(const c10::OperatorHandle& op) { return op.schema().name().substr(op.schema().name().find("::") + 2); }
@@ -41,7 +45,10 @@ inline Tensor alias_on_cpu(const Tensor& tensor) {
   auto options = at::TensorOptions(c10::kCPU).dtype(tensor.dtype());
   if (!tensor.numel()) return at::empty(tensor.sizes(), options);
   TORCH_CHECK(tensor.storage().nbytes(), "CUDA error: an illegal memory access to a storage that was resized to zero");
-  return at::from_blob(const_cast<void*>(tensor.const_data_ptr()), tensor.sizes(), tensor.strides(), options);
+  Tensor alias = at::from_blob(const_cast<void*>(tensor.const_data_ptr()), tensor.sizes(), tensor.strides(), options);
+  alias._set_conj(tensor.is_conj());
+  alias._set_neg(tensor.is_neg());
+  return alias;
 }
 
 inline Tensor empty(c10::IntArrayRef size, std::optional<c10::ScalarType> dtype, std::optional<c10::Layout>,
@@ -150,7 +157,7 @@ inline void run_kernel(const c10::OperatorHandle& op, torch::jit::Stack* stack) 
     if (value.isDevice()) value = c10::Device(c10::kCPU);
     if (schema[i].name() == "generator") value = generator_on_cpu(name, value);
     value = map_tensors(value, [&](const Tensor& tensor) {
-      bool is_scalar = tensor.dim() == 0 && !is_written(schema[i]);
+      bool is_scalar = tensor.dim() == 0 && !is_written(schema[i]) && !NEVER_ON_HOST.contains(schema[i].name());
       if (tensor.is_cpu() && (is_scalar || is_index)) return tensor;
       if (tensor.device() != device) fail_on_mismatch(name, device, tensor.device());
       Tensor alias = alias_on_cpu(tensor);
@@ -158,6 +165,9 @@ inline void run_kernel(const c10::OperatorHandle& op, torch::jit::Stack* stack) 
       if (is_written(schema[i])) aliases.push_back(alias);
       return alias;
     });
+  }
+  if (op.hasTag(at::Tag::pointwise) && writes.size() == 1) {
+    for (auto& tensor : reads) at::assert_no_partial_overlap(writes[0], tensor);
   }
   compute(op, name, stack);
 
@@ -203,7 +213,12 @@ inline void run_foreach(const c10::OperatorHandle& op, torch::jit::Stack* stack)
   (is_one_launch ? run_kernel : run_generic)(op, stack);
 }
 
-inline bool is_pinned(const Tensor& tensor) { return tensor.has_storage() && tensor.storage().allocator() == &pinned_allocator; }
+inline bool is_pinned(const Tensor& tensor) {
+  if (!tensor.is_cpu() || !tensor.has_storage()) return false;
+  // A storage without an allocator, such as one from NumPy, may lie in a pinned block.
+  if (auto* allocator = tensor.storage().allocator()) return allocator == &pinned_allocator;
+  return Hooks().isPinnedPtr(tensor.storage().data());
+}
 
 inline void copy_between_devices(const Tensor& target, const Tensor& source) {
   c10::DeviceGuard guard(source.device());
@@ -232,8 +247,10 @@ inline void copy_over_pcie(const Tensor& target, const Tensor& source, bool non_
 inline Tensor& copy_(Tensor& target, const Tensor& source, bool non_blocking) {
   TORCH_CHECK_NOT_IMPLEMENTED(!source.is_meta(), "Cannot copy out of meta tensor; no data!");
   bool is_same_view = target.const_data_ptr() == source.const_data_ptr() && target.dtype() == source.dtype() &&
-                      target.sizes() == source.sizes() && target.strides() == source.strides();
+                      target.sizes() == source.sizes() && target.strides() == source.strides() &&
+                      target.is_conj() == source.is_conj() && target.is_neg() == source.is_neg();
   if (!target.numel() || is_same_view) return target;
+  at::assert_no_partial_overlap(target, source);  // Their aliases have separate storages.
   Hidden hidden;
   alias_on_cpu(target).copy_(alias_on_cpu(source));
   if (target.is_cuda() && source.is_cuda()) {
@@ -256,6 +273,12 @@ inline void resize_storage(const c10::Storage& storage, size_t size) {
   storage.set_nbytes(size);
 }
 
+inline const Tensor& resize_(const Tensor& tensor, c10::IntArrayRef size, std::optional<c10::MemoryFormat> format) {
+  size_t bytes = at::detail::computeStorageNbytesContiguous(size, tensor.itemsize(), tensor.storage_offset());
+  if (tensor.sizes() != size && bytes > tensor.storage().nbytes()) resize_storage(tensor.storage(), bytes);
+  return at::cpu::resize_(tensor, size, format);
+}
+
 inline Tensor& set_empty_(Tensor& tensor) { return tensor.set_(tensor.new_empty({0})); }
 
 // Called before every operator. Of those that run on the host, only CPU kernels and collectives access memory.
@@ -264,7 +287,7 @@ inline std::unique_ptr<at::ObserverContext> observe_host(const at::RecordFunctio
   bool has_device = false;
   for (auto& value : call.inputs()) {
     for_each_tensor(value, [&](const Tensor& tensor) {
-      has_pinned |= tensor.is_cpu() && is_pinned(tensor);
+      has_pinned |= is_pinned(tensor);
       has_device |= tensor.is_cuda();
     });
   }
@@ -291,6 +314,7 @@ inline void install_operators() {
   library.impl("empty.memory_format", &empty);
   library.impl("empty_strided", &empty_strided);
   library.impl("copy_", &copy_);
+  library.impl("resize_", &resize_);
   library.impl("set_", &set_empty_);
   library.impl("record_stream", [](Tensor& tensor, c10::Stream stream) { record_stream(tensor.storage().data(), index_of(stream)); });
   auto& dispatcher = c10::Dispatcher::singleton();
