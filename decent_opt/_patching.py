@@ -41,7 +41,11 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("torch.multiprocessing", "spawn", "Apply the patches in spawned processes."),
         (DDP, "__init__", "Track the model and connect its ranks."),
         (DDP, "_lazy_init join_hook", "Register our communication hook before the first backward pass."),
-        (DDP, "register_comm_hook", "Skip torch's averaging hooks, which ours replaces."),
+        (
+            DDP,
+            "register_comm_hook _register_builtin_comm_hook",
+            "Replace a script's hook only if it computes the same mean.",
+        ),
         ("torch.optim.Optimizer", "load_state_dict", "Resume with the method that saved the state."),
         ("torch.optim.optimizer", "register_optimizer_step_pre_hook", "A global hook finds each optimizer's model."),
         ("torch.optim.optimizer", "register_optimizer_step_post_hook", "A global hook starts local steps."),

@@ -155,6 +155,11 @@ DDP_NO_SYNC = PrivateApi(
     },
 )
 
+DDP_HOOKS = PrivateApi(
+    "finding a script's DDP communication hook",
+    {"torch.nn.parallel": ("DistributedDataParallel._get_ddp_logging_data", "DistributedDataParallel()._comm_hooks")},
+)
+
 GOSSIP_HOOK = PrivateApi("gossip_hook", {"torch.optim": ("Optimizer()._optimizer_step_pre_hooks",)})
 
 DDP_HOSTS = PrivateApi(
@@ -274,7 +279,13 @@ FSDP1_SHARDS = PrivateApi(
 
 LAUNCHER_DDP = PrivateApi(
     "an unmodified DDP script",
-    {"torch.nn.parallel": ("DistributedDataParallel._lazy_init", "DistributedDataParallel()._comm_hooks")},
+    {
+        "torch.nn.parallel": (
+            "DistributedDataParallel._lazy_init",
+            "DistributedDataParallel._register_builtin_comm_hook",
+            "DistributedDataParallel()._comm_hooks",
+        )
+    },
 )
 
 LAUNCHER_FSDP = PrivateApi(

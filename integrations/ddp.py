@@ -33,6 +33,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.no_sync import disable_grad_sync
 from decent_opt.integrations._internal.ddp.quantized_option import register_quantized_hook
+from decent_opt.integrations._internal.ddp.script_hooks import warn_if_hook_is_lost
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import together
@@ -158,6 +159,7 @@ def _take_over(model: nn.Module, optimizer: Decentralized, hosts: Hosts | None) 
     if (worker := optimizer.allreduce_worker) is not None and not optimizer.defaulted_to_allreduce:
         register_quantized_hook(model, worker, inside_hosts=hosts is not None)
     elif hosts is None:
+        warn_if_hook_is_lost(model)
         disable_grad_sync(model)
 
 

@@ -9,7 +9,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
-from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+from decent_opt.integrations._internal.ddp.script_hooks import hook_of, install_hook, is_installed
+from decent_opt.integrations.ddp_quantized import QuantizedState
 from decent_opt.monitoring.bypass import watch_ddp
 from decent_opt.worker.allreduce import AllReduceWorker
 
@@ -27,7 +28,8 @@ def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorke
         inside_hosts: whether DDP's process group has only the ranks of one host.
 
     Raises:
-        ConfigError: the model has another hook, or DDP cannot know which parameters other hosts have used.
+        ConfigError: the model's hook can neither stay nor be replaced, or DDP cannot know which parameters other hosts
+            have used.
     """
     if is_grad_sync_disabled(ddp):
         return  # it is a plain module now, so the worker averages the gradients in the step
@@ -37,7 +39,7 @@ def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorke
             f'hosts must be None with algorithm="{algorithm}" and find_unused_parameters or static_graph. '
             "Build DistributedDataParallel on all ranks; hosts are then detected automatically."
         )
-    if ddp in _states:
+    if ddp in _states and is_installed(ddp):
         if _states[ddp].allreduce.method != worker.allreduce.method:
             logger.warning(
                 "A DDP model has only one hook, so all its gradients now use %s instead of %s.",
@@ -46,16 +48,17 @@ def register_quantized_hook(ddp: DistributedDataParallel, worker: AllReduceWorke
             )
         _states[ddp].use(worker.allreduce)
     else:
-        state = QuantizedState.around(worker.allreduce)
-        try:
-            ddp.register_comm_hook(state, quantized_hook)
-        except RuntimeError as error:
+        hook = hook_of(ddp)
+        # Inside hosts, only our hook would connect them.
+        if hook is not None and (hook.is_ours or (inside_hosts and not hook.is_mean_of(ddp))):
             raise ConfigError(
-                f'model must not have a communication hook with algorithm="{algorithm}", which registers its own. '
-                "Remove the call of register_comm_hook."
-            ) from error
-        _states[ddp] = state
-    watch_ddp(ddp.module, worker.allreduce.monitor.report)
+                f'model must not have a communication hook with algorithm="{algorithm}", which registers its own, got '
+                f"{hook.name}. Remove the call of register_comm_hook."
+            )
+        _states[ddp] = QuantizedState.around(worker.allreduce)
+        install_hook(ddp, _states[ddp])
+    if is_installed(ddp):
+        watch_ddp(ddp.module, worker.allreduce.monitor.report)
     worker.allreduce.index(ddp.module.parameters())
     reduced = [p for p in ddp.module.parameters() if p.requires_grad]
     worker.leave_averaging_to_hook(reduced, None if inside_hosts else ddp.join)

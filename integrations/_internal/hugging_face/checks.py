@@ -51,16 +51,16 @@ def check_accelerator(accelerator: Accelerator) -> None:
         raise ConfigError(
             'The fp8 backend must be "TE" or "AO", got "MSAMP", which keeps gradients in a tensor type of its own.'
         )
-    hook = getattr(accelerator.ddp_handler, "comm_hook", DDPCommunicationHookType.NO)
-    if hook != DDPCommunicationHookType.NO:
-        raise ConfigError(
-            f"comm_hook must not be set, because decent-opt replaces DDP's all-reduce, got {hook.value!r}. To compress "
-            'gradients, use algorithm="allreduce".'
-        )
 
 
 def check_accelerator_for_local_steps(accelerator: Accelerator) -> None:
     """Raise `ConfigError` for a setting of an Accelerator that only the quantized all-reduce supports."""
+    hook = getattr(accelerator.ddp_handler, "comm_hook", DDPCommunicationHookType.NO)
+    if hook != DDPCommunicationHookType.NO:
+        raise ConfigError(
+            f"comm_hook must not be set with local steps, which send no gradients, got {hook.value!r}. Remove it, or "
+            'use algorithm="allreduce".'
+        )
     if accelerator.mixed_precision == "fp8":
         raise ConfigError('mixed_precision must not be "fp8" with local steps. Use "bf16" or algorithm="allreduce".')
     if accelerator.is_fsdp2 and accelerator.mixed_precision == "fp16":

@@ -20,6 +20,7 @@ from decent_opt._patching import replaced
 from decent_opt.algorithms.sharded.group import shard_group
 from decent_opt.config import DecentConfig, Source
 from decent_opt.integrations import accelerate
+from decent_opt.integrations._internal.ddp.script_hooks import is_installed, remove_hook
 from decent_opt.integrations._internal.fsdp1.collectives import adapter_of
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import workers_of
 from decent_opt.integrations._internal.hugging_face.allreduce import wrapper_of
@@ -97,7 +98,8 @@ def switching_to_local_steps(accelerator: Any) -> Iterator[None]:
     switched = []
     for call in earlier:
         for model, _ in call.pairs:
-            _remove_comm_hook(ddp_around(model))
+            if (ddp := ddp_around(model)) is not None and is_installed(ddp):
+                remove_hook(ddp)
         registered = accelerator._custom_objects
         count = len(registered)
         with _reusing_wrappers(accelerator, {}):
@@ -284,10 +286,3 @@ def _state_hooks(accelerator: Any) -> tuple[dict[int, Any], dict[int, Any]]:
 
 def _hook_ids(accelerator: Any) -> set[int]:
     return {key for hooks in _state_hooks(accelerator) for key in hooks}
-
-
-def _remove_comm_hook(ddp: Any) -> None:
-    """Give a DDP model a new `Reducer`, as unpickling does, because a hook cannot be unregistered."""
-    if ddp is not None and ddp._comm_hooks:
-        ddp.__setstate__(ddp.__getstate__())
-        ddp._comm_hooks.clear()

@@ -24,6 +24,14 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
+from decent_opt.integrations._internal.ddp.script_hooks import (
+    Hook,
+    accept_later_hook,
+    hook_of,
+    install_hook,
+    is_installed,
+    report_replaced,
+)
 from decent_opt.integrations._internal.launcher.averaging import script
 from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_if_state_is_unsaved, tell_replaced
 from decent_opt.integrations._internal.launcher.options import launcher_options, uses_allreduce
@@ -31,12 +39,8 @@ from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.islands import refuse_to_meet
 from decent_opt.monitoring.activity import connected_optimizers
 from decent_opt.monitoring.bypass import trains, watch_ddp
-from decent_opt.monitoring.estimate import share_in_16_bits
 from decent_opt.state.param_groups import STEP
 from decent_opt.state.saved_options import saved_method
-
-# These hooks of torch only average gradients, so ours can take their place.
-_AVERAGING_HOOKS = ("allreduce_hook", "bf16_compress_hook", "fp16_compress_hook")
 
 _pending: WeakKeyDictionary[DistributedDataParallel, QuantizedState] = WeakKeyDictionary()  # These lack the hook yet.
 _hooked: WeakSet[DistributedDataParallel] = WeakSet()
@@ -52,6 +56,7 @@ def patch_ddp() -> None:
     original_lazy_init: Any = getattr(ddp, "_lazy_init", None)
     original_join_hook = ddp.join_hook
     original_register = ddp.register_comm_hook
+    original_register_builtin: Any = getattr(ddp, "_register_builtin_comm_hook", None)
 
     @functools.wraps(original_init)
     def __init__(self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
@@ -80,18 +85,17 @@ def patch_ddp() -> None:
 
     @functools.wraps(original_register)
     def register_comm_hook(self: DistributedDataParallel, state: object, hook: Any) -> None:
-        name = getattr(hook, "__name__", "")
-        if self in _pending and name in _AVERAGING_HOOKS and hook.__module__.startswith("torch."):
-            method = "quantized all-reduce" if _pending[self].allreduce.blocks is None else "exchange of m/n blocks"
-            print_rank0(f"the {method} replaces {name}")
-            if name != "allreduce_hook":
-                _pending[self].monitor.report.plain_scale = share_in_16_bits(self.parameters())
-        else:
+        if not _intercept(self, Hook(hook, state)):
             original_register(self, state, hook)
 
+    def _register_builtin_comm_hook(self: DistributedDataParallel, comm_hook_type: object) -> None:
+        if not _intercept(self, Hook(str(comm_hook_type))):
+            original_register_builtin(self, comm_hook_type)
+
     patch(DDP, __init__=__init__, join_hook=join_hook, register_comm_hook=register_comm_hook)
-    if original_lazy_init is not None:  # Otherwise the constructor raises, and scripts without DDP still work.
-        patch(DDP, _lazy_init=_lazy_init)
+    # If either is missing, the constructor raises, and scripts without DDP still work.
+    if original_lazy_init is not None and original_register_builtin is not None:
+        patch(DDP, _lazy_init=_lazy_init, _register_builtin_comm_hook=_register_builtin_comm_hook)
 
 
 def has_allreduce(model: DistributedDataParallel) -> bool:
@@ -122,28 +126,32 @@ def takes_local_steps(optimizer: Optimizer) -> bool:
     return any(STEP in group for group in optimizer.param_groups)
 
 
-def _register_hook(model: DistributedDataParallel) -> None:
-    """Register the hook on a model that is waiting for it, unless the script has set up decent_opt itself.
+def _intercept(model: DistributedDataParallel, hook: Hook) -> bool:
+    """Handle a hook that the script registers, and return False if DDP must register it as usual."""
+    if is_installed(model):
+        accept_later_hook(model, hook)
+        return True
+    if model in _pending and hook.is_mean_of(model):
+        report_replaced(model, hook, _pending[model])
+        return True
+    return False
 
-    Raises:
-        ConfigError: If the model has a hook that ours cannot replace.
-    """
+
+def _register_hook(model: DistributedDataParallel) -> None:
+    """Register the hook on a model that is waiting for it, unless the script has its own hook or calls decent_opt."""
     state = _pending.pop(model, None)
     if state is None:
         return
-    hooks = [hook for hook, _ in model._comm_hooks]
-    has_own_hook = any(getattr(hook, "__module__", "").startswith("decent_opt.") for hook in hooks)
+    hook = hook_of(model)
+    has_own_hook = hook is not None and hook.is_ours
     if has_own_hook or is_grad_sync_disabled(model) or any(trains(own, model) for own in connected_optimizers):
         state.close()
         return
     refuse_to_meet("an unmodified loop")
-    if hooks:
-        raise ConfigError(
-            "The model must not have a communication hook of its own, because decent-opt registers one, got "
-            f"{getattr(hooks[0], '__name__', hooks[0])}. Remove the call of register_comm_hook."
-        )
+    if not install_hook(model, state):
+        state.close()
+        return
     state.allreduce.index(model.module.parameters())
-    model.register_comm_hook(state, quantized_hook)
     _hooked.add(model)
     tell_replaced(type(model.module).__name__, model.process_group.size(), [], state.config, monitor=state.monitor)
     tell_if_state_is_unsaved(state.allreduce)

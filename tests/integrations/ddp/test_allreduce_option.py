@@ -12,7 +12,9 @@ from unittest import mock
 import numpy
 import pytest
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from decent_opt import ConfigError, QuantizedState, checkpoint, quantized_hook
@@ -73,6 +75,40 @@ def against_bare_hook(rank: int) -> Tensor:
 
 def test_the_option_equals_the_bare_hook(ranks: RankPool) -> None:
     assert_identical(ranks.run(against_bare_hook, 3))
+
+
+def with_script_hooks(rank: int) -> None:
+    pair = dist.new_subgroups(2)[0]
+
+    def trained(register: Any, is_ours: bool = True) -> Tensor:
+        model = DDP(make_model(0), process_group=pair, static_graph=True, gradient_as_bucket_view=True)
+        register(model)
+        optimizer: Any = torch.optim.SGD(model.parameters(), 0.1)
+        if not is_ours:
+            return train(model, optimizer, rank, range(3))
+        optimizer = decentralize(model, optimizer, algorithm="allreduce")
+        weights = train(model, optimizer, rank, range(3))
+        optimizer.close()
+        return weights
+
+    def over_all_ranks(model: DDP) -> None:
+        model.register_comm_hook(None, fp16_compress_hook)
+
+    quantized = trained(lambda model: None)
+    assert torch.equal(trained(lambda model: model.register_comm_hook(pair, fp16_compress_hook)), quantized)
+    builtin = dist.BuiltinCommHookType.FP16_COMPRESS
+    assert torch.equal(trained(lambda model: model._register_builtin_comm_hook(builtin)), quantized)
+    assert torch.equal(trained(over_all_ranks), trained(over_all_ranks, is_ours=False))
+
+    model = DDP(make_model(0), process_group=pair)
+    over_all_ranks(model)
+    with mock.patch("decent_opt.monitoring.announcements.say") as say:
+        decentralize(model, torch.optim.SGD(model.parameters(), 0.1), algorithm="pd").close()
+    assert ("fp16_compress_hook no longer runs" in str(say.call_args_list)) == (rank % 2 == 0)
+
+
+def test_script_hook_is_replaced_only_over_the_ranks_of_the_model(ranks: RankPool) -> None:
+    ranks.run(with_script_hooks, 4)
 
 
 def join_and_skip(rank: int) -> Tensor:

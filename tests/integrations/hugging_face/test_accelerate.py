@@ -374,8 +374,10 @@ def refusals() -> dict[str, Refusal]:
         "tensor, context or sequence parallelism": lambda _: on(
             parallelism_config=ParallelismConfig(tp_size=dist.get_world_size())
         ),
-        "`DistributedDataParallelKwargs(comm_hook=...)`": lambda _: ours(Accelerator(kwargs_handlers=[hook])),
         "an already prepared optimizer": twice,
+        "local steps: `DistributedDataParallelKwargs(comm_hook=...)`": lambda _: ours(
+            Accelerator(kwargs_handlers=[hook])
+        ),
         "local steps: FSDP1": lambda _: sharded(1),
         "local steps: FSDP2 with fp16": lambda _: sharded(2, _mixed_precision="fp16"),
         'local steps: `mixed_precision="fp8"`': lambda _: on("onebit", _mixed_precision="fp8"),

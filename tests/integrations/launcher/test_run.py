@@ -212,6 +212,59 @@ def test_a_ddp_script_gets_the_quantized_hook(ranks: RankPool, tmp_path: Path, k
         final_weights(tmp_path)
 
 
+def with_own_hook(ranks: RankPool, folder: Path, entry: str, kind: str) -> tuple[dict[str, Any], bool, str]:
+    """Return rank 0's result of `own_hook.py`, whether the replicas are equal, and what rank 0 was told."""
+    (printed, told), (other, quiet) = ranks.run(run, 2, ("own_hook.py", [str(folder), entry, kind], str(folder)))
+    assert "decent-opt:" not in quiet
+    first, second = (json.loads(text.splitlines()[-1]) for text in (printed, other))
+    return first, first["total"] == second["total"], told
+
+
+@pytest.mark.parametrize(
+    ("entry", "kind"),
+    [
+        ("ddp", "same_ranks"),
+        ("ddp", "wrapped"),
+        ("ddp", "builtin"),
+        ("comm_hook", "fp16"),
+        ("prepared", "builtin"),
+        ("trainer", "fp16"),
+    ],
+)
+def test_script_hook_with_the_same_mean_is_replaced(ranks: RankPool, tmp_path: Path, entry: str, kind: str) -> None:
+    result, are_equal, told = with_own_hook(ranks, tmp_path, entry, kind)
+    assert result["hook"] == "quantized_hook"
+    assert are_equal
+    assert told.count("the quantized all-reduce replaces") == 1
+    assert f"2 {ALLREDUCE}" in told
+    assert "not compress" not in told
+
+
+@pytest.mark.parametrize(
+    ("entry", "kind", "hook"),
+    [
+        ("ddp", "subgroup", "fp16_compress_hook"),
+        ("ddp", "powersgd", "powerSGD_hook"),
+        ("ddp", "wrapped_powersgd", "fp16_compress_wrapper_hook"),
+        ("ddp", "lookalike", "allreduce_hook"),
+        ("late", "subgroup", "fp16_compress_hook"),
+        ("comm_hook", "powersgd", "powerSGD_hook"),
+        ("prepared", "subgroup", "fp16_compress_hook"),
+        ("trainer", "subgroup", "fp16_compress_hook"),
+    ],
+)
+def test_other_script_hook_runs_with_a_warning(
+    ranks: RankPool, tmp_path: Path, entry: str, kind: str, hook: str
+) -> None:
+    result, are_equal, told = with_own_hook(ranks, tmp_path, entry, kind)
+    assert result["hook"] == hook
+    assert result["is_plain"] == (entry not in ("late", "trainer"))  # These two train differently from the plain loop.
+    assert are_equal == (kind != "subgroup")
+    assert told.count("not compress") == 1
+    assert ("4-bit" in told) == (entry == "late")
+    assert "never became active" not in told
+
+
 @pytest.mark.parametrize(("kind", "hooks"), [("own_allreduce", ["quantized_hook"]), ("own_rounds", [])])
 def test_script_that_calls_decent_opt_is_unchanged(ranks: RankPool, tmp_path: Path, kind: str, hooks: Any) -> None:
     (printed, told), _ = ranks.run(run, 2, ("ddp_variants.py", [str(tmp_path), kind], str(tmp_path)))
@@ -321,7 +374,6 @@ def test_a_trainer_on_hosts(ranks: RankPool, tmp_path: Path) -> None:
         ("alone", "", "that none of them wraps", "optimizer = decentralize(model, optimizer)"),
         ("several", "onebit", "got a second one", "first, second = decentralize(model, [first, second])"),
         ("hook", "onebit", "must not have a communication hook", "got fp16_compress_hook. Remove"),
-        ("custom_hook", "", "must not have a communication hook", "got noop_hook. Remove"),
         ("meets", "", "DECENT_OPT_MEET must be unset with an unmodified loop", "Use decentralize() from"),
     ],
 )

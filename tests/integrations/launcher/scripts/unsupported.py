@@ -4,7 +4,6 @@ import os
 import sys
 
 import torch
-from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
@@ -14,8 +13,6 @@ def main(kind):
     ddp = model if kind == "alone" else DDP(model)
     if kind == "hook":
         ddp.register_comm_hook(None, fp16_compress_hook)
-    if kind == "custom_hook":
-        ddp.register_comm_hook(None, noop_hook)
     parts = [[model.weight], [model.bias]] if kind == "several" else [list(model.parameters())]
     if kind == "meets":
         os.environ["DECENT_OPT_MEET"] = "127.0.0.1:1"

@@ -1,0 +1,174 @@
+"""Share DDP's one communication hook with a script that registers its own.
+
+The quantized all-reduce replaces a hook only if that computes the same mean over the same ranks. Any other hook runs
+unchanged, with a warning, whether the script registers it before or after ours.
+"""
+
+# No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
+import inspect
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.nn.parallel import DistributedDataParallel
+
+from decent_opt._private_api import DDP_HOOKS
+from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
+from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+from decent_opt.monitoring import announcements
+from decent_opt.monitoring.activity import record_active
+from decent_opt.monitoring.estimate import share_in_16_bits
+
+_MEANS = (default_hooks.allreduce_hook, default_hooks.bf16_compress_hook, default_hooks.fp16_compress_hook)
+# A wrapper returns a new function each time, but always with the same code.
+_CASTS = [
+    wrap(_MEANS[0]).__code__ for wrap in (default_hooks.bf16_compress_wrapper, default_hooks.fp16_compress_wrapper)
+]
+
+
+@dataclass(frozen=True)
+class Hook:
+    """A communication hook with its state. For one of torch's C++ hooks, `function` is its name."""
+
+    function: Any
+    state: object = None
+
+    @property
+    def name(self) -> str:
+        return str(getattr(self.function, "__name__", self.function))
+
+    @property
+    def is_ours(self) -> bool:
+        """Whether the script has chosen one of decent-opt's hooks."""
+        return str(getattr(self._without_casts(), "__module__", "")).startswith("decent_opt.")
+
+    @property
+    def keeps_dtype(self) -> bool:
+        """Whether a hook that computes the mean sends the gradients without a cast to 16 bits."""
+        return self.function is default_hooks.allreduce_hook or self.name.endswith("ALLREDUCE")
+
+    def is_mean_of(self, ddp: DistributedDataParallel) -> bool:
+        """Return whether the hook only averages gradients, over exactly the ranks of the model."""
+        if isinstance(self.function, str):
+            return True  # The C++ hooks use DDP's own group.
+        group = dist.group.WORLD if self.state is None else self.state
+        if self._without_casts() not in _MEANS or not isinstance(group, dist.ProcessGroup):
+            return False
+        with suppress(KeyError, ValueError):  # torch does not know the ranks of a group that was built by hand
+            return set(dist.get_process_group_ranks(group)) == set(dist.get_process_group_ranks(ddp.process_group))
+        return group is ddp.process_group
+
+    def _without_casts(self) -> Any:
+        function = self.function
+        while getattr(function, "__code__", None) in _CASTS:
+            function = inspect.getclosurevars(function).nonlocals.get("hook")
+        return function
+
+
+@dataclass
+class _Slot:
+    """The state that DDP's `Reducer` holds. It cannot unregister a hook, but we can change the one in here."""
+
+    hook: Hook
+
+
+_slots: WeakKeyDictionary[DistributedDataParallel, _Slot] = WeakKeyDictionary()  # of the models that run our hook
+
+
+def hook_of(ddp: DistributedDataParallel) -> Hook | None:
+    """Return the hook that is registered on a model, if any."""
+    DDP_HOOKS.check(ddp)
+    # `_comm_hooks` omits the C++ hooks, and in a copy of a model it lists hooks that are no longer registered.
+    name = None if is_grad_sync_disabled(ddp) else ddp._get_ddp_logging_data().get("comm_hook")
+    if not name:
+        return None
+    return Hook(name) if name.startswith("BuiltinCommHookType.") else Hook(*ddp._comm_hooks[-1])
+
+
+def install_hook(ddp: DistributedDataParallel, state: QuantizedState) -> bool:
+    """Register `quantized_hook` unless the script's own hook must stay, and return whether it was registered."""
+    if (hook := hook_of(ddp)) is not None:
+        if not hook.is_mean_of(ddp):
+            _warn_of_plain(ddp, hook, state)
+            return False
+        remove_hook(ddp)
+        report_replaced(ddp, hook, state)
+    slot = _Slot(Hook(quantized_hook, state))
+    ddp.register_comm_hook(slot, _run_slot)
+    ddp._comm_hooks[-1] = (quantized_hook, state)
+    _slots[ddp] = slot
+    return True
+
+
+def is_installed(ddp: DistributedDataParallel) -> bool:
+    """Return whether the model runs the hook of `install_hook`."""
+    return ddp in _slots
+
+
+def accept_later_hook(ddp: DistributedDataParallel, hook: Hook) -> None:
+    """Handle a hook that the script registers after `install_hook`, which DDP itself would reject."""
+    state = _slots[ddp].hook.state
+    assert isinstance(state, QuantizedState)
+    if hook.is_mean_of(ddp):
+        report_replaced(ddp, hook, state)
+        return
+    _slots.pop(ddp).hook = hook
+    ddp._comm_hooks[-1] = (hook.function, hook.state)
+    if hook.is_ours:
+        _end_report(state)
+    else:
+        _warn_of_plain(ddp, hook, state)
+
+
+def remove_hook(ddp: DistributedDataParallel) -> None:
+    """Give a model a new `Reducer`, as unpickling does, because a hook cannot be unregistered."""
+    ddp.__setstate__(dict(vars(ddp)))  # Unlike `__getstate__`, this keeps the process group.
+    if ddp.static_graph:
+        ddp._static_graph_delay_allreduce_enqueued = False  # The new one has yet to record the graph.
+    ddp._comm_hooks.clear()
+    _slots.pop(ddp, None)
+
+
+def report_replaced(ddp: DistributedDataParallel, hook: Hook, state: QuantizedState) -> None:
+    """Say that our hook takes the place of the script's, and make that one the baseline of the run report."""
+    if not hook.keeps_dtype:
+        state.monitor.report.plain_scale = share_in_16_bits(ddp.parameters())
+    method = "quantized all-reduce" if state.allreduce.blocks is None else "exchange of m/n blocks"
+    if ddp.process_group.rank() == 0:
+        announcements.say(f"the {method} replaces {hook.name}")
+
+
+def warn_if_hook_is_lost(ddp: DistributedDataParallel) -> None:
+    """Warn before DDP's synchronization is disabled, if the script's hook does more than average gradients."""
+    hook = hook_of(ddp)
+    if hook is not None and not (hook.is_ours or hook.is_mean_of(ddp)) and ddp.process_group.rank() == 0:
+        announcements.say(
+            f"the communication hook {hook.name} no longer runs, because decentralize() disables DDP's all-reduce. "
+            'Pass algorithm="allreduce" to keep the hook.'
+        )
+
+
+def _run_slot(slot: _Slot, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    future: torch.futures.Future[Tensor] = slot.hook.function(slot.hook.state, bucket)
+    return future
+
+
+def _warn_of_plain(ddp: DistributedDataParallel, hook: Hook, state: QuantizedState) -> None:
+    record_active()
+    _end_report(state)
+    if ddp.process_group.rank() == 0:
+        announcements.warn_nothing_compressed(
+            f"{type(ddp.module).__name__} is not compressed by decent-opt: its communication hook {hook.name} runs "
+            "unchanged, because only torch's averaging hooks over the model's own ranks can be replaced."
+        )
+
+
+def _end_report(state: QuantizedState) -> None:
+    """Stop waiting for gradients that will not come, so that no later warning blames the training loop."""
+    state.monitor.report.finish()
+    announcements.withdraw(state.monitor.report)
