@@ -331,6 +331,7 @@ NAMES: dict[str, dict[str, str]] = {
     "communication.two_levels": {"host_name": "communication.hosts:host_name"},
     "config": {"given": "drop_none", "shown": "short_repr"},
     "config.default_exchange": {"EXCHANGE_OPTIONS": "config.fields:EXCHANGE_OPTIONS", "with_rule": "with_preset"},
+    "config.resolved": {"tell_if_unheard": "config.merge:merge"},
     "config.sources": {"given": "drop_none", "shown": "short_repr"},
     "gossip": {
         "Bucket": "buckets.bucket:Bucket",

@@ -31,7 +31,7 @@ def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "--config",
         help="a method (allreduce, lossless, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON text; "
-        "default: DECENT_OPT_CONFIG, or else the 4-bit all-reduce",
+        "overrides all other sources option by option; default: the 4-bit all-reduce",
     )
     parser.add_argument("-m", "--module", action="store_true", help="SCRIPT is the name of a module, as in python -m")
     parser.add_argument("words", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)

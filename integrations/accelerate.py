@@ -25,7 +25,9 @@ from torch import Tensor, nn
 
 from decent_opt._patching import in_integration
 from decent_opt.checkpoint.collect import averaged_state
-from decent_opt.config import DecentConfig, Source
+from decent_opt.config import Source
+from decent_opt.config.layers import Layers, as_layers
+from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import prepare_allreduce
 from decent_opt.integrations._internal.hugging_face.accelerate_fsdp import prepare_sharded
@@ -57,8 +59,8 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
         accelerator: An Accelerator with DDP, FSDP or DeepSpeed. With a single process, training is unchanged.
         objects: One model, its optimizer (which may be one of decent_opt's own), and any other objects to prepare, in
             any order. With `algorithm="allreduce"` there may be several models and optimizers.
-        config: The options, as for `Decentralized`. Defaults to the environment variable DECENT_OPT_CONFIG. After
-            `load_state`, these options override the saved ones.
+        config: The options, as for `Decentralized`. They are merged with DeepSpeed's block and the other sources.
+            After `load_state`, these options override the saved ones.
 
     Raises:
         ConfigError: If a setting is not supported. The message names an alternative, and docs/support.md lists them.
@@ -98,7 +100,7 @@ def shard_within_hosts(config: Source = None) -> None:
     Args:
         config: The source of the options, of which `shard_group_size` matters here.
     """
-    prepare_for_sharding(lambda block: DecentConfig.load(config if block is None else block))
+    prepare_for_sharding(lambda block: merge(Layers(as_layers(config).items + as_layers(block).items)))
 
 
 def _only_pair(objects: tuple[Any, ...]) -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -148,7 +150,7 @@ def attach_deepspeed(accelerator: Accelerator, config: Source, engine: Any = Non
 
     Args:
         accelerator: An Accelerator with DeepSpeed.
-        config: The options. If None, the `decent_opt` block in DeepSpeed's config is used, or else DECENT_OPT_CONFIG.
+        config: The options, which override those of the `decent_opt` block in DeepSpeed's config.
         engine: The engine. Defaults to the accelerator's first one.
     """
     from decent_opt.integrations.deepspeed import attach
@@ -157,7 +159,7 @@ def attach_deepspeed(accelerator: Accelerator, config: Source, engine: Any = Non
         engine = accelerator.deepspeed_engine_wrapped.engine
     attach(engine, config)
     if not hasattr(engine, "decent"):
-        attach(engine, DecentConfig.load())
+        attach(engine, merge())
     return engine
 
 

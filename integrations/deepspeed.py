@@ -28,6 +28,7 @@ from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed import island
 from decent_opt.integrations._internal.deepspeed.allreduce import AllReduceEngine
+from decent_opt.integrations._internal.deepspeed.block_options import blocks_options, keeps_blocks, with_block
 from decent_opt.integrations._internal.deepspeed.blocks import BlockGradients, check_blocks
 from decent_opt.integrations._internal.deepspeed.checkpoint import Checkpoints
 from decent_opt.integrations._internal.deepspeed.checks import check, check_world, keeps_own_layout, stage_of
@@ -98,7 +99,7 @@ def initialize(
     settings = settings_of(config if config is not None else config_params, args)
     if settings is None or not (address or has_block(settings)):
         return deepspeed.initialize(**given)
-    resolved = _resolved(settings.get(BLOCK, {}))
+    resolved = _resolved(None, settings)
     with raise_on_all_ranks():
         ready = _ready(resolved)
         if address and BLOCKS in settings:
@@ -106,7 +107,7 @@ def initialize(
     if address:
         return island.initialize(given, settings, ready, address)
     with raise_on_all_ranks():
-        if BLOCKS in settings:
+        if keeps_blocks(settings):
             check_blocks(settings, settings[BLOCKS], stage_of(settings))
         check(settings, model, optimizer, ready)
         if mesh_param is not None:
@@ -137,8 +138,8 @@ def attach(engine: Any, config: Source = None) -> Any:
     Args:
         engine: A DeepSpeed engine before its first step. With `algorithm="allreduce"`, an ordinary engine keeps its
             sharding and model parallelism. The other methods need stage 0 or an `mpu` from `shard_groups`.
-        config: The source of the options. Defaults to the block in the engine's DeepSpeed config. If there is no
-            such block, the engine is left unchanged.
+        config: Options that override those of the block in the engine's DeepSpeed config. With neither, the engine is
+            left unchanged.
 
     Returns:
         The same engine.
@@ -147,11 +148,11 @@ def attach(engine: Any, config: Source = None) -> Any:
         ConfigError, Disagreement: As in `initialize`.
     """
     settings = engine.config if isinstance(engine.config, dict) else settings_of(engine.config) or {}
-    if config is None and BLOCKS in settings:
+    if config is None and keeps_blocks(settings):
         return _attach_blocks(engine, settings)
     if config is None and not has_block(settings):
         return engine
-    resolved = _resolved(settings[BLOCK]) if config is None else resolve(config, {})
+    resolved = _resolved(config, settings)
     present: AllReduceEngine | DecentEngine | ShardedEngine | BlockGradients | None = engine.__dict__.get("decent")
     if isinstance(present, ShardedEngine) and resolved != present.config and present.can_adopt(_ready(resolved)):
         present.configure(resolve_method(_ready(resolved)))
@@ -202,7 +203,7 @@ def _attach_blocks(engine: Any, settings: dict[str, Any]) -> Any:
             check_blocks(settings, settings[BLOCKS], stage_of(settings))
             check(settings, engine.module, engine.basic_optimizer, DecentConfig())
             check_engine(engine)
-        BlockGradients(engine, settings[BLOCKS])
+        BlockGradients(engine, blocks_options(settings))
     return engine
 
 
@@ -233,11 +234,11 @@ def _method(config: DecentConfig) -> dict[str, str]:
     return {name: repr(getattr(config, name)) for name in ("algorithm", "shard_group_size", "sync_init")}
 
 
-def _resolved(block: Any) -> DecentConfig | ConfigError:
-    """Parse the block into options. An error is returned, so that the caller can raise it on all ranks."""
-    if not isinstance(block, (dict, str)):
+def _resolved(config: Source, settings: dict[str, Any]) -> DecentConfig | ConfigError:
+    """Merge the block with the other sources. An error is returned, so that the caller can raise it on all ranks."""
+    if not isinstance(block := settings.get(BLOCK, {}), (dict, str)) and config is None:
         return ConfigError(f'{BLOCK} must be a mapping of options such as {{"period": 8}}, got {block!r}.')
-    return resolve(block, {})
+    return resolve(with_block(config, settings), {})
 
 
 def _ready(resolved: DecentConfig | ConfigError) -> DecentConfig:

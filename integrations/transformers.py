@@ -11,6 +11,7 @@ sharded inside each host, and the hosts are the workers.
 
 from __future__ import annotations
 
+import shlex
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,6 +24,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt._private_api import TRANSFORMERS
 from decent_opt.config import Source
+from decent_opt.config.layers import Layer, Layers, Priority, spell_source
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
 from decent_opt.integrations._internal.hugging_face.layout import choose_sharding
@@ -37,8 +39,6 @@ __all__ = ["DecentArguments", "DecentTrainer", "DecentTrainerMixin", "DecentTrai
 
 TRANSFORMERS.check()
 
-_EARLIER = {"decent_opt": "config"}  # Former attributes of the trainer, and their names in `trainer.decent`.
-
 
 @dataclass
 class DecentArguments:
@@ -51,14 +51,14 @@ class DecentArguments:
         default=None,
         metadata={
             "help": "A decent-opt method (allreduce, onebit, pd, cpd or blocks), or options as the path of a JSON or "
-            "YAML file or as JSON text. Defaults to the environment variable DECENT_OPT_CONFIG."
+            "YAML file or as JSON text. It overrides DeepSpeed's block and DECENT_OPT_CONFIG."
         },
     )
 
     def __post_init__(self) -> None:
         getattr(super(), "__post_init__", lambda: None)()
         if is_deepspeed_zero3_enabled():  # `from_pretrained` will shard the model before there is a Trainer.
-            shard_within_hosts(self.decent_opt)
+            shard_within_hosts(_source(None, self))
 
 
 @dataclass
@@ -80,9 +80,9 @@ class DecentTrainerMixin(_Base):
     worker's optimizer state in `decent_opt/rank-r-of-n` or in DeepSpeed's folders.
 
     Args:
-        decent_opt: The options, in any form that the `config` argument of `Decentralized` accepts. Defaults to
-            `args.decent_opt`, and then to the environment variable DECENT_OPT_CONFIG. It must not be given if the
-            optimizer is one of decent_opt's own.
+        decent_opt: The options, in any form that the `config` argument of `Decentralized` accepts. They are
+            merged with the other sources, of which `args.decent_opt` and the launcher's `--config` take precedence. It
+            must not be given if the optimizer is one of decent_opt's own.
         args, kwargs: Passed on to the Trainer.
 
     Raises:
@@ -111,9 +111,10 @@ class DecentTrainerMixin(_Base):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            """Resolve our former attribute names, unless another base class defines the same name."""
-            if name in _EARLIER and "decent" in self.__dict__:
-                return getattr(self.decent, _EARLIER[name])
+            """Resolve our former attribute `decent_opt`, unless another base class defines the same name."""
+            if name == "decent_opt" and "decent" in self.__dict__:
+                config = self.decent.config
+                return config.items[0].source if isinstance(config, Layers) else config
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
     def consensus_model(self) -> AbstractContextManager[None]:
@@ -220,9 +221,17 @@ class DecentTrainer(DecentTrainerMixin, Trainer):
     """The `Trainer` with decent-opt's communication; see `DecentTrainerMixin`."""
 
 
-def _source(argument: Source, args: TrainingArguments | None) -> Source:
-    """Return the options given to the Trainer, or else those of its training arguments."""
-    return argument if argument is not None else getattr(args, "decent_opt", None)
+def _source(argument: Source, args: object) -> Layers | None:
+    """Return the options given to the Trainer and those of its training arguments, or None if there are neither."""
+    if isinstance(argument, Layers):
+        return argument
+    layers = []
+    if argument is not None:
+        layers.append(Layer(Priority.SCRIPT, f"decent_opt={spell_source(argument)}", argument))
+    if (flag := getattr(args, "decent_opt", None)) is not None:
+        shown = shlex.quote(flag) if isinstance(flag, str) else spell_source(flag)
+        layers.append(Layer(Priority.FLAG, f"--decent_opt {shown}", flag))
+    return Layers(tuple(layers)) if layers else None
 
 
 def _keeps_sharding(trainer: DecentTrainerMixin, args: TrainingArguments | None) -> bool:

@@ -52,7 +52,7 @@ class Arguments(SFTConfig):
         default=None,
         metadata={
             "help": "a method (allreduce, lossless, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON "
-            "text; default: the block in DeepSpeed's JSON, DECENT_OPT_CONFIG, or else the 4-bit all-reduce"
+            "text; overrides the block in DeepSpeed's JSON and DECENT_OPT_CONFIG; default: the 4-bit all-reduce"
         },
     )
     report_to: str = "none"
@@ -80,8 +80,6 @@ def train(settings: Settings, arguments: Arguments) -> None:
     if len(set(gather_object([digests]))) > 1:
         raise ConfigError("--data and --test must contain the same chats on every host. Copy the same files to all.")
 
-    if arguments.decent_opt is not None and arguments.deepspeed_plugin is not None:
-        arguments.deepspeed_plugin.deepspeed_config.pop("decent_opt", None)  # (*) This block would override the flag.
     enable(arguments.decent_opt)  # (*) It must precede `from_pretrained`, which shards the model under ZeRO-3.
     arguments.decent_opt = None  # (*) Options in the Trainer's own arguments would select one replica per host.
 

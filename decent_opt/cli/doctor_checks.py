@@ -185,6 +185,7 @@ def _train(rank: int, algorithm: str, device: torch.device) -> str:
     initial = student.flat()
     options = {"waiting_rounds": _BLOCKING_ROUNDS} if algorithm == "onebit" else {}
     config = DecentConfig.load({"algorithm": algorithm, "timeout": TIMEOUT, "report": False, **options})
+    config.mark_merged()  # The user's DECENT_OPT_CONFIG must not change a check.
     base = torch.optim.AdamW(model.parameters(), lr=_LEARNING_RATE)
     # Virtual workers would otherwise share the GPU's one autograd thread, and could not wait for each other in it.
     with (
@@ -258,7 +259,7 @@ def _check_sharding(
             options["host_size"] = transport.size // hosts
             layout = f"{hosts} emulated hosts"
         plain = train(device, None)
-        run = train(device, DecentConfig.load({"algorithm": "allreduce", **options}))
+        run = train(device, DecentConfig.load({"algorithm": "allreduce", **options}).mark_merged())
         digests = transport.gather(_digest(run.weights))
         has_sent = any(transport.gather(run.bytes_sent))
 

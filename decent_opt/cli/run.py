@@ -20,7 +20,8 @@ def run(
             metavar="CONFIG",
             help="A method (allreduce, lossless, onebit, pd, cpd, blocks), a JSON or YAML file of options, or JSON "
             "text. "
-            "Default: DECENT_OPT_CONFIG, or else the 4-bit all-reduce.",
+            "It overrides the script, DeepSpeed's JSON and DECENT_OPT_CONFIG, option by option. Default: the 4-bit "
+            "all-reduce.",
             show_default=False,
         ),
     ] = None,

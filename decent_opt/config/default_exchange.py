@@ -117,4 +117,4 @@ def with_preset(config: DecentConfig, rule: Mapping[str, Any]) -> DecentConfig:
         del own["algorithm"]
         if own.get("compressor") == "sign" and "compressor" in rule:  # The preset has the chunk size and gain for it.
             del own["compressor"]
-    return DecentConfig(**{**rule, **own})
+    return DecentConfig(**{**rule, **own}).mark_merged()

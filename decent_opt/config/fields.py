@@ -2,9 +2,7 @@
 
     Decentralized(optimizer, config="run.yaml", period=4)
 
-Each value comes from the first of these that sets it: a keyword argument, `config=` (a file, a dict or a
-`DecentConfig`), the optimizer class's defaults (`LocalAdamW` has some), and the field's default. If `config=` is not
-given, the environment variable DECENT_OPT_CONFIG takes its place. `sources.py` reads these sources.
+`sources.py` reads one source of options, and `merge.py` merges all sources of a run in the order of `layers.py`.
 
 Setting one of `EXCHANGE_OPTIONS` replaces the default preset, and the other options then take the fields' defaults:
 uncompressed parameters are exchanged around a ring every 8 steps. That algorithm has no `order` and no `dense`, so
@@ -30,6 +28,7 @@ import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from decent_opt.config.hints import value_hint
+from decent_opt.config.layers import Layers
 from decent_opt.config.sources import as_written, read, short_repr, unknown
 from decent_opt.config.values import (
     COMPRESSOR_SCHEMA,
@@ -64,6 +63,8 @@ GENERAL_OPTIONS = frozenset(
 )
 # The options of a model that is sharded across hosts.
 SHARDING_OPTIONS = frozenset({"cache_device", "cache_gb", "micro_batches", "strict_cache"})
+# These describe a job's hardware and error handling, not its method.
+JOB_OPTIONS = GENERAL_OPTIONS | SHARDING_OPTIONS | {"message_path", "on_nonfinite", "on_peer_loss", "shard_state"}
 # The methods that average gradients at every step, and all options that each accepts.
 GRADIENT_METHODS = {
     "allreduce": GENERAL_OPTIONS | SHARDING_OPTIONS | {"algorithm", "bits", "lossless"},
@@ -131,7 +132,7 @@ ALLOWED = {
 
 Period = int | list[tuple[int, int]] | str
 BufferRule = Literal["average", "broadcast", "local"]
-Source: TypeAlias = "str | os.PathLike[str] | Mapping[str, Any] | DecentConfig | None"
+Source: TypeAlias = "str | os.PathLike[str] | Mapping[str, Any] | DecentConfig | Layers | None"
 
 
 def replaces_default(given: Set[str], period: object) -> bool:
@@ -189,6 +190,8 @@ class DecentConfig(BaseModel):
     Raises:
         ConfigError: If an option is invalid. The message names the field, the accepted values and the given value.
     """
+
+    __slots__ = ("_is_merged",)  # Unlike a private attribute, a slot does not take part in comparisons.
 
     model_config = ConfigDict(
         extra="forbid", frozen=True, arbitrary_types_allowed=True, strict=True, use_attribute_docstrings=True
@@ -515,7 +518,7 @@ class DecentConfig(BaseModel):
 
     @classmethod
     def load(cls, source: Source = None, /, **overrides: Any) -> DecentConfig:
-        """Build a config from a source and from keyword arguments, which take precedence.
+        """Build a config from one source and from keyword arguments, which take precedence.
 
         Args:
             source: A JSON or YAML file, JSON text that starts with "{", an algorithm's name, a mapping, or a
@@ -529,18 +532,33 @@ class DecentConfig(BaseModel):
         return cls._merged(source, overrides, {})
 
     @classmethod
-    def _merged(cls, source: Source, overrides: Mapping[str, Any], defaults: Mapping[str, Any]) -> DecentConfig:
+    def options_in(cls, source: Source, field: str = "config") -> dict[str, Any]:
+        """Validate one source as `load` does, and return the options that it sets. Errors call the source `field`."""
         if isinstance(source, DecentConfig):
-            values = source.given()
-        else:
-            values, origin = read(source, cls.model_fields)
-            try:
-                cls(**values)
-            except ConfigError as error:
-                message = str(error) if isinstance(source, Mapping) else as_written(str(error))
-                raise ConfigError(f"{message} (in {origin})" if origin else message) from None
-        given = {**values, **overrides}
-        return cls(**{**defaults, **_gradient_method(given), **given})
+            return source.given()
+        values, origin = read(source, cls.model_fields, field)
+        try:
+            cls(**values)
+        except ConfigError as error:
+            message = str(error) if isinstance(source, Mapping) else as_written(str(error))
+            raise ConfigError(f"{message} (in {origin})" if origin else message) from None
+        return values
+
+    @classmethod
+    def _merged(cls, source: Source, overrides: Mapping[str, Any], defaults: Mapping[str, Any]) -> DecentConfig:
+        given = {**cls.options_in(source), **overrides}
+        config = cls(**{**defaults, **_gradient_method(given), **given})
+        return config.mark_merged() if isinstance(source, DecentConfig) and source.is_merged else config
+
+    @property
+    def is_merged(self) -> bool:
+        """Whether these options already include all sources of the run, so that no entry point adds those again."""
+        return getattr(self, "_is_merged", False)
+
+    def mark_merged(self) -> DecentConfig:
+        """Set `is_merged`, and return this config."""
+        object.__setattr__(self, "_is_merged", True)
+        return self
 
     @property
     def has_rounds(self) -> bool:

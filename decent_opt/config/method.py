@@ -19,7 +19,7 @@ from enum import Enum
 from typing import Any, Literal
 
 from decent_opt.config.default_exchange import has_exchange_options
-from decent_opt.config.fields import GENERAL_OPTIONS, GRADIENT_METHODS, SHARDING_OPTIONS, DecentConfig
+from decent_opt.config.fields import GENERAL_OPTIONS, GRADIENT_METHODS, JOB_OPTIONS, DecentConfig
 from decent_opt.errors import ConfigError
 
 TITLES = {
@@ -34,9 +34,6 @@ TITLES = {
 REQUESTED = "the options ask for it"
 RESUMED = "the resumed run was saved with it"
 LAUNCHER_DEFAULT = "it is the default of `decent-opt run`"
-
-# These describe a job's hardware and error handling, so a resumed run does not take them from its checkpoint.
-_NOT_SAVED = GENERAL_OPTIONS | SHARDING_OPTIONS | {"message_path", "on_nonfinite", "on_peer_loss", "shard_state"}
 
 
 class EntryPoint(Enum):
@@ -92,7 +89,7 @@ class SavedMethod:
         if self.has_rounds:
             return False
         before = DecentConfig(**self.options)
-        names = GRADIENT_METHODS[before.algorithm] - _NOT_SAVED
+        names = GRADIENT_METHODS[before.algorithm] - JOB_OPTIONS
         return all(getattr(before, name) == getattr(config, name) for name in names)
 
 
@@ -130,7 +127,7 @@ def resolve_method(
             "the checkpoint's weights."
         )
     if saved is not None and _continues(options, saved):
-        config = DecentConfig(**{**saved.options, **options.given()})
+        config = DecentConfig(**{**saved.options, **options.given()}).mark_merged()
         reason = REQUESTED if "algorithm" in options.model_fields_set else RESUMED
         return ResolvedMethod(_name_of(config, optimizer), config, reason)
 
@@ -178,7 +175,7 @@ def leaves_method_open(config: DecentConfig) -> bool:
 def options_to_save(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that a resumed run restores, or none if one of them is an object, such as a graph."""
     try:
-        return dict(json.loads(json.dumps({name: options[name] for name in sorted(options.keys() - _NOT_SAVED)})))
+        return dict(json.loads(json.dumps({name: options[name] for name in sorted(options.keys() - JOB_OPTIONS)})))
     except TypeError:
         return {}
 
@@ -197,7 +194,7 @@ def _selecting(options: DecentConfig) -> set[str]:
 
 def _continues(options: DecentConfig, saved: SavedMethod) -> bool:
     """Return whether the options select no method, or only name that of the checkpoint."""
-    if _selecting(options) - _NOT_SAVED == {"algorithm"}:
+    if _selecting(options) - JOB_OPTIONS == {"algorithm"}:
         before = DecentConfig(**saved.options)
         return options.algorithm == ("onebit" if takes_preset(before) else before.algorithm)
     if not saved.has_rounds:

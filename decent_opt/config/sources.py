@@ -26,15 +26,15 @@ _EXPONENT = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
 LARGEST = 2**26  # the maximum file size in bytes; the matrices of a thousand workers take a third of it
 
 
-def read(source: object, fields: Iterable[str]) -> tuple[dict[str, Any], str]:
+def read(source: object, fields: Iterable[str], field: str = "config") -> tuple[dict[str, Any], str]:
     """Return the options in a source, and the source's name for error messages ("" if it was passed inline).
 
     If `source` is None, the environment variable is read. If that is not set either, there are no options.
+    `field` is what an error message calls the source.
 
     Raises:
         ConfigError: If the source cannot be read or a key is not a string.
     """
-    field = "config"
     if source is None:
         field, source = VARIABLE, os.environ.get(VARIABLE) or {}
     if isinstance(source, Mapping):

@@ -18,7 +18,7 @@ from weakref import WeakSet
 from torch.optim import Optimizer
 
 MARKER = "PYTHON_DECENT_OPT_MARKER"  # The variable that holds the file's path.
-ENABLED = "PYTHON_DECENT_OPT_ENABLED"  # Set by `decent_opt.enable`, to its config if it was given one.
+ENABLED = "PYTHON_DECENT_OPT_ENABLED"  # Set by `decent_opt.enable`.
 
 
 @dataclass

@@ -58,7 +58,7 @@ class Decentralized(ConnectedOptimizer):
         model: The model that holds the parameters. If given, its buffers are synchronized at the start and averaged in
             `consensus_`, and error messages use its parameter names.
         config: The source of options that are not passed as arguments: a JSON or YAML file, a dict or a `DecentConfig`.
-            Defaults to the value of the environment variable DECENT_OPT_CONFIG.
+            It is merged with the launcher's options and DECENT_OPT_CONFIG; see docs/configuration.md.
         sinks: Callables that receive each `RoundRecord`.
         process_group: The workers that take part; defaults to all ranks. With `Hosts`, the ranks of a host average
             their gradients at every step and so hold identical parameters (see `decentralize`). With `ShardedHosts`,
@@ -110,6 +110,8 @@ class Decentralized(ConnectedOptimizer):
                 "the same gradients on all ranks. Pass the optimizer that it wraps, and use shard_state to shard its "
                 "state inside each host."
             )
+        if allreduce is not None and isinstance(merged := resolve(config, {}), DecentConfig):
+            config = merged  # No source may override the method that is already attached.
         if allreduce is not None and allreduce.blocks is not None:
             options |= allreduce.blocks.config.given()
         elif allreduce is not None:

@@ -428,7 +428,7 @@ def test_keyword_before_source_before_environment_before_default(
     monkeypatch.setenv(VARIABLE, '{"period": 2, "bucket_mb": 1}')
     assert (DecentConfig.load().period, DecentConfig.load().bucket_mb) == (2, 1.0)
     assert DecentConfig.load(period=7) == DecentConfig(period=7, bucket_mb=1)
-    # A source stands in place of the variable; it is not laid over it.
+    # `load` reads one source. The entry points merge it with the variable; see test_precedence.py.
     assert DecentConfig.load(path) == DecentConfig(period=3, warmup_steps=5)
     assert DecentConfig.load({}) == DecentConfig.load(DecentConfig()) == DecentConfig()
     assert DecentConfig.load(path, period=9, global_every=None) == DecentConfig(period=9, warmup_steps=5)
@@ -580,7 +580,7 @@ def test_every_entry_point_reads_the_environment(tmp_path: Path, monkeypatch: py
     assert check_entry_points(0, None, 1) == []
     assert run_ranks(check_entry_points, 2, "loopback", (None, 2)) == [[3, 6]] * 2
     monkeypatch.setenv(VARIABLE, '{"period": 5}')
-    assert all(c.period == 3 for c in entry_points(CONFIG).values()), "an explicit config stands in its place"
+    assert all(c.period == 3 for c in entry_points(CONFIG).values()), "an explicit config overrides it"
 
 
 def test_argument_overrides_config_overrides_class_default() -> None:

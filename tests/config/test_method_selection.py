@@ -240,7 +240,7 @@ def select_in_framework(options: Options, column: str) -> str:
     if column == "launcher":
         config = launcher_options(options)
     elif column == "DeepSpeed":
-        config = deepspeed._ready(deepspeed._resolved(options))
+        config = deepspeed._ready(deepspeed._resolved(None, {"decent_opt": options}))
     else:
         optimizer = OPTIMIZERS[column.removeprefix("FSDP2,")]([torch.ones(4)])
         method = fsdp._gradient_method(optimizer, None, options, choose_method=True, has_one_replica=False)

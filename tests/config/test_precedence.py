@@ -1,71 +1,223 @@
-"""An explicit config overrides the environment variable, and a conflict is logged."""
+"""All sources of options are merged option by option in one order, and only real conflicts are reported."""
 
 from __future__ import annotations
 
-import sys
+import itertools
+import json
+import os
+from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
-from decent_opt import DecentConfig, Decentralized, run
-from decent_opt.config import resolved
+from decent_opt import ConfigError, DecentConfig, Decentralized, enable
+from decent_opt.config import merge as merging
+from decent_opt.config.layers import INHERITED
+from decent_opt.config.merge import merge
+from decent_opt.config.method import EntryPoint, SavedMethod, resolve_method
 from decent_opt.config.sources import VARIABLE
+from decent_opt.integrations._internal.deepspeed.block_options import blocks_options, keeps_blocks, with_block
+from decent_opt.integrations._internal.launcher import environment, running_process
+from decent_opt.integrations._internal.launcher.options import launcher_options
+
+# The order of docs/configuration.md, and how a warning names each source if it sets bits=2.
+NAMES = {
+    "command": """--config '{"bits": 2}'""",
+    "flag": """--decent_opt '{"bits": 2}'""",
+    "keywords": "the script's arguments (bits=2)",
+    "config": "config={'bits': 2}",
+    "argument": "decent_opt={'bits': 2}",
+    "enable": "decent_opt.enable({'bits': 2})",
+    "block": '"decent_opt" in DeepSpeed\'s config',
+    "variable": f"""{VARIABLE}='{{"bits": 2}}'""",
+}
+TRAINER, CALL = {"flag", "argument"}, {"keywords", "config"}
+# No entry point takes both kinds of arguments, and those of one call are a single source.
+PAIRS = [pair for pair in itertools.combinations(NAMES, 2) if not (TRAINER & {*pair} and CALL & {*pair})]
+PAIRS.remove(("keywords", "config"))
 
 
 @pytest.fixture(autouse=True)
-def nothing_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("RANK", raising=False)
-    resolved._tell.cache_clear()
+def new_process() -> Iterator[None]:
+    """Restore the environment afterwards, and let `enable` set its options without patching this process."""
+    merging._warn.cache_clear()
+    stubs = dict.fromkeys(["_require_no_wrapper", "_check_change", "_watch_activity", "join_ranks"], mock.DEFAULT)
+    with (
+        mock.patch.dict(os.environ),
+        mock.patch.object(environment, "apply_patches"),
+        mock.patch.multiple(running_process, **stubs),
+    ):
+        for name in ("RANK", VARIABLE, INHERITED):
+            os.environ.pop(name, None)
+        yield
 
 
-def period_of(config: Any) -> int:
+def merged(**sources: dict[str, Any]) -> DecentConfig:
+    """Set each source as its entry point does, in the order of a real job, and return the options of the run."""
+    if "variable" in sources:
+        os.environ[VARIABLE] = json.dumps(sources["variable"])
+    if "command" in sources:
+        environment.export_options(json.dumps(sources["command"]))
+    if "enable" in sources:
+        enable(sources["enable"])
+    source = sources.get("config")
+    if sources.keys() & TRAINER:
+        pytest.importorskip("transformers")
+        from decent_opt.integrations.transformers import _source
+
+        flag = json.dumps(sources["flag"]) if "flag" in sources else None
+        source = _source(sources.get("argument"), SimpleNamespace(decent_opt=flag))
+    return merge(with_block(source, {"decent_opt": sources.get("block")}), sources.get("keywords"))
+
+
+def optimizer_options(**options: Any) -> DecentConfig:
     parameter = torch.nn.Parameter(torch.zeros(2))
-    return Decentralized(torch.optim.SGD([parameter], lr=0.1), config=config).rounds.config.period
+    return Decentralized(torch.optim.SGD([parameter], lr=0.1), **options).rounds.config
 
 
-def test_config_overrides_environment_and_logs_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    path = tmp_path / "run.yaml"
-    path.write_text("period: 3\n", "utf-8")
-    monkeypatch.setenv(VARIABLE, '{"period": 2}')
-    assert period_of(path) == period_of(path) == 3
-    (line,) = caplog.messages
-    assert "run.yaml' that was passed explicitly and ignoring" in line and f"{VARIABLE}='{{\"period\": 2}}'" in line
+@pytest.mark.parametrize(("high", "low"), PAIRS)
+def test_the_higher_source_wins_and_both_are_named(high: str, low: str, caplog: pytest.LogCaptureFixture) -> None:
+    assert merged(**{high: {"bits": 2}, low: {"bits": 3}}) == DecentConfig(bits=2)
+    assert caplog.messages == [f"Ignoring bits=3 from {NAMES[low].replace('2', '3')}, in favor of {NAMES[high]}."]
 
 
-@pytest.mark.parametrize("config", [None, {"period": 2}, '{"period": 2}', DecentConfig(period=2)])
-def test_no_log_when_sources_agree(
-    config: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setenv(VARIABLE, '{"period": 2}')
-    assert period_of(config) == 2
-    monkeypatch.setenv(VARIABLE, "")
-    period_of(config)
+@pytest.mark.parametrize(("high", "low"), PAIRS)
+def test_sources_without_a_conflict_are_merged_silently(high: str, low: str, caplog: pytest.LogCaptureFixture) -> None:
+    config = merged(**{high: {"host_size": 2, "timeout": 5}, low: {"bits": 3, "timeout": 5.0}})
+    assert config == DecentConfig(host_size=2, bits=3, timeout=5)
     assert not caplog.messages
 
 
-def test_a_variable_that_cannot_be_read_stops_no_run(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(("high", "low"), PAIRS)
+def test_a_higher_source_replaces_the_method(high: str, low: str, caplog: pytest.LogCaptureFixture) -> None:
+    config = merged(**{high: {"lossless": True}, low: {"algorithm": "onebit", "period": 4, "timeout": 5}})
+    assert config == DecentConfig(lossless=True, timeout=5)
+    (line,) = caplog.messages
+    assert line.startswith("Ignoring algorithm='onebit', period=4 from ")
+
+
+def test_the_keywords_of_a_call_override_its_config_silently(caplog: pytest.LogCaptureFixture) -> None:
+    assert merged(keywords={"bits": 2}, config={"bits": 3, "timeout": 5}) == DecentConfig(bits=2, timeout=5)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("high", "low", "kept"),
+    [
+        ({"lossless": True}, {"algorithm": "allreduce", "bits": 4, "cache_gb": 1}, {"algorithm", "cache_gb"}),
+        ({"bits": 4}, {"lossless": True}, set()),
+        ({"bits": 2}, {"tau": 0.5, "warmup_steps": 10, "host_size": 2}, {"host_size"}),
+        ({"period": 4}, {"algorithm": "allreduce", "bits": 2, "timeout": 5}, {"timeout"}),
+        ({"period": 4}, {"algorithm": "onebit", "warmup_steps": 5}, {"algorithm", "warmup_steps"}),
+        ({"period": 3}, {"algorithm": "pd", "parts": 2, "topology": "star"}, {"algorithm", "topology"}),
+        ({"algorithm": "onebit"}, {"algorithm": "pd", "period": 8, "host_size": 2}, {"host_size"}),
+        ({"algorithm": "onebit"}, {"topology": "ring", "compressor": "topk"}, set()),
+        ({"algorithm": "onebit"}, {"period": 4}, {"period"}),
+        ({"algorithm": "allreduce"}, {"bits": 2, "warmup_steps": 0}, {"bits", "warmup_steps"}),
+        ({"compressor": "topk"}, {"period": 4}, {"period"}),  # The implied period of 1 overrides nothing.
+        ({"compressor": "sign"}, {"algorithm": "cpd"}, {"algorithm"}),
+    ],
+)
+def test_options_that_belong_together(
+    high: dict[str, Any], low: dict[str, Any], kept: set[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setenv(VARIABLE, "gone.yaml")
-    assert period_of({"period": 3}) == 3
+    assert merged(command=high, block=low) == DecentConfig(**{name: low[name] for name in kept}, **high)
+    assert {name for name in low if f"{name}=" in "".join(caplog.messages)} == low.keys() - kept
+
+
+@pytest.mark.parametrize("source", ["command", "variable", "enable", "block"])
+@pytest.mark.parametrize("options", [{"host_size": 1}, {"timeout": 5}])
+def test_completed_options_are_no_conflict(
+    source: str, options: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    config = launcher_options(merged(**{source: options}))
+    assert merge(config) == config == DecentConfig(algorithm="allreduce", **options)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("saved", [{"algorithm": "onebit", "period": 2}, {"algorithm": "allreduce", "bits": 2}])
+def test_a_resumed_run_keeps_its_method(saved: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
+    requested = merged(command={"timeout": 5}, block={"host_size": 2})
+    config = resolve_method(requested, EntryPoint.LAUNCHER, saved=SavedMethod(saved)).config
+    assert merge(config) == DecentConfig(**saved, timeout=5, host_size=2)
+    assert not caplog.messages
+
+
+def test_an_integration_can_override_merged_options() -> None:
+    assert merge(merged(command={"host_size": "auto"}), {"host_size": 1}).host_size == 1
+
+
+def test_the_command_applies_to_an_optimizer() -> None:
+    environment.export_options('{"period": 3}')
+    config = optimizer_options(config=DecentConfig(period=2, timeout=5), period=4)
+    assert (config.period, config.timeout) == (3, 5)
+
+
+def test_keywords_may_depend_on_the_command() -> None:
+    assert merged(command={"period": 6}, keywords={"parts": 3}) == DecentConfig(period=6, parts=3)
+
+
+@pytest.mark.parametrize("keywords", [{"perod": 4}, {"bits": 5}, {"algorithm": "allreduce", "period": 4}])
+def test_the_command_hides_no_invalid_keyword(keywords: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError):
+        merged(command={"bits": 2}, keywords=keywords)
+
+
+@pytest.mark.parametrize(
+    ("command", "tau"), [("lossless", None), ("onebit", None), ("blocks", 0.25), ('{"tau": 0.5}', 0.5)]
+)
+def test_the_command_overrides_decent_opt_blocks(command: str, tau: float | None) -> None:
+    settings = {"decent_opt_blocks": {"tau": 0.25, "block": 8}}
+    environment.export_options(command)
+    assert keeps_blocks(settings) == (tau is not None)
+    if tau is None:
+        assert merge(with_block(None, settings)) == DecentConfig.load(command)
+    else:
+        assert blocks_options(settings) == {"tau": tau, "block": 8}
+
+
+def test_another_host_inherits_all_sources_by_value(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    path = tmp_path / "run.yaml"
+    path.write_text("bits: 3\ntimeout: 5\n", "utf-8")
+    os.environ[VARIABLE] = str(path)
+    environment.export_options("lossless")
+    path.unlink()
+    del os.environ[VARIABLE]
+    merging._warn.cache_clear()
+    environment.activate()
+    assert merge() == DecentConfig(lossless=True, timeout=5)
+    assert len(caplog.messages) == 1, "only the launcher reports the conflict"
+
+
+def test_a_job_script_may_set_the_variable() -> None:
+    environment.export_options("lossless")
+    os.environ[VARIABLE] = '{"bits": 2, "timeout": 5}'
+    environment.activate()
+    assert merge() == DecentConfig(lossless=True, timeout=5)
+
+
+def test_enable_replaces_its_earlier_config(caplog: pytest.LogCaptureFixture) -> None:
+    enable({"bits": 2, "timeout": 5})
+    enable({"bits": 3})
+    enable()
+    assert merge() == DecentConfig(bits=3)
+    assert not caplog.messages
+
+
+def test_a_variable_that_cannot_be_read_stops_no_configured_run(caplog: pytest.LogCaptureFixture) -> None:
+    os.environ[VARIABLE] = "gone.yaml"
+    assert optimizer_options(config={"period": 3}).period == 3
     assert len(caplog.messages) == 1
+    with pytest.raises(ConfigError, match=f"{VARIABLE} must be a readable file"):
+        optimizer_options(period=3)
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_only_rank_0_logs(rank: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setenv(VARIABLE, '{"period": 2}')
-    monkeypatch.setenv("RANK", f"{rank}")
-    assert period_of({"period": 3}) == 3
+def test_only_rank_0_warns_and_only_once(rank: int, caplog: pytest.LogCaptureFixture) -> None:
+    os.environ.update({VARIABLE: '{"period": 2}', "RANK": str(rank)})
+    assert [optimizer_options(config={"period": 3}).period for _ in range(2)] == [3, 3]
     assert len(caplog.messages) == (rank == 0)
-
-
-def test_launcher_logs_override(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setenv(VARIABLE, '{"period": 2}')
-    monkeypatch.setattr(sys, "argv", ["run", "--config", '{"period": 3}', "gone.py"])
-    with pytest.raises(SystemExit):
-        run.main()
-    assert [VARIABLE in line for line in caplog.messages] == [True]

@@ -6,6 +6,7 @@ therefore use groups that are created on first use and shared by the whole proce
 
 from __future__ import annotations
 
+import importlib
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -55,6 +56,7 @@ def shard_by_host(options: Callable[[], DecentConfig | None]) -> None:
             the sharding to DeepSpeed.
     """
     global _options
+    importlib.import_module("deepspeed")  # First, because the launcher's import hook calls this with its own options.
     _options = options
     _patch_zero_init()
 
@@ -69,7 +71,7 @@ def initialize_by_host(
     with `functools.wraps`.
 
     Args:
-        config: the decent-opt options. They take precedence over a block in DeepSpeed's settings.
+        config: the decent-opt options, already merged with the block in DeepSpeed's settings.
         attach: if False, the caller must call `integrations.deepspeed.attach` before the first step.
 
     Returns:

@@ -15,6 +15,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
 from decent_opt.config import DecentConfig, Source
+from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.hugging_face.layout import REPLICATE, SHARD
 from decent_opt.optim import Decentralized
@@ -59,11 +60,11 @@ def decentralize_shards(
     from decent_opt.integrations.fsdp import decentralize
 
     mesh = accelerator.torch_device_mesh[(REPLICATE, SHARD)]
-    options = DecentConfig.load(config)
+    options = merge(config)
     # The mesh already defines the layout, so drop the options that describe the same one.
     same = ("auto", "host", mesh.size(1))
     layout = {name for name in ("shard_group_size", "host_size") if getattr(options, name) in same}
-    others = DecentConfig(**{name: getattr(options, name) for name in options.model_fields_set - layout})
+    others = DecentConfig(**{name: getattr(options, name) for name in options.model_fields_set - layout}).mark_merged()
     base: torch.optim.Optimizer = optimizer.optimizer
     inner = decentralize(model, base, mesh=mesh, choose_method=False, config=others)
     optimizer.optimizer = inner

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from decent_opt.config import DecentConfig, Source
+from decent_opt.config.merge import merge
+from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.integrations._internal.deepspeed.checks import stage_of
-from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK
 from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks, shard_ranks
 
 if TYPE_CHECKING:
@@ -20,10 +21,8 @@ _KEEPS = "_decent_keeps_sharding"  # An attribute of an accelerator.
 
 
 def load_options(source: Source, deepspeed_plugin: Any) -> DecentConfig:
-    """Load the options from `source`. If it is None, use the block in DeepSpeed's config, or else DECENT_OPT_CONFIG."""
-    if source is None and deepspeed_plugin is not None:
-        source = deepspeed_plugin.deepspeed_config.get(BLOCK)
-    return DecentConfig.load(source)
+    """Merge `source` with the block in DeepSpeed's config and with the sources of this process."""
+    return merge(with_block(source, {} if deepspeed_plugin is None else deepspeed_plugin.deepspeed_config))
 
 
 def is_fsdp1(accelerator: Accelerator) -> bool:

@@ -16,7 +16,7 @@ from decent_opt.config import DecentConfig, Source
 from decent_opt.config.fields import GENERAL_OPTIONS
 from decent_opt.config.method import EntryPoint, SavedMethod, options_to_save, resolve_method
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.deepspeed.config_guard import BLOCKS
+from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks
 from decent_opt.integrations._internal.fsdp1.options import check_options
 from decent_opt.integrations._internal.hugging_face.layout import has_one_shard_group, is_fsdp1, load_options
 from decent_opt.optim import Decentralized
@@ -39,7 +39,7 @@ def allreduce_config(
     """Return the options of this run if it averages gradients, and None if it takes local steps.
 
     Args:
-        source: The user's options. If None, the block in DeepSpeed's config is used, or else DECENT_OPT_CONFIG.
+        source: The options of the script's call, which are merged with all other sources.
         optimizer: The optimizer or its class, if known. One of decent_opt's own has chosen the method already.
         default: "allreduce" if that is the method of a new run whose options do not name one.
         saved: The method of the checkpoint that the run resumes from, if it is known.
@@ -71,7 +71,7 @@ def _chosen_config(
     elif issubclass(optimizer if isinstance(optimizer, type) else type(optimizer), Decentralized):
         return None
     plugin = accelerator.state.deepspeed_plugin
-    if source is None and plugin is not None and BLOCKS in plugin.deepspeed_config:
+    if source is None and plugin is not None and keeps_blocks(plugin.deepspeed_config):
         return None
     entry_point = EntryPoint.LAUNCHER if default == ALLREDUCE else EntryPoint.OTHER
     config = resolve_method(load_options(source, plugin), entry_point, saved=saved).config
@@ -98,7 +98,7 @@ def agree_on_config(
     if config is None and not resumes_local_steps and has_one_shard_group(accelerator, source):
         given = load_options(source, accelerator.state.deepspeed_plugin).to_dict()
         shared = {name: value for name, value in given.items() if name in GENERAL_OPTIONS}
-        return DecentConfig.load(shared, algorithm=ALLREDUCE)
+        return DecentConfig.load(shared, algorithm=ALLREDUCE).mark_merged()
     is_changed = saved is not None and not saved.has_rounds and (config is None or not saved.matches(config))
     if saved is not None and is_changed and accelerator.is_main_process:
         logger.warning(

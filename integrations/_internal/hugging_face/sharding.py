@@ -20,7 +20,8 @@ from torch import nn
 from decent_opt._patching import after_import, patch, replaced
 from decent_opt._private_api import ACCELERATE_DEEPSPEED, ACCELERATE_FSDP
 from decent_opt.config import DecentConfig, Source
-from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
+from decent_opt.config.merge import merge
+from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, with_block
 from decent_opt.integrations._internal.hugging_face.layout import (
     is_sharded,
     keeps_sharding,
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
 _TRANSFORMERS_DEEPSPEED = "transformers.integrations.deepspeed"
 
-_options: Callable[[Source], DecentConfig | None] = DecentConfig.load
+_options: Callable[[Source], DecentConfig | None] = merge
 _is_preparing = ContextVar("is_preparing", default=False)
 
 
@@ -89,7 +90,7 @@ def launcher_keeps_sharding(plugin: Any) -> bool:
 
 def engines_by_host(plugin: Any, source: Source, attach: bool = False) -> Any:
     """Return a context in which `deepspeed.initialize` shards within hosts. Without a plugin it does nothing."""
-    if plugin is None or BLOCKS in plugin.deepspeed_config:
+    if plugin is None or keeps_blocks(plugin.deepspeed_config):
         return nullcontext()
     import deepspeed
 
@@ -127,7 +128,7 @@ def _follow_deepspeed_config() -> None:
 
 
 def _options_with(settings: dict[str, Any]) -> DecentConfig | None:
-    return _options(settings.get(BLOCK))
+    return _options(with_block(None, settings))
 
 
 def _patch_accelerator(module: Any) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.config.default_exchange import has_exchange_options
+from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.integrations._internal.hugging_face.run_file import saved_without_token_average
 
 if TYPE_CHECKING:
@@ -25,7 +26,8 @@ def settle_token_average_early(args: TrainingArguments, source: Source) -> None:
 
     Evaluation losses before and during training are then computed in the same way.
     """
-    config = resolve(source, {})
+    plugin = getattr(args, "deepspeed_plugin", None)
+    config = resolve(with_block(source, {} if plugin is None else plugin.deepspeed_config), {})
     if isinstance(config, DecentConfig) and (has_exchange_options(config) or "period" in config.model_fields_set):
         settle_token_average(args, config, None)
 

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from decent_opt._private_api import DDP_HOSTS
 from decent_opt.checkpoint.layout import bare
 from decent_opt.communication import Transport
-from decent_opt.config import Source, resolve
+from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.integrations._internal.ddp.hosts import (
     JOIN,
     DriftGuard,
@@ -36,7 +36,10 @@ class Workers:
     """
 
     def __init__(self, model: nn.Module, base: Optimizer, config: Source) -> None:
-        size = None if isinstance(base, Decentralized) else getattr(resolve(config, {}), "host_size", None)
+        size = None
+        if not isinstance(base, Decentralized) and isinstance(merged := resolve(config, {}), DecentConfig):
+            config = merged  # Otherwise `--config` would override the options of `choose_hosts`.
+            size = merged.host_size
         self.hosts, options = choose_hosts(model, base, size)
         self._guard: DriftGuard | None = None
         if self.hosts is None:

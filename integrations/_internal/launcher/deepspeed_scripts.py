@@ -16,8 +16,10 @@ import torch.distributed as dist
 
 from decent_opt._patching import after_import, patch
 from decent_opt.config import DecentConfig, Source
+from decent_opt.config.merge import merge
 from decent_opt.config.method import RESUMED, resolve_method
 from decent_opt.integrations import deepspeed as integration
+from decent_opt.integrations._internal.deepspeed.block_options import keeps_blocks, with_block
 from decent_opt.integrations._internal.deepspeed.by_host import (
     call_keeps_layout,
     init_distributed_for,
@@ -27,7 +29,7 @@ from decent_opt.integrations._internal.deepspeed.by_host import (
     shard_by_host,
 )
 from decent_opt.integrations._internal.deepspeed.checkpoint import saved_method_in
-from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS, has_block
+from decent_opt.integrations._internal.deepspeed.config_guard import has_block
 from decent_opt.integrations._internal.deepspeed.init import has_global_shard_groups
 from decent_opt.integrations._internal.launcher.averaging import average_replicas, register_for_averaging
 from decent_opt.integrations._internal.launcher.loops import patch_local_steps
@@ -47,8 +49,7 @@ def patch_deepspeed(options: Callable[[], DecentConfig]) -> None:
     """Patch `deepspeed.initialize` and `zero.Init` as soon as DeepSpeed is imported. Idempotent.
 
     Args:
-        options: Returns the launcher's options, with its default method. A block `decent_opt` in DeepSpeed's config
-            takes precedence.
+        options: Returns the launcher's options, with its default method. It is used if DeepSpeed's config has no block.
     """
     global _options
     _options = options
@@ -66,9 +67,9 @@ def _patch(deepspeed: Any) -> None:
             return original(*args, **kwargs)
         given = signature(original).bind(*args, **kwargs).arguments
         settings = settings_in(given)
-        if has_block(settings) and BLOCKS in settings:  # `has_block` reports misspelled blocks.
+        if has_block(settings) and keeps_blocks(settings):  # `has_block` reports misspelled blocks.
             return (original if caller else integration.initialize)(*args, **kwargs)
-        block = settings.get(BLOCK)
+        block = with_block(None, settings)
         config = _options() if block is None else launcher_options(block)
         if call_keeps_layout(given, config) and not _has_shard_groups(given):
             record_active()
@@ -83,7 +84,7 @@ def _patch(deepspeed: Any) -> None:
         engine = result[0]
         if engine.basic_optimizer is None:
             return result
-        if not config.has_rounds and DecentConfig.load(block).has_rounds:
+        if not config.has_rounds and merge(block).has_rounds:
             _attach_default(engine, config, block)
         else:
             _attach(engine, config, block)
@@ -103,7 +104,7 @@ def _has_shard_groups(given: dict[str, Any]) -> bool:
 def _attach_as_sharded(engine: Any, config: DecentConfig, block: Source, announces: bool) -> None:
     """Replace the collectives of an ordinary engine. The Trainer and Accelerate announce their engines themselves."""
     integration.attach(engine, config)
-    engine.decent.requested = DecentConfig.load(block)
+    engine.decent.requested = merge(block)
     if not announces or engine.basic_optimizer is None:
         return
     name = type(engine.module).__name__
@@ -155,7 +156,7 @@ def _attach_default(engine: Any, config: DecentConfig, block: Source) -> None:
     before = dict(attributes)
     step = engine.optimizer.step
     _attach(engine, config, block)
-    requested = DecentConfig.load(block)
+    requested = merge(block)
     engine.decent.requested = requested
     changed = [name for name, value in attributes.items() if name not in before or before[name] is not value]
     load = engine.load_checkpoint

@@ -13,12 +13,13 @@ def enable(config: Source = None) -> None:
     create a Trainer. The frameworks may already be imported. If the process group already exists, the first call waits
     for all ranks.
 
-    Calling it again, or under `decent-opt run`, changes nothing unless `config` differs. That config then applies
-    to new models. While a distributed model exists, only the all-reduce's options can change.
+    Calling it again changes nothing unless `config` differs. That config then replaces the earlier one for new models.
+    While a distributed model exists, only the all-reduce's options can change.
 
     Args:
-        config: A method's name, a dict of options, a JSON or YAML file, JSON text or a `DecentConfig`. Defaults to the
-            options of an earlier call or of the command, then to `DECENT_OPT_CONFIG`, then to the 4-bit all-reduce.
+        config: A method's name, a dict of options, a JSON or YAML file, JSON text or a `DecentConfig`. The command's
+            `--config` overrides it, and it overrides DeepSpeed's block and `DECENT_OPT_CONFIG`, option by option.
+            Without any options, the method is the 4-bit all-reduce.
 
     Raises:
         ConfigError: If the options are invalid, or if a distributed model or a Trainer was created without them.

@@ -6,76 +6,81 @@ file may not exist on other hosts. All names start with PYTHON, because DeepSpee
 
 from __future__ import annotations
 
-import base64
 import json
 import os
+import shlex
+from dataclasses import replace
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import torch.distributed as dist
 
 from decent_opt.communication import network_interface
 from decent_opt.compression import make_compressor, names
-from decent_opt.config import VARIABLE, DecentConfig, Source
-from decent_opt.config.resolved import tell_if_unheard
+from decent_opt.config import VARIABLE, DecentConfig, short_repr
+from decent_opt.config.layers import Layer, Priority, export_layers, process_layers
+from decent_opt.config.merge import merge_layers, options_of
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations._internal.launcher.process_group import BOOTSTRAP
 from decent_opt.integrations._internal.launcher.slurm import enter_variables
 from decent_opt.topology.factory import check_names
 
-OPTIONS = "PYTHON_DECENT_OPT_OPTIONS"  # In base64, because launchers paste values into shell commands.
 INTERFACE = f"PYTHON_DECENT_OPT_{network_interface.VARIABLE}"
-_LONGEST_OPTIONS = 64_000  # Characters. Linux limits a variable to 128 KiB, which large mixing matrices exceed.
+_LONGEST_OPTIONS = (
+    64_000  # Characters. Linux limits a variable to 128 KiB, which large mixing matrices exceed.
+)
 
 
 def export_options(source: str | None) -> None:
     """Validate the options, and set them for this process and its children.
 
     Args:
-        source: The value of `--config`. If None, DECENT_OPT_CONFIG is used.
+        source: The value of `--config`, if it is given.
 
     Raises:
         ConfigError: If the options are invalid.
     """
-    options = encode_options(source)
-    tell_if_unheard(source)
-    set_options(options)
+    layers = process_layers()
+    if source is not None:
+        shown = shlex.quote(source) if len(source) <= 200 else short_repr(source)
+        layers.insert(0, Layer(Priority.COMMAND, f"--config {shown}", source))
+    export_layers(portable_layers(layers))
 
 
-def encode_options(source: Source) -> str | None:
-    """Validate the options, and return them as a value of DECENT_OPT_CONFIG, or None if there are none.
+def portable_layers(layers: list[Layer]) -> list[Layer]:
+    """Validate sources and report their conflicts, and return them in a form that other processes can inherit.
 
     Raises:
         ConfigError: If the options are invalid, or cannot be passed to other processes.
     """
-    config = DecentConfig.load(source)
+    config = merge_layers(layers, {})
     check_names(config.topology)
     # The script may still register other compressors.
     if isinstance(config.compressor, str) and config.compressor.partition(":")[0].strip() in names():
         make_compressor(config.compressor)
-    given = os.environ.get(VARIABLE, "") if source is None else source
-    if given == "":
-        return None
-    text = json.dumps(config.to_dict(), default=_refuse_object)
+    portable = []
+    for layer in layers:
+        try:
+            options = options_of(layer)
+        except ConfigError:  # `merge_layers` has said that it ignores this source.
+            continue
+        portable.append(replace(layer, source=_encode(options, layer.source), is_inherited=True))
+    return portable
+
+
+def _encode(options: dict[str, Any], source: object) -> str:
+    """Return the options of a source as JSON text, or the source's path if that would be too long."""
+    plain = DecentConfig(**options).to_dict()
+    # What the options imply is left out, because it would override the explicit options of a lower source.
+    values = {name: options[name] if name == "algorithm" else plain[name] for name in options}
+    text = json.dumps(values, default=_refuse_object)
     if len(text) <= _LONGEST_OPTIONS:
         return text
-    if not isinstance(given, (str, os.PathLike)):
+    if not isinstance(source, (str, os.PathLike)):
         raise ConfigError(f"config must be a file if its JSON exceeds {_LONGEST_OPTIONS} characters, got {len(text)}.")
-    text = os.fspath(given)
+    text = os.fspath(source)
     return text if text.lstrip().startswith("{") else str(Path(text).resolve())
-
-
-def set_options(options: str | None) -> None:
-    """Set the result of `encode_options` for this process and its children."""
-    if options is not None:
-        os.environ[VARIABLE] = options
-        os.environ[OPTIONS] = base64.b64encode(options.encode()).decode()
-
-
-def inherited_options() -> str | None:
-    """Return the options that the command or an earlier call has set, if any."""
-    return base64.b64decode(os.environ[OPTIONS]).decode() if OPTIONS in os.environ else None
 
 
 def export_interface() -> None:
@@ -92,9 +97,8 @@ def export_bootstrap() -> None:
 
 def activate() -> None:
     """Apply the launcher's options in this process, and install the patches."""
-    if (text := inherited_options()) is not None:
-        tell_if_unheard(text)
-        os.environ[VARIABLE] = text
+    if VARIABLE not in os.environ:  # DeepSpeed does not forward it to other hosts.
+        export_layers(process_layers())
     if INTERFACE in os.environ:
         os.environ.setdefault(network_interface.VARIABLE, os.environ[INTERFACE])  # A host's own setting wins.
     if not dist.is_initialized():  # Otherwise Slurm's tasks need not be the ranks, as when srun has started Ray.

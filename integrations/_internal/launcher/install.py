@@ -46,12 +46,12 @@ def _install() -> None:
     patch_process_group()
     patch_trainers()
     patch_accelerators()
-    prepare_for_sharding(options_for_shard_groups)
     patch_ddp()
     patch_loops()
     patch_fsdp(launcher_options)
     patch_fsdp1()
     patch_deepspeed(launcher_options)
+    prepare_for_sharding(options_for_shard_groups)  # After it, so that `zero.Init` follows an existing config's block.
     patch_horovod()
     _patch_spawn()
 

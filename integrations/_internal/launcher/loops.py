@@ -20,6 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from decent_opt._patching import add_global_hook, is_in_integration, once, patch, patch_everywhere
 from decent_opt.config import DecentConfig, resolve
+from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hosts import DriftGuard, average_inside, choose_hosts, suggest_hosts
 from decent_opt.integrations._internal.launcher.advice import engines, lines_to_add, why_unserved
@@ -94,7 +95,10 @@ class LauncherGossipState(GossipState):
 
     def __init__(self, optimizer: Optimizer, model: DistributedDataParallel) -> None:
         self.model = model
-        self._hosts, options = choose_hosts(model, optimizer, getattr(resolve(None, {}), "host_size", None))
+        config = resolve(None, {})
+        self._hosts, options = choose_hosts(model, optimizer, getattr(config, "host_size", None))
+        if isinstance(config, DecentConfig):  # Otherwise `--config` would override these options.
+            options = {"config": config, **options}
         # GossipState rejects find_unused_parameters=True, which this class supports, so hide it temporarily.
         find_unused = model.find_unused_parameters
         model.find_unused_parameters = False
@@ -178,7 +182,7 @@ def _after_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, A
         register_for_averaging(state)
         average_before(model.module, state.rounds, "eval", "state_dict")
         names = f"{type(model.module).__name__} with {type(optimizer).__name__}"
-        tell_replaced(names, workers(), [], DecentConfig.load(), state.rounds.config)
+        tell_replaced(names, workers(), [], merge(), state.rounds.config)
 
 
 def _report_unserved(optimizer: Optimizer) -> None:

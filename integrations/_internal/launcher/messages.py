@@ -8,6 +8,7 @@ import torch.distributed as dist
 
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
 from decent_opt.config import DecentConfig, Source
+from decent_opt.config.merge import merge
 from decent_opt.config.method import EntryPoint, resolve_method, running_name
 from decent_opt.integrations._internal.launcher.options import launcher_options
 from decent_opt.monitoring import Monitor, announcements
@@ -58,7 +59,7 @@ def tell_replaced(
         left_alone: The models and optimizers that are not affected.
         config: The options, if they are not the launcher's.
         running: With local steps, the options in force, which include those of a preset or a checkpoint.
-        source: The user's options, if they are not those of DECENT_OPT_CONFIG.
+        source: The user's options, if there are others than those of this process.
         monitor: The model's. Without it, the first exchange of any model confirms the line.
     """
     record_active()
@@ -68,7 +69,7 @@ def tell_replaced(
     config = launcher_options() if config is None else config
     rest = f"; left alone: {', '.join(left_alone)}" if left_alone else ""
     name = resolve_method(config).name if running is None else running_name(running)
-    default = resolve_method(DecentConfig.load(source), EntryPoint.LAUNCHER)
+    default = resolve_method(merge(source), EntryPoint.LAUNCHER)
     announcements.introduced_by_launcher(default.reason if default.name == name == "allreduce" else None, name)
     if _is_rank0():
         line = f"{what}: {among} ranks {describe_method(name, config)}{rest}"

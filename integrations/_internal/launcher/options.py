@@ -1,15 +1,16 @@
-"""The options of an unmodified script: those of DECENT_OPT_CONFIG, with the launcher's default method."""
+"""The options of an unmodified script: those of all its sources, with the launcher's default method."""
 
 from __future__ import annotations
 
 from decent_opt.config import DecentConfig, Source
+from decent_opt.config.merge import merge
 from decent_opt.config.method import EntryPoint, resolve_method
 from decent_opt.integrations._internal.deepspeed.init import has_global_shard_groups
 
 
 def launcher_options(source: Source = None) -> DecentConfig:
-    """Return the options of a new run: those in `source`, or else those of DECENT_OPT_CONFIG."""
-    return resolve_method(DecentConfig.load(source), EntryPoint.LAUNCHER).config
+    """Return the options of a new run: those in `source`, merged with those of this process."""
+    return resolve_method(merge(source), EntryPoint.LAUNCHER).config
 
 
 def uses_allreduce() -> bool:

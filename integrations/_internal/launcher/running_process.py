@@ -15,8 +15,9 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from decent_opt.config import VARIABLE, DecentConfig, Source
-from decent_opt.config.resolved import tell_if_unheard
+from decent_opt.config import DecentConfig, Source
+from decent_opt.config.layers import Layer, Priority, export_layers, process_layers, spell_source
+from decent_opt.config.merge import merge_layers
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.launcher import environment
 from decent_opt.integrations._internal.launcher.imported_names import updating_imported_names
@@ -40,20 +41,19 @@ _WRAPPERS = {
 
 def enable_here(config: Source) -> None:
     """Implement `decent_opt.enable`. Nothing has changed if it raises `ConfigError`."""
-    source = environment.inherited_options() if config is None else config
-    options = environment.encode_options(source)
+    layers = process_layers()
+    if config is not None:  # It replaces the config of an earlier call, which is no conflict.
+        layers = [layer for layer in layers if layer.priority is not Priority.ENABLE]
+        layers.append(Layer(Priority.ENABLE, f"decent_opt.enable({spell_source(config)})", config))
+    layers = environment.portable_layers(layers)
     is_first = not is_installed()
     if is_first:
         _require_no_wrapper("decent_opt.enable() must be called")
     else:
-        _check_change(launcher_options(), launcher_options(options))
+        _check_change(launcher_options(), launcher_options(merge_layers(layers, {})))
 
-    if os.environ.get(ENABLED) != os.environ.get(VARIABLE):  # Replacing the config of an earlier call is no conflict.
-        tell_if_unheard(source)
-    environment.set_options(options)
+    export_layers(layers)
     os.environ.setdefault(ENABLED, "")
-    if config is not None and options is not None:
-        os.environ[ENABLED] = options
     if MARKER not in os.environ:
         _watch_activity()
     if not dist.is_initialized():  # This process may still start the ranks.

@@ -149,6 +149,19 @@ def test_deepspeed_over_pdsh(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+def test_the_command_is_merged_with_deepspeeds_block(tmp_path: Path) -> None:
+    pytest.importorskip("deepspeed")
+    script = str(Path(DDP).with_name("deepspeed_block.py"))
+    printed, told = launch(tmp_path, "--config", "lossless", "--", *TORCHRUN, script)
+    (result,) = [json.loads(line) for line in printed.splitlines() if line.startswith('{"')]
+    assert result["options"] == {"algorithm": "allreduce", "lossless": True, "shard_group_size": 1}
+    assert result["shards"] == 1, "zero.Init must follow the block too"
+    assert "average their gradients without quantization" in told
+    (warning,) = re.findall("Ignoring .*", told)
+    assert warning == """Ignoring bits=2 from "decent_opt" in DeepSpeed's config, in favor of --config lossless."""
+
+
+@pytest.mark.long
 def test_deepspeed_is_not_turned_into_ddp_on_cpus(tmp_path: Path) -> None:
     pytest.importorskip("deepspeed")
     code = "import deepspeed\n"

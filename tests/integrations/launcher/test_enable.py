@@ -357,7 +357,7 @@ def test_forked_and_spawned_ranks_inherit_the_call(tmp_path: Path) -> None:
     told = python(tmp_path, NOTEBOOK, str(free_port()))
     assert [told.count(BANNER.format(bits)) for bits in (4, 3, 2)] == [1, 1, 1], told
     assert "never became active" not in told
-    assert "ignoring the environment variable" not in told
+    assert "in favor of" not in told
 
 
 @pytest.mark.long
@@ -372,7 +372,7 @@ def test_the_import_is_light_and_a_call_without_effect_is_reported(tmp_path: Pat
 @pytest.mark.long
 def test_under_the_command(tmp_path: Path) -> None:
     code = "from decent_opt import enable, DecentConfig as C; enable(); assert C.load().bits == 3;"
-    code += "enable({'bits': 2}); assert C.load().bits == 2"
+    code += "enable({'bits': 2}); assert C.load().bits == 3"
     told = python(tmp_path, "-m", "decent_opt.cli", "run", "--config", '{"bits": 3}', "--", "python", "-c", code)
     assert told.count("never became active") == 1
-    assert told.count("ignoring the environment variable") == 1
+    assert told.count("Ignoring bits=2 from decent_opt.enable({'bits': 2}), in favor of --config") == 1

@@ -1,0 +1,58 @@
+"""The block in DeepSpeed's config as one of the sources that `config/merge.py` merges."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from decent_opt.config import DecentConfig, Source
+from decent_opt.config.layers import Layer, Layers, Priority, as_layers, process_layers
+from decent_opt.config.merge import merge
+from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
+
+_SHARED_WITH_BLOCKS = frozenset({"estimator", "seed", "tau", "warmup_steps"})  # They are in `DecentConfig` too.
+
+
+def with_block(source: Source, settings: Mapping[str, Any]) -> Source:
+    """Return a call's source together with the block in DeepSpeed's settings, if they have one."""
+    if isinstance(source, DecentConfig) and source.is_merged:
+        return source
+    if settings.get(BLOCK) is not None:
+        layer = _layer(BLOCK, settings[BLOCK])
+    elif BLOCKS in settings and not keeps_blocks(settings):
+        layer = _blocks_layer(settings)
+    else:
+        return source
+    return Layers((*as_layers(source).items, layer))
+
+
+def keeps_blocks(settings: Mapping[str, Any]) -> bool:
+    """Return whether the settings have a `decent_opt_blocks` block, and the launcher selects no other method."""
+    if BLOCKS not in settings:
+        return False
+    merged = _blocks_under_launcher(settings)
+    return merged is None or merged.algorithm == "blocks"
+
+
+def blocks_options(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of a `decent_opt_blocks` block that is kept, with those that the launcher overrides."""
+    merged = _blocks_under_launcher(settings)
+    given = {} if merged is None else merged.given()
+    return {**settings[BLOCKS], **{name: given[name] for name in given.keys() & _SHARED_WITH_BLOCKS}}
+
+
+def _blocks_under_launcher(settings: Mapping[str, Any]) -> DecentConfig | None:
+    """Merge `decent_opt_blocks` with the options of the launcher and of `enable`. Return None if there are none."""
+    is_valid = BLOCK not in settings and isinstance(settings[BLOCKS], dict)  # Otherwise `check_blocks` raises.
+    if not is_valid or not any(layer.priority < Priority.BLOCK for layer in process_layers()):
+        return None
+    return merge(Layers((_blocks_layer(settings),)))
+
+
+def _blocks_layer(settings: Mapping[str, Any]) -> Layer:
+    shared = {name: value for name, value in settings[BLOCKS].items() if name in _SHARED_WITH_BLOCKS}
+    return _layer(BLOCKS, {"algorithm": "blocks", **shared})
+
+
+def _layer(key: str, options: object) -> Layer:
+    return Layer(Priority.BLOCK, f'"{key}" in DeepSpeed\'s config', options)
