@@ -27,9 +27,7 @@ from decent_opt.integrations._internal.launcher.slurm import enter_variables
 from decent_opt.topology.factory import check_names
 
 INTERFACE = f"PYTHON_DECENT_OPT_{network_interface.VARIABLE}"
-_LONGEST_OPTIONS = (
-    64_000  # Characters. Linux limits a variable to 128 KiB, which large mixing matrices exceed.
-)
+_LONGEST_OPTIONS = 64_000  # Characters. Linux limits a variable to 128 KiB, which large mixing matrices exceed.
 
 
 def export_options(source: str | None) -> None:
