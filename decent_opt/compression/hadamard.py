@@ -146,6 +146,9 @@ class _SelfTest:
         table = layout.table(device)
         levels = reference.LEVELS[self.bits]
         inputs = gpu.random(3, sum(matrix.numel for matrix in matrices), torch.device("cpu")).to(self.dtype)
+        # Masks in every tile, lists of 1, 2 and 5 zeros, and a sparse block.
+        for zeros in ((1, 290, 2), (6000, 6190, 3), (600, 601), (900, 902), (1200, 1205), (1480, 1730)):
+            inputs[:, slice(*zeros)] = 0
         buffers = inputs.to(device, copy=True)
         messages = buffers.new_zeros(3, layout.nbytes, dtype=torch.uint8)
         torch_messages = inputs.new_empty(messages.shape, dtype=torch.uint8)
@@ -160,7 +163,8 @@ class _SelfTest:
         # Encoders round differently, which moves a few codes to a neighboring level. Other seeds would move all.
         difference = (decoded.float() - expected.float()).norm()
         quantization_error = (expected.float() - inputs.float().mean(0)).norm()
-        return torch.equal(buffers[0].cpu(), decoded) and bool(difference < 0.3 * quantization_error)
+        keeps_zeros = not decoded[(inputs == 0).all(0)].any()
+        return torch.equal(buffers[0].cpu(), decoded) and keeps_zeros and bool(difference < 0.3 * quantization_error)
 
 
 def _batches(buffer: Tensor, layout: MessageLayout) -> Iterator[tuple[Tile, list[Tensor], list[slice]]]:

@@ -1,21 +1,32 @@
 """The codec of the quantized all-reduce in torch. It defines the format, and the C and Triton kernels follow it.
 
-A tile G is encoded in four steps:
+A tile G is encoded in five steps:
 
-    1. r, c = row and column scales, such that G / (r c) has an RMS near 1 in every row and column
+    1. r, c = row and column scales, such that the nonzeros of G / (r c) have an RMS near 1 in every row and column
     2. z = Hadamard(random signs * G / (r c)), in blocks of 256 consecutive elements, zero-padded at the end
     3. k = the Lloyd-Max level nearest to z / rms(z)
     4. S = |z|^2 / <z, k>, one per block
+    5. each block records the positions of its zeros
 
-The receiver computes (random signs * inverse Hadamard(S k)) c r. Steps 2 to 4 are EDEN (arXiv 2108.08842), whose scale
-S makes the estimate unbiased. Step 1 keeps the error of outlier features out of the other columns, and keeps zero rows
-and columns exactly zero. Rows below 1e-30 count as zero. An inf or NaN turns its whole tile into NaN.
+The receiver computes (random signs * inverse Hadamard(S k)) c r, and restores the zeros. Steps 2 to 4 are EDEN (arXiv
+2108.08842), whose scale S makes the estimate unbiased. Step 1 keeps the error of outlier features out of the other
+columns. Rows below 1e-30 count as zero. An inf or NaN turns its whole tile into NaN.
+
+Every zero is decoded as zero, or Adam would amplify the noise in a masked gradient to full steps. Zero rows and columns
+have a scale of zero. For its other zeros, a block takes a *record* of 1, 2, 8 or 32 bytes from the lowest bits of its
+first codes, whose remaining bits select a level of the next coarser quantizer. A record of up to 8 bytes lists the
+positions in ascending order and repeats the last; one of 32 bytes is a mask. Short records keep the accidental zeros in
+sums of bfloat16 values cheap.
+
+EDEN needs a z that is about normal, which a few nonzeros do not give. Before step 2, the encoder therefore fills the
+zeros of a sparse block with a ramp, which the random signs turn into noise, and which the receiver discards. A
+constant would confine z to a coarse lattice.
 
 A quantized tile's bytes, little-endian and zero-padded to a multiple of 16:
 
     codes           `bits` bits per element, lowest bits first; the highest bit of a code is its sign
     seed            uint32, of the random signs
-    block scales    bfloat16, S / 256
+    block scales    bfloat16, S / 256; with a record, the sign bit is set and the two lowest bits index `RECORD_BYTES`
     column scales   bfloat16
     row scales      bfloat16; absent if the tile has 256 columns, where a block is a row and its scale includes r
 
@@ -28,6 +39,7 @@ differently from each other.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import pairwise
 
 import torch
@@ -39,9 +51,19 @@ UNIT = 46.5
 LEVELS = {2: (21, 70), 3: (11, 35, 62, 100), 4: (6, 18, 31, 44, 58, 75, 96, 127)}
 """The positive Lloyd-Max levels of a normal distribution whose standard deviation is `UNIT`, by number of bits."""
 
+COARSE_LEVELS = {2: (37,), 3: LEVELS[2], 4: LEVELS[3]}
+"""The levels of the codes that give one bit to a record of zeros."""
+
+RECORD_BYTES = (1, 2, 8, 32)
+"""The length of each kind of record of zeros."""
+
+SPARSE = 64
+"""A masked block with fewer nonzeros is filled to the energy of this many. Its error is then that of a dense block."""
+
 TINY = 2.0**-100
 """Scales below this are zero. Products and reciprocals of the others stay normal float32 numbers."""
 
+_LONGEST_LIST = RECORD_BYTES[-2]
 _WORD = 0xFFFFFFFF
 _GOLDEN = 0x9E3779B9
 
@@ -63,32 +85,56 @@ def encode(tiles: Tensor, bits: int, sender: int) -> Tensor:
 
     # 1. Dividing by the maximum first keeps the squares within float32's range. The second pass repairs the row
     # scales, which an outlier column dominates in the first.
+    nonzeros = tiles != 0
+    row_counts = nonzeros.sum(2, keepdim=True).clamp(min=1)
+    column_counts = nonzeros.sum(1, keepdim=True).clamp(min=1)
     bounded = tiles * _reciprocal(row_max)
-    rough_column_scales = _rms(bounded, 1)
-    row_scales = _rounded(row_max * _rms(bounded * _reciprocal(rough_column_scales), 2))
+    rough_column_scales = _rms(bounded, 1, column_counts)
+    row_scales = _rounded(row_max * _rms(bounded * _reciprocal(rough_column_scales), 2, row_counts))
     scaled = tiles * _reciprocal(row_scales)
-    column_scales = _rounded(_rms(scaled, 1))
-    scaled = (scaled * _reciprocal(column_scales)).view(count, -1)
+    column_scales = _rounded(_rms(scaled, 1, column_counts))
+    scaled = scaled * _reciprocal(column_scales)
+    zeros = _blocks((scaled == 0) & (row_scales > 0) & (column_scales > 0))
+    zero_counts = zeros.sum(2, keepdim=True)
 
     # 2.
-    blocks = pad(scaled, (0, -scaled.shape[1] % BLOCK)).view(count, -1, BLOCK)
+    blocks = _blocks(scaled)
+    has_mask = zero_counts > _LONGEST_LIST
+    if _may_be_any(has_mask):
+        blocks = torch.where(has_mask & (blocks == 0), _filling(blocks), blocks)
     z = _hadamard(blocks * _signs(seeds))
 
     # 3.
     energy = z.square().sum(2, keepdim=True)
     size = z.abs()
     normalized = size * (UNIT * _reciprocal((energy / BLOCK).sqrt()))
-    index = torch.zeros_like(z, dtype=torch.int32)
-    for low, high in pairwise(LEVELS[bits]):
-        index += normalized > (low + high) / 2
+    index = _nearest(normalized, LEVELS[bits])
+    levels = _levels(index, LEVELS[bits])
+
+    # 5. It changes levels, so it precedes their scale.
+    has_record = zero_counts > 0
+    kinds = torch.stack([zero_counts > length for length in RECORD_BYTES[:-1]]).sum(0)
+    if _may_be_any(has_record):
+        lengths = _record_bytes(has_record, kinds)
+        coarse = _nearest(normalized, COARSE_LEVELS[bits])
+        in_record = _in_record(lengths)
+        index = torch.where(in_record, 2 * coarse + _write_records(zeros, lengths), index)
+        levels = torch.where(in_record, _levels(coarse, COARSE_LEVELS[bits]), levels)
     codes = index | (z.signbit().int() << (bits - 1))
 
     # 4.
-    block_scales = energy * _reciprocal((size * _levels(index, bits)).sum(2, keepdim=True)) / BLOCK
-    scales = (
-        [block_scales * row_scales, column_scales] if columns == BLOCK else [block_scales, column_scales, row_scales]
+    block_scales = energy * _reciprocal((size * levels).sum(2, keepdim=True)) / BLOCK
+    if columns == BLOCK:
+        block_scales = block_scales * row_scales
+    # Only 5 bits of the mantissa remain beside the kind of record. Rounding at random keeps the estimate unbiased.
+    shortened = (block_scales.view(torch.int32) + (seeds.view(-1, 1, 1) & 0x3FFFF)) >> 18 << 2
+    scale_words = torch.where(
+        has_record, (shortened + kinds - 0x8000).short(), block_scales.bfloat16().view(torch.int16)
     )
-    fields = [_pack(codes, bits), seeds.int(), *(scale.bfloat16() for scale in scales)]
+
+    fields = [_pack(codes, bits), seeds.int(), scale_words, column_scales.bfloat16()]
+    if columns < BLOCK:
+        fields.append(row_scales.bfloat16())
     return torch.cat([field.reshape(count, -1).view(torch.uint8) for field in fields], dim=1)
 
 
@@ -98,11 +144,19 @@ def decode(encoded: Tensor, rows: int, columns: int, bits: int) -> Tensor:
     packed, seeds, block_scales, column_scales, row_scales = encoded.split(_field_bytes(rows, columns, bits), dim=1)
     codes = _unpack(packed, bits).view(count, -1, BLOCK)
     sign_bit = 1 << (bits - 1)
-    levels = _levels(codes % sign_bit, bits)
-    levels = torch.where(codes >= sign_bit, -levels, levels)
+    index = codes % sign_bit
+    scale_words = _read(block_scales, torch.int16).view(count, -1, 1)
+    has_record = scale_words < 0
+    levels = _levels(index, LEVELS[bits])
+    factors = _signs(_read(seeds, torch.int32).long() & _WORD)
+    if _may_be_any(has_record):
+        lengths = _record_bytes(has_record, scale_words & 3)
+        levels = torch.where(_in_record(lengths), _levels(index >> 1, COARSE_LEVELS[bits]), levels)
+        factors = torch.where(_read_records(index & 1, lengths), 0, factors)
+        scale_words = torch.where(has_record, scale_words & 0x7FFC, scale_words)
 
-    blocks = _hadamard(levels) * _signs(_read(seeds, torch.int32).long() & _WORD)
-    blocks = blocks * _read(block_scales, torch.bfloat16).float().view(count, -1, 1)
+    blocks = _hadamard(torch.where(codes >= sign_bit, -levels, levels)) * factors
+    blocks = blocks * scale_words.view(torch.bfloat16).float()
     tiles = blocks.view(count, -1)[:, : rows * columns].reshape(count, rows, columns)
     tiles = tiles * _read(column_scales, torch.bfloat16).float().view(count, 1, columns)
     if columns < BLOCK:
@@ -120,8 +174,8 @@ def _read(field: Tensor, dtype: torch.dtype) -> Tensor:
     return field.flatten().clone().view(dtype)
 
 
-def _rms(values: Tensor, dim: int) -> Tensor:
-    return values.square().mean(dim, keepdim=True).sqrt()
+def _rms(values: Tensor, dim: int, counts: Tensor) -> Tensor:
+    return (values.square().sum(dim, keepdim=True) / counts).sqrt()
 
 
 def _reciprocal(scales: Tensor) -> Tensor:
@@ -133,10 +187,61 @@ def _rounded(scales: Tensor) -> Tensor:
     return torch.where(scales < TINY, 0, scales).bfloat16().float()
 
 
-def _levels(index: Tensor, bits: int) -> Tensor:
+def _blocks(tiles: Tensor) -> Tensor:
+    return pad(tiles.flatten(1), (0, -tiles[0].numel() % BLOCK)).view(len(tiles), -1, BLOCK)
+
+
+def _filling(blocks: Tensor) -> Tensor:
+    """Return the values for each block's zeros that raise its energy to about that of `SPARSE` of its nonzeros."""
+    counts = (blocks != 0).sum(2, keepdim=True).clamp(1, SPARSE)
+    ramp = 0.5 + torch.arange(BLOCK, device=blocks.device) / BLOCK
+    return _rms(blocks, 2, counts) * ((SPARSE - counts) / (BLOCK - counts)).sqrt() * ramp
+
+
+def _may_be_any(flags: Tensor) -> bool:
+    """Return False if no flag is set. Only flags on the CPU are read, since a GPU would block the host."""
+    return not flags.is_cpu or bool(flags.any())
+
+
+def _record_bytes(has_record: Tensor, kinds: Tensor) -> Tensor:
+    return _levels(kinds, RECORD_BYTES).int() * has_record
+
+
+def _in_record(lengths: Tensor) -> Tensor:
+    """Return which codes of each block hold a bit of its record."""
+    return torch.arange(BLOCK, device=lengths.device) < 8 * lengths
+
+
+def _write_records(zeros: Tensor, lengths: Tensor) -> Tensor:
+    """Return the bits of the records, in the shape of the blocks. Bits after the end of a record are arbitrary."""
+    seen = zeros.cumsum(2)
+    ordinals = torch.arange(1, _LONGEST_LIST + 1, device=zeros.device).minimum(seen[..., -1:])
+    positions = torch.searchsorted(seen, ordinals)
+    listed = (positions[..., None] >> torch.arange(8, device=zeros.device)).flatten(2) % 2 == 1
+    return torch.where(lengths > _LONGEST_LIST, zeros, pad(listed, (0, BLOCK - 8 * _LONGEST_LIST)))
+
+
+def _read_records(record_bits: Tensor, lengths: Tensor) -> Tensor:
+    """Return which elements of each block are zero."""
+    device = record_bits.device
+    entries = record_bits[..., : 8 * _LONGEST_LIST].unflatten(2, (_LONGEST_LIST, 8))
+    positions = (entries << torch.arange(8, device=device)).sum(3)
+    is_entry = torch.arange(_LONGEST_LIST, device=device) < lengths
+    listed = torch.zeros_like(record_bits).scatter_add_(2, positions, is_entry.to(record_bits.dtype))
+    return torch.where(lengths > _LONGEST_LIST, record_bits, listed) > 0
+
+
+def _nearest(sizes: Tensor, table: Sequence[int]) -> Tensor:
+    index = torch.zeros_like(sizes, dtype=torch.int32)
+    for low, high in pairwise(table):
+        index += sizes > (low + high) / 2
+    return index
+
+
+def _levels(index: Tensor, table: Sequence[int]) -> Tensor:
     # Indexing a table would need a blocking copy of the table to the device.
-    levels = torch.full_like(index, LEVELS[bits][0], dtype=torch.float32)
-    for position, (low, high) in enumerate(pairwise(LEVELS[bits])):
+    levels = torch.full_like(index, table[0], dtype=torch.float32)
+    for position, (low, high) in enumerate(pairwise(table)):
         levels.add_(index > position, alpha=high - low)
     return levels
 

@@ -5,7 +5,9 @@
 
 #define TILE 256             /* rows and columns of a full tile, and elements of a Hadamard block */
 #define VECTORS (TILE / LANES)
+#define GROUPS (TILE / 8)    /* of 8 codes, which fill `bits` bytes and can hold one byte of a record of zeros */
 #define TINY 0x1p-100f
+#define SPARSE 64
 #define UNIT 46.5f
 #define GOLDEN 0x9E3779B9u
 
@@ -16,6 +18,9 @@ typedef uint32_t Unsigned __attribute__((vector_size(4 * LANES)));
 typedef struct { int64_t blocks; uint8_t *codes, *seed, *block_scales, *column_scales, *row_scales, *end; } Fields;
 
 static const float LEVELS[3][8] = {{21, 70}, {11, 35, 62, 100}, {6, 18, 31, 44, 58, 75, 96, 127}};
+/* Every level appears twice, because the lowest bit of the index belongs to the record. */
+static const float COARSE_LEVELS[3][8] = {{37, 37}, {21, 21, 70, 70}, {11, 11, 35, 35, 62, 62, 100, 100}};
+static const int RECORD_BYTES[4] = {1, 2, 8, GROUPS};
 
 static Fields fields_of(const Tile *tile, int bits, uint8_t *message) {
     Fields f;
@@ -40,6 +45,7 @@ INLINE void write_scale(uint8_t *scales, int64_t i, float x) { ((uint16_t *)scal
 INLINE float read_scale(const uint8_t *scales, int64_t i) { return from_bfloat16(((const uint16_t *)scales)[i]); }
 INLINE float rounded(float scale) { return scale < TINY ? 0 : from_bfloat16(to_bfloat16(scale)); }
 INLINE float reciprocal(float scale) { return scale < TINY ? 0 : 1 / scale; }
+INLINE float rms(float squares, int count) { return sqrtf(squares / (count > 1 ? count : 1)); }
 
 INLINE uint32_t hash(uint32_t x) {
     x = (x ^ x >> 16) * 0x7FEB352Du;
@@ -142,29 +148,38 @@ INLINE void prefetch_row(const void *buffer, int is_bfloat16, const Tile *tile, 
 
 /* -- encoding ----------------------------------------------------------------------------------------------------- */
 
-/* Step 1: leaves G / (r c) in x, and returns the seed. */
+/* Step 1: leaves G / (r c) in x, counts the zeros of each row, and returns the seed. */
 static uint32_t normalize(const void *buffer, int is_bfloat16, const Tile *tile, uint32_t sender, float *restrict x,
-                          float *restrict row_scales, float *restrict column_scales) {
+                          int *restrict row_zeros, float *restrict row_scales, float *restrict column_scales) {
     int64_t rows = tile->rows, columns = tile->columns;
     float row_max[TILE], squares[TILE] = {0}, factors[TILE];
+    int column_zeros[TILE] = {0};
     uint32_t digest = 0;
 
     for (int64_t i = 0; i < rows; i++) {
         float *row = x + i * columns;
         prefetch_row(buffer, is_bfloat16, tile, i + 2);
         read_row(buffer, is_bfloat16, tile, i, row);
-        uint32_t largest = 0;
+        uint32_t largest = 0, smallest = INT32_MAX;
         for (int64_t j = 0; j < columns; j++) {
             uint32_t size = bits_of(row[j]) & INT32_MAX;
             largest = size > largest ? size : largest;
+            smallest = size < smallest ? size : smallest;
         }
+        int zeros = 0;
+        if (!smallest)
+            for (int64_t j = 0; j < columns; j++) {
+                zeros += row[j] == 0;
+                column_zeros[j] += row[j] == 0;
+            }
+        row_zeros[i] = zeros;
         row_max[i] = float_of(largest);
         digest += hash(largest + i);
         float factor = reciprocal(row_max[i]);
         for (int64_t j = 0; j < columns; j++) squares[j] += (row[j] * factor) * (row[j] * factor);
     }
     for (int64_t j = 0; j < columns; j++) {
-        factors[j] = reciprocal(sqrtf(squares[j] / rows));
+        factors[j] = reciprocal(rms(squares[j], rows - column_zeros[j]));
         squares[j] = 0;
     }
 
@@ -173,7 +188,7 @@ static uint32_t normalize(const void *buffer, int is_bfloat16, const Tile *tile,
         float factor = reciprocal(row_max[i]), sum = 0;
 #pragma omp simd reduction(+ : sum)
         for (int64_t j = 0; j < columns; j++) sum += (row[j] * factor * factors[j]) * (row[j] * factor * factors[j]);
-        row_scales[i] = rounded(row_max[i] * sqrtf(sum / columns));
+        row_scales[i] = rounded(row_max[i] * rms(sum, columns - row_zeros[i]));
     }
     for (int64_t i = 0; i < rows; i++) {
         float *row = x + i * columns, factor = reciprocal(row_scales[i]);
@@ -183,7 +198,7 @@ static uint32_t normalize(const void *buffer, int is_bfloat16, const Tile *tile,
         }
     }
     for (int64_t j = 0; j < columns; j++) {
-        column_scales[j] = rounded(sqrtf(squares[j] / rows));
+        column_scales[j] = rounded(rms(squares[j], rows - column_zeros[j]));
         factors[j] = reciprocal(column_scales[j]);
     }
     for (int64_t i = 0; i < rows; i++)
@@ -191,18 +206,64 @@ static uint32_t normalize(const void *buffer, int is_bfloat16, const Tile *tile,
     return hash(digest + sender * GOLDEN);
 }
 
-/* Steps 2 to 4 for one block: writes its codes and returns its scale. */
-INLINE float encode_block(const float *x, const float *signs, const int bits, uint8_t *codes) {
-    const float *levels = LEVELS[bits - 2];
-    Lanes z[VECTORS], squares[4] = {0}, dot = {0};
-    for (int v = 0; v < VECTORS; v++) z[v] = load(x + v * LANES) * load(signs + v * LANES);
-    hadamard(z);
-    for (int v = 0; v < VECTORS; v += 4)
-        for (int i = 0; i < 4; i++) squares[i] += z[v + i] * z[v + i];
-    float energy = sum_of_lanes(squares[0] + squares[1] + squares[2] + squares[3]);
-    float factor = UNIT * reciprocal(sqrtf(energy / TILE));
+/* Marks the zeros of the block at element `start` that lie outside zero rows and columns, and returns their number. */
+INLINE int find_zeros(const float *x, int start, const Tile *tile, const int *row_zeros, const float *row_scales,
+                      const float *column_scales, uint8_t *restrict zeros) {
+    int columns = tile->columns, count = 0;
+    memset(zeros, 0, TILE);
+    for (int i = start / columns; i < tile->rows && i * columns < start + TILE; i++) {
+        if (!row_zeros[i] || !(row_scales[i] > 0)) continue;
+        int64_t offset = i * columns - start, stop = least(columns, TILE - offset);
+        for (int64_t j = offset < 0 ? -offset : 0; j < stop; j++) {
+            int is_zero = (x[start + offset + j] == 0) & (column_scales[j] > 0);
+            zeros[offset + j] = is_zero;
+            count += is_zero;
+        }
+    }
+    return count;
+}
 
-    for (int group = 0; group < TILE / 8; group++) { /* 8 codes fill `bits` bytes */
+/* Raises the energy of a sparse block to about that of SPARSE of its nonzeros. */
+INLINE void fill_zeros(float *x) {
+    int count = 0;
+    float energy = 0;
+#pragma omp simd reduction(+ : count, energy)
+    for (int i = 0; i < TILE; i++) {
+        count += x[i] != 0;
+        energy += x[i] * x[i];
+    }
+    if (count >= SPARSE) return;
+    float filling = rms(energy, count) * sqrtf((float)(SPARSE - count) / (TILE - count));
+    for (int i = 0; i < TILE; i++) x[i] = x[i] == 0 ? filling * (0.5f + (float)i / TILE) : x[i];
+}
+
+/* Moves the lowest bits of 8 bytes to the places of the lowest bits of 8 codes. */
+INLINE uint32_t bytes_to_codes(uint64_t x, const int bits) {
+    x = (x | x >> (8 - bits)) & 0x00FF00FF00FF00FFu;
+    x = (x | x >> (16 - 2 * bits)) & 0x0000FFFF0000FFFFu;
+    return x | x >> (32 - 4 * bits);
+}
+
+/* Step 5: writes a record of `length` bytes, each spread over a word like a group of codes. */
+INLINE void write_record(const uint8_t *zeros, int length, const int bits, uint32_t *record) {
+    int position = -1;
+    for (int group = 0; group < length; group++) {
+        uint64_t bytes = 0;
+        if (length == GROUPS) memcpy(&bytes, zeros + 8 * group, 8);
+        else {
+            const uint8_t *next = memchr(zeros + position + 1, 1, TILE - position - 1);
+            if (next) position = next - zeros;
+            for (int i = 0; i < 8; i++) bytes |= (uint64_t)(position >> i & 1) << 8 * i;
+        }
+        record[group] = bytes_to_codes(bytes, bits);
+    }
+}
+
+/* Step 3 for the groups from `first` to `stop`, with `record` unless it is NULL. Returns their terms of <z, k>. */
+INLINE Lanes quantize(const Lanes *z, float factor, int first, int stop, const float *levels, const uint32_t *record,
+                      const int bits, uint8_t *codes) {
+    Lanes dot = {0};
+    for (int group = first; group < stop; group++) {
         uint32_t word = 0;
         for (int part = 0; part < 8 / LANES; part++) {
             Lanes value = z[group * 8 / LANES + part], size = size_of(value), normalized = size * factor;
@@ -212,8 +273,25 @@ INLINE float encode_block(const float *x, const float *signs, const int bits, ui
             Unsigned code = (Unsigned)index | (Unsigned)value >> 31 << (bits - 1);
             word |= or_of_lanes(code << (POSITIONS + (uint32_t)(part * LANES)) * (uint32_t)bits);
         }
+        if (record) word = (word & ~bytes_to_codes(0x0101010101010101u, bits)) | record[group];
         memcpy(codes + group * bits, &word, bits);
     }
+    return dot;
+}
+
+/* Steps 2 to 4 for one block, with a record of `length` bytes: writes its codes and returns its scale. */
+INLINE float encode_block(const float *x, const float *signs, const uint32_t *record, int length, const int bits,
+                          uint8_t *codes) {
+    Lanes z[VECTORS], squares[4] = {0};
+    for (int v = 0; v < VECTORS; v++) z[v] = load(x + v * LANES) * load(signs + v * LANES);
+    hadamard(z);
+    for (int v = 0; v < VECTORS; v += 4)
+        for (int i = 0; i < 4; i++) squares[i] += z[v + i] * z[v + i];
+    float energy = sum_of_lanes(squares[0] + squares[1] + squares[2] + squares[3]);
+    float factor = UNIT * reciprocal(sqrtf(energy / TILE));
+
+    Lanes dot = quantize(z, factor, 0, length, COARSE_LEVELS[bits - 2], record, bits, codes);
+    dot += quantize(z, factor, length, GROUPS, LEVELS[bits - 2], NULL, bits, codes);
     return energy * reciprocal(sum_of_lanes(dot)) / TILE;
 }
 
@@ -221,12 +299,24 @@ INLINE uint8_t *encode_tile(const void *buffer, int is_bfloat16, const Tile *til
                             uint8_t *message, uint32_t sender) {
     Fields f = fields_of(tile, bits, message);
     float row_scales[TILE], column_scales[TILE], signs[TILE];
-    uint32_t seed = normalize(buffer, is_bfloat16, tile, sender, x, row_scales, column_scales);
+    int row_zeros[TILE], tile_zeros = 0;
+    uint32_t seed = normalize(buffer, is_bfloat16, tile, sender, x, row_zeros, row_scales, column_scales);
     for (int64_t i = tile->rows * tile->columns; i < f.blocks * TILE; i++) x[i] = 0;
+    for (int64_t i = 0; i < tile->rows; i++) tile_zeros += row_zeros[i];
     draw_signs(seed, signs);
     for (int64_t b = 0; b < f.blocks; b++) {
-        float scale = encode_block(x + b * TILE, signs, bits, f.codes + b * TILE * bits / 8);
-        write_scale(f.block_scales, b, tile->columns == TILE ? scale * row_scales[b] : scale);
+        uint8_t zeros[TILE];
+        uint32_t record[GROUPS];
+        int count = tile_zeros ? find_zeros(x, b * TILE, tile, row_zeros, row_scales, column_scales, zeros) : 0;
+        int kind = (count > RECORD_BYTES[0]) + (count > RECORD_BYTES[1]) + (count > RECORD_BYTES[2]);
+        int length = count ? RECORD_BYTES[kind] : 0;
+        write_record(zeros, length, bits, record);
+        if (length == GROUPS) fill_zeros(x + b * TILE);
+
+        float scale = encode_block(x + b * TILE, signs, record, length, bits, f.codes + b * GROUPS * bits);
+        if (tile->columns == TILE) scale *= row_scales[b];
+        if (count) ((uint16_t *)f.block_scales)[b] = 0x8000 | (bits_of(scale) + (seed & 0x3FFFF)) >> 18 << 2 | kind;
+        else write_scale(f.block_scales, b, scale);
     }
     memcpy(f.seed, &seed, 4);
     for (int64_t j = 0; j < tile->columns; j++) write_scale(f.column_scales, j, column_scales[j]);
@@ -248,6 +338,36 @@ void hadamard_encode(const void *buffer, int is_bfloat16, const Tile *tiles, int
 
 /* -- decoding ----------------------------------------------------------------------------------------------------- */
 
+/* Returns the codes of a block's vector v, each in the lowest bits of its lane. */
+INLINE Unsigned read_codes(const uint8_t *codes, uint32_t v, const int bits) {
+    uint32_t word; /* may reach into the next group of codes, or into the seed */
+    memcpy(&word, codes + v / (8 / LANES) * bits, 4);
+    return (word + (Unsigned){0}) >> (POSITIONS + v * LANES % 8) * (uint32_t)bits;
+}
+
+/* Reads the signed levels of a block's first `count` vectors. */
+INLINE void read_levels(const uint8_t *codes, int count, const float *levels, const int bits, Lanes *block) {
+    for (int v = 0; v < count; v++) {
+        Unsigned code = read_codes(codes, v, bits);
+        Lanes level = level_of(levels, (Words)code & ((1 << (bits - 1)) - 1));
+        block[v] = (Lanes)((Unsigned)level | code >> (bits - 1) << 31);
+    }
+}
+
+/* Clears the elements of a block that its record of `length` bytes names. */
+INLINE void restore_zeros(const uint8_t *codes, int length, const int bits, Lanes *block) {
+    if (length == GROUPS)
+        for (int v = 0; v < VECTORS; v++)
+            block[v] = (Lanes)((Unsigned)block[v] & ((read_codes(codes, v, bits) & 1) - 1));
+    else
+        for (int group = 0; group < length; group++) {
+            uint32_t word, position = 0;
+            memcpy(&word, codes + group * bits, 4);
+            for (int i = 0; i < 8; i++) position |= (word >> i * bits & 1) << i;
+            block[position / LANES][position % LANES] = 0;
+        }
+}
+
 /* Adds one sender's tile to `total`. */
 INLINE void add_tile(const Tile *tile, const int bits, uint8_t *message, float *restrict total) {
     Fields f = fields_of(tile, bits, message);
@@ -261,16 +381,15 @@ INLINE void add_tile(const Tile *tile, const int bits, uint8_t *message, float *
 
     for (int64_t b = 0; b < f.blocks; b++) {
         Lanes block[VECTORS];
-        for (int v = 0; v < VECTORS; v++) {
-            uint32_t word; /* may reach into the next group of codes, or into the seed */
-            memcpy(&word, f.codes + (b * TILE + v * LANES) / 8 * bits, 4);
-            Unsigned code = (word + (Unsigned){0}) >> (POSITIONS + (uint32_t)(v * LANES % 8)) * (uint32_t)bits;
-            Lanes level = level_of(LEVELS[bits - 2], (Words)code & ((1 << (bits - 1)) - 1));
-            block[v] = (Lanes)((Unsigned)level | code >> (bits - 1) << 31);
-        }
+        const uint8_t *codes = f.codes + b * GROUPS * bits;
+        uint16_t scale_word = ((const uint16_t *)f.block_scales)[b];
+        int length = scale_word & 0x8000 ? RECORD_BYTES[scale_word & 3] : 0;
+        read_levels(codes, VECTORS, LEVELS[bits - 2], bits, block);
+        read_levels(codes, length * 8 / LANES, COARSE_LEVELS[bits - 2], bits, block);
         hadamard(block);
+        restore_zeros(codes, length, bits, block);
 
-        float scale = read_scale(f.block_scales, b);
+        float scale = from_bfloat16(length ? scale_word & 0x7FFC : scale_word);
         for (int64_t i = 0, at = row; columns < TILE && i < TILE; at++)
             for (int64_t stop = (at - row + 1) * columns - column; i < stop; i++)
                 row_scales[i] = at < tile->rows ? read_scale(f.row_scales, at) : 0;

@@ -13,7 +13,11 @@ TILE = tl.constexpr(256)  # rows and columns of a full tile, and elements of a H
 BATCH = tl.constexpr(16)  # rows or blocks that a program holds in registers
 TINY = tl.constexpr(2.0**-100)
 UNIT = tl.constexpr(46.5)
+SPARSE = tl.constexpr(64)
 GOLDEN = tl.constexpr(0x9E3779B9)
+RECORD_BYTES = tl.constexpr(0x20_08_02_01)  # the length of each kind of record of zeros, one per byte
+LONGEST_LIST = tl.constexpr(8)  # a longer record is a mask
+COARSE_LEVELS = tl.constexpr(0x64_3E_23_0B_46_15_25)  # 37; 21, 70; 11, 35, 62, 100: those for 2, 3 and 4 bits
 
 
 # -- encoding ------------------------------------------------------------------------------------------------------
@@ -65,6 +69,11 @@ def _encode_tile(
         column_scale = _load_scales(column_scales + column, column < columns)
         values = tl.load(tile + row * stride + column, row < rows, 0.0).to(tl.float32)
         scaled = values * _reciprocal(row_scale) * _reciprocal(column_scale)
+        zeros = (scaled == 0) & (row_scale > 0) & (column_scale > 0)
+        count = tl.sum(zeros.to(tl.int32), 1, keep_dims=True)
+        most_zeros = tl.max(count)
+        if most_zeros > LONGEST_LIST:
+            scaled = tl.where((count > LONGEST_LIST) & (scaled == 0), _filling(scaled), scaled)
 
         # 2. Scaled values are at most about 16. Rounding them to float16 adds far less error than step 3.
         z = _hadamard(scaled * signs)
@@ -72,15 +81,27 @@ def _encode_tile(
         # 3.
         energy = tl.sum(z * z, 1, keep_dims=True)
         size = tl.abs(z)
-        index = _nearest_level(size * (UNIT * _reciprocal(tl.sqrt(energy / TILE))), BITS, LEVELS)
+        factor = UNIT * _reciprocal(tl.sqrt(energy / TILE))
+        index = _nearest_level(size * factor, BITS, LEVELS)
+        levels = _level(index, LEVELS)
+
+        # 5. It changes levels, so it precedes their scale.
+        kind = (count > 1).to(tl.int32) + (count > 2).to(tl.int32) + (count > LONGEST_LIST).to(tl.int32)
+        if most_zeros > 0:
+            length = _record_bytes(count > 0, kind)
+            coarse = _nearest_level(size * factor, BITS - 1, COARSE_LEVELS >> (8 * ((1 << (BITS - 2)) - 1)))
+            index = tl.where(_in_record(length), 2 * coarse + _write_records(zeros, length), index)
+            levels = tl.where(_in_record(length), _coarse_level(coarse, BITS), levels)
         _store_codes(encoded, block, blocks, index | ((z < 0).to(tl.int32) << (BITS - 1)), BITS)
 
         # 4.
-        block_scale = energy * _reciprocal(tl.sum(size * _level(index, LEVELS), 1, keep_dims=True)) / TILE
+        block_scale = energy * _reciprocal(tl.sum(size * levels, 1, keep_dims=True)) / TILE
         if columns == TILE:
             block_scale *= _load_scales(row_scales + block, block < blocks)
             tl.debug_barrier()  # the block scales overwrite the row scales
-        tl.store(block_scales + block, _bfloat16_bits(block_scale), block < blocks)
+        shortened = (block_scale.to(tl.uint32, bitcast=True) + (seed & 0x3FFFF)) >> 18 << 2
+        marked = (shortened.to(tl.int32) | kind | 0x8000).to(tl.uint16)
+        tl.store(block_scales + block, tl.where(count > 0, marked, _bfloat16_bits(block_scale)), block < blocks)
 
     # Padding must not leak the contents of memory to the network.
     padding = tl.arange(0, 8)
@@ -95,6 +116,7 @@ def _write_scales(
     """Store the row and column scales, and return the sum of the hashes of the row maxima."""
     column = tl.arange(0, TILE)[None, :]
     hashes = tl.zeros((BATCH, 1), tl.uint32)
+    nonzeros = tl.zeros((BATCH, TILE), tl.int32)
     squares = tl.zeros((BATCH, TILE), tl.float32)
     for first in range(0, rows, BATCH):
         row = first + tl.arange(0, BATCH)[:, None]
@@ -103,7 +125,9 @@ def _write_scales(
         hashes += tl.where(row < rows, _hash(row_max.to(tl.uint32, bitcast=True) + row.to(tl.uint32)), 0)
         bounded = values * _reciprocal(row_max)
         squares += bounded * bounded
-    column_factors = _reciprocal(tl.sqrt(tl.sum(squares, 0, keep_dims=True) / rows))
+        nonzeros += (values != 0).to(tl.int32)
+    column_counts = tl.maximum(tl.sum(nonzeros, 0, keep_dims=True), 1)
+    column_factors = _reciprocal(tl.sqrt(tl.sum(squares, 0, keep_dims=True) / column_counts))
 
     squares = tl.zeros((BATCH, TILE), tl.float32)
     for first in range(0, rows, BATCH):
@@ -111,11 +135,11 @@ def _write_scales(
         values = tl.load(tile + row * stride + column, (row < rows) & (column < columns), 0.0).to(tl.float32)
         row_max = _row_max(values)
         balanced = values * _reciprocal(row_max) * column_factors
-        row_scale = _scale_bits(row_max * tl.sqrt(tl.sum(balanced * balanced, 1, keep_dims=True) / columns))
+        row_scale = _scale_bits(row_max * tl.sqrt(tl.sum(balanced * balanced, 1, keep_dims=True) / _row_counts(values)))
         tl.store(row_scales + row, row_scale, row < rows)
         scaled = values * _reciprocal(_from_bfloat16_bits(row_scale))
         squares += scaled * scaled
-    column_scale = _scale_bits(tl.sqrt(tl.sum(squares, 0, keep_dims=True) / rows))
+    column_scale = _scale_bits(tl.sqrt(tl.sum(squares, 0, keep_dims=True) / column_counts))
     tl.store(column_scales + column, column_scale, column < columns)
     return tl.sum(hashes)
 
@@ -128,11 +152,39 @@ def _row_max(values: tl.tensor) -> tl.tensor:
 
 
 @triton.jit
+def _row_counts(values: tl.tensor) -> tl.tensor:
+    """Return the number of nonzeros in each row, or 1 if it has none."""
+    return tl.maximum(tl.sum((values != 0).to(tl.int32), 1, keep_dims=True), 1)
+
+
+@triton.jit
+def _filling(blocks: tl.tensor) -> tl.tensor:
+    """Return the values for each block's zeros that raise its energy to about that of `SPARSE` of its nonzeros."""
+    counts = tl.minimum(_row_counts(blocks), SPARSE).to(tl.float32)
+    ramp = 0.5 + tl.arange(0, TILE)[None, :].to(tl.float32) / TILE
+    return tl.sqrt(tl.sum(blocks * blocks, 1, keep_dims=True) / counts * (SPARSE - counts) / (TILE - counts)) * ramp
+
+
+@triton.jit
 def _nearest_level(sizes: tl.tensor, BITS: tl.constexpr, LEVELS: tl.constexpr) -> tl.tensor:
     index = tl.zeros(sizes.shape, tl.int32)
     for low in tl.static_range((1 << (BITS - 1)) - 1):
         index += (sizes > (((LEVELS >> (8 * low)) & 0xFF) + ((LEVELS >> (8 * low + 8)) & 0xFF)) / 2).to(tl.int32)
     return index
+
+
+@triton.jit
+def _write_records(zeros: tl.tensor, length: tl.tensor) -> tl.tensor:
+    """Return the bits of the records, in the shape of the blocks. Bits after the end of a record are arbitrary."""
+    element = tl.arange(0, TILE)[None, :]
+    record_bits = zeros.to(tl.int32)
+    position = tl.full((BATCH, 1), -1, tl.int32)
+    for entry in range(_longest_list(length)):
+        following = tl.min(tl.where(zeros & (element > position), element, TILE), 1, keep_dims=True)
+        position = tl.where(following < TILE, following, position)
+        is_entry = (element >> 3 == entry) & (length <= LONGEST_LIST)
+        record_bits = tl.where(is_entry, (position >> (element & 7)) & 1, record_bits)
+    return record_bits
 
 
 @triton.jit
@@ -193,14 +245,33 @@ def _decode_tile(
         own = encoded + sender * gap
         blocks, seed_field, block_scales, column_scales, row_scales, _ = _fields(own, rows, columns, BITS)
         codes = _load_codes(own, block, blocks, BITS)
-        levels = _level(codes & ((1 << (BITS - 1)) - 1), LEVELS)
+        scale_bits = tl.load(block_scales + block, block < blocks, 0).to(tl.int32)
+        length = _record_bytes(scale_bits >= 0x8000, scale_bits & 3)
+        has_records = tl.max(length) > 0
+        index = codes & ((1 << (BITS - 1)) - 1)
+        levels = _level(index, LEVELS)
+        if has_records:
+            levels = tl.where(_in_record(length), _coarse_level(index >> 1, BITS), levels)
         values = _hadamard(tl.where(codes >> (BITS - 1) == 0, levels, -levels)) * _signs(tl.load(seed_field))
-        values *= _load_scales(block_scales + block, block < blocks)
+        if has_records:
+            values = tl.where(_read_records(codes & 1, length), 0.0, values)
+        values *= _from_bfloat16_bits(tl.where(length > 0, scale_bits & 0x7FFC, scale_bits))
         values *= _load_scales(column_scales + column, column < columns)
         if columns < TILE:
             values *= _load_scales(row_scales + row, row < rows)
         total += values
     _store_rounded(tile + row * stride + column, total * weight, row < rows)
+
+
+@triton.jit
+def _read_records(record_bits: tl.tensor, length: tl.tensor) -> tl.tensor:
+    """Return which elements of each block are zero."""
+    element = tl.arange(0, TILE)[None, :]
+    zeros = (record_bits != 0) & (length > LONGEST_LIST)
+    for entry in range(_longest_list(length)):
+        position = tl.sum(tl.where(element >> 3 == entry, record_bits << (element & 7), 0), 1, keep_dims=True)
+        zeros |= (element == position) & (entry < length) & (length <= LONGEST_LIST)
+    return zeros
 
 
 @triton.jit
@@ -295,6 +366,22 @@ def _code_bytes(block: tl.tensor, blocks: tl.tensor, BITS: tl.constexpr) -> tupl
     return group[:, :, None] * BITS + byte, (block < blocks)[:, :, None] & (byte < BITS)
 
 
+@triton.jit
+def _record_bytes(has_record: tl.tensor, kind: tl.tensor) -> tl.tensor:
+    return tl.where(has_record, (tl.full(kind.shape, RECORD_BYTES, tl.int32) >> (8 * kind)) & 0xFF, 0)
+
+
+@triton.jit
+def _in_record(length: tl.tensor) -> tl.tensor:
+    """Return which codes of each block hold a bit of its record."""
+    return tl.arange(0, TILE)[None, :] < 8 * length
+
+
+@triton.jit
+def _longest_list(length: tl.tensor) -> tl.tensor:
+    return tl.max(tl.where(length > LONGEST_LIST, 0, length))
+
+
 # -- arithmetic ----------------------------------------------------------------------------------------------------
 
 
@@ -316,6 +403,11 @@ def _hadamard(blocks: tl.tensor) -> tl.tensor:
 @triton.jit
 def _level(index: tl.tensor, LEVELS: tl.constexpr) -> tl.tensor:
     return ((tl.full(index.shape, LEVELS, tl.int64) >> (8 * index)).to(tl.int32) & 0xFF).to(tl.float32)
+
+
+@triton.jit
+def _coarse_level(index: tl.tensor, BITS: tl.constexpr) -> tl.tensor:
+    return _level(index + ((1 << (BITS - 2)) - 1), COARSE_LEVELS)
 
 
 @triton.jit

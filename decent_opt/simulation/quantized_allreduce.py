@@ -7,10 +7,15 @@ With the gradients G_0 ... G_(n-1) of n workers, and Q_k for what is decoded fro
 
 Q treats every tile T of at most 256 x 256 elements separately:
 
-    Y = T / (r c)               r and c are the row and column scales
+    Y = T / (r c)               r and c are the row and column scales, which ignore zeros
     z = R y                     for each block y of 256 elements of Y; R = H D / 16, Hadamard matrix H, random signs D
     k = the levels nearest to z / rms(z)
     Q(T) = r c R^T (S k)        S = |z|^2 / <z, k>
+
+Q(T) is zero wherever T is. To say where, a block with zeros outside the zero rows and columns has one bit less for its
+first 8, 16 or 64 levels if it has up to 1, 2 or 8 such zeros, and otherwise for all. Its S is rounded at random to 6
+significant bits. With more than 8 such zeros and m < 64 nonzeros, all zeros of y are first replaced by a ramp that
+raises |y|^2 by a factor of about 64 / m.
 
 Scales are sent in bfloat16. This file imports neither arithmetic nor constants from the codec. It models vectors and
 matrices of float32 gradients, but not hosts with several ranks, non-finite values or values below 1e-30.
@@ -28,6 +33,7 @@ SIZE = 256
 """The side of a tile, and the length of a block."""
 
 LLOYD_MAX = {
+    1: (0.7979,),
     2: (0.4528, 1.5104),
     3: (0.2451, 0.7560, 1.3439, 2.1519),
     4: (0.1284, 0.3880, 0.6568, 0.9423, 1.2562, 1.6180, 2.0690, 2.7326),
@@ -36,6 +42,8 @@ LLOYD_MAX = {
 
 RESOLUTION = 46.5
 """The format rounds the levels to multiples of 1 / `RESOLUTION`."""
+
+_GOLDEN_RATIO = 0x9E3779B9
 
 
 def quantized_allreduce(gradients: Sequence[Tensor], bits: int = 4) -> Tensor:
@@ -71,21 +79,44 @@ def quantize(gradient: Tensor, bits: int, sender: int) -> Tensor:
 
 def _quantize_tile(tile: Tensor, bits: int, sender: int) -> Tensor:
     row_max = tile.abs().amax(1, keepdim=True)
-    r = _bfloat16(_rms(_divide(tile, _rms(_divide(tile, row_max), 0)), 1))
-    c = _bfloat16(_rms(_divide(tile, r), 0))
-    y = pad(_divide(tile, r * c).flatten(), (0, -tile.numel() % SIZE)).view(-1, SIZE)
+    r = _bfloat16(_rms_of_nonzeros(_divide(tile, _rms_of_nonzeros(_divide(tile, row_max), 0)), 1))
+    c = _bfloat16(_rms_of_nonzeros(_divide(tile, r), 0))
+    y = _blocks(_divide(tile, r * c))
+    zeros = _blocks((tile == 0) & (r * c > 0)).sum(1, keepdim=True)
+    m = (y != 0).sum(1, keepdim=True)
+    filling = _rms_of_nonzeros(y, 1) * ((64 - m) / (SIZE - m)).sqrt() * (0.5 + torch.arange(SIZE) / SIZE)
+    y = torch.where((zeros > 8) & (m < 64) & (y == 0), filling, y)
 
-    R = _hadamard_matrix() @ _random_signs(row_max, sender).diag() / SIZE**0.5
+    seed = _seed(row_max, sender)
+    R = _hadamard_matrix() @ _random_signs(seed).diag() / SIZE**0.5
     z = y @ R.T
 
-    positive = (RESOLUTION * torch.tensor(LLOYD_MAX[bits], dtype=torch.float64)).round()
-    levels = torch.cat([positive, -positive])
-    k = levels[(RESOLUTION * _divide(z, _rms(z, 1))[..., None] - levels).abs().argmin(-1)]
+    k = _nearest_levels(z, bits)
+    coarse = _nearest_levels(z, bits - 1)
+    for more_than, count in ((0, 8), (1, 16), (2, 64), (8, SIZE)):
+        k[:, :count] = torch.where(zeros > more_than, coarse, k)[:, :count]
 
     S = _divide(z.square().sum(1, keepdim=True), (z * k).sum(1, keepdim=True))
     # If a block is a row, the product of their two scales is sent as one number.
-    S = _divide(_bfloat16(S * r), r) if tile.shape[1] == SIZE else _bfloat16(S)
-    return r * c * ((S * k) @ R).flatten()[: tile.numel()].view(tile.shape)
+    factor = r if tile.shape[1] == SIZE else torch.ones_like(S)
+    S = _divide(torch.where(zeros > 0, _round_at_random(S * factor, seed), _bfloat16(S * factor)), factor)
+    return (tile != 0) * r * c * ((S * k) @ R).flatten()[: tile.numel()].view(tile.shape)
+
+
+def _blocks(tile: Tensor) -> Tensor:
+    return pad(tile.flatten(), (0, -tile.numel() % SIZE)).view(-1, SIZE)
+
+
+def _nearest_levels(z: Tensor, bits: int) -> Tensor:
+    positive = (RESOLUTION * torch.tensor(LLOYD_MAX[bits], dtype=torch.float64)).round()
+    levels = torch.cat([positive, -positive])
+    return levels[(RESOLUTION * _divide(z, _rms(z, 1))[..., None] - levels).abs().argmin(-1)]
+
+
+def _round_at_random(scales: Tensor, seed: int) -> Tensor:
+    """Round to 6 significant bits, up or down as the seed's lowest 18 bits decide."""
+    mantissas, exponents = torch.frexp(scales)
+    return (64 * mantissas + seed % 2**18 / 2**18).floor() / 64 * 2 ** exponents.double()
 
 
 def _hadamard_matrix() -> Tensor:
@@ -96,12 +127,14 @@ def _hadamard_matrix() -> Tensor:
     return H
 
 
-def _random_signs(row_max: Tensor, sender: int) -> Tensor:
-    """Return the signs that the format derives from the sender and from the float32 bits of a tile's row maxima."""
-    golden_ratio = 0x9E3779B9
+def _seed(row_max: Tensor, sender: int) -> int:
+    """Return the seed that the format derives from the sender and from the float32 bits of a tile's row maxima."""
     words = row_max.flatten().float().view(torch.int32).tolist()
-    seed = _lowbias32(sum(_lowbias32(word + row) for row, word in enumerate(words)) + sender * golden_ratio)
-    return row_max.new_tensor([-1 if _lowbias32(seed + i * golden_ratio) >= 2**31 else 1 for i in range(SIZE)])
+    return _lowbias32(sum(_lowbias32(word + row) for row, word in enumerate(words)) + sender * _GOLDEN_RATIO)
+
+
+def _random_signs(seed: int) -> Tensor:
+    return torch.tensor([-1 if _lowbias32(seed + i * _GOLDEN_RATIO) >= 2**31 else 1 for i in range(SIZE)]).double()
 
 
 def _lowbias32(x: int) -> int:
@@ -113,6 +146,10 @@ def _lowbias32(x: int) -> int:
 
 def _rms(values: Tensor, dim: int) -> Tensor:
     return values.square().mean(dim, keepdim=True).sqrt()
+
+
+def _rms_of_nonzeros(values: Tensor, dim: int) -> Tensor:
+    return _divide(values.square().sum(dim, keepdim=True), (values != 0).sum(dim, keepdim=True)).sqrt()
 
 
 def _divide(values: Tensor, scales: Tensor) -> Tensor:

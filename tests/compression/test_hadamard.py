@@ -14,9 +14,11 @@ from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix, bands_of, matrices_of_slice, matrix_of, tiles_of
 from decent_opt.native import build, cpu
 from tests.helpers.combinations import quick
+from tests.helpers.masks import MASKS, zeros_of
 
 # The squared error over the squared input of EDEN with Lloyd-Max levels: D / (1 - D) for a distortion D.
 ERROR = {2: 0.133, 3: 0.0358, 4: 0.0096}
+COARSE_ERROR = {2: 0.571, 3: ERROR[2], 4: ERROR[3]}  # with one bit less
 SHAPES = [(300, 600), (7,), (), (0, 3), (513, 257), (64, 3, 3, 3), (9000,), (1000, 2), (3, 3), (258, 5)]
 IMPLEMENTATIONS = {
     "dispatched": (hadamard.encode, hadamard.decode_mean),
@@ -82,6 +84,53 @@ def test_zero_rows_and_columns_stay_zero(round_trip, columns):
     assert torch.equal(round_trip(x)[x == 0], x[x == 0])
 
 
+@pytest.mark.parametrize("bits", hadamard.BITS)
+@pytest.mark.parametrize("mask", MASKS)
+def test_masked_elements_stay_zero(round_trip, bits, mask):
+    zeros = zeros_of(mask, 260, 300)
+    x = torch.randn(zeros.shape) * ~zeros  # half of the zeros are negative
+    found = round_trip(x, bits)
+    assert not found[zeros].any()
+    assert squared_error(found, x) < COARSE_ERROR[bits]
+
+
+@pytest.mark.parametrize("bits", hadamard.BITS)
+@pytest.mark.parametrize("count", [1, 2, 3, 8, 9, 255])
+def test_zeros_stay_zero_at_the_limits_of_each_record(round_trip, bits, count):
+    x = torch.randn(3, 256)
+    x[0, :count] = 0
+    x[1, -count:] = 0
+    assert not round_trip(x, bits)[x == 0].any()
+
+
+@pytest.mark.parametrize("bits", hadamard.BITS)
+def test_accidental_zeros_of_bfloat16_sums_hardly_change_the_error(round_trip, bits):
+    x = torch.randn(2, 256, 512).bfloat16().sum(0).float()
+    assert (x == 0).sum() > 100
+    assert squared_error(round_trip(x, bits), x) < 1.03 * ERROR[bits]  # a mask in every block would give 3.7 times
+
+
+@pytest.mark.parametrize("mask", ["1%", "50%", "99%", "triangular"])
+def test_the_estimate_of_a_masked_gradient_is_unbiased(mask):
+    x = torch.randn(64, 256) * ~zeros_of(mask, 64, 256)
+    layout = hadamard.MessageLayout(list(tiles_of(matrix_of(x))), 2, x.dtype)
+    estimates = torch.empty(200, *x.shape)
+    message = torch.empty(layout.nbytes, dtype=torch.uint8)
+    for sender, estimate in enumerate(estimates):
+        hadamard.encode(x.flatten(), layout, message, sender)
+        hadamard.decode_mean(message[None], layout, estimate.view(-1))
+    # Without the filling of sparse blocks, the error of the mean of 200 is about that of one message at 99%.
+    assert squared_error(estimates.mean(0), x) < 1.5 * squared_error(estimates, x.expand_as(estimates)) / 200
+
+
+@pytest.mark.parametrize("value", [math.inf, math.nan])
+@pytest.mark.parametrize("mask", ["1%", "50%"])
+def test_a_non_finite_value_in_a_masked_tile_stays_non_finite(round_trip, value, mask):
+    x = torch.randn(20, 300) * ~zeros_of(mask, 20, 300)
+    x[3, [7, 290]] = value
+    assert not round_trip(x)[3, [7, 290]].isfinite().any()
+
+
 @pytest.mark.parametrize("scale", [1e-28, 1e-20, 1e20, 1e35])
 def test_the_error_does_not_depend_on_the_scale_of_a_row(round_trip, scale):
     x = torch.randn(64, 300)
@@ -117,6 +166,9 @@ def compare_c_with_torch(bits, dtype, senders):
         matrices.append(matrix_of(torch.empty(shape), matrices[-1].offset + matrices[-1].numel))
     layout = hadamard.MessageLayout([tile for matrix in matrices for tile in tiles_of(matrix)], bits, dtype)
     x = torch.randn(senders, sum(matrix.numel for matrix in matrices)).to(dtype)
+    # The share of zeros grows along the first matrix, so all kinds of records occur. The last has narrow tiles.
+    x[:, :90_000] *= torch.rand(90_000) > torch.linspace(0, 1, 90_000) ** 4
+    x[:, -1000::7] = 0
     in_c = torch.full((senders, layout.nbytes), 255, dtype=torch.uint8)
     in_torch = in_c.clone()
     for sender in range(senders):

@@ -17,6 +17,7 @@ from decent_opt.native import hadamard_gpu
 from tests.gpu.real_kernels import DEVICE
 from tests.gpu.real_kernels import real_kernels as real_kernels
 from tests.helpers.combinations import each_once, quick
+from tests.helpers.masks import zeros_of
 
 DTYPES = hadamard_gpu.DTYPES
 
@@ -99,6 +100,25 @@ def test_decoding_is_bit_identical_to_the_reference(bits: int, dtype: torch.dtyp
 @pytest.mark.parametrize(("bits", "dtype"), each_once(BITS, DTYPES), ids=str)
 def test_encoding_differs_from_the_reference_only_by_rounding(bits: int, dtype: torch.dtype) -> None:
     check_encoding(EDGES, bits, dtype)
+
+
+@pytest.mark.parametrize(("bits", "dtype"), each_once(BITS, DTYPES), ids=str)
+def test_masked_elements_stay_zero_as_in_the_reference(bits: int, dtype: torch.dtype) -> None:
+    matrices = [Matrix(0, 20, 296)]
+    layout = layout_of(matrices, bits, dtype)
+    buffer = gradient(matrices, dtype)
+    zeros = torch.cat([zeros_of(mask, 4, 296) for mask in ("2:4", "5%", "1%", "99%", "diagonal")])
+    view(buffer, matrices[0])[zeros] = 0
+    message = encode(buffer, layout)
+    assert (message != encode_in_torch(buffer, layout)).float().mean() < 0.02  # as in `check_encoding`
+    decoded = decode(message[None], layout, buffer)
+    assert not decoded[buffer == 0].any()
+    assert torch.equal(decoded.view(torch.uint8), decode_in_torch(message[None], layout, buffer).view(torch.uint8))
+
+
+@pytest.mark.parametrize(("bits", "dtype"), each_once(BITS, DTYPES), ids=str)
+def test_the_kernels_pass_their_self_test(bits: int, dtype: torch.dtype) -> None:
+    assert hadamard._SelfTest(bits, dtype)(DEVICE)
 
 
 @pytest.mark.long

@@ -11,6 +11,7 @@ from decent_opt.communication import connect
 from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.simulation import quantized_allreduce as reference
 from decent_opt.testing import run_ranks, seeded
+from tests.helpers.masks import MASKS, zeros_of
 
 STEPS = 4
 
@@ -78,6 +79,21 @@ def test_both_stages_agree_with_the_reference(workers: int, bits: int) -> None:
                 exact.append(matches(actual, expected))
     assert len(exact) == 2 * 3 * STEPS  # two stages of three quantized matrices
     assert sum(exact) >= 0.85 * len(exact)  # 23 of 24 when this was written
+
+
+@pytest.mark.parametrize("bits", [2, 3, 4])
+def test_masked_gradients_agree_with_the_reference(bits: int) -> None:
+    zeros = torch.cat([zeros_of(mask, 8, 300) for mask in MASKS])
+    gradients = torch.randn(2, *zeros.shape, generator=torch.Generator().manual_seed(0)) * ~zeros
+
+    def average(rank: int) -> Tensor:
+        gradient = gradients[rank].clone()
+        QuantizedAllReduce(connect(), bits).average_([gradient])
+        return gradient
+
+    expected = reference.quantized_allreduce(gradients, bits)
+    # Rounding may change a few codes, as above.
+    assert (run_ranks(average, 2, "loopback")[0] - expected).norm() < 0.05 * (expected - gradients.mean(0)).norm()
 
 
 @pytest.mark.parametrize(("bits", "distortion"), [(2, 0.1175), (3, 0.03454), (4, 0.009497)])

@@ -12,6 +12,7 @@ from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduc
 from decent_opt.communication import connect
 from decent_opt.compression.tiles import Matrix
 from decent_opt.testing import run_ranks
+from tests.helpers.masks import MASKS, zeros_of
 
 
 def on_threads(function, workers, *args):
@@ -53,6 +54,29 @@ def test_any_tensors_are_averaged_identically_on_all_ranks_and_in_any_buckets(wo
         assert all(torch.equal(result[index], found) for result in results)
         # One quantization at 4 bits has a relative error of 0.098, and two have 0.138.
         assert (found - mean).norm() <= (0.11 if workers == 2 else 0.16) * mean.norm()
+
+
+def average_masked(rank, bits):
+    generator = torch.Generator().manual_seed(rank)
+    gradients = [torch.randn(260, 300, generator=generator) * ~zeros_of(mask, 260, 300) for mask in MASKS]
+    # The ranks' zero rows and columns differ, and leave single zeros in the mean.
+    crossing = torch.randn(64, 300, generator=generator)
+    (crossing if rank else crossing.t())[5] = 0
+    gradients.append(crossing)
+    inputs = [gradient.clone() for gradient in gradients]
+    QuantizedAllReduce(connect(), bits).average_(gradients)
+    return inputs, gradients
+
+
+@pytest.mark.parametrize("bits", [2, 3, 4])
+@pytest.mark.parametrize("workers", [2, 3])
+def test_elements_that_are_zero_on_all_ranks_stay_zero(workers, bits):
+    inputs, results = zip(*on_threads(average_masked, workers, bits), strict=True)
+    for gradients, found in zip(zip(*inputs, strict=True), results[0], strict=True):
+        zeros = (torch.stack(gradients) == 0).all(0)
+        assert zeros.any()
+        assert not found[zeros].any()
+        assert found[~zeros].bool().float().mean() > 0.9  # sums of 1-bit levels cancel in up to 5% of elements
 
 
 def average_with_gaps(rank):
