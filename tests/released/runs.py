@@ -410,6 +410,58 @@ def fsdp(stored: Stored) -> list[float]:
     return found
 
 
+# -- unmodified scripts that are sharded across two hosts of two ranks -------------------------------------------------
+
+
+def launcher_zero(stage: int) -> Callable[[Stored], Any]:
+    def run(stored: Stored) -> list[float]:
+        import deepspeed
+
+        from tests.helpers.own_layout import launcher
+        from tests.integrations.deepspeed.small_deepspeed import ready, weights
+
+        ready()
+        sharding = {"stage": stage, "reduce_bucket_size": 10**4, "stage3_param_persistence_threshold": 0}
+        config = {"train_micro_batch_size_per_gpu": 4, "gradient_clipping": 0.0, "zero_optimization": sharding}
+        with launcher(host_size=2):
+            model = net()
+            engine = deepspeed.initialize(model=model, optimizer=adamw(model), config=config)[0]
+            for step in range(0 if stored.writes else STEPS, STEPS + MORE):
+                if step == STEPS and stored.writes:
+                    engine.save_checkpoint(str(stored.folder))
+                elif step == STEPS:
+                    assert engine.load_checkpoint(str(stored.folder))[0] is not None
+                engine.backward(loss(engine, stored.rank, step))
+                engine.step()
+            assert engine.decent.monitor.report.is_sharded
+            found = weights(engine).tolist()
+            engine.decent.close()
+        return found
+
+    return run
+
+
+def launcher_fsdp(stored: Stored) -> list[float]:
+    import torch.distributed.checkpoint as dcp
+    import torch.distributed.fsdp
+    from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+
+    from tests.helpers.own_layout import launcher
+
+    with launcher(host_size=2):
+        model = torch.distributed.fsdp.fully_shard(net())
+        optimizer = adamw(model)
+        train(model, optimizer, stored.rank, STEPS if stored.writes else 0)
+        saved = dict(zip(("model_state_dict", "optim_state_dict"), get_state_dict(model, optimizer), strict=True))
+        if stored.writes:
+            dcp.save(saved, checkpoint_id=stored.folder)
+        else:
+            dcp.load(saved, checkpoint_id=stored.folder)
+            set_state_dict(model, optimizer, **saved)
+        train(model, optimizer, stored.rank, STEPS, STEPS + MORE)
+        return torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()]).tolist()
+
+
 # -- all of them ------------------------------------------------------------------------------------------------------
 
 RUNS: dict[str, Callable[[Stored], Any]] = {
@@ -450,9 +502,14 @@ RUNS: dict[str, Callable[[Stored], Any]] = {
     "pickled_quantized_hook": pickled_quantized_hook,
     "saved_bits": saved_options(bits=2),
     "blocks": allreduce(sgd, algorithm="blocks"),
+    "launcher_fsdp": launcher_fsdp,
+    "launcher_zero1": launcher_zero(stage=1),
+    "launcher_zero2": launcher_zero(stage=2),
+    "launcher_zero3": launcher_zero(stage=3),
 }
 RANKS = {"zero": 4, "fsdp": 4, "default_adamw": 3, "default_adamw_early": 3, "default_sgd": 3}
 """Two by default. A sharded replica takes two ranks itself, and reducers keep residuals only with three or more."""
+RANKS |= {name: 4 for name in RUNS if name.startswith("launcher_")}
 
 
 def run(rank: int, name: str, folder: str, writes: bool, scratch: str) -> list[float]:

@@ -27,10 +27,11 @@ TOLERANCE = 1e-5
 def test_released_checkpoint_resumes_with_same_result(
     folder: Path, name: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    for module in (name, "deepspeed") if name == "zero" else (name,):
+    for module in (name, "deepspeed") if "zero" in name else (name,):
         if module in ("accelerate", "deepspeed"):
             pytest.importorskip(module)
     # DeepSpeed and meshes leave process groups behind, which would slow down the tests of the session's own pool.
-    pool: RankPool = request.getfixturevalue("deepspeed_ranks" if name in ("deepspeed", "zero", "fsdp") else "ranks")
+    leaves_groups = name in ("deepspeed", "zero", "fsdp") or name.startswith("launcher_")
+    pool: RankPool = request.getfixturevalue("deepspeed_ranks" if leaves_groups else "ranks")
     found = pool.run(run, RANKS.get(name, 2), (name, str(folder), False, str(tmp_path)))
     assert found == [pytest.approx(end, rel=0, abs=TOLERANCE) for end in ENDS[folder][name]]
