@@ -61,7 +61,7 @@ def count(shapes: Shapes, layout: str, hosts: int, difference_bits: float = 1.0)
         steps = {"first": _step(rank)}
         rank.device.difference_bits = difference_bits
         steps["early"] = _step(rank)
-        rank.sharded.active[0].weights.fast_path.steps = STRICT_STEPS
+        rank.sharded.active[0].weights.fast_path.updates = STRICT_STEPS
         steps["fast"] = _step(rank)
         steps["strict"] = _step(rank, is_strict=True)
         return Counts(steps, rank.device.host_memory.take_peak())

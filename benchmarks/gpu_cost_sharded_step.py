@@ -103,7 +103,7 @@ class ShardedRank:
         config = DecentConfig(algorithm="allreduce", report=False, cache_gb=1e6)  # not this machine's budget
         hosts = [list(range(first, first + HOST_SIZE)) for first in range(0, self._ranks, HOST_SIZE)]
         self.sharded = ShardedCollectives(config, QuantizedAllReduce.of_one_replica(config), "a benchmark")
-        self._collectives = self.sharded.add(ShardGroup(hosts, transport, transport, transport, lambda: transport))
+        self._collectives = self.sharded.add(ShardGroup(hosts, transport, lambda **_: transport))
         self._change_weights()
         self._take_costs()
 

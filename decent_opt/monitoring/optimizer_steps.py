@@ -1,4 +1,4 @@
-"""Tell the reports when an optimizer steps. A hook on a model sees only backward passes, of which a step may have many.
+"""Say when an optimizer steps. A hook on a model sees only backward passes, of which a step may have many.
 
 Any optimizer ends the step of every model that has exchanged gradients since its last one. Matching them by their
 parameters would miss optimizers of master weights, and would count the step of a model with two optimizers twice.
@@ -6,6 +6,7 @@ parameters would miss optimizers of master weights, and would count the step of 
 
 from __future__ import annotations
 
+from typing import Protocol
 from weakref import WeakSet
 
 import torch
@@ -17,15 +18,22 @@ from decent_opt._patching import add_global_hook, once
 from decent_opt.monitoring import bypass
 from decent_opt.monitoring.activity import connected_optimizers
 from decent_opt.monitoring.announcements import may_be_bypassed
-from decent_opt.monitoring.report import RunReport, note_compiled_step
-
-_reports: WeakSet[RunReport] = WeakSet()
+from decent_opt.monitoring.report import note_compiled_step
 
 
-def count_optimizer_steps(report: RunReport) -> None:
-    """Call the report's `end_optimizer_step` after the step of every optimizer in this process."""
+class StepCounter(Protocol):
+    """A report, or the collectives of a sharded model."""
+
+    def end_optimizer_step(self) -> None: ...
+
+
+_counters: WeakSet[StepCounter] = WeakSet()
+
+
+def count_optimizer_steps(counter: StepCounter) -> None:
+    """Call `counter.end_optimizer_step` after the step of every optimizer in this process."""
     observe_optimizers()
-    _reports.add(report)
+    _counters.add(counter)
 
 
 @once
@@ -46,6 +54,6 @@ def _after_step(optimizer: Optimizer, *_: object) -> None:
 def _end_step(optimizer: Optimizer) -> None:
     if optimizer in connected_optimizers:  # Its base optimizer has just taken the same step.
         return
-    for report in list(_reports):
-        report.end_optimizer_step()
+    for counter in list(_counters):
+        counter.end_optimizer_step()
     bypass.check_step(optimizer)

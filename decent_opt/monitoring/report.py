@@ -60,6 +60,13 @@ def note_compiled_step() -> None:
     _process.has_new_compiled_step = True
 
 
+def compiled_steps() -> int:
+    """Return the number of compiled optimizer steps so far. Those between two calls count as one."""
+    _process.compiled_steps += _process.has_new_compiled_step
+    _process.has_new_compiled_step = False
+    return _process.compiled_steps
+
+
 class RunReport:
     """Measures one rank's steps, and prints the report on rank 0.
 
@@ -208,10 +215,8 @@ class RunReport:
         self._count_step(is_steady)
 
     def _count_compiled_step(self) -> None:
-        _process.compiled_steps += _process.has_new_compiled_step
-        _process.has_new_compiled_step = False
-        if self._compiled_steps != _process.compiled_steps:
-            self._compiled_steps = _process.compiled_steps
+        if self._compiled_steps != compiled_steps():
+            self._compiled_steps = compiled_steps()
             self.end_optimizer_step()
 
     def _count_step(self, is_steady: bool) -> None:

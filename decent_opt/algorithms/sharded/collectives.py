@@ -24,7 +24,8 @@ from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.communication import Traffic, agreement
 from decent_opt.config import DecentConfig
 from decent_opt.monitoring.estimate import Costs
-from decent_opt.monitoring.report import EARLY_STEPS, format_bytes
+from decent_opt.monitoring.optimizer_steps import count_optimizer_steps
+from decent_opt.monitoring.report import EARLY_STEPS, compiled_steps, format_bytes
 
 
 class Collectives(NamedTuple):
@@ -44,6 +45,9 @@ class ShardedCollectives:
         engine: The framework's name in the report.
         reserved_bytes: As in `MemoryPool`.
         replicas_setting: The framework's own setting for one replica per host, if `shard_group_size` does not apply.
+
+    Attributes:
+        optimizer_steps: The steps of any optimizer that have followed a training pass of this model.
     """
 
     def __init__(
@@ -66,6 +70,9 @@ class ShardedCollectives:
         self._has_noted_muon = False
         self._has_gradients = False
         self._first_step_bytes = (0, 0)  # which fill the cache
+        self._awaits_step = False
+        self._compiled_steps = compiled_steps()
+        self.optimizer_steps = 0
 
     @property
     def active(self) -> list[Collectives]:
@@ -99,15 +106,22 @@ class ShardedCollectives:
             weights = CachedAllGather(group, self.memory, self.allreduce.meter)
             gradients = QuantizedReduceScatter(group, self.memory, self.allreduce)
             self._by_ranks[group] = Collectives(group, weights, gradients)
+            if group.network.has_processes:  # Threads would count each other's steps.
+                count_optimizer_steps(self)
         return self._by_ranks[group]
 
     def begin_forward(self, is_training: bool) -> None:
         """Begin a forward pass of the whole model. All-gathers outside its passes are strict."""
+        if self._compiled_steps != compiled_steps():  # They run no hook.
+            self._compiled_steps = compiled_steps()
+            self.end_optimizer_step()
+        self._awaits_step |= is_training
         for fast_path in self._fast_paths():
             fast_path.begin_forward(is_training)
 
     def begin_backward(self) -> None:
         """Begin a backward pass."""
+        self._awaits_step = True
         for fast_path in self._fast_paths():
             fast_path.begin_backward()
 
@@ -129,6 +143,13 @@ class ShardedCollectives:
                 )
         if not is_backward:
             self._count_forward_pass()
+
+    def end_optimizer_step(self) -> None:
+        """Count a step, unless another optimizer has stepped since the latest training pass."""
+        self.optimizer_steps += self._awaits_step
+        self._awaits_step = False
+        for fast_path in self._fast_paths():
+            fast_path.optimizer_steps = self.optimizer_steps
 
     def check_collective_access(self) -> None:
         """Raise unless all ranks are about to complete their gradients, because the script accesses them."""

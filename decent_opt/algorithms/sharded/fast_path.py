@@ -37,7 +37,8 @@ class FastPath:
 
     Attributes:
         has_sent: Whether any all-gather has transferred weights since the latest check.
-        steps: How often that was so on some rank. Unlike passes, this counts optimizer steps.
+        updates: The number of checks at which some rank had transferred weights. An optimizer step may cause several.
+        optimizer_steps: Those that this rank has seen. It stays 0 if the script updates its weights by hand.
         has_edits: Whether some rank has edited weights during a pass. The answer is the same on all ranks.
     """
 
@@ -58,7 +59,8 @@ class FastPath:
         self._has_own_edits = False
         self._inference_passes = 0
         self.has_sent = False
-        self.steps = 0
+        self.updates = 0
+        self.optimizer_steps = 0
         self.has_edits = False
 
     def begin_forward(self, is_training: bool) -> None:
@@ -130,13 +132,14 @@ class FastPath:
         # 1.
         checksums, changed = self._compare_with_cache()
         news = len(changed) + len(pieces) - len(checksums)
-        sums = self._group.sum_by_host(
-            Operation.CHECK, [news, self.has_sent, self._is_training, self._has_own_edits], len(pieces)
-        )
-        has_news, has_sent, self._is_training, self.has_edits = map(any, zip(*sums, strict=True))
+        # Steps alone could be those of another model's optimizer, so the weights must have changed as often.
+        has_few_steps = self._is_training and 0 < self.optimizer_steps < STRICT_STEPS
+        flags = [news, self.has_sent, self._is_training, self._has_own_edits, has_few_steps]
+        sums = self._group.sum_by_host(Operation.CHECK, flags, len(pieces))
+        has_news, has_sent, self._is_training, self.has_edits, has_few_steps = map(any, zip(*sums, strict=True))
         self.has_sent = False
-        self.steps += has_sent
-        is_early = (self.steps if self._is_training else self._inference_passes) < STRICT_STEPS
+        self.updates += has_sent
+        is_early = has_few_steps or (self.updates if self._is_training else self._inference_passes) < STRICT_STEPS
         self._inference_passes += not self._is_training
         self._watched = checksums if is_early else {}
         if is_early or self.has_edits:

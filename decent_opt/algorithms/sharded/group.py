@@ -37,7 +37,7 @@ _ACCESS_RULE = (
 )
 _ORDER_RULE = "Run the same modules in the same order on all ranks."
 _WARN_SECONDS = 30.0
-_HEADER_VALUES = 4
+_HEADER_VALUES = 5
 _ALIGNMENT = 16  # bytes
 
 # For each world, the groups by their ranks and options. All models share them, and they last as long as the world.
@@ -59,8 +59,7 @@ class ShardGroup:
     Args:
         hosts: The transports' ranks on each host.
         control: Carries a few integers per collective on the CPU, where they cannot queue behind gradients.
-        weights, gradients: Carry the two collectives, which frameworks run on different streams.
-        connect_on_cpu: Returns another transport like `control`.
+        connect: Returns another transport between the same ranks, given the keywords of `DistributedTransport`.
 
     Attributes:
         host: The index of this rank's host.
@@ -70,18 +69,9 @@ class ShardGroup:
         owners: This rank and those that it represents.
     """
 
-    def __init__(
-        self,
-        hosts: list[list[int]],
-        control: Transport,
-        weights: Transport,
-        gradients: Transport,
-        connect_on_cpu: Callable[[], Transport],
-    ) -> None:
+    def __init__(self, hosts: list[list[int]], control: Transport, connect: Callable[..., Transport]) -> None:
         self.hosts = hosts
         self.control = control
-        self.weights = weights
-        self.gradients = gradients
         self.rank = control.rank
         self.size = control.size
         self.host = next(host for host, ranks in enumerate(hosts) if self.rank in ranks)
@@ -92,7 +82,7 @@ class ShardGroup:
         self.represented = [turn[self.rank] for host in others for turn in self.turns(host) if self.rank in turn]
         self.network = replace(survey(control, None), workers=len(hosts), hosts=len(hosts), remote_share=1.0)
         self.owners = [self.rank, *self.represented]
-        self._connect_on_cpu = connect_on_cpu
+        self._connect = connect
         self._scratch = Scratch()
         self._remote_peers = sorted({*self.counterparts, *self.represented})
         self._neighbors = [*self.local_peers, *self._remote_peers]
@@ -100,9 +90,19 @@ class ShardGroup:
         self._control_traffic = Traffic()
 
     @cached_property
+    def weights(self) -> Transport:
+        """The connection of the all-gather. The first use is collective, since a communicator costs GPU memory."""
+        return self._connect()
+
+    @cached_property
+    def gradients(self) -> Transport:
+        """The same for the reduce-scatter, which frameworks run on another stream."""
+        return self._connect()
+
+    @cached_property
     def outbox(self) -> Outbox:
         """The connections for messages in the background. The first use is collective."""
-        return Outbox(self._connect_on_cpu(), self._connect_on_cpu())
+        return Outbox(self._connect(cpu_only=True), self._connect(cpu_only=True))
 
     def counterpart_on(self, host: int) -> int:
         """Return this rank's counterpart on a host. On its own host, that is the rank itself."""
@@ -117,9 +117,10 @@ class ShardGroup:
 
     def use_device(self, device: torch.device) -> None:
         """Make NCCL connect its communicators, in a first call in which all ranks must take part."""
+        transports = self.weights, self.gradients
         if device.type != "cpu" and device not in self._devices:
             self._devices.add(device)
-            for transport in (self.weights, self.gradients):
+            for transport in transports:
                 transport.average_([torch.zeros(1, device=device)])
 
     def staging(self, like: Tensor, sizes: Sequence[int]) -> list[Tensor]:
@@ -255,4 +256,4 @@ def _connect(process_group: dist.ProcessGroup | None, host_size: int | str | Non
     if len(hosts) == 1:
         control.close()
         return None
-    return ShardGroup(hosts, control, connect(), connect(), partial(connect, cpu_only=True))
+    return ShardGroup(hosts, control, connect)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import cache, partial, wraps
 from typing import Any, NamedTuple
@@ -146,6 +146,8 @@ class _Adapter:
         scatter = partial(_reduce_scatter, collectives, parameters, factor, hold, self._is_completing)
         arguments["reduce_scatter_comm"] = _Communication(arguments["reduce_scatter_comm"], scatter)
         result = original(**arguments)
+        if not hold:
+            self._advice.count_exchange(parameters[0])
 
         for parameter, record in zip(parameters, records, strict=True):
             if collectives.gradients.holds(parameter) and not is_hidden:
@@ -182,6 +184,7 @@ class _Adapter:
         if not self._is_in_backward:
             self._is_in_backward = True
             self._sharded.begin_backward()
+            self._advice.begin_backward()
         return hook(*args)
 
     @torch.compiler.disable
@@ -204,7 +207,6 @@ class _Adapter:
         self.complete()  # The last backward pass may have skipped some parameters.
         self._passes = 0
         self._sharded.end_step(self._device)
-        self._advice.count_exchange()
 
     def _reset(self, group: Any) -> None:
         """Run `reset_iter_state`, which drops HSDP's partial sums and, in newer versions of torch, `.grad` too."""
@@ -225,30 +227,37 @@ class _Adapter:
 
 
 class _AccumulationAdvice:
-    """Advises `micro_batches` if gradients regularly cross the network several times between changes of the weights."""
+    """Advises `micro_batches` if the same gradients regularly cross the network several times per optimizer step."""
 
     def __init__(self, sharded: ShardedCollectives) -> None:
         self._sharded = sharded
         self._is_done = sharded.config.micro_batches is not None
-        self._weight_bytes = 0
-        self._exchanges = 0
-        self._counts: deque[int] = deque(maxlen=_OBSERVED_STEPS)
+        self._step = 0
+        self._passes = 0  # all backward passes, as the option counts them, even those that reduce nothing
+        self._exchanges: Counter[FSDPParam] = Counter()
+        self._earlier: deque[tuple[int, int]] = deque(maxlen=_OBSERVED_STEPS)
 
-    def count_exchange(self) -> None:
-        weight_bytes = sum(collectives.weights.sent_bytes for collectives in self._sharded.active)
-        if weight_bytes != self._weight_bytes:
-            self._counts.append(self._exchanges)
-            self._weight_bytes = weight_bytes
-            self._exchanges = 0
-        self._exchanges += 1
-        count = max(self._counts, default=0)
-        if count > 1 and self._counts.count(count) == _OBSERVED_STEPS and not self._is_done:
+    def begin_backward(self) -> None:
+        if self._step != self._sharded.optimizer_steps:
+            self._step = self._sharded.optimizer_steps
+            self._end_step()
+        self._passes += 1
+
+    def count_exchange(self, parameter: FSDPParam) -> None:
+        self._exchanges[parameter] += 1
+
+    def _end_step(self) -> None:
+        exchanges = max(self._exchanges.values(), default=0)
+        self._earlier.append((exchanges, self._passes))
+        if exchanges > 1 and self._earlier.count(self._earlier[-1]) == _OBSERVED_STEPS and not self._is_done:
             self._is_done = True
             report = self._sharded.allreduce.monitor.report
             report.note(
-                f"advice: gradients cross the network {count} times per optimizer step; "
-                f"{report.usage.spell(micro_batches=count)} sends them once"
+                f"advice: gradients cross the network {exchanges} times per optimizer step; "
+                f"{report.usage.spell(micro_batches=self._passes)} sends them once"
             )
+        self._passes = 0
+        self._exchanges.clear()
 
 
 def _all_gather(

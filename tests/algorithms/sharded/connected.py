@@ -13,7 +13,7 @@ LAYOUTS = [TWO_BY_TWO, [[0], [1], [2]], [[0, 3], [1, 4], [2, 5]], [[0, 1, 2], [3
 
 def collectives_on(hosts, **options):
     config = DecentConfig(algorithm="allreduce", **options)
-    group = ShardGroup(hosts, connect(), connect(), connect(), connect)
+    group = ShardGroup(hosts, connect(), connect)
     return ShardedCollectives(config, QuantizedAllReduce.of_one_replica(config), "a test").add(group)
 
 

@@ -2,15 +2,17 @@
 
 import contextlib
 import io
+from datetime import timedelta
 from importlib.metadata import version
 from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 
 from decent_opt import ConfigError
 from decent_opt.algorithms.sharded import fast_path
-from decent_opt.algorithms.sharded.group import ShardGroup
+from decent_opt.algorithms.sharded.group import ShardGroup, _groups
 from decent_opt.algorithms.sharded.outbox import Outbox
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.deepspeed.sharded import engine as adapter
@@ -106,6 +108,47 @@ def on_the_fast_path(rank, zero):
 @pytest.mark.parametrize("zero", [{}, pytest.param({"offload_param": {"device": "cpu"}}, marks=long)], ids=str)
 def test_the_fast_path_is_bit_identical_and_guards_against_late_edits(deepspeed_ranks, zero):
     deepspeed_ranks.run(on_the_fast_path, 4, (zero,))
+
+
+def strict_steps(rank, accumulation, threshold, calls_loss_backward):
+    """Return whether each forward pass has compared the weights at an all-gather."""
+    zero = {"stage3_param_persistence_threshold": threshold}
+    engine = build(3, {}, zero, gradient_accumulation_steps=accumulation, **BF16)
+    backward = torch.Tensor.backward if calls_loss_backward else engine.backward
+    plain = ShardGroup.exchange_checksums
+    found = []
+    with mock.patch.object(fast_path, "STRICT_STEPS", 4):
+        for micro_step in range(5 * accumulation):
+            with mock.patch.object(ShardGroup, "exchange_checksums", autospec=True, side_effect=plain) as compared:
+                loss = engine(rank, micro_step)
+            found.append(compared.called)
+            backward(loss)
+            engine.step()
+    return found
+
+
+@pytest.mark.parametrize(
+    "case", [(2, 400, False), (3, 0, False), (1, 400, False), pytest.param((2, 400, True), marks=recent)], ids=str
+)
+def test_the_strict_steps_are_optimizer_steps(deepspeed_ranks, case):
+    accumulation = case[0]
+    assert deepspeed_ranks.run(strict_steps, 4, case)[0] == [True] * 4 * accumulation + [False] * accumulation
+
+
+def connected_groups(rank, stage):
+    """Return whether each group that a run has connected has its own connections for the devices' tensors."""
+    from deepspeed.utils import groups
+
+    small.ready()
+    clone = dist.new_group(timeout=timedelta(minutes=7))  # Under the Trainer, its timeout differs from the world's.
+    with mock.patch.dict(_groups, clear=True), mock.patch.object(groups, "_WORLD_GROUP", clone):
+        train(build(stage, {}), rank, range(1))
+        return ["weights" in vars(connected) for connected in _groups[dist.group.WORLD].values()]
+
+
+@pytest.mark.parametrize("stage", [2, 3])
+def test_no_communicator_is_connected_in_vain(deepspeed_ranks, stage):
+    assert deepspeed_ranks.run(connected_groups, 4, (stage,))[0] == [True]
 
 
 def sent_before_the_first_layer(rank):

@@ -23,6 +23,7 @@ from decent_opt import DecentError, checkpoint, decentralize
 from decent_opt.algorithms.sharded import fast_path
 from decent_opt.algorithms.sharded.group import ShardGroup
 from decent_opt.algorithms.sharded.memory import pools
+from decent_opt.algorithms.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Disagreement
@@ -401,6 +402,70 @@ def advised(rank):
 
 def test_the_report_advises_replicas_for_float32_weights(own_ranks):
     assert "if the model fits one host, use a replica per host" in own_ranks.run(advised, 2)[0]
+
+
+def accumulating(model):
+    for micro in range(3):
+        loss_of(model, micro).backward()
+
+
+def partly_unsynchronized(model):
+    for micro in range(4):
+        model.set_requires_gradient_sync(micro % 2 == 1)
+        loss_of(model, micro).backward()
+
+
+def one_part_per_pass(model):
+    """As with a chunked loss, there are several backward passes, but each gradient is reduced once."""
+    hidden = model.body(torch.ones(4, 48))
+    chunks = hidden.detach().requires_grad_()
+    for index, chunk in enumerate(chunks):
+        model.optional.set_requires_gradient_sync(index == 3)
+        model.optional(chunk).sum().backward()
+    hidden.backward(chunks.grad)
+
+
+def advice_on_micro_batches(rank, passes, optimizers):
+    def run(**options):
+        model = build(**BF16)
+        with own_report() as output:
+            compress(model, host_size=1, **options)
+            parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+            parts = [torch.optim.SGD(parameters[part::optimizers], lr=1e-3) for part in range(optimizers)]
+            with torch.no_grad():
+                loss_of(model, 0)  # initializes the root
+            with mock.patch.object(QuantizedReduceScatter, "_exchange", autospec=True, side_effect=exchange) as sent:
+                for _ in range(5):
+                    passes(model)
+                    for optimizer in parts:
+                        optimizer.step()
+                        optimizer.zero_grad()
+        return re.findall(r"network (\d) times.*micro_batches\D+(\d)", output.getvalue()), sent.call_count
+
+    exchange = QuantizedReduceScatter._exchange
+    advice, exchanges = run()
+    if advice := broadcast(advice):
+        ((times, micro_batches),) = advice
+        assert run(micro_batches=int(micro_batches))[1] * int(times) == exchanges
+    return advice
+
+
+def broadcast(value):
+    values = [value]
+    dist.broadcast_object_list(values)
+    return values[0]
+
+
+@pytest.mark.parametrize(
+    ("passes", "optimizers", "advice"),
+    [
+        (accumulating, 2, [("3", "3")]),
+        (partly_unsynchronized, 1, [("2", "4")]),
+        (one_part_per_pass, 1, []),
+    ],
+)
+def test_the_advised_micro_batches_send_the_gradients_once_per_step(own_ranks, passes, optimizers, advice):
+    assert own_ranks.run(advice_on_micro_batches, 2, (passes, optimizers))[0] == advice
 
 
 def deleted_while_holding(rank):

@@ -51,7 +51,7 @@ class ShardedEngine(IdenticalReplicas):
         super().__init__(engine, config)
         self.requested = config
         stage = int(engine.zero_optimization_stage())
-        process_group = engine.seq_data_parallel_group
+        process_group = _data_parallel_group(engine)
         group = shard_group(process_group, config)
         is_like_ddp = stage == 0 and process_group.size() == dist.get_world_size() > 1  # compressed on one host too
         self.spans_hosts = group is not None or is_like_ddp
@@ -125,6 +125,14 @@ class ShardedEngine(IdenticalReplicas):
     def _release(self) -> None:
         self._sharded.clear()
         self.monitor.sinks.clear()  # The parameters would keep the engine alive through them.
+
+
+def _data_parallel_group(engine: Any) -> Any:
+    """Return the group that the collectives use. ZeRO-3's parameters may have the world, and the engine a clone."""
+    own = engine.seq_data_parallel_group
+    ranks = dist.get_process_group_ranks(own)
+    groups = dict.fromkeys(getattr(parameter, "ds_process_group", own) for parameter in engine.module.parameters())
+    return next((group for group in groups if group is not None and dist.get_process_group_ranks(group) == ranks), own)
 
 
 def _check_options(engine: Any, config: DecentConfig) -> None:
