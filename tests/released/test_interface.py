@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import re
-import sys
 from inspect import Parameter, Signature
 from pathlib import Path
 from pkgutil import resolve_name
@@ -45,10 +44,7 @@ def problem_of(line: str) -> str:
     except (ImportError, AttributeError) as error:
         owner, _, name = path.rpartition(".")
         bases = resolve_name(owner).__mro__ if ":" in owner else ()
-        # Instances have it: an annotated attribute, or what a trainer finds by its earlier name.
-        known = any(
-            name in annotations_of(b) or name in getattr(sys.modules[b.__module__], "_EARLIER", ()) for b in bases
-        )
+        known = any(name in annotations_of(base) for base in bases)  # Instances have it.
         return "" if known else f"is gone: {error}"
     if not bracket:
         return ""

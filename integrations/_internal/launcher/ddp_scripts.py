@@ -20,7 +20,7 @@ from decent_opt._compile import untraced
 from decent_opt._patching import DDP, is_in_integration, patch
 from decent_opt._private_api import LAUNCHER_DDP
 from decent_opt.algorithms.gradient_allreduce.quantized import QuantizedAllReduce
-from decent_opt.config import DecentConfig
+from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
@@ -111,7 +111,7 @@ def leave_to_local_steps(optimizer: Optimizer) -> None:
     """
     models = [model for model in (*_pending, *_hooked) if trains(optimizer, model)]
     if models:
-        resolve_method(DecentConfig.load(), saved=saved_method(optimizer.param_groups[0]))
+        resolve_method(merge(), saved=saved_method(optimizer.param_groups[0]))
     if any(model in _hooked for model in models):
         raise ConfigError(
             "The optimizer state of a method with local steps must be loaded before the first training step. Load it "

@@ -38,7 +38,7 @@ class _Finder:
     def find_spec(self, name: str, path: list[str] | None = None, target: object = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path) if name == self._name else None
         if spec is not None:
-            load = spec.loader.exec_module
+            load = spec.loader.exec_module  # A file's loader serves only that module, so it can be changed.
 
             def load_and_change(module: ModuleType) -> None:
                 load(module)
